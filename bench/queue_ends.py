@@ -98,8 +98,8 @@ class Consumer:
 
     async def rest(self) -> None:
         assert self._work is not None
-        self._work.cancel()
-        await asyncio.wait([self._work])
+        while self._work.cancel():  # a client may swallow it, where it meets a time-out's end
+            await asyncio.wait([self._work], timeout=1.0)
 
     def _done(self, bodies: Sequence[bytes]) -> None:
         now_ns = time.monotonic_ns()
