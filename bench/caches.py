@@ -1,4 +1,4 @@
-"""`python -m bench.caches`: DSS' cache beside redis-py and memcached, in turns in one run.
+"""`python -m bench.caches`: DSS' cache beside redis-py, memcached and cachebox, in one run.
 
 All from one Python process with asyncio, as a web application would ask them. DSS has two nodes
 over the same Redis that redis-py asks. Prints what is to be reached and whether it is; exits 0 all
@@ -16,12 +16,13 @@ import sys
 import tempfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import TypeVar
 
 import redis.asyncio as redis
 import uvloop
 from rich.console import Console
 
-from bench import goals, queue_redis, report
+from bench import echo, goals, queue_redis, report
 from bench.goals import Goal
 from bench.measure import Workload, measure
 from bench.processes import Started, free_base_port, free_ports, start_node, wait_ready
@@ -41,6 +42,7 @@ RATIOS = (
 )
 """Title, numerator, denominator, goal. Source: docs/performance.md."""
 
+T = TypeVar("T")
 Get = Callable[[str], Awaitable[object]]
 Put = Callable[[str, bytes], Awaitable[object]]
 
@@ -67,6 +69,7 @@ async def run(arguments: argparse.Namespace) -> None:
         async with contextlib.AsyncExitStack() as stack:
             workloads += await _redis_and_dss(folder, stack)
             workloads += await _memcached(folder, stack)
+            workloads += [await _echo(folder, stack), *_cachebox()]
             for number in range(arguments.rounds):
                 for workload in workloads if number % 2 else reversed(workloads):
                     with console.status(f"round {number + 1}: {workload.title}"):
@@ -148,6 +151,57 @@ async def _near(client: Client) -> Workload:
     return Workload("near-get-1", f"DSS, near cache: {KEYS} reads", "", 1, read)
 
 
+def _cachebox() -> list[Workload]:
+    """As `_near`, from a cache that knows of no other process, and is not awaited."""
+    try:
+        import cachebox
+    except ImportError as error:
+        report.left_out(console, str(error), ".venv/bin/pip install -e '.[bench]'")
+        return []
+    keys = [f"near-{number}" for number in range(KEYS)]
+    cache: cachebox.TTLCache[str, bytes] = cachebox.TTLCache(KEYS, 86_400)
+    cache.update(dict.fromkeys(keys, VALUE))
+
+    async def read(worker: int, n: int) -> int:
+        get = cache.get
+        for key in keys:
+            if get(key) != VALUE:
+                raise RuntimeError("cachebox: another value than the one written")
+        await asyncio.sleep(0)
+        return KEYS
+
+    return [Workload("cachebox-get-1", f"cachebox, not coherent: {KEYS} reads", "", 1, read)]
+
+
+async def _echo(folder: Path, stack: contextlib.AsyncExitStack) -> Workload:
+    """What no client and server in Python can beat with one in flight."""
+    port = free_ports(1)[0]
+    server = Started([sys.executable, echo.__file__, str(port)], folder / "echo.log")
+    stack.callback(server.stop)
+    loop = asyncio.get_running_loop()
+    transport, asker = await _once_up(
+        server, lambda: loop.create_connection(echo.Asker, "127.0.0.1", port)
+    )
+    stack.callback(transport.close)
+
+    async def ask(worker: int, n: int) -> int:
+        asker.answer = loop.create_future()
+        transport.write(VALUE)
+        await asker.answer
+        return 1
+
+    return Workload("echo-1", "a bare echo between two event loops", "", 1, ask)
+
+
+async def _once_up(server: Started, ask: Callable[[], Awaitable[T]]) -> T:
+    for _ in range(100):
+        server.check()
+        with contextlib.suppress(OSError):
+            return await ask()
+        await asyncio.sleep(0.1)
+    return await ask()
+
+
 async def _memcached(folder: Path, stack: contextlib.AsyncExitStack) -> list[Workload]:
     binary = shutil.which("memcached")
     if binary is None:
@@ -171,12 +225,7 @@ async def _memcached(folder: Path, stack: contextlib.AsyncExitStack) -> list[Wor
     async def put(key: str, value: bytes) -> object:
         return await client.set(key.encode(), value)
 
-    for _ in range(100):
-        server.check()
-        with contextlib.suppress(OSError):
-            await get("bench-0")
-            break
-        await asyncio.sleep(0.1)
+    await _once_up(server, lambda: get("bench-0"))
     return await _loads("memcached", "memcached, in memory alone", get, put)
 
 

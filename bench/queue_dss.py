@@ -60,7 +60,8 @@ class Client:
     async def consume(self, load: Load, done: Done) -> None:
         queue = self._client.queue(load.queue)
         if load.batch > 1:
-            await asyncio.gather(*(_batches(queue, load.batch, done) for _ in range(2)))
+            at_once = range(load.in_flight // load.batch)  # as many as the peers' consumers have
+            await asyncio.gather(*(_batches(queue, load.batch, done) for _ in at_once))
         async for message in queue.consume(load.in_flight):
             done([message.data])
 

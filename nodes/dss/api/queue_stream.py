@@ -24,7 +24,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
@@ -42,7 +42,6 @@ from dss.api.queue_stream_shapes import (
     ReleaseArgs,
     SendArgs,
     SettingsArgs,
-    StreamReceivedMessages,
     body_of,
     messages_of,
     received,
@@ -61,7 +60,7 @@ from dss.services.queues.service import QueueService
 PATH: Final = "/v1/queues:stream"
 
 
-class _Part(NamedTuple):
+class _Part(msgspec.Struct, frozen=True, gc=False):
     """One request of a batch: its messages, its receipts, or a range as long as it wants many."""
 
     request_id: int
@@ -79,16 +78,6 @@ class _Batch:
         self.parts: list[_Part] = []
         self.items = 0
         self.bytes = 0
-
-    def has_room(self, part: _Part, size: int) -> bool:
-        """Together no more than one HTTP request may have."""
-        items = self.items + len(part.items)
-        return items <= BATCH_ITEMS_MAX and self.bytes + size <= BODY_BYTES_MAX
-
-    def add(self, part: _Part, size: int) -> None:
-        self.parts.append(part)
-        self.items += len(part.items)
-        self.bytes += size
 
 
 _Key = tuple[str, str, tuple[Any, ...]]
@@ -129,22 +118,22 @@ class QueueStream(StreamCalls):
     # --- one request --------------------------------------------------------------------------
 
     def _send(self, request_id: int, args: SendArgs, size: int) -> bool:
-        check_name(args.queue)
         if size > BODY_BYTES_MAX:
             limit = BODY_BYTES_MAX
             raise TooLarge(f"the args of send are larger than {limit} bytes", limit=limit)
         messages = messages_of(args)
         if not messages:
+            check_name(args.queue)
             self.connection.answer(request_id, 200, BatchResults([]))
             return False
         part = _Part(request_id, messages, args.messages is None)
         return self._join(("send", args.queue, ()), part, size)
 
     def _receive(self, request_id: int, args: ReceiveArgs, size: int) -> bool:
-        check_name(args.queue)
         part = _Part(request_id, range(args.max), wait_ms=args.wait_ms)
+        self._join(("receive", args.queue, (args.visibility_ms,)), part)
         self._looking[request_id] = False
-        return self._join(("receive", args.queue, (args.visibility_ms,)), part)
+        return True
 
     def _cancel(self, request_id: int, args: CancelArgs, size: int) -> bool:
         """Its caller has gone: it takes nothing any more, and what it took goes back."""
@@ -171,7 +160,6 @@ class QueueStream(StreamCalls):
         return self._settle("extend", request_id, args, args.visibility_ms)
 
     def _settle(self, op: str, request_id: int, args: Any, *more: Any) -> bool:
-        check_name(args.queue)
         receipts = receipts_of(args)
         part = _Part(request_id, receipts, args.receipt is not None)
         return self._join((op, args.queue, more), part)
@@ -214,13 +202,17 @@ class QueueStream(StreamCalls):
     # --- batches ------------------------------------------------------------------------------
 
     def _join(self, key: _Key, part: _Part, size: int = 0) -> bool:
-        batch = self._batches.get(key)
-        if batch is not None and not batch.has_room(part, size):
-            self._begin(key, batch.parts)
-            batch = None
+        """A batch has no more than one HTTP request may have. Raises Invalid: the queue's name."""
+        batch, count = self._batches.get(key), len(part.items)
         if batch is None:
+            check_name(key[1])
             batch = self._batches[key] = _Batch()
-        batch.add(part, size)
+        elif batch.items + count > BATCH_ITEMS_MAX or batch.bytes + size > BODY_BYTES_MAX:
+            self._begin(key, batch.parts)
+            batch = self._batches[key] = _Batch()
+        batch.parts.append(part)
+        batch.items += count
+        batch.bytes += size
         return True
 
     def taken(self) -> None:
@@ -251,7 +243,7 @@ class QueueStream(StreamCalls):
             refused = parts
         else:
             for part, own in _shares(parts, outcomes):
-                if len(parts) > 1 and all(one.status == Overloaded.status for one in own):
+                if own[0].status >= 400 and len(parts) > 1 and _found_no_room(own):
                     refused.append(part)
                 else:
                     self.finish(part.request_id, *sent(own, part.single))
@@ -325,8 +317,7 @@ class QueueStream(StreamCalls):
         self._finish_receive(part, taken)
 
     def _finish_receive(self, part: _Part, taken: Sequence[Taken]) -> None:
-        messages = [received(one) for one in taken]
-        self.finish(part.request_id, 200, StreamReceivedMessages(messages))
+        self.finish(part.request_id, 200, received(taken))
 
 
 def stream_route(service: QueueService) -> Route:
@@ -341,6 +332,10 @@ def stream_route(service: QueueService) -> Route:
     )
 
 
+def _found_no_room(outcomes: Sequence[Outcome]) -> bool:
+    return all(one.status == Overloaded.status for one in outcomes)
+
+
 def _shares(
     parts: Sequence[_Part], outcomes: Sequence[Outcome]
 ) -> list[tuple[_Part, Sequence[Outcome]]]:
@@ -348,6 +343,7 @@ def _shares(
     shares = []
     at = 0
     for part in parts:
-        shares.append((part, outcomes[at : at + len(part.items)]))
-        at += len(part.items)
+        end = at + len(part.items)
+        shares.append((part, outcomes[at:end]))
+        at = end
     return shares

@@ -5,6 +5,7 @@ Everything that is no body is as over HTTP (queue_shapes.py).
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -22,7 +23,7 @@ from dss.api.queue_shapes import (
 )
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
-from dss.core.queueing.commands import Message, message_id, receipt
+from dss.core.queueing.commands import Message
 from dss.services.queues.receiver import Taken
 from dss.services.queues.sender import AnyMessage
 
@@ -76,7 +77,7 @@ class CancelArgs(msgspec.Struct, forbid_unknown_fields=True):
     request: int
 
 
-class StreamReceived(msgspec.Struct, omit_defaults=True):
+class StreamReceived(msgspec.Struct, omit_defaults=True, gc=False):
     """A received message; see queue_shapes.ReceivedMessage."""
 
     id: str
@@ -98,10 +99,26 @@ class StreamReceivedMessages(msgspec.Struct):
 def messages_of(args: SendArgs) -> list[AnyMessage]:
     """The one message, or those of the batch. Raises Invalid, naming the field."""
     if args.messages is None:
-        return [_message(args, "")]
+        return [_plain(args) or _message(args, "")]
     if args != SendArgs(queue=args.queue, messages=args.messages):
         raise batch_alone()
-    return [_message(new, f"messages[{i}].") for i, new in enumerate(args.messages)]
+    return [_plain(new) or _message(new, f"messages[{i}].") for i, new in enumerate(args.messages)]
+
+
+def _plain(new: StreamMessage) -> Message | None:
+    """Most messages: a good body, a key perhaps, and nothing else."""
+    if new.headers or new.delay_ms or new.ttl_ms or new.priority or new.dedup_id:
+        return None
+    if new.at_ms is not None:
+        return None
+    data, text = new.body_bytes, new.body_json
+    if text is None:
+        return None if data is None else Message(data, True, new.headers, new.key)
+    try:
+        body = bytes(_check_json(text))
+    except (msgspec.DecodeError, RecursionError):
+        return None
+    return Message(body, False, new.headers, new.key) if data is None else None
 
 
 def _message(new: StreamMessage, place: str) -> AnyMessage:
@@ -126,21 +143,25 @@ def body_of(body: bytes, base64: bool) -> dict[str, Any]:
     return {"body_bytes" if base64 else "body_json": body}
 
 
-def received(taken: Taken) -> StreamReceived:
-    """As `receive` answers it."""
-    one = taken.delivered
-    message = StreamReceived(
-        message_id(taken.partition, one.sequence),
-        receipt(taken.partition, one.sequence, one.deliveries),
-        one.deliveries,
-        one.deliveries > 1,
-        one.tries or one.deliveries,
-        one.token or None,
-        headers=one.headers,
-        key=one.key,
-    )
-    if one.base64:
-        message.body_bytes = one.body
-    else:
-        message.body_json = one.body
-    return message
+def received(taken: Sequence[Taken]) -> StreamReceivedMessages:
+    """As `receive` answers them."""
+    messages = []
+    for each in taken:
+        one = each.delivered
+        deliveries = one.deliveries
+        name = f"{each.partition}-{one.sequence}"  # as `message_id` and `receipt`, without calls
+        messages.append(
+            StreamReceived(
+                name,
+                f"{name}-1" if deliveries == 1 else f"{name}-{deliveries}",
+                deliveries,
+                deliveries > 1,
+                one.tries or deliveries,
+                one.token or None,
+                None if one.base64 else one.body,
+                one.body if one.base64 else None,
+                one.headers,
+                one.key,
+            )
+        )
+    return StreamReceivedMessages(messages)

@@ -119,6 +119,9 @@ class StreamConnection:
         """See engine.ports.StreamSink.take."""
         unanswered = self._open
         before = len(unanswered)
+        if not before and len(request_ids) == 1 and request_ids[0]:
+            unanswered[request_ids[0]] = None
+            return 1
         unanswered.update(dict.fromkeys(request_ids))
         if len(unanswered) != before + len(request_ids):
             raise Invalid("a request id is used twice while the first is unanswered")

@@ -78,8 +78,8 @@ class StreamCalls:
                 connection.answer(request_id, known.status, known.body())
                 continue
             if later:
-                self._sizes[request_id] = len(raw)
-                self._held_bytes += len(raw)
+                size = self._sizes[request_id] = len(raw)
+                self._held_bytes += size
         if admitted < len(triples):
             body = Overloaded(_TOO_MANY, retry_after_ms=RETRY_MS).body()
             for request_id, _, _ in triples[admitted:]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import hashlib
+import struct
 from collections.abc import Callable
 from functools import cache
 from typing import Final
@@ -30,6 +31,10 @@ PONG: Final = 0xA
 _FINAL: Final = 0x80
 _RESERVED: Final = 0x70
 _WHOLE_BINARY: Final = _FINAL | BINARY
+_SHORT: Final = struct.Struct("!BB").pack
+_LONG: Final = struct.Struct("!BBH").pack
+_HUGE: Final = struct.Struct("!BBQ").pack
+"""A frame's head, by the size of its payload."""
 
 NO_CODE: Final = 1005
 """The peer closed and gave no code."""
@@ -70,6 +75,7 @@ class WebSocketEnd:
         close_s: for the peer's half of the closing handshake.
 
     Attributes:
+        loop: the one that it belongs to.
         over: done when the connection has ended: the close code of the peer, or CUT_OFF.
     """
 
@@ -80,7 +86,6 @@ class WebSocketEnd:
         "_heard_s",
         "_heartbeat_s",
         "_kept",
-        "_loop",
         "_masks",
         "_message_bytes_max",
         "_needed",
@@ -91,6 +96,7 @@ class WebSocketEnd:
         "_timer",
         "_transport",
         "_unread_bytes_max",
+        "loop",
         "over",
     )
 
@@ -122,7 +128,7 @@ class WebSocketEnd:
         """Our close frame has been sent: what comes before the peer's is dropped."""
         self._deaf = False
         """Nothing is read any more: it is over, or no frame can be made out."""
-        self._loop = loop = asyncio.get_running_loop()
+        self.loop = loop = asyncio.get_running_loop()
         self._heard_s = self._pinged_s = loop.time()
         self._timer: asyncio.TimerHandle | None = loop.call_later(heartbeat_s, self._beat)
         self.over: asyncio.Future[int] = loop.create_future()
@@ -141,7 +147,7 @@ class WebSocketEnd:
 
     def feed_data(self, data: bytes) -> tuple[bool, bytes]:
         """What aiohttp has read."""
-        self._heard_s = self._loop.time()
+        self._heard_s = self.loop.time()
         if self._deaf:
             return _TAKEN
         if self._needed:
@@ -249,7 +255,7 @@ class WebSocketEnd:
         self._end(code)
         self._transport.close()  # once all has left
         if self.unsent_bytes:
-            self._loop.call_later(self._close_s, self._transport.abort)
+            self.loop.call_later(self._close_s, self._transport.abort)
 
     # --- what leaves --------------------------------------------------------------------------
 
@@ -302,10 +308,10 @@ class WebSocketEnd:
     def _set_timer(self, after_s: float, do: Callable[[], None]) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_later(after_s, do)
+        self._timer = self.loop.call_later(after_s, do)
 
     def _beat(self) -> None:
-        now_s = self._loop.time()
+        now_s = self.loop.time()
         silent_s = now_s - self._heard_s
         if silent_s < self._heartbeat_s * 0.99:  # timers are not exact
             self._set_timer(self._heartbeat_s - silent_s, self._beat)
@@ -327,11 +333,11 @@ def frame(opcode: int, payload: bytes, mask: bytes | None = None) -> bytes:
     size = len(payload)
     masked = 0 if mask is None else 0x80
     if size < 126:
-        head = bytes((_FINAL | opcode, masked | size))
+        head = _SHORT(_FINAL | opcode, masked | size)
     elif size < 65_536:
-        head = bytes((_FINAL | opcode, masked | 126)) + size.to_bytes(2, "big")
+        head = _LONG(_FINAL | opcode, masked | 126, size)
     else:
-        head = bytes((_FINAL | opcode, masked | 127)) + size.to_bytes(8, "big")
+        head = _HUGE(_FINAL | opcode, masked | 127, size)
     if mask is None:
         return head + payload
     body = bytearray(payload)

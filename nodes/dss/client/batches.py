@@ -10,7 +10,9 @@ import asyncio
 import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
+
+import msgspec
 
 from dss.base.errors import DssError, Indeterminate, Invalid, Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
@@ -25,7 +27,7 @@ Ask = Callable[[str, dict[str, Any]], Awaitable[Any]]
 _ITEM: Final = re.compile(r"\w+\[[^\]]*\]")
 
 
-class Result(NamedTuple):
+class Result(msgspec.Struct, frozen=True):
     """What became of one of many.
 
     Example:
@@ -95,11 +97,13 @@ async def one_batch(
     """`each`, where one request has room for all, and what it raises is for the caller."""
     body = await ask(op, {field: args, **more})
     found = body.get("results", ())
-    if len(found) == len(items) and all(one.get("ok") for one in found):  # mostly so
-        return [
-            Result(item, None, one.get("id"), one.get("duplicate", False))
-            for item, one in zip(items, found, strict=True)
-        ]
+    good = [
+        Result(item, None, one.get("id"), one.get("duplicate", False))
+        for item, one in zip(items, found, strict=False)
+        if one.get("ok")
+    ]
+    if len(good) == len(items):  # mostly so
+        return good
     return await _complete(ask, op, field, items, args, more, body)
 
 

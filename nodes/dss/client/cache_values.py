@@ -57,8 +57,11 @@ def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
     Raises:
         Misfit: it is none.
     """
-    if type is None and content_type == _JSON:  # most are
-        return msgspec.json.decode(data)
+    if type is None:  # most are one of these
+        if content_type == _JSON:
+            return msgspec.json.decode(data)
+        if content_type == BYTES_TYPE:
+            return data
     kind = content_type.partition(";")[0].strip()
     if type is bytes and kind != _JSON:
         return data

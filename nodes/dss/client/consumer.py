@@ -130,7 +130,11 @@ class _Work:
         self._in_hand: Message | None = None
         self._left: Message | None = None
         """Was in hand when its loop was left."""
+        self._done: list[Message] = []
+        """For the next acknowledgement."""
         self._acks: set[asyncio.Task[None]] = set()
+        self._unanswered = 0
+        """Messages in them."""
         self._turned_s = 0.0
         """When the event loop last had a turn between two messages."""
         self._ended = False
@@ -142,37 +146,62 @@ class _Work:
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
             self._leases.begin()
-        asker = asyncio.current_task()
-        if not (self._asker is None or self._asker is asker or self._asker.done()):
+        asker = asyncio.current_task(self._loop)
+        if not (self._asker is asker or self._asker is None or self._asker.done()):
             raise Invalid(ONE_LOOP)
         self._asker = asker
         done, self._in_hand = self._in_hand, None
         if done is not None:
-            await self._acknowledge(done)
-        await self._fail("")
+            if not self._done:
+                self._begin_ack(self._loop)
+            self._done.append(done)
+            if self._waiting and clock_s() - self._turned_s >= TURN_S:
+                await self._let_acks_leave()
+        if self._left is not None:
+            await self._fail("")
         while True:
             if not self._waiting:
-                self._waiting.extend(await self._leases.receive(self._prefetch, self._idle))
+                await self._receive()
             if not self._waiting:
                 await self.end("")
                 return None
             message = self._waiting.popleft()
-            if await self._leases.has(message):
+            if self._leases.surely_has(message, clock_s()) or await self._leases.has(message):
                 self._in_hand = message
                 return message
 
-    async def _acknowledge(self, message: Message) -> None:
-        """Its answer is waited for beside the next messages. It leaves before the next body can
-        block the event loop for long; only what was done within TURN_S may wait for that body."""
-        task = asyncio.create_task(self._leases.settle(self._queue.ack, message))
+    def _begin_ack(self, loop: asyncio.AbstractEventLoop) -> None:
+        """One request for all that is done by the event loop's next turn. Its answer is waited for
+        beside the next messages."""
+
+        async def acknowledge() -> None:
+            done, self._done = self._done, []
+            self._unanswered += len(done)
+            try:
+                await self._leases.acknowledge(done)
+            finally:
+                self._unanswered -= len(done)
+
+        task = loop.create_task(acknowledge())
         self._acks.add(task)
         task.add_done_callback(self._acks.discard)
-        if len(self._acks) >= self._prefetch:
+
+    async def _let_acks_leave(self) -> None:
+        """Before the next body can block the event loop for long: only what was done within TURN_S
+        may wait for that body."""
+        for _ in range(2):
+            await asyncio.sleep(0)
+        self._turned_s = clock_s()
+
+    async def _receive(self) -> None:
+        """In one message with the last acknowledgements, unless earlier ones are not answered."""
+        if self._done:
+            await asyncio.sleep(0)
+        # Who may end now waits for all: the next message of a key comes only after them.
+        while self._unanswered > (self._prefetch if self._idle is None else 0):
             await asyncio.wait(self._acks, return_when=asyncio.FIRST_COMPLETED)
-        if clock_s() - self._turned_s >= TURN_S:
-            for _ in range(2):
-                await asyncio.sleep(0)
-            self._turned_s = clock_s()
+        self._waiting.extend(await self._leases.receive(self._prefetch, self._idle))
+        self._turned_s = clock_s()
 
     def leave(self) -> None:
         """A loop ends, or another one begins: what is in hand was not done."""

@@ -44,8 +44,12 @@ async def patiently(queue: Queue, ask: Callable[[], Awaitable[T]]) -> T:
         try:
             return await ask()
         except _OUTAGE as error:
-            _log.warning("queue %r: waiting for its nodes: %s", queue.name, error)
-            await asyncio.sleep(OUTAGE_S)
+            await _wait_out(queue, error)
+
+
+async def _wait_out(queue: Queue, outage: DssError) -> None:
+    _log.warning("queue %r: waiting for its nodes: %s", queue.name, outage)
+    await asyncio.sleep(OUTAGE_S)
 
 
 class Leases:
@@ -64,7 +68,7 @@ class Leases:
         self._sure_s = self.seconds * (1 - 1 / ROUNDS)
         self._until_s: dict[str, float] = {}
         """By receipt: before this a lease does not end by itself."""
-        self._settling: dict[str, Callable[[], Awaitable[Any]]] = {}
+        self._settling: dict[str, Callable[[Message], Awaitable[Any]]] = {}
         """By receipt, what its node has yet to be told."""
         self._keeping: asyncio.Task[None] | None = None
 
@@ -77,7 +81,8 @@ class Leases:
         if self._keeping is not None:
             self._keeping.cancel()
             await asyncio.wait([self._keeping])
-        late = [(self._held[receipt], ask()) for receipt, ask in self._settling.items()]
+        held = self._held
+        late = [(held[receipt], ask(held[receipt])) for receipt, ask in self._settling.items()]
         rest = [one for one in self._held.values() if not self.settles(one)]
         await asyncio.gather(self.release(*rest), *[self._settled(*each) for each in late])
 
@@ -90,6 +95,10 @@ class Leases:
             self._held[message.receipt] = message
             self._until_s[message.receipt] = until_s
         return messages
+
+    def surely_has(self, message: Message, now_s: float) -> bool:
+        """`has`, as far as it is known without asking."""
+        return now_s < self._until_s.get(message.receipt, 0.0)
 
     async def has(self, message: Message) -> bool:
         """Whether nobody else can have it yet. Ask before work on it begins.
@@ -135,9 +144,26 @@ class Leases:
         Who is cancelled leaves the last try to `end`.
         """
         if message.receipt in self._held:
-            ask = partial(settle, message, **more)
-            self._settling[message.receipt] = ask
-            await self._settled(message, patiently(self._queue, ask))
+            ask = self._settling[message.receipt] = partial(settle, **more)
+            await self._settled(message, patiently(self._queue, partial(ask, message)))
+
+    async def acknowledge(self, messages: Sequence[Message]) -> None:
+        """As `settle` with `ack`, of many by one request."""
+        while held := {one.receipt: one for one in messages if one.receipt in self._held}:
+            self._settling.update(dict.fromkeys(held, self._queue.ack))
+            results = await self._queue.ack(*held.values(), check=False)
+            self.drop(*[result.item for result in results if result.error is None])
+            away = None
+            for result in results:
+                if result.error is None:
+                    continue
+                if isinstance(result.error, _OUTAGE):
+                    away = result.error
+                else:
+                    self._was_refused(result.item, result.error)
+            if away is None:
+                return
+            await _wait_out(self._queue, away)
 
     def settles(self, message: Message) -> bool:
         """Whether work on it has ended, and its node has yet to say so."""
@@ -147,11 +173,15 @@ class Leases:
         try:
             await answer
         except DssError as error:
-            if _is_over(error):
-                self._let_go([message])
-            else:
-                name = self._queue.name
-                _log.error("message %s of queue %r comes again: %s", message.id, name, error)
+            self._was_refused(message, error)
+        else:
+            self.drop(message)
+
+    def _was_refused(self, message: Message, error: DssError) -> None:
+        if _is_over(error):
+            self._let_go([message])
+            return
+        _log.error("message %s of queue %r comes again: %s", message.id, self._queue.name, error)
         self.drop(message)
 
     def _let_go(self, messages: Sequence[Message]) -> None:

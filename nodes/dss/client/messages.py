@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -83,18 +83,24 @@ class DeadLetter(_Content, frozen=True, kw_only=True):
     priority: int = 0
 
 
-def message_of(found: dict[str, Any]) -> Message:
-    """A received message as the stream or HTTP carries it."""
-    return msgspec.convert(_decoded(found), Message)
+_MESSAGES: Final = list[Message]
+
+
+def messages_of(found: list[dict[str, Any]]) -> list[Message]:
+    """Received messages as the stream or HTTP carries them."""
+    for one in found:
+        if "body_bytes" not in one or "tries" not in one:
+            _decoded(one)
+    return msgspec.convert(found, _MESSAGES)
 
 
 def peeked_of(found: dict[str, Any]) -> PeekedMessage:
-    """As `message_of`."""
+    """As `messages_of`."""
     return msgspec.convert(_in_seconds(_decoded(found)), PeekedMessage)
 
 
 def dead_letter_of(found: dict[str, Any]) -> DeadLetter:
-    """As `message_of`."""
+    """As `messages_of`."""
     return msgspec.convert(_in_seconds(_decoded(found)), DeadLetter)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
@@ -13,6 +14,7 @@ from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.client.checks import check_seconds
 from dss.client.json_text import json_text
 
+_BYTES: Final = (bytes, bytearray, memoryview)
 _FRAME_BYTES: Final = 128
 """Names of fields and numbers, rounded up: of a message, and of the request around all."""
 
@@ -39,12 +41,7 @@ class NewMessage(_Body, frozen=True, kw_only=True):
 
     def arguments(self) -> dict[str, Any]:
         """As the stream takes them. Raises Invalid, ValueError, TypeError: see `Queue.send`."""
-        body = self.body
-        args: dict[str, Any] = {}
-        if isinstance(body, bytes | bytearray | memoryview):
-            args["body_bytes"] = bytes(body)
-        else:
-            args["body_json"] = json_text(body)
+        args = body_arguments(self.body)
         if self.delay:
             args["delay_ms"] = check_seconds("delay", self.delay)
         if self.at is not None:
@@ -61,13 +58,21 @@ class NewMessage(_Body, frozen=True, kw_only=True):
         return args
 
 
+def body_arguments(body: Any) -> dict[str, Any]:
+    """Of a message that has nothing else. Raises as `NewMessage.arguments`."""
+    if type(body) is bytes:
+        return {"body_bytes": body}
+    if isinstance(body, _BYTES):
+        return {"body_bytes": bytes(body)}
+    return {"body_json": json_text(body)}
+
+
 def arguments_of(items: Sequence[NewMessage | Any]) -> list[dict[str, Any]]:
     """Of each, which may also be a mere body. Raises as `NewMessage.arguments`, with the place."""
     found = []
     for at, one in enumerate(items):
         try:
-            new = one if isinstance(one, NewMessage) else NewMessage(one)
-            found.append(new.arguments())
+            found.append(one.arguments() if isinstance(one, NewMessage) else body_arguments(one))
         except Invalid as error:
             raise Invalid(f"messages[{at}]: {error.message}") from None
         except (TypeError, ValueError) as error:
@@ -78,6 +83,9 @@ def arguments_of(items: Sequence[NewMessage | Any]) -> list[dict[str, Any]]:
 
 def in_batches(messages: Sequence[dict[str, Any]]) -> Iterator[Sequence[dict[str, Any]]]:
     """Their arguments, in order, in as many requests as they need."""
+    if _are_few_and_bare(messages):
+        yield messages
+        return
     begin, size = 0, _FRAME_BYTES
     for at, message in enumerate(messages):
         own = _size(message)
@@ -87,6 +95,15 @@ def in_batches(messages: Sequence[dict[str, Any]]) -> Iterator[Sequence[dict[str
         size += own
     if begin < len(messages):
         yield messages[begin:]
+
+
+def _are_few_and_bare(messages: Sequence[dict[str, Any]]) -> bool:
+    """Whether they are mere bodies, for which one request surely has room."""
+    count = len(messages)
+    if not 0 < count <= BATCH_ITEMS_MAX or sum(map(len, messages)) != count:
+        return False
+    size = sum(map(len, chain.from_iterable(map(dict.values, messages))))
+    return (count + 1) * _FRAME_BYTES + 4 * size // 3 <= BODY_BYTES_MAX
 
 
 def _size(message: dict[str, Any]) -> int:

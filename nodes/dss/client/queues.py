@@ -25,11 +25,12 @@ from dss.client.messages import (
     Message,
     PeekedMessage,
     dead_letter_of,
-    message_of,
+    messages_of,
     peeked_of,
 )
-from dss.client.new_messages import NewMessage, arguments_of, in_batches
+from dss.client.new_messages import NewMessage, arguments_of, body_arguments, in_batches
 from dss.client.older_nodes import OlderNode
+from dss.client.stream import Answer
 
 LEASE_S: Final = VISIBILITY_MS_DEFAULT / 1_000
 _WAIT_S_MAX: Final = WAIT_MS_MAX / 1_000
@@ -86,11 +87,25 @@ class Queue:
             ValueError: NaN or Infinity is in the body.
             TypeError: bytes are inside the body, or what has no form in JSON.
         """
-        message = NewMessage(
-            body, key=key, delay=delay, at=at, ttl=ttl, priority=priority, dedup_id=dedup_id,
-            headers=headers,
-        )  # fmt: skip
-        return str((await self._ask("send", {**message.arguments(), **more}))["id"])
+        if delay or priority or not (key is at is ttl is dedup_id is headers is None):
+            args = NewMessage(
+                body, key=key, delay=delay, at=at, ttl=ttl, priority=priority, dedup_id=dedup_id,
+                headers=headers,
+            ).arguments()  # fmt: skip
+        else:
+            args = body_arguments(body)
+        args["queue"] = self.name
+        if more:
+            args.update(more)
+        first = self._calls.begin("send", args)
+        if first is not None:
+            try:
+                status, answer = await first
+                if status < 400:
+                    return str(answer["id"])
+            except DssError:  # `_ask` sees it, too
+                pass
+        return str((await self._ask("send", args, first=first))["id"])
 
     async def send_many(
         self, messages: Iterable[NewMessage | Any], *, check: bool = True
@@ -126,7 +141,7 @@ class Queue:
             args["wait_ms"] = round(1_000 * left_s) if left_s > 0 else 0
             body = await self._ask("receive", args, self._give_back)
             if body["messages"] or clock_s() >= end_s:
-                return [message_of(one) for one in body["messages"]]
+                return messages_of(body["messages"])
             await asyncio.sleep(PAUSE_S)  # a node that stops may answer early
 
     def _give_back(self, body: Any) -> None:
@@ -315,10 +330,15 @@ class Queue:
         return sum([(await self._ask(op, {"ids": part, **more}))["count"] for part in slices(ids)])
 
     async def _ask(
-        self, op: str, args: dict[str, Any], unwanted: Callable[[Any], None] | None = None
+        self,
+        op: str,
+        args: dict[str, Any],
+        unwanted: Callable[[Any], None] | None = None,
+        first: asyncio.Future[Answer] | None = None,
     ) -> Any:
+        args = {"queue": self.name, **args}
         try:
-            return (await self._calls.call(op, {"queue": self.name, **args}, unwanted=unwanted))[1]
+            return (await self._calls.call(op, args, unwanted=unwanted, first=first))[1]
         except DssError as error:
             older = older_nodes.explained(error, op)
             if older is None:

@@ -36,6 +36,8 @@ MOVES_MAX: Final = 20
 """Nodes in a row that stop before they answer anything: more is no rolling restart."""
 HEADER_BYTES: Final = 5
 """Of a message's array."""
+_ONE: Final = b"\x91"
+"""Begins an array of one."""
 UNSENT_BYTES_MAX: Final = STREAM_MESSAGE_BYTES_MAX
 """What the node has not taken yet: beyond, requests wait here, where they can go to another."""
 
@@ -60,7 +62,8 @@ class Stream:
         on_push: called with `(kind, body)` for messages the node sends unasked.
         on_broken: called when a connection has ended: nobody tells anything until the next one.
         message_requests: a message leaves with so many, though more may follow in the same loop
-            iteration: the node then works on them meanwhile. 0: all go together.
+            iteration: the node then works on them meanwhile. Nor does a request wait for others
+            where they have come one by one. 0: all go together.
     """
 
     def __init__(
@@ -92,6 +95,8 @@ class Stream:
         self._sent: dict[int, _Item] = {}
         self._gathering = False
         """What waits leaves at the end of this loop iteration."""
+        self._alone = False
+        """The last answer came by itself, and nothing else is asked: the next leaves at once."""
         self._task: asyncio.Task[None] | None = None
         self._end: WebSocketEnd | None = None
         self._heard = 0
@@ -125,10 +130,17 @@ class Stream:
         if len(item) + HEADER_BYTES > STREAM_MESSAGE_BYTES_MAX:
             limit = STREAM_MESSAGE_BYTES_MAX
             raise TooLarge(f"{op}: the request is larger than {limit} bytes", limit=limit)
-        loop = asyncio.get_running_loop()
+        end = self._end
+        loop = asyncio.get_running_loop() if end is None else end.loop  # asking is a system call
         future: asyncio.Future[Answer] = loop.create_future()
+        if self._alone:
+            self._alone = False
+            if end is not None and end.is_open:
+                self._sent[request_id] = (request_id, future, item)
+                end.send(_ONE + item)
+                return future
         self._waiting.append((request_id, future, item))
-        if self._end is not None:
+        if end is not None:
             if not self._gathering:
                 self._gathering = True
                 loop.call_soon(self._send)
@@ -238,9 +250,9 @@ class Stream:
 
     def _push(self) -> None:
         end = self._end
-        if end is None or not end.is_open:
+        if end is None or not self._waiting or not end.is_open:
             return
-        while end.unsent_bytes <= UNSENT_BYTES_MAX:
+        while self._waiting and end.unsent_bytes <= UNSENT_BYTES_MAX:
             batch = self._take_batch()
             if batch is None:
                 return
@@ -273,8 +285,9 @@ class Stream:
         self._moves = 0
         self._heard += 1
         end = self._end
+        sent = self._sent
+        asked = len(sent)
         try:
-            sent = self._sent
             for request_id, status, body in self._decode(message):
                 entry = sent.pop(request_id, None)
                 if entry is not None:
@@ -291,10 +304,12 @@ class Stream:
             )
             if end is not None:
                 end.abort()
-        if not self._gathering:
+        if asked == 1 and self._message_requests and not sent and not self._waiting:
+            self._alone = True
+        elif not self._gathering and end is not None:
             # Behind all that has been woken here: what it asks for leaves in this loop iteration.
             self._gathering = True
-            asyncio.get_running_loop().call_soon(self._send)
+            end.loop.call_soon(self._send)
 
     def _broken(self, close_code: int | None) -> None:
         endpoint, self.endpoint = self.endpoint, None

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from cache_seeds import seeds
 from cache_world import INFINITY, Operation, World, linearizable
 
 from dss.core.mesi.states import State
 
-SEEDS = 180
+SEEDS = seeds(180)
 BATCH = 18
 
 

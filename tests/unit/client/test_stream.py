@@ -88,7 +88,7 @@ def test_more_requests_than_a_message_takes__leave_at_once_and_in_order() -> Non
             assert [future.done() for future in futures] == [False] * 100
             assert await asyncio.gather(*futures) == [(200, n) for n in range(100)]
             await stream.close()
-        assert [len(items) for items in node.messages] == [1, 40, 40, 20]
+        assert [len(items) for items in node.messages] == [1, 1, 40, 40, 19]
 
     asyncio.run(scenario())
 

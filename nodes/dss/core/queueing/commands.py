@@ -6,6 +6,7 @@ bytes, with `base64` set. What must not live here: the state machine, HTTP's sha
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, ClassVar
 
 import msgspec
@@ -356,6 +357,10 @@ class Counted(msgspec.Struct, frozen=True, gc=False):
 # --- names that clients see ---------------------------------------------------------------
 
 
+_Number = Annotated[int, msgspec.Meta(le=2**63 - 1)]
+_decode_receipts = msgspec.json.Decoder(list[tuple[_Number, _Number, _Number]]).decode
+
+
 def message_id(partition: int, sequence: int) -> str:
     """A message's id: unique for ever, as a partition never counts a sequence twice."""
     return f"{partition}-{sequence}"
@@ -388,6 +393,16 @@ def parse_receipt(text: str) -> tuple[int, int, int]:
     if numbers is None:
         raise Invalid(f"{text[:64]!r} is not a receipt: use the one that receive gave")
     return numbers[0], numbers[1], numbers[2]
+
+
+def plain_receipts(texts: Sequence[str]) -> list[tuple[int, int, int]] | None:
+    """`parse_receipt` of all, in one pass; None unless each is written as `receipt` writes it."""
+    if "".join(texts).encode("ascii", "replace").translate(None, b"0123456789-"):
+        return None
+    try:
+        return _decode_receipts(f"[[{'],['.join(texts).replace('-', ',')}]]")
+    except msgspec.DecodeError:
+        return None
 
 
 def _numbers(text: str, count: int) -> list[int] | None:

@@ -34,9 +34,8 @@ class Receives(Partition):
         answer: list[Delivered] = []
         for record in taken:
             message = record.message
-            deliveries = record.deliveries + 1
-            record.deliveries = deliveries
-            record.tries += 1
+            record.deliveries = deliveries = record.deliveries + 1
+            record.tries = tries = record.tries + 1
             token += step
             if deliveries > 1:
                 queue.counters.redelivered += 1
@@ -48,7 +47,7 @@ class Receives(Partition):
                     message.base64,
                     message.headers,
                     message.key,
-                    record.tries,
+                    tries,
                     token,
                 )
             )
@@ -111,7 +110,9 @@ class Receives(Partition):
         fresh = queue.fresh
         taken: list[Record] = []
         for _ in range(min(count, len(fresh))):
-            room -= self._size(fresh[0].message)
+            message = fresh[0].message
+            bare = message.headers is None and message.key is None
+            room -= len(message.body) if bare else self._size(message)
             if room < 0 and taken:
                 break
             taken.append(fresh.popleft())

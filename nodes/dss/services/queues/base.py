@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -25,6 +25,8 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
     duplicate: bool = False
     """A message with its `dedup_id` was there before: that is the one of `body`."""
 
+
+DONE: Final = Outcome(200)
 
 Group = list[tuple[int, tuple[int, ...]]]
 """Of one partition: (position in the request, the numbers of an id or a receipt behind it)."""
@@ -67,7 +69,7 @@ class QueueBase:
         self, names: Sequence[str], parse: Callable[[str], tuple[int, ...]]
     ) -> tuple[list[Outcome], dict[int, Group]]:
         """Ids or receipts by partition; and the outcomes, already bad where a name is none."""
-        outcomes = [Outcome(200)] * len(names)
+        outcomes = [DONE] * len(names)
         groups: dict[int, Group] = {}
         count = self.partitions.count
         for position, text in enumerate(names):
@@ -89,5 +91,5 @@ def tell_all(outcomes: list[Outcome], group: Group, outcome: Outcome) -> None:
 
 
 def done(outcomes: Sequence[Outcome]) -> int:
-    """How many were carried out."""
-    return sum(outcome.status < 400 for outcome in outcomes)
+    """How many were carried out; a repeated send is not."""
+    return len([one for one in outcomes if one.status < 400 and not one.duplicate])

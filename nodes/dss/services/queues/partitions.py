@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -62,6 +62,11 @@ AnswerFuture = asyncio.Future[Answers]
 _encode = msgspec.msgpack.Encoder().encode
 _decode_command = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
 _decode_answer = msgspec.msgpack.Decoder(tuple[int, Any]).decode
+
+
+async def all_of(asked: Sequence[Awaitable[Answers]]) -> list[Answers]:
+    """Side by side. Mostly there is one, which then costs no turn of the loop."""
+    return [await asked[0]] if len(asked) == 1 else await asyncio.gather(*asked)
 
 
 class _ReplySink:

@@ -12,6 +12,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import repeat
 from random import getrandbits
 from typing import Any, Final, Protocol, TypeVar
 
@@ -227,6 +228,9 @@ class Receiver:
         takes = self._take(ask)
         if not takes:
             return []
+        if len(takes) == 1:
+            taken = partial(_taken_from, takes[0][0])
+            return taken(await self._unless_gone(ask.queue, takes[0][1], taken))
         partitions = [partition for partition, _ in takes]
         answers = asyncio.gather(*(future for _, future in takes))
         return _taken(
@@ -413,9 +417,16 @@ def _of_bytes(body: bytes) -> list[Taken]:
 
 def _taken(partitions: list[int], answers: list[Answers]) -> list[Taken]:
     """Those that failed gave nothing: what they may lease yet is given back (Receive.mark)."""
-    return [
-        Taken(partition, delivered)
-        for partition, (status, body) in zip(partitions, answers, strict=True)
-        if status < 400
-        for delivered in (as_kind(Delivered, one) for one in body)
-    ]
+    taken: list[Taken] = []
+    for partition, answer in zip(partitions, answers, strict=True):
+        taken += _taken_from(partition, answer)
+    return taken
+
+
+def _taken_from(partition: int, answer: Answers) -> list[Taken]:
+    status, body = answer
+    if status >= 400 or not body:
+        return []
+    if not isinstance(body[0], Delivered):  # it came over a link
+        body = msgspec.convert(body, list[Delivered])
+    return list(map(Taken, repeat(partition), body))

@@ -24,7 +24,7 @@ from dss.core.meta.commands import QueueEntry
 from dss.core.queueing import views
 from dss.core.queueing.commands import Message, Planned, Send, SendPlanned, Sent, SentPlanned
 from dss.services.queues.base import Outcome
-from dss.services.queues.partitions import Answers, Partitions
+from dss.services.queues.partitions import Answers, Partitions, all_of
 from dss.services.queues.receiver import Receiver, as_kind
 from dss.services.queues.registry import Registry
 from dss.services.queues.repairs import configure
@@ -35,7 +35,7 @@ SEND_ATTEMPTS: Final = 3
 """Of a send to a partition that has to be told of the queue first, or has no leader."""
 
 AnyMessage = Message | Planned
-Group = tuple[int, list[int]]
+Group = tuple[int, Sequence[int]]
 """A partition, and the positions of its messages."""
 
 
@@ -57,22 +57,27 @@ class Sender:
         """
         _check_order(entry, messages)
         self._check_length(entry, messages)
-        groups: dict[int, list[int]] = {}
-        for position, message in enumerate(messages):
-            name = _bound_by(message)
-            partition = -1 if name is None else self._partitions.of(entry.name, name)
-            groups.setdefault(partition, []).append(position)
-        if -1 in groups:
-            free = groups.pop(-1)
-            groups.setdefault(self._sticky_partition(len(free)), []).extend(free)
         outcomes: list[Outcome] = [Outcome(500)] * len(messages)
-        pending = list(groups.items())
+        pending = self._groups(entry.name, messages)
         for _ in range(SEND_ATTEMPTS):
             pending = await self._round(entry, messages, pending, outcomes)
             if not pending:
                 break
             entry = await self._registry.get(entry.name)
         return outcomes
+
+    def _groups(self, queue: str, messages: Sequence[AnyMessage]) -> list[Group]:
+        names = [one.key if type(one) is Message else _bound_by(one) for one in messages]
+        if names and names.count(None) == len(names):
+            return [(self._sticky_partition(len(names)), range(len(names)))]
+        groups: dict[int, list[int]] = {}
+        for position, name in enumerate(names):
+            partition = -1 if name is None else self._partitions.of(queue, name)
+            groups.setdefault(partition, []).append(position)
+        if -1 in groups:
+            free = groups.pop(-1)
+            groups.setdefault(self._sticky_partition(len(free)), []).extend(free)
+        return list(groups.items())
 
     async def _round(
         self,
@@ -83,11 +88,11 @@ class Sender:
     ) -> list[Group]:
         """Send each group to its partition; the groups that another round may help."""
         commands = [_command(entry, [messages[p] for p in positions]) for _, positions in groups]
-        answers = await asyncio.gather(
-            *(
+        answers = await all_of(
+            [
                 self._submit(entry, partition, command)
                 for (partition, _), command in zip(groups, commands, strict=True)
-            )
+            ]
         )
         again: list[Group] = []
         for (partition, positions), command, (status, body) in zip(
@@ -95,9 +100,10 @@ class Sender:
         ):
             if status < 400:
                 sequences, duplicates = _sent(command, body)
-                for offset, position in enumerate(positions):
-                    place = (partition, sequences[offset])
-                    outcomes[position] = Outcome(status, place, offset in duplicates)
+                for position, sequence in zip(positions, sequences, strict=True):
+                    outcomes[position] = Outcome(status, (partition, sequence))
+                for at in duplicates:
+                    outcomes[positions[at]] = Outcome(status, (partition, sequences[at]), True)
                 continue
             for position in positions:
                 outcomes[position] = Outcome(status, body)
@@ -128,7 +134,7 @@ class Sender:
             and partition in self._partitions.led
             and not (settings.ordered or settings.paused)
         ):
-            visible = sum(not message.delay_ms for message in command.messages)
+            visible = [message.delay_ms for message in command.messages].count(0)
             if visible:
                 return self._receiver.propose(entry.name, partition, visible, submit)
         return submit()
@@ -196,7 +202,7 @@ def _bound_by(message: AnyMessage) -> str | None:
 
 
 def _command(entry: QueueEntry, messages: Sequence[AnyMessage]) -> Send | SendPlanned:
-    plain = tuple(message for message in messages if isinstance(message, Message))
+    plain = tuple([message for message in messages if type(message) is Message])
     if len(plain) == len(messages):
         return Send(entry.name, entry.incarnation, plain)
     return SendPlanned(entry.name, entry.incarnation, tuple(_planned(each) for each in messages))

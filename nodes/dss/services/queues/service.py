@@ -132,8 +132,7 @@ class QueueService(Settlements, Sweeps):
         entry = await self._registry.get(queue)
         self._upkeep.used(entry)
         outcomes = await self._sender.send(entry, messages)
-        duplicates = sum(outcome.duplicate for outcome in outcomes)
-        self._count(queue).sent += done(outcomes) - duplicates
+        self._count(queue).sent += done(outcomes)
         return outcomes
 
     # --- receiving ----------------------------------------------------------------------
@@ -159,7 +158,7 @@ class QueueService(Settlements, Sweeps):
         if taken:
             counts = self._count(queue)
             counts.received += len(taken)
-            counts.redelivered += sum(one.delivered.deliveries > 1 for one in taken)
+            counts.redelivered += len([one for one in taken if one.delivered.deliveries > 1])
         return taken
 
     def give_back(self, queue: str, taken: Sequence[Taken]) -> None:

@@ -5,19 +5,33 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import groupby
+from operator import itemgetter
 from typing import Final
 
 from dss.base.limits import VISIBILITY_MS_MAX
-from dss.core.queueing.commands import Ack, Extend, Fail, Nack, Reject, Settled, parse_receipt
-from dss.services.queues.base import Outcome, QueueBase, done, tell_all
-from dss.services.queues.partitions import Answers
+from dss.core.queueing.commands import (
+    Ack,
+    Extend,
+    Fail,
+    Nack,
+    Reject,
+    Settled,
+    parse_receipt,
+    plain_receipts,
+)
+from dss.services.queues.base import DONE, Outcome, QueueBase, done
+from dss.services.queues.partitions import Answers, all_of
 from dss.services.queues.receiver import as_kind
 
 Some = tuple[tuple[int, int], ...]
 """Deliveries of one partition."""
+_Share = tuple[list[tuple[int, int]], list[int]]
+"""The same, and the position of each in the request."""
 
+_PARTITION: Final = itemgetter(0)
+_DELIVERY: Final = itemgetter(1, 2)
 _STALE: Final = Outcome(
     409,
     {
@@ -91,17 +105,31 @@ class Settlements(QueueBase):
         settle: Callable[[int, Some], Awaitable[Answers]],
     ) -> list[Outcome]:
         await self._use(queue)
-        outcomes, groups = self._grouped(receipts, parse_receipt)
-        answers = await asyncio.gather(
-            *(
-                settle(partition, tuple((at, number) for _, (at, number) in group))
-                for partition, group in groups.items()
-            )
-        )
-        for group, (status, body) in zip(groups.values(), answers, strict=True):
+        outcomes, shares = self._shares(receipts)
+        answers = await all_of([settle(p, tuple(some)) for p, (some, _) in shares.items()])
+        for (_, positions), (status, body) in zip(shares.values(), answers, strict=True):
             if status >= 400:
-                tell_all(outcomes, group, Outcome(status, body))
+                for position in positions:
+                    outcomes[position] = Outcome(status, body)
                 continue
             for offset in as_kind(Settled, body).stale:
-                outcomes[group[offset][0]] = _STALE
+                outcomes[positions[offset]] = _STALE
         return outcomes
+
+    def _shares(self, receipts: Sequence[str]) -> tuple[list[Outcome], dict[int, _Share]]:
+        """As `_grouped`. Receipts mostly come as they were given: all good, and in long runs."""
+        shares: dict[int, _Share] = {}
+        at = 0
+        for partition, run in groupby(plain_receipts(receipts) or (), _PARTITION):
+            deliveries, positions = shares.setdefault(partition, ([], []))
+            some = list(map(_DELIVERY, run))
+            deliveries += some
+            positions += range(at, at + len(some))
+            at += len(some)
+        if shares and max(shares) < self.partitions.count:
+            return [DONE] * at, shares
+        outcomes, groups = self._grouped(receipts, parse_receipt)
+        return outcomes, {
+            partition: ([(one[0], one[1]) for _, one in group], [place for place, _ in group])
+            for partition, group in groups.items()
+        }

@@ -1,0 +1,38 @@
+"""`python bench/echo.py PORT`: a server that says back what it hears, and who asks it.
+
+No protocol and no work: what a round trip between two event loops costs by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from typing import cast
+
+import uvloop
+
+
+class Asker(asyncio.Protocol):
+    """Set `answer` before each write."""
+
+    answer: asyncio.Future[bytes]
+
+    def data_received(self, data: bytes) -> None:
+        self.answer.set_result(data)
+
+
+class _Echo(asyncio.Protocol):
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._write = cast(asyncio.Transport, transport).write
+
+    def data_received(self, data: bytes) -> None:
+        self._write(data)
+
+
+async def serve(port: int) -> None:
+    server = await asyncio.get_running_loop().create_server(_Echo, "127.0.0.1", port)
+    await server.serve_forever()
+
+
+if __name__ == "__main__":
+    uvloop.run(serve(int(sys.argv[1])))
