@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from bench.cluster import Cluster
@@ -43,22 +44,24 @@ class Client:
         self._connection = connect(address)
 
     async def open(self) -> None:
-        self._client = await self._connection
+        self._queue = cache((await self._connection).queue)
 
     async def send(self, queue: str, body: bytes) -> None:
         while True:
-            with suppress(Indeterminate):  # a second copy does no harm here
-                await self._client.queue(queue).send(body)
-                return
+            try:
+                await self._queue(queue).send(body)
+            except Indeterminate:  # a second copy does no harm here
+                continue
+            return
 
     async def send_batch(self, queue: str, bodies: Sequence[bytes]) -> None:
         while True:
             with suppress(Indeterminate):
-                await self._client.queue(queue).send_many(bodies)
+                await self._queue(queue).send_many(bodies)
                 return
 
     async def consume(self, load: Load, done: Done) -> None:
-        queue = self._client.queue(load.queue)
+        queue = self._queue(load.queue)
         if load.batch > 1:
             at_once = range(load.in_flight // load.batch)  # as many as the peers' consumers have
             await asyncio.gather(*(_batches(queue, load.batch, done) for _ in at_once))
@@ -70,5 +73,5 @@ async def _batches(queue: Queue, batch: int, done: Done) -> None:
     while True:
         messages = await queue.receive(batch, wait=WAIT_S)
         if messages:
+            done([message.data for message in messages])  # as the peers: when the ack leaves
             await queue.ack(*messages)
-            done([message.data for message in messages])

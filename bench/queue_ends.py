@@ -12,10 +12,12 @@ import asyncio
 import importlib
 import json
 import os
+import struct
 import sys
 import time
 import traceback
 from array import array
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Protocol
@@ -25,6 +27,7 @@ import uvloop
 from bench.measure import Round, summary
 
 BODY_BYTES = 100
+_BODY = struct.Struct(f"<Q{BODY_BYTES - 8}x")
 WARM_UP_S = 0.5
 LEFT_S = 60.0
 """How long the messages in flight may take to arrive once nothing more is sent."""
@@ -81,7 +84,7 @@ class Room:
 
 def new_body() -> bytes:
     """Says when it was made; the clock is the same in all processes."""
-    return str(time.monotonic_ns()).encode().ljust(BODY_BYTES)
+    return _BODY.pack(time.monotonic_ns())
 
 
 class Consumer:
@@ -91,6 +94,8 @@ class Consumer:
         self._client = client
         self._pipe = pipe
         self._work: asyncio.Task[None] | None = None
+        self._loop = asyncio.get_running_loop()
+        self._bodies: list[bytes] = []
 
     async def consume(self, **load: Any) -> None:
         self._work = asyncio.create_task(self._client.consume(Load(**load), self._done))
@@ -102,8 +107,15 @@ class Consumer:
             await asyncio.wait([self._work], timeout=1.0)
 
     def _done(self, bodies: Sequence[bytes]) -> None:
+        """The producer hears of all in one write, when this turn of the loop is over."""
+        if not self._bodies:
+            self._loop.call_soon(self._tell)
+        self._bodies += bodies
+
+    def _tell(self) -> None:
         now_ns = time.monotonic_ns()
-        took_us = array("I", [(now_ns - int(body)) // 1_000 for body in bodies])
+        bodies, self._bodies = self._bodies, []
+        took_us = array("I", [(now_ns - _BODY.unpack(body)[0]) // 1_000 for body in bodies])
         os.write(self._pipe, took_us.tobytes())
 
 
@@ -143,30 +155,36 @@ class Producer:
 
     async def _measure(self, load: Load, seconds: float) -> Round:
         slots = load.in_flight // load.batch
-        free = asyncio.Semaphore(slots)
-        part = 0
+        loop = asyncio.get_running_loop()
+        # Not asyncio's Semaphore, whose every release looks at all that it has woken.
+        waiting: deque[asyncio.Future[None]] = deque()
+        room = load.in_flight
 
         def came(count: int) -> None:
-            nonlocal part
-            part += count
-            for _ in range(part // load.batch):
-                free.release()
-            part %= load.batch
+            nonlocal room
+            room += count
+            while waiting and room >= load.batch:
+                room -= load.batch
+                waiting.popleft().set_result(None)
 
         self._came = came
         self._count = 0
         until = time.perf_counter() + WARM_UP_S + seconds
 
         async def send() -> None:
+            nonlocal room
             while True:
-                await free.acquire()
+                if room >= load.batch:
+                    room -= load.batch
+                else:
+                    waiting.append(loop.create_future())
+                    await waiting[-1]
                 if time.perf_counter() > until:
                     return
                 if load.batch == 1:
                     await self._client.send(load.queue, new_body())
                 else:
-                    bodies = [new_body() for _ in range(load.batch)]
-                    await self._client.send_batch(load.queue, bodies)
+                    await self._client.send_batch(load.queue, [new_body()] * load.batch)
 
         async with asyncio.TaskGroup() as group:
             sending = [group.create_task(send()) for _ in range(slots)]

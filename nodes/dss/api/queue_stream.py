@@ -218,6 +218,8 @@ class QueueStream(StreamCalls):
     def taken(self) -> None:
         batches, self._batches = self._batches, {}
         for key, batch in batches.items():
+            if key[0] == "ack" and _goes_on(batches):
+                key = ("ack", key[1], (False,))
             self._begin(key, batch.parts)
 
     def _begin(self, key: _Key, parts: list[_Part]) -> None:
@@ -329,6 +331,19 @@ def stream_route(service: QueueService) -> Route:
         status=101,
         errors=(400, 503),
         summary="WebSocket: msgpack arrays of [request_id, op, args] and answers",
+    )
+
+
+def _goes_on(batches: Mapping[_Key, _Batch]) -> bool:
+    """Whether a message is one ack, and then one receive that waits at the same queue: what a
+    consumer says that does not wait for the ack's answer."""
+    if len(batches) != 2:
+        return False
+    (first, acks), (second, receives) = batches.items()
+    return (
+        second[:2] == ("receive", first[1])
+        and len(acks.parts) == len(receives.parts) == 1
+        and receives.parts[0].wait_ms > 0
     )
 
 

@@ -200,6 +200,11 @@ class QueueMachine(Sends, Receives, Endings):
         return -found.urgent[0][0]
 
     @property
+    def messages_held(self) -> int:
+        """Of all queues, dead letters included."""
+        return self._messages
+
+    @property
     def bytes_held(self) -> int:
         """The bodies of all messages and dead letters."""
         return self._bytes

@@ -38,6 +38,7 @@ from dss.engine.ports import Consensus, Seeds
 from dss.observe.logs import unexpected
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.repairs import configure, repairs
+from dss.services.queues.rides import Rides
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Peer, Transport
 from dss.transport.reach import ask_reach, told_reach
@@ -122,6 +123,7 @@ class Partitions:
         """Those of them that this node leads, in order."""
         self.prioritized: dict[str, None] = {}
         """The queues that have or had messages with a priority."""
+        self.rides = Rides()
         self._opened = False
         self._filled = False
         """Whether all partitions that should be here have been, since this process began."""
@@ -232,7 +234,8 @@ class Partitions:
 
         The future never fails: errors are answers, as consensus gives them.
         """
-        if partition in self.machines and not self._has_lost(partition):
+        if partition in self.led or (partition in self.machines and not self._has_lost(partition)):
+            self.rides.leave()
             return asyncio.ensure_future(self._consensus.call(partition_group(partition), command))
         return asyncio.ensure_future(self._elsewhere(partition, command))
 

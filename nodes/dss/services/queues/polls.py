@@ -82,7 +82,7 @@ class Polls:
 
     def __init__(self, transport: Transport, others: Callable[[], list[str]]) -> None:
         self._transport = transport
-        self._others = others
+        self.others = others
         self._polls: dict[str, dict[Poll, None]] = {}
         self._count = 0
         self._told_s: dict[str, float] = {}
@@ -100,6 +100,10 @@ class Polls:
     def waiting(self) -> int:
         """Long polls under way on this node."""
         return self._count
+
+    def anybody(self, queue: str) -> bool:
+        """Whether somebody may wait for messages of `queue`, here or on another node."""
+        return queue in self._polls or queue in self._interests
 
     def told_s(self, queue: str) -> float | None:
         """When the others were last told that this node has polls of `queue`; None: they hint no
@@ -132,7 +136,7 @@ class Polls:
         self._count += 1
         if loop.time() - self._told_s.get(queue, -INTEREST_EVERY_S) >= INTEREST_EVERY_S:
             self._told_s[queue] = loop.time()
-            self._tell(queue, self._others())
+            self._tell(queue, self.others())
         if self._timer is None:
             self._timer = loop.call_later(LOOK_ANYWAY_S, self._look_anyway)
         return poll
@@ -205,7 +209,7 @@ class Polls:
 
     def _on_interest(self, peer: Peer, body: bytes) -> None:
         interest = _decode_interest(body)
-        if peer.node_id not in self._others():
+        if peer.node_id not in self.others():
             return
         if interest.on:
             self.interested(peer.node_id, interest.queue)
@@ -223,7 +227,7 @@ class Polls:
             self._transport.cast(peer.node_id, INTEREST, _encode(Interest(hint.queue, False)))
 
     def _on_link(self, node_id: str, up: bool, reason: str) -> None:
-        if not up or node_id not in self._others():
+        if not up or node_id not in self.others():
             return
         for queue in list(self._polls):
             self._tell(queue, [node_id])

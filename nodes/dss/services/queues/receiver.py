@@ -278,11 +278,12 @@ class Receiver:
 
     def became_ready(self, queue: str, partition: int) -> None:
         """A message is visible in `partition`, which this node leads: wake who waits for it."""
-        count = self._available(partition, queue)
-        if count > 0:
+        if self._polls.anybody(queue) and (count := self._available(partition, queue)) > 0:
             self._polls.ready(queue, count)
 
     def _pass_on(self, queue: str) -> None:
+        if not self._polls.anybody(queue):
+            return
         count = sum(max(0, self._available(p, queue)) for p in self._partitions.led)
         if count:
             self._polls.ready(queue, count)
@@ -295,6 +296,8 @@ class Receiver:
         Raises:
             Unavailable: this node leads nothing and nobody answered.
         """
+        if ask.interested and hinted is None and self._all_will_hint(ask.queue):
+            return []
         answered = bool(self._partitions.led)
         for node in self._order(ask.queue, hinted):
             if ask.interested and node != hinted and self._will_hint(ask.queue, node):
@@ -351,6 +354,11 @@ class Receiver:
         times_s = empty_s or {}
         nodes.sort(key=lambda node: (node != hinted, times_s.get(node, old_s) > old_s))
         return nodes
+
+    def _all_will_hint(self, queue: str) -> bool:
+        """Then it need not be found out which of them lead something."""
+        others = self._polls.others()
+        return bool(others) and all(self._will_hint(queue, node) for node in others)
 
     def _will_hint(self, queue: str, node: str) -> bool:
         """`node` knew that this one waits for messages, and had none a moment ago."""

@@ -2,8 +2,8 @@
 
 A message with a key goes to partition BLAKE2b-64(queue NUL key) mod P, so one key's messages keep
 their order; one with a `dedup_id` alone goes by that, so that its repeat meets it. The others go to
-a sticky partition, one this node leads when there is any, which changes after STICKY_MESSAGES: a
-batch of them is one command in one partition.
+a sticky partition, one this node leads when there is any, which changes after STICKY_MESSAGES
+unless it is nearly empty: a batch of them is one command in one partition.
 
 Retries: a send that was answered 503 did nothing and may be repeated. After 504 (`indeterminate`)
 the messages may be there: a repeat adds them twice, unless they have a `dedup_id`.
@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import DssError, Invalid, RemoteError
-from dss.base.limits import QUEUE_LENGTH_MAX
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUE_LENGTH_MAX
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing import views
 from dss.core.queueing.commands import Message, Planned, Send, SendPlanned, Sent, SentPlanned
@@ -31,6 +31,9 @@ from dss.services.queues.repairs import configure
 
 STICKY_MESSAGES: Final = 100
 """Messages without a key that go to one partition before the next one's turn."""
+DRAINED_MESSAGES: Final = 2 * BATCH_ITEMS_MAX
+DRAINED_BYTES: Final = BODY_BYTES_MAX
+"""A partition that holds less than both keeps its turn."""
 SEND_ATTEMPTS: Final = 3
 """Of a send to a partition that has to be told of the queue first, or has no leader."""
 
@@ -120,7 +123,7 @@ class Sender:
                         outcomes[position] = Outcome(error.status, error.body())
             elif status == 503 and all(_bound_by(messages[p]) is None for p in positions):
                 # Nothing was done, and nothing binds these messages to that partition.
-                self._sticky_left = 0
+                self._move_on()
                 again.append((self._sticky_partition(len(positions)), positions))
         return again
 
@@ -142,15 +145,30 @@ class Sender:
     def _sticky_partition(self, count: int) -> int:
         """Where `count` messages that nothing binds go now."""
         led = self._partitions.led
-        if self._sticky_left <= 0 or (led and self._sticky not in led):
-            everywhere = range(self._partitions.count)
-            reachable = [p for p in everywhere if self._partitions.leader(p) is not None]
-            candidates: Sequence[int] = led or reachable or everywhere
-            later = [partition for partition in candidates if partition > self._sticky]
-            self._sticky = (later or candidates)[0]
-            self._sticky_left = STICKY_MESSAGES
+        if (led and self._sticky not in led) or (self._sticky_left <= 0 and not self._is_drained()):
+            self._move_on()
         self._sticky_left -= count
         return self._sticky
+
+    def _move_on(self) -> None:
+        partitions = self._partitions
+        everywhere = range(partitions.count)
+        candidates: Sequence[int] = (
+            partitions.led
+            or [p for p in everywhere if partitions.leader(p) is not None]
+            or everywhere
+        )
+        later = [partition for partition in candidates if partition > self._sticky]
+        self._sticky = (later or candidates)[0]
+        self._sticky_left = STICKY_MESSAGES
+
+    def _is_drained(self) -> bool:
+        """Whether consumers keep up with the sticky partition. There is nothing to spread then,
+        and each further group that is awake costs writes and heartbeats of its own."""
+        if self._sticky not in self._partitions.led:
+            return False
+        machine = self._partitions.machines[self._sticky]
+        return machine.messages_held < DRAINED_MESSAGES and machine.bytes_held < DRAINED_BYTES
 
     def _check_length(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> None:
         """Refuse beyond `max_length`, by what this node's replicas hold. Repeats need no room.

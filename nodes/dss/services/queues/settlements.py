@@ -45,9 +45,18 @@ _STALE: Final = Outcome(
 class Settlements(QueueBase):
     """See the module."""
 
-    async def ack(self, queue: str, receipts: Sequence[str]) -> list[Outcome]:
-        """Messages are done."""
-        outcomes = await self._submit(queue, receipts, lambda some: Ack(queue, some))
+    async def ack(self, queue: str, receipts: Sequence[str], hurry: bool = True) -> list[Outcome]:
+        """Messages are done.
+
+        Args:
+            hurry: False: its consumer goes on meanwhile, so it may wait for a ride (rides.py). Not
+                in an ordered queue, where the next message of a key waits for it.
+        """
+        submit = self.partitions.submit
+        rides = not hurry and not (await self._registry.get(queue)).settings.ordered
+        outcomes = await self._settle(
+            queue, receipts, lambda p, some: submit(p, Ack(queue, some)), rides
+        )
         self._count(queue).acked += done(outcomes)
         return outcomes
 
@@ -93,7 +102,7 @@ class Settlements(QueueBase):
         return outcomes
 
     async def _submit(
-        self, queue: str, receipts: Sequence[str], command: Callable[[Some], Ack | Extend | Reject]
+        self, queue: str, receipts: Sequence[str], command: Callable[[Some], Extend | Reject]
     ) -> list[Outcome]:
         submit = self.partitions.submit
         return await self._settle(queue, receipts, lambda p, some: submit(p, command(some)))
@@ -103,9 +112,12 @@ class Settlements(QueueBase):
         queue: str,
         receipts: Sequence[str],
         settle: Callable[[int, Some], Awaitable[Answers]],
+        rides: bool = False,
     ) -> list[Outcome]:
         await self._use(queue)
         outcomes, shares = self._shares(receipts)
+        if rides and all(partition in self.partitions.led for partition in shares):
+            await self.partitions.rides.next()
         answers = await all_of([settle(p, tuple(some)) for p, (some, _) in shares.items()])
         for (_, positions), (status, body) in zip(shares.values(), answers, strict=True):
             if status >= 400:
