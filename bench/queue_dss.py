@@ -72,6 +72,5 @@ class Client:
 async def _batches(queue: Queue, batch: int, done: Done) -> None:
     while True:
         messages = await queue.receive(batch, wait=WAIT_S)
-        if messages:
-            done([message.data for message in messages])  # as the peers: when the ack leaves
-            await queue.ack(*messages)
+        done([message.data for message in messages])  # as the peers: when the ack leaves
+        await queue.ack(*messages)

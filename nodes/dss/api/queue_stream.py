@@ -28,7 +28,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.api import queue_calls
+from dss.api import queue_brief, queue_calls
 from dss.api.problem import check_name, wrong_field
 from dss.api.queue_calls import CALLS, NoArgs
 from dss.api.queue_shapes import BatchResults, receipts_of, sent, settled
@@ -100,6 +100,10 @@ class QueueStream(StreamCalls):
     def __init__(self, service: QueueService, connection: StreamConnection) -> None:
         super().__init__(connection)
         self._service = service
+        brief = connection.brief
+        self._sent = queue_brief.sent if brief else sent
+        self._settled = queue_brief.settled if brief else settled
+        self._received = queue_brief.received if brief else received
         self._batches: dict[_Key, _Batch] = {}
         self._looking: dict[int, bool] = {}
         """Receives that do not wait by themselves yet: whether they have been cancelled."""
@@ -238,26 +242,28 @@ class QueueStream(StreamCalls):
         """Where a queue is too full for all, or does not allow one of them, each tries alone."""
         refused = []
         try:
-            outcomes = await self._send_batch(queue, [m for part in parts for m in part.items])
+            outcomes = await self._send_batch(queue, _items(parts))
         except Invalid:  # nothing was sent
             if len(parts) == 1:
                 raise
             refused = parts
         else:
+            if len(outcomes) == len(parts):  # each gets an outcome of its own anyway
+                outcomes = list(outcomes)
             for part, own in _shares(parts, outcomes):
                 if own[0].status >= 400 and len(parts) > 1 and _found_no_room(own):
                     refused.append(part)
                 else:
-                    self.finish(part.request_id, *sent(own, part.single))
+                    self.finish(part.request_id, *self._sent(own, part.single))
         for part in refused:  # one after another: the length is checked before each
             try:
                 outcomes = await self._send_batch(queue, part.items)
             except Invalid as error:
                 self.finish(part.request_id, error.status, error.body())
             else:
-                self.finish(part.request_id, *sent(outcomes, part.single))
+                self.finish(part.request_id, *self._sent(outcomes, part.single))
 
-    async def _send_batch(self, queue: str, messages: Sequence[AnyMessage]) -> list[Outcome]:
+    async def _send_batch(self, queue: str, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
         try:
             return await self._service.send(queue, messages)
         except RemoteError as error:
@@ -270,9 +276,9 @@ class QueueStream(StreamCalls):
     ) -> None:
         """The op is called as the service's method."""
         settle: Callable[..., Awaitable[list[Outcome]]] = getattr(self._service, op)
-        outcomes = await settle(queue, [receipt for part in parts for receipt in part.items], *more)
+        outcomes = await settle(queue, _items(parts), *more)
         for part, own in _shares(parts, outcomes):
-            self.finish(part.request_id, *settled(own, part.single))
+            self.finish(part.request_id, *self._settled(own, part.single))
 
     async def _run_receive(self, queue: str, visibility_ms: int | None, parts: list[_Part]) -> None:
         """Several take what there is together, in their order; who goes empty waits by itself."""
@@ -319,7 +325,7 @@ class QueueStream(StreamCalls):
         self._finish_receive(part, taken)
 
     def _finish_receive(self, part: _Part, taken: Sequence[Taken]) -> None:
-        self.finish(part.request_id, 200, received(taken))
+        self.finish(part.request_id, 200, self._received(taken))
 
 
 def stream_route(service: QueueService) -> Route:
@@ -345,6 +351,13 @@ def _goes_on(batches: Mapping[_Key, _Batch]) -> bool:
         and len(acks.parts) == len(receives.parts) == 1
         and receives.parts[0].wait_ms > 0
     )
+
+
+def _items(parts: Sequence[_Part]) -> list[Any]:
+    items: list[Any] = []
+    for part in parts:
+        items += part.items
+    return items
 
 
 def _found_no_room(outcomes: Sequence[Outcome]) -> bool:

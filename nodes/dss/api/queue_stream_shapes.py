@@ -23,7 +23,7 @@ from dss.api.queue_shapes import (
 )
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
-from dss.core.queueing.commands import Message
+from dss.core.queueing.commands import Message, message_id, receipt
 from dss.services.queues.receiver import Taken
 from dss.services.queues.sender import AnyMessage
 
@@ -149,11 +149,10 @@ def received(taken: Sequence[Taken]) -> StreamReceivedMessages:
     for each in taken:
         one = each.delivered
         deliveries = one.deliveries
-        name = f"{each.partition}-{one.sequence}"  # as `message_id` and `receipt`, without calls
         messages.append(
             StreamReceived(
-                name,
-                f"{name}-1" if deliveries == 1 else f"{name}-{deliveries}",
+                message_id(each.partition, one.sequence),
+                receipt(each.partition, one.sequence, deliveries),
                 deliveries,
                 deliveries > 1,
                 one.tries or deliveries,

@@ -23,6 +23,7 @@ import msgspec
 from aiohttp import web
 
 from dss.api.websocket_handshake import upgrade
+from dss.base.brief import ANSWERS_HEADER, BRIEF
 from dss.base.errors import DssError, Indeterminate, Invalid
 from dss.base.limits import (
     STREAM_CLOSE_S,
@@ -70,7 +71,7 @@ class StreamConnection:
     message nor a flush costs a task or an await.
     """
 
-    __slots__ = ("__weakref__", "_answers", "_end", "_open", "_submit", "app", "leaving")
+    __slots__ = ("__weakref__", "_answers", "_end", "_open", "_submit", "app", "brief", "leaving")
 
     def __init__(self, app: web.Application, transport: asyncio.Transport) -> None:
         self.app = app
@@ -85,6 +86,8 @@ class StreamConnection:
         self._submit: Callable[[bytes], None] | None = None
         self._open: dict[int, None] = {}
         self._answers: list[_Answer] = []
+        self.brief = False
+        """Its client reads the brief forms of answers."""
         self.leaving = False
         """Nothing more is taken: what comes is left unanswered."""
 
@@ -248,6 +251,7 @@ def session_handler(begin: Callable[[StreamConnection], StreamSession]) -> Handl
         if transport is None:  # gone during the handshake
             return response
         connection = StreamConnection(request.app, transport)
+        connection.brief = request.headers.get(ANSWERS_HEADER) == BRIEF
         _connections.add(connection)
         session = begin(connection)
         try:

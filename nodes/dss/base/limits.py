@@ -70,7 +70,8 @@ APPLY_STEP_BYTES: Final = 128 * KIB
 """Payload that a group applies in one go, a whole entry at least: about 1,000 small messages, which
 can be one command. A node that replays a long log hears its peers meanwhile."""
 LOG_TAIL_ENTRIES: Final = 1_000
-"""Entries kept behind a snapshot, so that a follower a little behind needs no snapshot."""
+LOG_TAIL_BYTES: Final = INFLIGHT_BYTES_MAX
+"""At most so much is kept behind a snapshot, so that a follower a little behind needs none."""
 SNAPSHOT_CHUNK_BYTES: Final = 512 * KIB
 """One piece of a snapshot on the wire: small enough not to delay heartbeats."""
 SNAPSHOT_EVERY_ENTRIES: Final = 50_000

@@ -10,6 +10,7 @@ import asyncio
 import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
@@ -24,6 +25,7 @@ from dss.client.operations import QUEUE
 
 Ask = Callable[[str, dict[str, Any]], Awaitable[Any]]
 """ask(op, args): the answer's body."""
+_ERROR: Final = attrgetter("error")
 _ITEM: Final = re.compile(r"\w+\[[^\]]*\]")
 
 
@@ -96,6 +98,8 @@ async def one_batch(
 ) -> list[Result]:
     """`each`, where one request has room for all, and what it raises is for the caller."""
     body = await ask(op, {field: args, **more})
+    if "done" in body:
+        return _all_done(items, body)
     found = body.get("results", ())
     good = [
         Result(item, None, one.get("id"), one.get("duplicate", False))
@@ -105,6 +109,14 @@ async def one_batch(
     if len(good) == len(items):  # mostly so
         return good
     return await _complete(ask, op, field, items, args, more, body)
+
+
+def _all_done(items: Sequence[Any], body: dict[str, Any]) -> list[Result]:
+    """Of a brief answer."""
+    if "first" not in body:
+        return list(map(Result, items))
+    prefix, first = f"{body['partition']}-", body["first"]
+    return [Result(item, None, f"{prefix}{at}") for at, item in enumerate(items, first)]
 
 
 async def _complete(
@@ -147,6 +159,10 @@ async def _complete(
             for at in left:
                 results[at] = Result(items[at], unknown.get(at, refusal))
             return results
+        if "done" in body:
+            for at, result in zip(left, _all_done([items[at] for at in left], body), strict=True):
+                results[at] = result
+            return results
 
 
 def _again(op: str, error: DssError | None, args: Any) -> bool:
@@ -163,7 +179,7 @@ def _on_repeat(op: str, found: dict[str, Any]) -> dict[str, Any]:
 
 def checked(results: list[Result], check: bool) -> list[Result]:
     """Raises the first refusal if `check`; its `extra["failed"]` has the places of all."""
-    if not check:
+    if not check or not any(map(_ERROR, results)):
         return results
     failed = [at for at, result in enumerate(results) if result.error is not None]
     if failed:

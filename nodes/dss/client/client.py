@@ -277,6 +277,7 @@ class Connection:
                     path=path,
                     role=role,
                     message_requests=together,
+                    brief=operations is QUEUE,
                 )
                 return Calls(role, operations, stream, requests, affinity)
 

@@ -83,38 +83,81 @@ class DeadLetter(_Content, frozen=True, kw_only=True):
     priority: int = 0
 
 
-_MESSAGES: Final = list[Message]
+class _Packed(msgspec.Struct, array_like=True, gc=False):
+    """A message in a brief answer."""
+
+    sequence: int
+    deliveries: int
+    body: bytes
+    is_bytes: bool
+    headers: dict[str, str] | None
+    key: str | None
+    tries: int
+    token: int
 
 
-def messages_of(found: list[dict[str, Any]]) -> list[Message]:
-    """Received messages as the stream or HTTP carries them."""
-    for one in found:
-        if "body_bytes" not in one or "tries" not in one:
-            _decoded(one)
-    return msgspec.convert(found, _MESSAGES)
+class _From(msgspec.Struct, array_like=True, gc=False):
+    partition: int
+    message: _Packed
+
+
+_unpack: Final = msgspec.msgpack.Decoder(list[_From]).decode
+
+
+def messages_of(answer: dict[str, Any]) -> list[Message]:
+    """Those of a receive's answer, as the stream or HTTP carries it."""
+    if "packed" not in answer:
+        return [msgspec.convert(_decoded(one), Message) for one in answer["messages"]]
+    messages = []
+    partition, prefix = -1, ""
+    for each in _unpack(answer["packed"]):
+        if each.partition != partition:
+            partition, prefix = each.partition, f"{each.partition}-"
+        one = each.message
+        name, deliveries = f"{prefix}{one.sequence}", one.deliveries
+        body, body_bytes = (None, one.body) if one.is_bytes else _json_body(one.body)
+        messages.append(
+            Message(
+                id=name,
+                body=body,
+                body_bytes=body_bytes,
+                headers=one.headers or {},
+                key=one.key,
+                deliveries=deliveries,
+                tries=one.tries or deliveries,
+                receipt=name + "-1" if deliveries == 1 else f"{name}-{deliveries}",
+                token=one.token or None,
+            )
+        )
+    return messages
 
 
 def peeked_of(found: dict[str, Any]) -> PeekedMessage:
-    """As `messages_of`."""
+    """As the stream or HTTP carries it."""
     return msgspec.convert(_in_seconds(_decoded(found)), PeekedMessage)
 
 
 def dead_letter_of(found: dict[str, Any]) -> DeadLetter:
-    """As `messages_of`."""
+    """As `peeked_of`."""
     return msgspec.convert(_in_seconds(_decoded(found)), DeadLetter)
 
 
 def _decoded(found: dict[str, Any]) -> dict[str, Any]:
     text, encoded = found.pop("body_json", None), found.pop("body_base64", None)
     if text is not None:
-        try:
-            found["body"] = msgspec.json.decode(text)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            found["body_bytes"] = text
+        found["body"], found["body_bytes"] = _json_body(text)
     elif encoded is not None:
         found["body_bytes"] = base64.b64decode(encoded)
     found.setdefault("tries", found["deliveries"])  # of an older node
     return found
+
+
+def _json_body(text: bytes) -> tuple[Any, bytes | None]:
+    """(body, body_bytes)."""
+    try:
+        return msgspec.json.decode(text), None
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None, text
 
 
 def _in_seconds(found: dict[str, Any]) -> dict[str, Any]:

@@ -69,6 +69,9 @@ def body_arguments(body: Any) -> dict[str, Any]:
 
 def arguments_of(items: Sequence[NewMessage | Any]) -> list[dict[str, Any]]:
     """Of each, which may also be a mere body. Raises as `NewMessage.arguments`, with the place."""
+    found: list[dict[str, Any]] = [{"body_bytes": one} for one in items if type(one) is bytes]
+    if len(found) == len(items):
+        return found
     found = []
     for at, one in enumerate(items):
         try:

@@ -139,14 +139,14 @@ class Queue:
         while True:
             left_s = min(_WAIT_S_MAX, end_s - clock_s())
             args["wait_ms"] = round(1_000 * left_s) if left_s > 0 else 0
-            body = await self._ask("receive", args, self._give_back)
-            if body["messages"] or clock_s() >= end_s:
-                return messages_of(body["messages"])
+            messages = messages_of(await self._ask("receive", args, self._give_back))
+            if messages or clock_s() >= end_s:
+                return messages
             await asyncio.sleep(PAUSE_S)  # a node that stops may answer early
 
     def _give_back(self, body: Any) -> None:
         """Messages for a caller who was cancelled: others need not wait for their visibility."""
-        receipts = [message["receipt"] for message in body["messages"]]
+        receipts = [message.receipt for message in messages_of(body)]
         if receipts:
             self._calls.before_close(self._release_late(receipts))
 

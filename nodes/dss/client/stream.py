@@ -18,6 +18,7 @@ import aiohttp
 import msgspec
 
 from dss.base.bearer import authorization
+from dss.base.brief import ANSWERS_HEADER, BRIEF
 from dss.base.errors import DssError, Indeterminate, Invalid, TooLarge, Unavailable
 from dss.base.limits import (
     STREAM_IN_FLIGHT_MAX,
@@ -64,6 +65,7 @@ class Stream:
         message_requests: a message leaves with so many, though more may follow in the same loop
             iteration: the node then works on them meanwhile. Nor does a request wait for others
             where they have come one by one. 0: all go together.
+        brief: ask for the brief forms of answers.
     """
 
     def __init__(
@@ -77,11 +79,14 @@ class Stream:
         on_push: Callable[[Any, Any], None] | None = None,
         on_broken: Callable[[], None] | None = None,
         message_requests: int = 0,
+        brief: bool = False,
     ) -> None:
         self._endpoints = endpoints
         self._path = path
         self._role = role
-        self._headers = authorization(token) if token else {}
+        self._headers = dict(authorization(token)) if token else {}
+        if brief:
+            self._headers[ANSWERS_HEADER] = BRIEF
         self._http = http
         self._own_http: aiohttp.ClientSession | None = None
         self.on_push = on_push

@@ -46,6 +46,8 @@ GATHER_FROM: Final = 4
 GATHER_TURNS: Final = 3
 """Loop turns it waits (docs/decisions/0003-gathering-cycles.md)."""
 RECLAIM_EVERY_S: Final = 5.0
+SPARE_EVERY_BYTES: Final = limits.WAL_SEGMENT_BYTES // 2
+"""Also after so much log: a segment may fill much sooner, and the next one must be there."""
 
 
 class Host(GroupViews):
@@ -94,6 +96,8 @@ class Host(GroupViews):
         self._role_listeners: list[Callable[[int, str, int, str | None], None]] = []
         self._applied_listeners: dict[int, list[Callable[[], None]]] = {}
         self._offloads = 0
+        self._preparing = False
+        self._spare_at_bytes = SPARE_EVERY_BYTES
         # A thread of its own: an fsync must not queue behind snapshots in the common pool.
         self._sync_thread = ThreadPoolExecutor(1, "wal-sync")
         seeds = random.SystemRandom()
@@ -231,6 +235,10 @@ class Host(GroupViews):
         self.sync_policy.note(took_ns)
         if self.sync_seconds is not None:
             self.sync_seconds.observe(took_ns / 1e9)
+        if self._wal.bytes_written >= self._spare_at_bytes:
+            self._spare_at_bytes += SPARE_EVERY_BYTES
+            self._reclaim_timer.cancel()
+            self._reclaim_timer = self.loop.call_later(0, self._reclaim)
 
     def _broken(self, error: BaseException) -> None:
         if isinstance(error, ConfigProblem):
@@ -291,16 +299,24 @@ class Host(GroupViews):
     def _reclaim(self) -> None:
         if self._stopped:
             return
-        if not self._wal.prepared:
-            # Zero-filling a segment takes tens of ms: never on the loop.
-            self.offload(self._prepare, lambda: None)
         if not self._syncing:
             try:
                 self.engine.reclaim()
             except Exception as error:
                 self._broken(error)
                 return
+        self._have_spare()  # unless an old segment has just become one
         self._reclaim_timer = self.loop.call_later(RECLAIM_EVERY_S, self._reclaim)
+
+    def _have_spare(self) -> None:
+        """Zero-filling a segment takes tens of ms: never on the loop."""
+        self._spare_at_bytes = self._wal.bytes_written + SPARE_EVERY_BYTES
+        if not self._wal.prepared and not self._preparing:
+            self._preparing = True
+            self.offload(self._prepare, self._prepared)
+
+    def _prepared(self) -> None:
+        self._preparing = False
 
     def _prepare(self) -> None:
         if not self._wal.prepare() and self._wal.prepare_error:

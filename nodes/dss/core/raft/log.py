@@ -143,6 +143,11 @@ class RaftLog:
             return self.last_index
         return max(first, self.base_index + bisect_right(self._bytes, limit))
 
+    def count_within(self, last: int, bytes_max: int) -> int:
+        """How many of the entries that end with `last` cost at most `bytes_max`."""
+        held, before = last - self.base_index, self._bytes_to(last) - bytes_max
+        return held if before <= self._base_bytes else held - bisect_left(self._bytes, before) - 1
+
     def last_with_term_at_most(self, index: int, term: int) -> int:
         """The largest index <= `index` whose term is <= `term`: where two logs could agree.
 

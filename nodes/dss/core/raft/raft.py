@@ -275,7 +275,9 @@ class Raft(Follower):
         snapshot = self.log.snapshot
         if snapshot is None or event.index > snapshot.index:
             meta = SnapshotMeta(event.index, event.term, event.log_ms, event.size)
-            self.log.compact(meta, self.settings.log_tail_entries, self._needed_by_transfers())
+            fit = self.log.count_within(event.index, self.settings.log_tail_bytes)
+            tail = min(fit, self.settings.log_tail_entries)
+            self.log.compact(meta, tail, self._needed_by_transfers())
             self.membership.compact(event.index)
 
     def _needed_by_transfers(self) -> int | None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Iterator, Sequence
+from itertools import repeat
+from typing import Any, Final, overload
 
 import msgspec
 
@@ -27,6 +28,32 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
 
 
 DONE: Final = Outcome(200)
+
+
+class SentInRow(Sequence[Outcome]):
+    """The outcomes of messages that one partition has all taken, without an object for each."""
+
+    __slots__ = ("partition", "sequences")
+
+    def __init__(self, partition: int, sequences: range) -> None:
+        self.partition = partition
+        self.sequences = sequences
+
+    def __len__(self) -> int:
+        return len(self.sequences)
+
+    def __iter__(self) -> Iterator[Outcome]:
+        return map(Outcome, repeat(200), zip(repeat(self.partition), self.sequences))
+
+    @overload
+    def __getitem__(self, at: int) -> Outcome: ...
+    @overload
+    def __getitem__(self, at: slice) -> SentInRow: ...
+    def __getitem__(self, at: int | slice) -> Outcome | SentInRow:
+        if isinstance(at, slice):
+            return SentInRow(self.partition, self.sequences[at])
+        return Outcome(200, (self.partition, self.sequences[at]))
+
 
 Group = list[tuple[int, tuple[int, ...]]]
 """Of one partition: (position in the request, the numbers of an id or a receipt behind it)."""
@@ -92,4 +119,6 @@ def tell_all(outcomes: list[Outcome], group: Group, outcome: Outcome) -> None:
 
 def done(outcomes: Sequence[Outcome]) -> int:
     """How many were carried out; a repeated send is not."""
+    if type(outcomes) is SentInRow or outcomes.count(DONE) == len(outcomes):
+        return len(outcomes)
     return len([one for one in outcomes if one.status < 400 and not one.duplicate])

@@ -12,7 +12,7 @@ the messages may be there: a repeat adds them twice, unless they have a `dedup_i
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -23,7 +23,7 @@ from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUE_LENGTH_MAX
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing import views
 from dss.core.queueing.commands import Message, Planned, Send, SendPlanned, Sent, SentPlanned
-from dss.services.queues.base import Outcome
+from dss.services.queues.base import Outcome, SentInRow
 from dss.services.queues.partitions import Answers, Partitions, all_of
 from dss.services.queues.receiver import Receiver, as_kind
 from dss.services.queues.registry import Registry
@@ -52,7 +52,7 @@ class Sender:
         self._sticky = -1
         self._sticky_left = 0
 
-    async def send(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> list[Outcome]:
+    async def send(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
         """Send a batch; one outcome per message, in order.
 
         Messages of one partition go in together or not at all; 200 means: on the disks of a
@@ -61,9 +61,17 @@ class Sender:
         _check_order(entry, messages)
         self._check_length(entry, messages)
         outcomes: list[Outcome] = [Outcome(500)] * len(messages)
-        pending = self._groups(entry.name, messages)
+        pending, everything = self._groups(entry.name, messages), range(len(messages))
         for _ in range(SEND_ATTEMPTS):
-            pending = await self._round(entry, messages, pending, outcomes)
+            commands = [_command(entry, messages, positions) for _, positions in pending]
+            answers = await all_of(
+                [self._submit(entry, p, one) for (p, _), one in zip(pending, commands, strict=True)]
+            )
+            if pending and pending[0][1] == everything and type(answers[0][1]) is Sent:
+                first = answers[0][1].first
+                return SentInRow(pending[0][0], range(first, first + len(messages)))
+            tried = zip(pending, commands, answers, strict=True)
+            pending = await self._note(entry, messages, tried, outcomes)
             if not pending:
                 break
             entry = await self._registry.get(entry.name)
@@ -82,25 +90,16 @@ class Sender:
             groups.setdefault(self._sticky_partition(len(free)), []).extend(free)
         return list(groups.items())
 
-    async def _round(
+    async def _note(
         self,
         entry: QueueEntry,
         messages: Sequence[AnyMessage],
-        groups: list[Group],
+        tried: Iterable[tuple[Group, Send | SendPlanned, Answers]],
         outcomes: list[Outcome],
     ) -> list[Group]:
-        """Send each group to its partition; the groups that another round may help."""
-        commands = [_command(entry, [messages[p] for p in positions]) for _, positions in groups]
-        answers = await all_of(
-            [
-                self._submit(entry, partition, command)
-                for (partition, _), command in zip(groups, commands, strict=True)
-            ]
-        )
+        """Put the partitions' answers into `outcomes`; the groups that another try may help."""
         again: list[Group] = []
-        for (partition, positions), command, (status, body) in zip(
-            groups, commands, answers, strict=True
-        ):
+        for (partition, positions), command, (status, body) in tried:
             if status < 400:
                 sequences, duplicates = _sent(command, body)
                 for position, sequence in zip(positions, sequences, strict=True):
@@ -219,7 +218,9 @@ def _bound_by(message: AnyMessage) -> str | None:
     return message.message.key if message.message.key is not None else message.dedup_id
 
 
-def _command(entry: QueueEntry, messages: Sequence[AnyMessage]) -> Send | SendPlanned:
+def _command(entry: QueueEntry, messages: Sequence[AnyMessage], positions: Sequence[int]) -> Send | SendPlanned:
+    if positions != range(len(messages)):
+        messages = [messages[position] for position in positions]
     plain = tuple([message for message in messages if type(message) is Message])
     if len(plain) == len(messages):
         return Send(entry.name, entry.incarnation, plain)

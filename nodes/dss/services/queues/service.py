@@ -127,7 +127,7 @@ class QueueService(Settlements, Sweeps):
 
     # --- sending ------------------------------------------------------------------------
 
-    async def send(self, queue: str, messages: Sequence[AnyMessage]) -> list[Outcome]:
+    async def send(self, queue: str, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
         """Send a batch; one outcome per message, in order: see Sender.send."""
         entry = await self._registry.get(queue)
         self._upkeep.used(entry)
