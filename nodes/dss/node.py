@@ -28,6 +28,7 @@ from dss.api.stream import REFUSAL, close_streams, send_away
 from dss.base import limits
 from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem, CorruptData, DssError
 from dss.base.ids import LOCK_GROUP, META_GROUP
+from dss.base.limits import BATCH_ITEMS_MAX
 from dss.consensus import metrics as raft_metrics
 from dss.consensus.admin import RaftAdmin
 from dss.consensus.bridge import Bridge
@@ -197,6 +198,7 @@ class Node:
         # What is alive now stays for the process's life: keep the collector off it.
         gc.collect()
         gc.freeze()
+        gc.set_threshold(10 * BATCH_ITEMS_MAX)  # by default each large batch starts collections
 
     async def _drain(self, host: Host | None, runner: web.AppRunner) -> None:
         """First of all at a planned stop: lead no more, and let requests under way end."""

@@ -258,8 +258,8 @@ def messages_of(body: SendRequest) -> list[Message | Planned]:
     return [message_of(new, f"messages[{i}].") for i, new in enumerate(body.messages)]
 
 
-def batch_alone() -> Invalid:
-    return Invalid("a batch has nothing but 'messages'", field="messages")
+def batch_alone(field: str = "messages") -> Invalid:
+    return Invalid(f"a batch has nothing but {field!r}", field=field)
 
 
 def message_of(new: NewMessage, place: str) -> Message | Planned:

@@ -2,7 +2,7 @@
 
 | op | args, beside `queue` | answer |
 |---|---|---|
-| send | `body_json` or `body_bytes`, and queue_shapes.MessageFields; or `messages` | 201, 200 |
+| send | `body_json` or `body_bytes`, and queue_shapes.MessageFields; or a batch | 201, 200 |
 | receive | `max`, `wait_ms`, `visibility_ms` | 200 `{messages}` |
 | cancel | `request`: the id of a receive; no `queue` | 200, and the receive gives no messages |
 | ack, nack, reject, release, extend | `receipts` or `receipt`, and what the routes take | 200 |
@@ -125,12 +125,12 @@ class QueueStream(StreamCalls):
         if size > BODY_BYTES_MAX:
             limit = BODY_BYTES_MAX
             raise TooLarge(f"the args of send are larger than {limit} bytes", limit=limit)
-        messages = messages_of(args)
+        messages, single = messages_of(args)
         if not messages:
             check_name(args.queue)
             self.connection.answer(request_id, 200, BatchResults([]))
             return False
-        part = _Part(request_id, messages, args.messages is None)
+        part = _Part(request_id, messages, single)
         return self._join(("send", args.queue, ()), part, size)
 
     def _receive(self, request_id: int, args: ReceiveArgs, size: int) -> bool:

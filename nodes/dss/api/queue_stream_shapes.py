@@ -6,6 +6,7 @@ Everything that is no body is as over HTTP (queue_shapes.py).
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import repeat
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -27,6 +28,7 @@ from dss.core.queueing.commands import Message, message_id, receipt
 from dss.services.queues.receiver import Taken
 from dss.services.queues.sender import AnyMessage
 
+_Bodies = Annotated[list[bytes], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
 _check_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
 
 
@@ -38,10 +40,13 @@ class StreamMessage(MessageFields, forbid_unknown_fields=True, kw_only=True):
 
 
 class SendArgs(StreamMessage, forbid_unknown_fields=True, kw_only=True):
-    """One message, or a batch in `messages` (and then nothing else)."""
+    """One message, or a batch in one of the three lists (and then nothing else)."""
 
     queue: str
     messages: Annotated[list[StreamMessage], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] | None = None
+    bodies_json: _Bodies | None = None
+    bodies_bytes: _Bodies | None = None
+    """Of messages that have nothing but a body."""
 
 
 class ReceiveArgs(ReceiveRequest, forbid_unknown_fields=True, kw_only=True):
@@ -96,46 +101,43 @@ class StreamReceivedMessages(msgspec.Struct):
     messages: list[StreamReceived]
 
 
-def messages_of(args: SendArgs) -> list[AnyMessage]:
-    """The one message, or those of the batch. Raises Invalid, naming the field."""
-    if args.messages is None:
-        return [_plain(args) or _message(args, "")]
-    if args != SendArgs(queue=args.queue, messages=args.messages):
+def messages_of(args: SendArgs) -> tuple[Sequence[AnyMessage], bool]:
+    """The messages, and whether it is one by itself. Raises Invalid, naming the field."""
+    queue, batch, texts, data = args.queue, args.messages, args.bodies_json, args.bodies_bytes
+    if batch is texts is data is None:
+        return [_message(args, "")], True
+    if data is not None and args == SendArgs(queue=queue, bodies_bytes=data):
+        return list(map(Message, data, repeat(True))), False
+    if texts is not None and args == SendArgs(queue=queue, bodies_json=texts):
+        return [Message(_json(text, "bodies_json[{}]", i)) for i, text in enumerate(texts)], False
+    if batch is not None and args == SendArgs(queue=queue, messages=batch):
+        return [_message(new, f"messages[{i}].") for i, new in enumerate(batch)], False
+    if batch is not None:
         raise batch_alone()
-    return [_plain(new) or _message(new, f"messages[{i}].") for i, new in enumerate(args.messages)]
-
-
-def _plain(new: StreamMessage) -> Message | None:
-    """Most messages: a good body, a key perhaps, and nothing else."""
-    if new.headers or new.delay_ms or new.ttl_ms or new.priority or new.dedup_id:
-        return None
-    if new.at_ms is not None:
-        return None
-    data, text = new.body_bytes, new.body_json
-    if text is None:
-        return None if data is None else Message(data, True, new.headers, new.key)
-    try:
-        body = bytes(_check_json(text))
-    except (msgspec.DecodeError, RecursionError):
-        return None
-    return Message(body, False, new.headers, new.key) if data is None else None
+    raise batch_alone("bodies_json" if data is None else "bodies_bytes")
 
 
 def _message(new: StreamMessage, place: str) -> AnyMessage:
     """Raises Invalid, naming the field, unless there is exactly one body, and JSON if so named."""
     if new.body_bytes is not None and new.body_json is None:
         return planned(Message(new.body_bytes, True, new.headers, new.key), new, place)
-    field = f"{place}body_json"
     if new.body_json is None or new.body_bytes is not None:
+        field = f"{place}body_json"
         raise Invalid(
             f"field {field!r}: a message has either 'body_json' (a JSON text) or 'body_bytes'",
             field=field,
         )
-    try:
-        body = bytes(_check_json(new.body_json))
-    except (msgspec.DecodeError, RecursionError) as error:
-        raise Invalid(f"field {field!r} is not JSON: {error}", field=field) from error
+    body = _json(new.body_json, "{}body_json", place)
     return planned(Message(body, False, new.headers, new.key), new, place)
+
+
+def _json(text: bytes, field: str, place: str | int) -> bytes:
+    """Without the space around it. Raises Invalid, naming `field` with `place` in it."""
+    try:
+        return bytes(_check_json(text))
+    except (msgspec.DecodeError, RecursionError) as error:
+        field = field.format(place)
+        raise Invalid(f"field {field!r} is not JSON: {error}", field=field) from error
 
 
 def body_of(body: bytes, base64: bool) -> dict[str, Any]:

@@ -52,6 +52,10 @@ def _messages(args: dict[str, Any]) -> Parts:
     """One, or those of a batch."""
     if "messages" in args:
         return _json({"messages": [_message(one) for one in args["messages"]]})
+    for form in ("json", "bytes"):
+        if f"bodies_{form}" in args:
+            bodies = args[f"bodies_{form}"]
+            return _messages({"messages": [{f"body_{form}": one} for one in bodies]})
     return _json(_message(args))
 
 

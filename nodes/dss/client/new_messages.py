@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
-from itertools import chain
 from typing import Any, Final
 
 import msgspec
@@ -69,9 +68,6 @@ def body_arguments(body: Any) -> dict[str, Any]:
 
 def arguments_of(items: Sequence[NewMessage | Any]) -> list[dict[str, Any]]:
     """Of each, which may also be a mere body. Raises as `NewMessage.arguments`, with the place."""
-    found: list[dict[str, Any]] = [{"body_bytes": one} for one in items if type(one) is bytes]
-    if len(found) == len(items):
-        return found
     found = []
     for at, one in enumerate(items):
         try:
@@ -86,9 +82,6 @@ def arguments_of(items: Sequence[NewMessage | Any]) -> list[dict[str, Any]]:
 
 def in_batches(messages: Sequence[dict[str, Any]]) -> Iterator[Sequence[dict[str, Any]]]:
     """Their arguments, in order, in as many requests as they need."""
-    if _are_few_and_bare(messages):
-        yield messages
-        return
     begin, size = 0, _FRAME_BYTES
     for at, message in enumerate(messages):
         own = _size(message)
@@ -100,13 +93,22 @@ def in_batches(messages: Sequence[dict[str, Any]]) -> Iterator[Sequence[dict[str
         yield messages[begin:]
 
 
-def _are_few_and_bare(messages: Sequence[dict[str, Any]]) -> bool:
-    """Whether they are mere bodies, for which one request surely has room."""
-    count = len(messages)
-    if not 0 < count <= BATCH_ITEMS_MAX or sum(map(len, messages)) != count:
-        return False
-    size = sum(map(len, chain.from_iterable(map(dict.values, messages))))
-    return (count + 1) * _FRAME_BYTES + 4 * size // 3 <= BODY_BYTES_MAX
+def bare_bodies(items: Sequence[NewMessage | Any]) -> tuple[str, Sequence[bytes]] | None:
+    """(field, bodies), where these are good bodies of one form that one request has room for."""
+    if not 0 < len(items) <= BATCH_ITEMS_MAX:
+        return None
+    kinds = set(map(type, items))
+    if kinds == {bytes}:
+        field, bodies = "bodies_bytes", items
+    elif any(issubclass(kind, (NewMessage, *_BYTES)) for kind in kinds):
+        return None
+    else:
+        try:
+            field, bodies = "bodies_json", list(map(json_text, items))
+        except (TypeError, ValueError):  # `arguments_of` says which
+            return None
+    size = (len(items) + 1) * _FRAME_BYTES + 4 * sum(map(len, bodies)) // 3
+    return (field, bodies) if size <= BODY_BYTES_MAX else None
 
 
 def _size(message: dict[str, Any]) -> int:

@@ -11,7 +11,8 @@ from dss.base.errors import Conflict, DssError, Invalid, NotFound
 _FIELDS: Final = {
     "queue": frozenset(
         ("at_ms", "dedup_id", "dedup_window_ms", "dead_letter_queue", "expires_ms",
-         "max_dead_letters", "ordered", "paused", "priority", "reason", "ttl_ms")
+         "max_dead_letters", "ordered", "paused", "priority", "reason", "ttl_ms", "bodies_json",
+         "bodies_bytes")
     ),
     "cache": frozenset(("claim", "tags", "ttl_from")),
 }  # fmt: skip

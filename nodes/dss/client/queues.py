@@ -28,7 +28,13 @@ from dss.client.messages import (
     messages_of,
     peeked_of,
 )
-from dss.client.new_messages import NewMessage, arguments_of, body_arguments, in_batches
+from dss.client.new_messages import (
+    NewMessage,
+    arguments_of,
+    bare_bodies,
+    body_arguments,
+    in_batches,
+)
 from dss.client.older_nodes import OlderNode
 from dss.client.stream import Answer
 
@@ -112,6 +118,9 @@ class Queue:
     ) -> list[Result]:
         """Send any number, each a body or a `NewMessage`; a result for each, with its id."""
         items = list(messages)
+        if (bare := bare_bodies(items)) is not None:
+            with suppress(OlderNode):
+                return checked(await each(self._ask, "send", bare[0], items, [bare[1]]), check)
         batches = in_batches(arguments_of(items))
         return checked(await each(self._ask, "send", "messages", items, batches), check)
 

@@ -358,7 +358,7 @@ class Counted(msgspec.Struct, frozen=True, gc=False):
 
 
 _Number = Annotated[int, msgspec.Meta(le=2**63 - 1)]
-_decode_receipts = msgspec.json.Decoder(list[tuple[_Number, _Number, _Number]]).decode
+_decode_deliveries = msgspec.json.Decoder(tuple[tuple[_Number, _Number], ...]).decode
 
 
 def message_id(partition: int, sequence: int) -> str:
@@ -395,12 +395,16 @@ def parse_receipt(text: str) -> tuple[int, int, int]:
     return numbers[0], numbers[1], numbers[2]
 
 
-def plain_receipts(texts: Sequence[str]) -> list[tuple[int, int, int]] | None:
-    """`parse_receipt` of all, in one pass; None unless each is written as `receipt` writes it."""
-    if "".join(texts).encode("ascii", "replace").translate(None, b"0123456789-"):
+def deliveries_of(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | None:
+    """(partition, deliveries) of receipts, in one pass, if they are all of one partition and as
+    `receipt` wrote them. None: `parse_receipt` has to look at each."""
+    first = _numbers(texts[0], 3) if texts else None
+    if first is None or "".join(texts).encode("ascii", "replace").translate(None, b"0123456789-"):
         return None
+    # ";3-7-1;3-8-1" becomes "[[7,1],[8,1]]". A ";" that is left is no JSON.
+    pairs = f";{';'.join(texts)}".replace(f";{first[0]}-", "],[").replace("-", ",")
     try:
-        return _decode_receipts(f"[[{'],['.join(texts).replace('-', ',')}]]")
+        return first[0], _decode_deliveries(f"[{pairs.removeprefix('],')}]]")
     except msgspec.DecodeError:
         return None
 

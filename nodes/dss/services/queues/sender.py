@@ -218,7 +218,9 @@ def _bound_by(message: AnyMessage) -> str | None:
     return message.message.key if message.message.key is not None else message.dedup_id
 
 
-def _command(entry: QueueEntry, messages: Sequence[AnyMessage], positions: Sequence[int]) -> Send | SendPlanned:
+def _command(
+    entry: QueueEntry, messages: Sequence[AnyMessage], positions: Sequence[int]
+) -> Send | SendPlanned:
     if positions != range(len(messages)):
         messages = [messages[position] for position in positions]
     plain = tuple([message for message in messages if type(message) is Message])

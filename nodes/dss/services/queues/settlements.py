@@ -6,8 +6,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from itertools import groupby
-from operator import itemgetter
 from typing import Final
 
 from dss.base.limits import VISIBILITY_MS_MAX
@@ -18,8 +16,8 @@ from dss.core.queueing.commands import (
     Nack,
     Reject,
     Settled,
+    deliveries_of,
     parse_receipt,
-    plain_receipts,
 )
 from dss.services.queues.base import DONE, Outcome, QueueBase, done
 from dss.services.queues.partitions import Answers, all_of
@@ -27,11 +25,9 @@ from dss.services.queues.receiver import as_kind
 
 Some = tuple[tuple[int, int], ...]
 """Deliveries of one partition."""
-_Share = tuple[list[tuple[int, int]], list[int]]
+_Share = tuple[Sequence[tuple[int, int]], Sequence[int]]
 """The same, and the position of each in the request."""
 
-_PARTITION: Final = itemgetter(0)
-_DELIVERY: Final = itemgetter(1, 2)
 _STALE: Final = Outcome(
     409,
     {
@@ -129,17 +125,10 @@ class Settlements(QueueBase):
         return outcomes
 
     def _shares(self, receipts: Sequence[str]) -> tuple[list[Outcome], dict[int, _Share]]:
-        """As `_grouped`. Receipts mostly come as they were given: all good, and in long runs."""
-        shares: dict[int, _Share] = {}
-        at = 0
-        for partition, run in groupby(plain_receipts(receipts) or (), _PARTITION):
-            deliveries, positions = shares.setdefault(partition, ([], []))
-            some = list(map(_DELIVERY, run))
-            deliveries += some
-            positions += range(at, at + len(some))
-            at += len(some)
-        if shares and max(shares) < self.partitions.count:
-            return [DONE] * at, shares
+        """As `_grouped`. Receipts mostly come as one receive gave them."""
+        found = deliveries_of(receipts)
+        if found is not None and found[0] < self.partitions.count:
+            return [DONE] * len(receipts), {found[0]: (found[1], range(len(receipts)))}
         outcomes, groups = self._grouped(receipts, parse_receipt)
         return outcomes, {
             partition: ([(one[0], one[1]) for _, one in group], [place for place, _ in group])
