@@ -13,9 +13,11 @@ import multiprocessing
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 
 from simulation.ledger import Ledger, report
+from simulation.plan import WORKLOADS, seeds_with
 from simulation.runner import Outcome, Work, run_seed
 
 PROGRESS_EVERY_S = 30.0
@@ -45,7 +47,13 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--jobs", type=int, default=1, help="processes (default 1)")
     parser.add_argument("--ledger", type=Path, help="a file with one line for each seed")
     parser.add_argument("--for-s", type=float, help="begin no new seed after so many seconds")
-    return parser.parse_args()
+    parser.add_argument(
+        "--workload", choices=WORKLOADS, help="only seeds that draw it; --seeds counts those"
+    )
+    options = parser.parse_args()
+    if options.workload and (options.seed or options.moving):
+        parser.error("with --seed or --moving the workload is settled: leave --workload out")
+    return options
 
 
 def main() -> int:
@@ -58,7 +66,8 @@ def main() -> int:
         return 2
     first, count = (options.seed, 1) if options.seed else (options.first, options.seeds)
     known = ledger.outcomes if ledger else {}
-    seeds = [seed for seed in range(first, first + count) if seed not in known]
+    chosen = islice(seeds_with(options.workload, first), max(0, count))
+    seeds = [seed for seed in chosen if seed not in known]
     done: list[Outcome] = []
     started = said = time.perf_counter()
     work = [Work(seed, options.seconds, options.twice, options.moving) for seed in seeds]

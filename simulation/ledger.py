@@ -19,6 +19,8 @@ from simulation.runner import Outcome
 
 SIMULATED: Final = ("base", "core", "engine", "storage")
 """Packages of the product that run in the simulation."""
+RANGES_MAX: Final = 8
+"""In a report. The seeds of one workload make hundreds."""
 
 
 class Line(msgspec.Struct):
@@ -113,4 +115,6 @@ def _ranges(seeds: list[int]) -> str:
             parts[-1][1] = seed
         else:
             parts.append([seed, seed])
+    if len(parts) > RANGES_MAX:
+        return f"among {seeds[0]}-{seeds[-1]}"
     return ", ".join(f"{first}-{last}" if first < last else f"{first}" for first, last in parts)

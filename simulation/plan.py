@@ -7,13 +7,17 @@ streams (chaos.py).
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
+from itertools import count
 from typing import Final
 
 import msgspec
 
 from dss.core.raft.settings import RaftSettings
 from simulation.locks.uses import USES
-from simulation.world import NetFaults
+from simulation.world import NetFaults, World
+
+WORKLOADS: Final = ("locks", "queues", "tally")
 
 KINDS: Final = (
     "crash",
@@ -101,6 +105,10 @@ class Plan:
         # Drawn last: more or fewer seeds with it leave the rest of every plan as it is.
         self.settings = msgspec.structs.replace(self.settings, lazy_ms=rng.choice([0, 10, 10, 50]))
 
+    @classmethod
+    def of(cls, seed: int) -> Plan:
+        return cls(World(seed).rng("plan"))
+
     def _duel(self, rng: random.Random) -> None:
         """Leaders follow each other faster than entries get to a majority (Raft fig. 8)."""
         self.nodes = 5
@@ -144,3 +152,9 @@ class Plan:
     def lengths_hold(self) -> bool:
         """Whether the clocks are good enough for promises about the length of a lease."""
         return self.drift <= DRIFT_PROMISED and "clock_jump" not in self.kinds
+
+
+def seeds_with(workload: str | None, first: int) -> Iterator[int]:
+    """From `first` on, those that draw one of WORKLOADS; all of them for None."""
+    assert workload is None or workload in WORKLOADS, workload
+    return (seed for seed in count(first) if not workload or workload in Plan.of(seed).workloads)

@@ -46,7 +46,7 @@ class Simulation:
     def __init__(self, seed: int, *, seconds: float = 60.0, plan: Plan | None = None) -> None:
         self.world = World(seed)
         self.seconds = seconds
-        self.plan = plan or Plan(self.world.rng("plan"))
+        self.plan = plan or Plan.of(seed)
         self.converge_ms = 0.0
         names = [f"{self.node_name}{i}" for i in range(1, self.plan.nodes + 1)]
         self.configuration = Configuration(tuple(Member(n, incarnation_of(n, 0)) for n in names))
