@@ -21,7 +21,15 @@ import pytest
 from cluster_process import request
 from fault_clients import NOT_SENT, HttpClient
 from fault_cluster import FaultCluster
-from fault_disk import fill, flip_bit, mounted_small_disk, refuses_to_start, stop_writes, tear_tail
+from fault_disk import (
+    cut_below_bound,
+    fill,
+    flip_bit,
+    mounted_small_disk,
+    refuses_to_start,
+    stop_writes,
+    tear_tail,
+)
 from fault_proxy import DROP, HOLD, PASS
 from fault_work import Scene, at_work
 
@@ -188,18 +196,29 @@ def no_write_succeeds(scene: Scene) -> None:
 
 
 def damaged_log(scene: Scene) -> None:
-    """A flipped bit: the node refuses to start. Then its copy from after the stop is put back."""
+    """A flipped bit."""
+    refused_and_put_back(scene, flip_bit)
+
+
+def log_cut_below_the_durable_mark(scene: Scene) -> None:
+    """It looks like a torn tail, but what is gone had been acknowledged."""
+    assert "it was durable up to" in refused_and_put_back(scene, cut_below_bound)
+
+
+def refused_and_put_back(scene: Scene, damage: Callable[[Path], int]) -> str:
+    """Why the node refuses to start. Then its copy from before the damage is put back."""
     cluster = scene.cluster
     cluster.kill(VICTIM)
     data = cluster.dir_of(VICTIM)
     copy = cluster.data_dir / "copy"
     shutil.copytree(data, copy)
-    flip_bit(data)
-    refuses_to_start(cluster, VICTIM)
+    damage(data)
+    why = refuses_to_start(cluster, VICTIM)
     scene.goes_on()
     shutil.rmtree(data)
     shutil.move(copy, data)
     cluster.start_node(VICTIM)
+    return why
 
 
 MORE = pytest.mark.faults
@@ -214,6 +233,7 @@ FAULTS = [
     pytest.param(disk_full, marks=MORE),
     pytest.param(no_write_succeeds, marks=MORE),
     pytest.param(damaged_log, marks=MORE),
+    pytest.param(log_cut_below_the_durable_mark, marks=MORE),
 ]
 
 
