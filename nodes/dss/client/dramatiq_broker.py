@@ -206,11 +206,14 @@ class _Consumer(Consumer):
         return len(self._under_way) < self._prefetch
 
     def ack(self, message: MessageProxy) -> None:
-        """It is done."""
-        self._settle(message.received, lambda queue: queue.ack)
+        """It is done. A message that no consumer gave out has no lease, and nothing happens."""
+        if hasattr(message, "received"):
+            self._settle(message.received, lambda queue: queue.ack)
 
     def nack(self, message: MessageProxy) -> None:
-        """It is a dead letter, with the actor's exception as its reason."""
+        """It is a dead letter, with the actor's exception as its reason; else as `ack`."""
+        if not hasattr(message, "received"):
+            return
         error = message._exception
         reason = "it was rejected" if error is None else reason_of(error)
         self._settle(message.received, lambda queue: partial(queue.reject, reason=reason))
@@ -226,7 +229,7 @@ class _Consumer(Consumer):
 
     def requeue(self, messages: Iterable[Any]) -> None:
         """Others may have these, which no actor has begun with."""
-        received = [message.received for message in messages]
+        received = [message.received for message in messages if hasattr(message, "received")]
         self._broker.ask(self._queue_name, lambda _: self._leases.release(*received))
         self._ended(received)
 

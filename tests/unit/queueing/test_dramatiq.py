@@ -4,20 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import signal
+import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any
 
 import dramatiq
 import pytest
+from aiohttp import web
+from dramatiq.broker import MessageProxy
 from dramatiq.errors import ConnectionClosed, QueueJoinTimeout, QueueNotFound
 from free_ports import free_port
 from queue_servers import Setting, run
 
 import dss.dramatiq
-from dss.client import DeadLetter, calls, sync
+from dss.api.app import KEEP_ALIVE_S
+from dss.api.connections import Site
+from dss.client import DeadLetter, calls, leases, sync
 from dss.dramatiq import DssBroker
 
 WEEK_MS = 7 * 24 * 3_600_000
@@ -190,6 +197,114 @@ def test_worker_stops__what_no_actor_has_begun_is_handed_back_untried() -> None:
         assert {one.tries for one in broker.client.queue("default").receive(4, wait=10)} == {1}
 
     with_broker(scenario)
+
+
+def send_one(broker: DssBroker) -> dramatiq.Message[Any]:
+    broker.declare_queue("default")
+    return broker.enqueue(dramatiq.Message("default", "work", (), {}, {}))
+
+
+def test_message_that_was_never_received__settling_it_changes_nothing() -> None:
+    def scenario(broker: DssBroker) -> None:
+        sent = send_one(broker)
+        consumer = broker.consume("default")
+        received = next(filter(None, consumer))
+        for unknown in (sent, MessageProxy(sent)):
+            consumer.nack(unknown)
+            consumer.ack(unknown)
+            consumer.requeue([unknown])
+        stats(broker, leased=1, acked=0, dead=0)
+        consumer.ack(received)
+        consumer.nack(received)
+        stats(broker, leased=0, acked=1, dead=0)
+
+    with_broker(scenario)
+
+
+@pytest.mark.parametrize(("how", "acked", "dead"), [("ack", 1, 0), ("nack", 0, 1)])
+def test_connections_lost__a_message_is_settled_when_the_nodes_are_back(
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    how: str,
+    acked: int,
+    dead: int,
+) -> None:
+    monkeypatch.setattr(leases, "OUTAGE_S", 0.05)
+
+    async def scenario(setting: Setting) -> None:
+        broker = DssBroker(sync.connect(setting.urls))
+        try:
+            await asyncio.to_thread(send_one, broker)
+            consumer = await asyncio.to_thread(broker.consume, "default")
+            message = await asyncio.to_thread(next, filter(None, consumer))
+            sites = [await unplug(runner) for runner in setting.runners]
+            with monkeypatch.context() as patch:
+                patch.setattr(calls, "RETRY_S", 0.1)
+                settling = asyncio.create_task(asyncio.to_thread(getattr(consumer, how), message))
+                while "waiting for its nodes" not in caplog.text:
+                    assert not settling.done(), "it has given up"
+                    await asyncio.sleep(0.01)
+            for site in sites:
+                await site.start()
+            await settling
+            await asyncio.to_thread(stats, broker, acked=acked, dead=dead, leased=0, ready=0)
+            second = await asyncio.to_thread(send_one, broker)
+            message = await asyncio.to_thread(next, consumer)
+            assert message.message_id == second.message_id, "the consumer has room again"
+        finally:
+            await asyncio.to_thread(broker.close)
+            await asyncio.to_thread(broker.client.close)
+
+    run(scenario)
+
+
+async def unplug(runner: web.AppRunner) -> Site:
+    """Cut a node's connections and refuse new ones, until the result is started."""
+    again = Site(runner, *runner.addresses[0], KEEP_ALIVE_S)
+    for site in runner.sites:
+        await site.stop()
+    for connection in runner.server.connections:
+        if connection.transport is not None:
+            connection.transport.abort()
+    return again
+
+
+DYING = """
+import os, signal, sys, dramatiq
+from dss.client import leases, sync
+from dss.dramatiq import DssBroker
+
+leases.LEASE_S = 1.0
+broker = DssBroker(sync.connect(sys.argv[1:]))
+
+@dramatiq.actor(broker=broker)
+def work(number):
+    os.kill(os.getpid(), signal.SIGKILL)
+
+for number in range(3):
+    work.send(number)
+dramatiq.Worker(broker, worker_threads=1).start()
+signal.pause()
+"""
+
+
+def test_worker_killed__another_one_gets_its_messages() -> None:
+    def scenario(urls: list[str]) -> None:
+        died = subprocess.run([sys.executable, "-c", DYING, *urls], timeout=50)
+        assert died.returncode == -signal.SIGKILL
+        got: list[int] = []
+        with sync.connect(urls) as client, closing(DssBroker(client)) as broker:
+
+            @dramatiq.actor(broker=broker)
+            def work(number: int) -> None:
+                got.append(number)
+
+            with Working(broker):
+                pass
+            assert sorted(got) == [0, 1, 2]
+            stats(broker, acked=3, dead=0)
+
+    run(lambda setting: asyncio.to_thread(scenario, setting.urls))
 
 
 def test_consume__of_a_queue_that_nobody_declared__refused() -> None:
