@@ -331,6 +331,8 @@ VISIBILITY_MS_DEFAULT: Final = 30_000
 """What SQS users expect: a short job ends within it, a crashed one comes again soon."""
 QUEUE_DELIVERIES_MAX: Final = 1_000
 """The largest `max_deliveries`: more is a poison message that nobody looks at."""
+WORKER_PROCESSES_MAX: Final = 256
+"""Of one `Worker`: each takes three of the 1,024 files that their parent may usually open."""
 QUEUE_LENGTH_MAX: Final = 10_000_000
 """The largest `max_length` of a queue over all partitions, and of its dead letters."""
 PARTITION_MESSAGES_MAX: Final = 500_000

@@ -53,6 +53,7 @@
 * `sync_services.py`: its queues
 * `sync_cache.py`: its cache
 * `sync_worker.py`: its consumers and workers
+* `worker_processes.py`: such a worker in several processes
 * `loop_thread.py`: the thread that runs the asyncio client for it
 """
 

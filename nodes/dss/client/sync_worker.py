@@ -3,19 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from functools import partial
 from types import TracebackType
 from typing import Any, Protocol, TypeVar
 
 from dss.base.errors import Invalid
+from dss.base.limits import WORKER_PROCESSES_MAX
 from dss.client import consumer
 from dss.client.client import Client
 from dss.client.loop_thread import LoopThread
 from dss.client.messages import Message
 from dss.client.stop_signals import stopped_by_signals
 from dss.client.tasks import PAUSE_S, PAUSE_S_MAX, RETRIES, P, R, Rules, TaskBase
-from dss.client.worker_base import WorkerBase, log_to_terminal, send_task
+from dss.client.worker_base import (
+    CONCURRENCY,
+    GRACE_S,
+    QUEUE,
+    WorkerBase,
+    log_to_terminal,
+    send_task,
+)
+from dss.client.worker_processes import Parent, Processes
 
 T = TypeVar("T")
 
@@ -24,6 +33,9 @@ class BlockingClient(Protocol):
     """What workers need of `dss.client.sync.Client`."""
 
     def run(self, work: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
+        """See there."""
+
+    def close(self) -> None:
         """See there."""
 
 
@@ -101,6 +113,11 @@ class Task(TaskBase[P, R]):
 class Worker(WorkerBase[BlockingClient]):
     """See `dss.client.Worker`. Each call has a thread.
 
+    Args:
+        processes: so many are forked by `run` and take the tasks, for work that computes.
+            None: this process takes them.
+        concurrency: calls at a time in each process: 16, and 1 with `processes`.
+
     Example:
         worker = Worker(client, concurrency=16)
 
@@ -108,6 +125,28 @@ class Worker(WorkerBase[BlockingClient]):
         def resize(path: str) -> None:
             print("resizing", path)
     """
+
+    def __init__(
+        self,
+        client: BlockingClient | None = None,
+        *,
+        queue: str = QUEUE,
+        concurrency: int | None = None,
+        grace: float = GRACE_S,
+        processes: int | None = None,
+    ) -> None:
+        if processes is not None and not (
+            type(processes) is int and 1 <= processes <= WORKER_PROCESSES_MAX
+        ):
+            raise Invalid(
+                f"processes is 1 to {WORKER_PROCESSES_MAX}, not {processes!r:.60}: take "
+                "os.cpu_count(), or leave it out for threads in this process"
+            )
+        if concurrency is None:
+            # With more, one process would take all tasks while the other cores have none.
+            concurrency = 1 if processes else CONCURRENCY
+        super().__init__(client, queue=queue, concurrency=concurrency, grace=grace)
+        self._processes = processes
 
     def task(
         self,
@@ -136,4 +175,29 @@ class Worker(WorkerBase[BlockingClient]):
         """Work until SIGTERM, Ctrl-C or `stop`; logs to the terminal unless logging is set up."""
         log_to_terminal()
         with stopped_by_signals(self.stop) if signals else nullcontext():
-            self.connected().run(self._work)
+            if self._processes is None:
+                self.connected().run(self._work)
+            else:
+                self._work_as_parent(self._processes)
+
+    def _work_as_parent(self, count: int) -> None:
+        async def check(client: Client) -> None:
+            """A closed client is told here, where it would end one child after the other."""
+            client.queue(self.queue)
+            self._check_idle()
+            self._stop = processes.stop
+
+        processes = Processes(self._work_as_child, count, self._grace)
+        self.connected().run(check)
+        try:
+            processes.run()
+        finally:
+            self._stop = None
+
+    def _work_as_child(self, parent: Parent) -> None:
+        async def work(client: Client) -> None:
+            await parent.direct(self._new_run(client))
+
+        self._stop = parent.tell
+        with closing(self.connected()) as blocking:  # a forked child runs no `atexit`
+            blocking.run(work)

@@ -73,10 +73,16 @@ class WorkerBase(Generic[C]):
         if self._stop is not None:
             self._stop()
 
-    async def _work(self, client: Client) -> None:
+    def _check_idle(self) -> None:
         if self._stop is not None:
             raise Invalid("this worker runs already: make another one")
-        run = Run(client.queue(self.queue), self._tasks, self._concurrency, self._grace)
+
+    def _new_run(self, client: Client) -> Run:
+        return Run(client.queue(self.queue), self._tasks, self._concurrency, self._grace)
+
+    async def _work(self, client: Client) -> None:
+        self._check_idle()
+        run = self._new_run(client)
         stopping, hurrying = asyncio.Event(), asyncio.Event()
 
         def stop() -> None:

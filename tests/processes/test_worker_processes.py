@@ -1,0 +1,169 @@
+"""A blocking worker with `processes`, as a program of its own."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from cluster_process import Cluster, environment, until
+
+from dss.client import sync
+
+PROGRAM = """
+import os, pathlib, sys, threading, time
+from dss.client import leases, sync, worker_processes
+
+leases.LEASE_S = 3.0
+worker_processes.KILL_S = 2.0
+endpoints, queue, gate, grace = sys.argv[1:]
+worker = sync.Worker(sync.connect(endpoints), queue=queue, processes=2, grace=float(grace))
+
+@worker.task("wait")
+def wait():
+    os.write(2, f"begun {os.getpid()} {worker.message.tries}\\n".encode())
+    while not pathlib.Path(gate).exists():
+        time.sleep(0.01)
+
+@worker.task("linger")
+def linger():
+    threading.Thread(target=time.sleep, args=(600,), daemon=False).start()
+    wait()
+
+worker.task("stop")(worker.stop)
+worker.run()
+"""
+
+
+class Program:
+    """The parent and its two children, in a process group of their own."""
+
+    def __init__(self, endpoints: str, client: sync.Client, folder: Path) -> None:
+        self.endpoints, self.name = endpoints, f"cores-{uuid4().hex}"
+        self.queue = client.queue(self.name)
+        self.log, self.gate = folder / "log", folder / "gate"
+
+    def start(self, *tasks: str, grace: float = 600) -> list[int]:
+        """The children's pids, once each is in a task."""
+        self.queue.create()
+        self.queue.send_many([{"task": task} for task in tasks])
+        words = [self.endpoints, self.name, str(self.gate), str(grace)]
+        with self.log.open("ab") as log:
+            self.parent = subprocess.Popen(
+                [sys.executable, "-c", PROGRAM, *words],
+                env=environment(), stdout=subprocess.PIPE, stderr=log, start_new_session=True,
+            )  # fmt: skip
+        self.says("begun ", 2)
+        return [pid for pid, _ in self.begun()]
+
+    def says(self, text: str, times: int) -> None:
+        until(lambda: self.log.read_text().count(text) >= times, f"{times} of {text!r}", 60)
+
+    def begun(self) -> list[tuple[int, int]]:
+        """By which process, and as which try."""
+        lines = [line.split() for line in self.log.read_text().splitlines()]
+        return [(int(words[1]), int(words[2])) for words in lines if words[:1] == ["begun"]]
+
+    def ended(self) -> int:
+        """The parent's exit code. Their output stays open while any of the processes lives."""
+        self.parent.communicate(timeout=60)
+        return self.parent.returncode
+
+    def left(self, **wanted: int) -> None:
+        stats = self.queue.stats()
+        assert {name: stats[name] for name in wanted} == wanted
+
+
+@pytest.fixture
+def program(cluster: Cluster, tmp_path: Path) -> Iterator[Program]:
+    with sync.connect(cluster.endpoints()) as client:
+        made = Program(cluster.endpoints(), client, tmp_path)
+        yield made
+    print(made.log.read_text())
+    if not made.parent.stdout.closed:
+        with suppress(ProcessLookupError):
+            os.killpg(made.parent.pid, signal.SIGKILL)
+        made.ended()
+
+
+@pytest.mark.parametrize(
+    ("send", "number"),
+    [(os.kill, signal.SIGTERM), (os.killpg, signal.SIGINT)],
+    ids=["term", "ctrl-c"],
+)
+def test_signal__each_process_ends_its_one_task_and_takes_no_other(
+    program: Program, send: Any, number: int
+) -> None:
+    children = program.start(*["wait"] * 5)
+    assert len({program.parent.pid, *children}) == 3
+    send(program.parent.pid, number)
+    program.says("stopping: 1 tasks", 2)
+    program.gate.touch()
+    assert program.ended() == 0
+    program.left(acked=2, ready=3, leased=0)
+    assert "Traceback" not in program.log.read_text()
+
+
+def test_second_signal__tasks_are_handed_back_at_once(program: Program) -> None:
+    program.start("wait", "wait")
+    program.parent.terminate()
+    program.says("stopping: 1 tasks", 2)
+    program.parent.terminate()
+    assert program.ended() == 0
+    program.left(ready=2, leased=0)
+
+
+def test_child_killed__its_successor_tries_the_task_again(program: Program) -> None:
+    children = program.start("wait", "wait")
+    os.kill(children[0], signal.SIGKILL)
+    program.says("begun ", 3)
+    pid, tries = program.begun()[2]
+    assert (pid in children, tries) == (False, 2)
+    program.says(f"{children[0]} has ended by signal 9", 1)
+
+
+def test_task_calls_stop__all_processes_end(program: Program) -> None:
+    program.start("wait", "wait")
+    program.queue.send({"task": "stop"})
+    program.gate.touch()
+    assert program.ended() == 0
+    program.left(acked=3)
+
+
+def test_parent_killed__no_child_stays_not_even_with_a_thread_that_goes_on(
+    program: Program,
+) -> None:
+    program.start("wait", "linger")
+    program.parent.kill()
+    program.ended()
+    program.left(ready=2, leased=0)
+
+
+def test_child_stands_still__killed_after_the_grace(program: Program) -> None:
+    children = program.start("wait", "wait", grace=0.1)
+    os.kill(children[0], signal.SIGSTOP)
+    program.parent.terminate()
+    assert program.ended() == 0
+    program.says(f"{children[0]} does not end, and is killed", 1)
+
+
+def test_queue_deleted__run_raises_and_nobody_is_replaced(program: Program) -> None:
+    program.start("wait", "wait")
+    program.queue.delete()
+    program.gate.touch()
+    assert program.ended() == 1
+    assert "NotFound" in program.log.read_text().splitlines()[-1]
+    assert "takes its place" not in program.log.read_text()
+
+
+@pytest.mark.parametrize("processes", [0, -1, 257, 2.0, "2", True])
+def test_no_number_of_processes__refused_with_the_next_step(processes: Any) -> None:
+    with pytest.raises(sync.Invalid, match=r"processes is 1 to 256, not .*cpu_count"):
+        sync.Worker(processes=processes)
