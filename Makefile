@@ -20,7 +20,7 @@ help:
 	@echo "make sim           many simulated seeds       make bench   speed, beside etcd"
 	@echo "make bench-locks   the locks beside etcd and PySyncObj, and whether they reach their goals"
 	@echo "make bench-queues  the queues beside NATS, RabbitMQ and Redis, likewise"
-	@echo "make bench-cache   the cache beside redis-py and memcached, likewise"
+	@echo "make bench-cache   the cache beside redis-py, memcached and cachebox, likewise"
 	@echo "make zoo           find every planted bug anew (the simulator's own test)"
 	@echo "make fuzz          20,000 requests from the nodes' own OpenAPI documents"
 	@echo "make faults        the longer faults of real nodes (a short choice is in make test)"
@@ -59,6 +59,7 @@ generate: $(VENV)/.installed
 
 sim: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation --seeds 200 --seconds 60 --jobs 2 $(ARGS)
+	$(BIN)/python -m simulation --workload queues --first 201 --seeds 164 --seconds 20 --jobs 2
 	$(BIN)/python -m simulation --moving --seeds 50 --seconds 30 --jobs 2
 	$(BIN)/python -m simulation.cache
 	$(BIN)/python -m pytest -m sim tests

@@ -19,7 +19,8 @@ Not a test.
 * `queue_nats.py`: a peer
 * `queue_rabbitmq.py`: a peer
 * `queue_redis.py`: a peer
-* `caches.py`: the cache beside redis-py and memcached
+* `caches.py`: the cache beside redis-py, memcached and cachebox
+* `echo.py`: the least that a round trip costs
 * `cache_memory.py`: what a full cache node takes
 * `measure.py`: closed-loop measuring
 * `processes.py`: the measured processes, their CPU and memory

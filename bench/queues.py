@@ -31,7 +31,7 @@ PEERS = {
     "nats": (
         "NATS JetStream, 3 replicas",
         "nats-server",
-        "go install github.com/nats-io/nats-server/v2@v2.12",
+        "go install github.com/nats-io/nats-server/v2@v2.15.1",
     ),
     "rabbitmq": ("RabbitMQ, quorum queue", "rabbitmq-server", "apt-get install rabbitmq-server"),
     "redis": ("Redis Streams, one node", "redis-server", "apt-get install redis-server"),

@@ -17,6 +17,7 @@
 * `queue_shapes.py`: their bodies, of HTTP and the stream
 * `queue_calls.py`: requests that are not on every message's way
 * `queue_stream.py`: `/v1/queues:stream`
+* `queue_brief.py`: its brief answers
 * `cache.py`: routes of the cache
 * `cache_shapes.py`: their bodies, of HTTP and the stream
 * `cache_keys.py`: keys, in paths and queries

@@ -104,7 +104,7 @@ class StreamReceivedMessages(msgspec.Struct):
 def messages_of(args: SendArgs) -> tuple[Sequence[AnyMessage], bool]:
     """The messages, and whether it is one by itself. Raises Invalid, naming the field."""
     queue, batch, texts, data = args.queue, args.messages, args.bodies_json, args.bodies_bytes
-    if batch is texts is data is None:
+    if batch is None and texts is None and data is None:
         return [_message(args, "")], True
     if data is not None and args == SendArgs(queue=queue, bodies_bytes=data):
         return list(map(Message, data, repeat(True))), False

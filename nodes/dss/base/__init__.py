@@ -7,5 +7,6 @@
 * `session_ids.py`: what is shown in place of a session's id
 * `levels.py`: feature levels, and what each one brings
 * `bearer.py`: a token on its way into a header
+* `brief.py`: how a client asks for brief answers
 * `websocket.py`: one end of an open WebSocket
 """

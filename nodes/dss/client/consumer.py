@@ -197,8 +197,10 @@ class _Work:
         """In one message with the last acknowledgements, unless earlier ones are not answered."""
         if self._done:
             await asyncio.sleep(0)
-        # Who may end now waits for all: the next message of a key comes only after them.
-        while self._unanswered > (self._prefetch if self._idle is None else 0):
+        if self._idle is not None and self._acks:
+            # It may end now, and the next message of a key comes only after them.
+            await asyncio.wait(self._acks, timeout=END_S)
+        while self._unanswered > self._prefetch:
             await asyncio.wait(self._acks, return_when=asyncio.FIRST_COMPLETED)
         self._waiting.extend(await self._leases.receive(self._prefetch, self._idle))
         self._turned_s = clock_s()

@@ -93,7 +93,7 @@ def in_batches(messages: Sequence[dict[str, Any]]) -> Iterator[Sequence[dict[str
         yield messages[begin:]
 
 
-def bare_bodies(items: Sequence[NewMessage | Any]) -> tuple[str, Sequence[bytes]] | None:
+def bare_bodies(items: Sequence[Any]) -> tuple[str, Sequence[bytes]] | None:
     """(field, bodies), where these are good bodies of one form that one request has room for."""
     if not 0 < len(items) <= BATCH_ITEMS_MAX:
         return None

@@ -93,7 +93,7 @@ class Queue:
             ValueError: NaN or Infinity is in the body.
             TypeError: bytes are inside the body, or what has no form in JSON.
         """
-        if delay or priority or not (key is at is ttl is dedup_id is headers is None):
+        if delay or priority or (key, at, ttl, dedup_id, headers) != (None,) * 5:
             args = NewMessage(
                 body, key=key, delay=delay, at=at, ttl=ttl, priority=priority, dedup_id=dedup_id,
                 headers=headers,

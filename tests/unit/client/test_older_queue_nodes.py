@@ -75,3 +75,13 @@ def test_release_over_http__is_a_nack_where_there_is_no_such_route() -> None:
         assert [path for path, _ in node.posted] == ["/v1/queues/q/release", "/v1/queues/q/nack"]
 
     run(scenario)
+
+
+def test_mere_bodies__are_sent_as_messages() -> None:
+    async def scenario(node: FakeNode, calls: Calls) -> None:
+        unknown = {"code": "invalid", "message": "unknown field", "field": "bodies_json"}
+        node.answers = [(422, unknown), (200, {"results": [{"ok": True, "id": "1-1"}]})]
+        assert [one.id for one in await Queue(calls, "q").send_many([7])] == ["1-1"]
+        assert node.asked[1] == ("send", {"queue": "q", "messages": [{"body_json": b"7"}]})
+
+    run(scenario)

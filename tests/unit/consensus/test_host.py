@@ -247,3 +247,16 @@ def test_reads_on_the_leader__see_what_was_acknowledged_before():
             await world.followers[0].host.read(GROUP)
 
     run(scenario)
+
+
+def test_log_grows_quickly__the_next_segment_is_made_before_the_timer_says_so(monkeypatch):
+    monkeypatch.setattr("dss.consensus.host.RECLAIM_EVERY_S", 3_600)
+    monkeypatch.setattr("dss.consensus.host.SPARE_EVERY_BYTES", 5_000)
+
+    async def scenario(world):
+        leader = world.leader
+        assert not leader.host.engine.wal.prepared
+        leader.submit(Sink(), *range(1, 500))
+        await until(lambda: leader.host.engine.wal.prepared)
+
+    run(scenario)

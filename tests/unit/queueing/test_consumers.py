@@ -69,6 +69,16 @@ def test_many_quick_ones__all_are_done_once() -> None:
     with_client(scenario)
 
 
+@pytest.mark.parametrize("prefetch", [1, 32])
+def test_ordered_and_no_patience__ends_only_after_the_last_of_a_key(prefetch: int) -> None:
+    async def scenario(client: Client, queue: Queue) -> None:
+        for number in range(5):
+            await queue.send(number, key="ann")
+        assert [one.body async for one in queue.consume(prefetch, idle=0)] == [0, 1, 2, 3, 4]
+
+    with_client(scenario, ordered=True)
+
+
 def test_body_raises__a_try_with_its_reason_and_the_others_go_back_untried() -> None:
     async def scenario(client: Client, queue: Queue) -> None:
         await queue.send_many([1, 2, 3])

@@ -21,7 +21,7 @@ from dss.services.queues import receiver as queue_receiver
 from dss.services.queues.base import Outcome
 from dss.services.queues.coming import COUNTS_S, Coming
 from dss.services.queues.receiver import RECEIVE, Taken
-from dss.services.queues.sender import STICKY_MESSAGES
+from dss.services.queues.sender import DRAINED_MESSAGES
 from dss.services.queues.service import QueueService
 from dss.transport.ports import Peer
 from dss.transport.reach import REACH
@@ -213,10 +213,24 @@ def test_batch_without_keys__one_command_in_one_led_partition() -> None:
         assert world.groups[changed[0]].index == before[changed[0]] + 1
         assert [outcome.body[1] for outcome in outcomes] == list(range(1, 11))
         partitions = [outcomes[0].body[0]]
-        for _ in range(2 * STICKY_MESSAGES // 10):
-            partitions.append((await services[0].send("jobs", body(*range(10))))[0].body[0])
+        for _ in range(2 * DRAINED_MESSAGES // 100):
+            partitions.append((await services[0].send("jobs", body(*range(100))))[0].body[0])
         assert sorted(dict.fromkeys(partitions)) == services[0].partitions.led
         assert len(services[0].partitions.led) > 1
+
+    run(scenario)
+
+
+def test_consumers_keep_up__messages_without_keys_stay_in_one_partition() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        service, partitions = services[0], set()
+        await service.put("jobs", QueueSettings())
+        for _ in range(2 * DRAINED_MESSAGES // 100):
+            sent = await service.send("jobs", body(*range(100)))
+            assert len(await service.receive("jobs", 100, 0, None)) == 100
+            await service.ack("jobs", ["{}-{}-1".format(*one.body) for one in sent])
+            partitions.add(sent[0].body[0])
+        assert len(partitions) == 1
 
     run(scenario)
 

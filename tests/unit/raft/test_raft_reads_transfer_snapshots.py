@@ -191,6 +191,14 @@ def until_it_is_sent(cluster: Cluster, leader: Node) -> None:
             cluster.deliver(*cluster.wire.pop(0))
 
 
+def test_snapshot_taken__its_tail_is_bounded_in_bytes_too():
+    whole = behind_a_snapshot(1_000)[1].raft.log
+    three = whole.bytes_between(18, 21)
+    assert whole.base_index == 0
+    for size, base in ((0, 21), (three - 1, 19), (three, 18), (three + 1, 18)):
+        assert behind_a_snapshot(1_000, log_tail_bytes=size)[1].raft.log.base_index == base
+
+
 def test_snapshot_taken__leaves_a_tail():
     _, leader, _ = behind_a_snapshot()
     assert leader.raft.log.base_index == 19

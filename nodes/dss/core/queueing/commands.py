@@ -379,7 +379,7 @@ def parse_id(text: str) -> tuple[int, int]:
 
 
 def receipt(partition: int, sequence: int, deliveries: int) -> str:
-    """The name of one delivery of one message; opaque to clients."""
+    """The name of one delivery of one message. Clients that get brief answers write it, too."""
     return f"{partition}-{sequence}-{deliveries}"
 
 

@@ -6,6 +6,7 @@
 * `sender.py`: which partition a message goes to
 * `receiver.py`: messages taken here and at other nodes
 * `coming.py`: what is being sent, for who waits for it
+* `rides.py`: what waits for the next write of the log
 * `turns.py`: whose messages come first
 * `polls.py`: who waits for messages, and whom to wake
 * `looks.py`: messages and dead letters for people to look at
