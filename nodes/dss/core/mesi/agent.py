@@ -61,6 +61,41 @@ from dss.core.mesi.routes import Routes
 from dss.core.mesi.silence import Silence
 from dss.core.mesi.states import STABLE_MAX, IllegalTransition, State
 
+Handler = Callable[["Agent", Line, Any, int], None]
+
+
+def _table() -> dict[tuple[State, type], Handler]:
+    """What a copy in each state does with each event. Any other pair is a defect."""
+    return {
+        (State.I, Read): Agent._ask_shared,
+        (State.I, Write): Agent._ask_exclusive,
+        (State.I, Invalidate): Agent._invalidated,
+        (State.I, Downgrade): Agent._downgraded,
+        **{
+            (state, event): handler
+            for state in (State.S, State.E, State.M)
+            for event, handler in (
+                (Read, Agent._hit),
+                (Write, Agent._ask_exclusive),
+                (Invalidate, Agent._invalidated),
+                (Downgrade, Agent._downgraded),
+            )
+        },
+        **{
+            (state, event): handler
+            for state in (State.I_S, State.I_M, State.S_M)
+            for event, handler in (
+                (Read, Agent._wait),
+                (Write, Agent._wait),
+                (Grant, Agent._granted),
+                (Refuse, Agent._refused),
+                (Invalidate, Agent._invalidated),
+                (Downgrade, Agent._downgraded),
+            )
+        },
+    }
+
+
 RENEWALS_OPEN_MAX: Final = 8
 RETRY_AFTER_MS: Final = 200
 CLAIM_ENDED: Final = "the claim has ended, and nothing was stored: load the value again"
@@ -792,32 +827,4 @@ class Agent:
         assert held == self._sieve.held_bytes, (held, self._sieve.held_bytes)
 
 
-Handler = Callable[[Agent, Line, Any, int], None]
-TABLE: Final[dict[tuple[State, type], Handler]] = {
-    (State.I, Read): Agent._ask_shared,
-    (State.I, Write): Agent._ask_exclusive,
-    (State.I, Invalidate): Agent._invalidated,
-    (State.I, Downgrade): Agent._downgraded,
-    **{
-        (state, event): handler
-        for state in (State.S, State.E, State.M)
-        for event, handler in (
-            (Read, Agent._hit),
-            (Write, Agent._ask_exclusive),
-            (Invalidate, Agent._invalidated),
-            (Downgrade, Agent._downgraded),
-        )
-    },
-    **{
-        (state, event): handler
-        for state in (State.I_S, State.I_M, State.S_M)
-        for event, handler in (
-            (Read, Agent._wait),
-            (Write, Agent._wait),
-            (Grant, Agent._granted),
-            (Refuse, Agent._refused),
-            (Invalidate, Agent._invalidated),
-            (Downgrade, Agent._downgraded),
-        )
-    },
-}
+TABLE: Final = _table()  # only here do its handlers exist

@@ -81,6 +81,31 @@ from dss.core.mesi.messages import (
 )
 from dss.core.mesi.states import IllegalTransition, Phase, State
 
+Handler = Callable[["Directory", Entry, Txn, Any, str, int], None]
+
+
+def _table() -> dict[tuple[Phase, type], Handler]:
+    """What a transaction in each phase does with each event. Any other pair is a defect."""
+    return {
+        (Phase.READING, MemoryRead): Directory._have_record,
+        (Phase.READING, MemoryFailed): Directory._read_failed,
+        (Phase.FETCHING, FetchReply): Directory._fetched,
+        (Phase.INVALIDATING, InvalidateAck): Directory._acked,
+        (Phase.WRITING, MemoryWritten): Directory._written,
+        (Phase.WRITING, MemoryFailed): Directory._write_failed,
+        (Phase.EXPIRING, MemoryWritten): Directory._expired,
+        (Phase.EXPIRING, MemoryFailed): Directory._write_failed,
+        (Phase.RESOLVING, MemoryRead): Directory._resolved,
+        (Phase.RESOLVING, MemoryFailed): Directory._resolve_failed,
+        (Phase.GRANTED, GrantAck): Directory._grant_acked,
+    }
+
+
+ANSWERS: Final[dict[type, type]] = {
+    Downgrade: FetchReply,
+    Invalidate: InvalidateAck,
+    Grant: GrantAck,
+}
 RESOLVE_RETRY_MS: Final = 100
 LOOKED_AT: Final = 4
 """Entries, whenever there is a new one: so at most every second is of no use any more."""
@@ -858,22 +883,4 @@ class Directory:
             assert not entry.sharers or entry.known, (entry.key, entry.sharers)
 
 
-ANSWERS: Final[dict[type, type]] = {
-    Downgrade: FetchReply,
-    Invalidate: InvalidateAck,
-    Grant: GrantAck,
-}
-Handler = Callable[[Directory, Entry, Txn, Any, str, int], None]
-TABLE: Final[dict[tuple[Phase, type], Handler]] = {
-    (Phase.READING, MemoryRead): Directory._have_record,
-    (Phase.READING, MemoryFailed): Directory._read_failed,
-    (Phase.FETCHING, FetchReply): Directory._fetched,
-    (Phase.INVALIDATING, InvalidateAck): Directory._acked,
-    (Phase.WRITING, MemoryWritten): Directory._written,
-    (Phase.WRITING, MemoryFailed): Directory._write_failed,
-    (Phase.EXPIRING, MemoryWritten): Directory._expired,
-    (Phase.EXPIRING, MemoryFailed): Directory._write_failed,
-    (Phase.RESOLVING, MemoryRead): Directory._resolved,
-    (Phase.RESOLVING, MemoryFailed): Directory._resolve_failed,
-    (Phase.GRANTED, GrantAck): Directory._grant_acked,
-}
+TABLE: Final = _table()  # only here do its handlers exist
