@@ -44,6 +44,16 @@ _COUNTERS: Final = (
     (Deed(B, "incr"),),
     (Deed(C, "incr"), Deed(C, "get")),
 )
+_FILL_AND_DELETE: Final = (_LOADERS[1], (Deed(B, "delete"),))
+
+
+def _taken_over(
+    name: str, clients: tuple[tuple[Deed, ...], ...], chances: Chances, *before: Deed
+) -> Scenario:
+    """The home is away until its heir serves."""
+    chances = chances._replace(passes=len(GONE_MS))
+    return Scenario(name, clients, chances, before, ordered=True, pace=GONE_MS, returns=())
+
 
 QUICK: Final = (
     Scenario("reads, writes and a delete", _ALL_DO_ALL, before=EVERYWHERE),
@@ -60,15 +70,7 @@ QUICK: Final = (
     Scenario("the home restarts", _WRITE_AND_READ, Chances(restarts=1), SHARED, ordered=True),
     Scenario("a client has a copy", _WRITERS, Chances(nears=1, passes=1), SHARED, near_at=B),
     Scenario("a client of the home has one", _WRITERS, Chances(nears=2), EVERYWHERE),
-    Scenario(
-        "the home is cut off",
-        _WRITE,
-        Chances(cuts=1, passes=4),
-        EVERYWHERE,
-        ordered=True,
-        pace=GONE_MS,
-        returns=(),
-    ),
+    _taken_over("the home is cut off", _WRITE, Chances(cuts=1), *EVERYWHERE),
 )
 LONG: Final = (
     Scenario("the home is stopped", _WRITE_AND_READ, Chances(stops=1), SHARED, ordered=True),
@@ -128,5 +130,13 @@ LONG: Final = (
     Scenario("a cache without room", _ALL_DO_ALL, before=EVERYWHERE, capacity_bytes=1),
     Scenario("messages come twice", _ALL_DO_ALL, Chances(doubled=1), EVERYWHERE),
     Scenario("a loader's message is lost", _LOADERS, Chances(lost=1)),
+    Scenario("a loader's message comes twice", _LOADERS, Chances(doubled=1)),
+    _taken_over(
+        "a take-over loses a message", _WRITE, Chances(cuts=1, lost=1), Deed(C, "put", b"0")
+    ),
+    _taken_over(
+        "a take-over doubles a message", _WRITE, Chances(cuts=1, doubled=1), Deed(C, "put", b"0")
+    ),
+    _taken_over("a loader's home is taken over", _FILL_AND_DELETE, Chances(kills=1)),
     Scenario("a loader's home restarts", _LOADERS[:2], Chances(restarts=1), ordered=True),
 )

@@ -10,7 +10,8 @@ They also count, several at once at one node.
 
 Rules: what is read is no older than the row was when its last acknowledged delete began. A claim
 stores once at most. Each count hears a number of its
-own, above all that were heard before it began; the last one is how often was counted.
+own, above all that were heard before it began; the last one is how often was counted. Once
+main memory has forgotten, counting may begin anew.
 """
 
 from __future__ import annotations
@@ -66,14 +67,18 @@ class Loaders:
             self.unknown -= answer.status != 504
             if answer.status in (200, 201):
                 number = int(answer.value)
-                assert number not in self.heard, f"{number} counted twice"
-                assert newest < number <= self.counts, (newest, number, self.counts)
+                assert number <= self.counts, (number, self.counts)
+                if not self.world.forgetful:
+                    assert number not in self.heard, f"{number} counted twice"
+                    assert newest < number, (newest, number)
                 self.heard.add(number)
 
         node.ask(lambda ref: fx.Write(ref, COUNTER, INCR, delta=1), done)
 
     def judge(self) -> None:
         """When all is quiet."""
+        if self.world.forgetful:
+            return
         found = self.world.memory.value(COUNTER)
         least = len(self.heard)
         assert least <= int(found or b"0") <= least + self.unknown, (least, found, self.unknown)
@@ -95,7 +100,8 @@ class Loaders:
         stale_ms = random.choice([0, FAR_MS])
 
         def read(value: bytes) -> None:
-            assert int(value) >= oldest, f"row {value!r} read after {oldest} was acknowledged"
+            fits = int(value) >= oldest or (ROW, value) in self.world.brought_back
+            assert fits, f"row {value!r} read after {oldest} was acknowledged"
 
         def done(answer: fx.Answer) -> None:
             assert answer.status in (200, 404, 429, 503), answer

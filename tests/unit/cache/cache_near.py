@@ -111,15 +111,15 @@ class NearReader:
         world = self.world
         if world.now < self.paused_until:
             return
-        for key in world.keys:
+        for key in world.keys if len(self.copies) else ():
             copy = self.copies.find(key)
             if copy is None:
                 continue
+            assert world.may_be_read(key, copy.version, copy.data), (
+                f"{world.now}: a client reads version {copy.version} of {key!r}, and the last "
+                f"write was {world.memory.newest[key]}"
+            )
             if not world.forgetful:
-                assert copy.version == world.memory.version(key), (
-                    f"{world.now}: a client reads version {copy.version} of {key!r}, and main "
-                    f"memory has {world.memory.version(key)}"
-                )
                 served = not world.has_stand_in(key)
                 assert served, f"{world.now}: a client reads {key!r} while a stand-in serves it"
 

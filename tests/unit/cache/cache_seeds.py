@@ -1,8 +1,8 @@
-"""How many random worlds a test runs."""
+"""How many random worlds test_cache_all_faults.py runs."""
 
 import os
 
 
 def seeds(usual):
-    """CACHE_SEEDS, which `make sim-long` sets, or what fits into `make test`."""
+    """CACHE_SEEDS, or what fits into `make test`."""
     return int(os.environ.get("CACHE_SEEDS", usual))

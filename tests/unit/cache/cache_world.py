@@ -89,6 +89,8 @@ class SimMemory:
         tables.prepare(self.database, "sim")
         self.newest: dict[str, int] = {}
         """By key: the version of its last write or delete."""
+        self.acknowledged: dict[str, int] = {}
+        """The same, without those that were done late, when nobody waited any more."""
 
     def version(self, key: str) -> int:
         row = self.database.execute("SELECT version FROM lines WHERE key=?", (key,)).fetchone()
@@ -120,6 +122,8 @@ class SimMemory:
         if isinstance(effect, fx.ReadMemory | fx.FenceMemory):
             return fx.MemoryRead(key, txn, Record(*astuple(found)) if found else None)
         self.newest[key] = effect.version
+        if ledger is not None:
+            self.acknowledged[key] = effect.version
         return fx.MemoryWritten(key, txn, found)
 
     def claim_after(
@@ -210,7 +214,7 @@ class SimNode:
         )
         self.core.near.quiet_ms = 20
         if self.core.audit is not None:
-            self.core.audit.every_ms = 50
+            self.core.audit.every_ms = world.audit_ms
             self.core.audit.due_ms = 0
         self.memory_free_at = world.now
         self.ledger = Ledger()
@@ -325,6 +329,8 @@ class SimNode:
             if self.timer <= world.now or wake < self.timer:
                 self.timer = wake
                 world.at(wake, lambda: self.feed(fx.Tick()) if self.boots == boots else None)
+        self.core.check_invariants()
+        assert not self.core.agent.counters.unknown, f"{self.name} has an unknown copy"
         world.check()
 
     def carry_out(self, effect: Any) -> None:
@@ -450,6 +456,7 @@ class World:
         loads: some clients keep a database's row in the cache.
         near: some clients have near caches.
         takes_over: nodes stand in for those that are gone without a word, and faults last longer.
+        audit_ms: from one audit of a node's copies to the next.
     """
 
     def __init__(
@@ -460,9 +467,11 @@ class World:
         loads: bool = False,
         near: bool = False,
         takes_over: bool = False,
+        audit_ms: int = 50,
     ) -> None:
         self.random = random.Random(seed)
         self.older = older
+        self.audit_ms = audit_ms
         self.takes_over = takes_over
         self.now = 1_000
         self._heap: list[tuple[int, int, Callable[[], None]]] = []
@@ -490,6 +499,8 @@ class World:
         self.forgetful = False
         self.unnoticed: dict[int, list[Operation]] = {}
         """By slot: what an older copy brought back, until its home has looked."""
+        self.brought_back: set[tuple[str, bytes]] = set()
+        """Keys and values of older copies that count, as nobody could notice."""
         self.versions: dict[tuple[str, int], bytes] = {}
         self.readers: list[NearReader] = []
         self.near_streams = 0
@@ -701,16 +712,20 @@ class World:
 
     def nobody_knows(self, slot: int) -> None:
         """The home has a new process, and the one before had not looked since an older copy."""
-        self.history += self.unnoticed.pop(slot, [])
+        for back in self.unnoticed.pop(slot, []):
+            self.history.append(back)
+            self.brought_back.add((back.key, back.arg))
+
+    def may_be_read(self, key: str, version: int, value: bytes) -> bool:
+        """Of a copy: it is the last write, whatever main memory has forgotten since."""
+        if not self.forgetful:
+            return version == self.memory.version(key)
+        return version >= self.memory.acknowledged.get(key, 0) or (key, value) in self.brought_back
 
     # --- checks -----------------------------------------------------------------------------
 
     def check(self) -> None:
         """Single writer or many readers; a readable copy is what main memory has."""
-        for node in self.nodes.values():
-            if node.core is not None:
-                node.core.check_invariants()
-                assert not node.core.agent.counters.unknown, f"{node.name} has an unknown copy"
         for reader in self.readers:
             reader.look()
         for key in self.keys:

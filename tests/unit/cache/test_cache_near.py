@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 from cache_near import run
-from cache_seeds import seeds
 from test_cache_simulation import judge
 
 from dss.base import limits
@@ -24,7 +23,7 @@ LEASE_MS = 3_000
 ONE, TWO = 1, 2
 FOUR = 4 * (limits.CACHE_LINE_OVERHEAD_BYTES + 10)
 """Room for so many copies."""
-SEEDS = seeds(40)
+SEEDS = 10
 BATCH = 10
 
 # --- the node's side ----------------------------------------------------------------------------

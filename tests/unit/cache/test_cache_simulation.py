@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from cache_seeds import seeds
 from cache_world import INFINITY, Operation, World, linearizable
 
 from dss.core.mesi.states import State
 
-SEEDS = seeds(180)
+SEEDS = 54
 BATCH = 18
 
 

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from cache_cluster import cluster, until
 from cache_near import run as run_near
-from cache_seeds import seeds
 from cache_world import World
 from test_cache_simulation import judge
 
@@ -27,7 +26,7 @@ from dss.memory.ports import MemoryUnavailable
 from dss.services.cache import memory_work
 from dss.services.cache.memory_work import MemoryWork
 
-SEEDS = seeds(60)
+SEEDS = 20
 BATCH = 20
 
 

@@ -5,6 +5,7 @@ sequence, used up without a write, so it is never given twice. It ends
 
 * with any write or delete of the key, from the moment when that begins: whoever waits reads again;
 * when it is given back: the next one gets it;
+* when the home cannot tell whether it has been replaced (tenure.py);
 * with this directory: when the home stops, or another process or a stand-in serves its keys.
 
 When its time is over the next one gets a claim, too; that may be somebody who comes later. What the
@@ -124,6 +125,10 @@ class Claims:
     def close(self) -> None:
         """Another process serves the keys, or soon will: whoever waits asks there."""
         self.closed = True
+        self.end_all()
+
+    def end_all(self) -> None:
+        """Another node may have written their keys."""
         for claim in list(self._open):
             self.written(claim.entry)
             self._forget(claim.entry)

@@ -162,6 +162,8 @@ class Directory:
         self.claimed = False
         self._draining: Entry | None = None
         self._next_txn = 1
+        self._sure_txn = 0
+        """What transactions before this one have found may be old (`doubt`)."""
         self.story = story
         self._out: list[Effect] = []
         self.claims = Claims(
@@ -228,6 +230,12 @@ class Directory:
     def trust(self, sure: bool) -> None:
         """Whether it is sure that no other node serves these keys (tenure.py)."""
         self.uncached = self.left or not sure
+
+    def doubt(self) -> None:
+        """Another node may have served these keys, and main memory may have forgotten that. So
+        nothing that was found out until now decides a write, or becomes a copy."""
+        self._sure_txn = self._next_txn
+        self.claims.end_all()
 
     def knows_copy(self, peer: str, key: str, txn: int) -> bool:
         """Whether `peer` would be asked for the end of the copy that it had from `txn`."""
@@ -384,7 +392,7 @@ class Directory:
             else:
                 self._fetch(entry, txn, source, now_ms)
         elif type(message) is GetClaim:
-            if entry.known:
+            if self._is_sure_of(entry):
                 self._claim(entry, txn, now_ms)
             else:
                 self._read(entry, txn)
@@ -397,8 +405,10 @@ class Directory:
         assert type(message) is GetExclusive, message
         if message.op in (INCR, TOUCH):
             return True
-        conditional = message.if_match is not None or message.if_none_match is not None
-        return (conditional or message.op == DELETE) and not entry.known
+        return (_has_conditions(message) or message.op == DELETE) and not self._is_sure_of(entry)
+
+    def _is_sure_of(self, entry: Entry) -> bool:
+        return entry.known and entry.learnt_txn >= self._sure_txn
 
     def _source(self, entry: Entry) -> str | None:
         """Who sends the value: the owner, else this node's own copy, else nobody."""
@@ -438,6 +448,13 @@ class Directory:
         """INVALIDATING -> WRITING: no copy is left that may be read."""
         message = txn.message
         assert type(message) is GetExclusive, message
+        if txn.id < self._sure_txn and _rests_on_a_check(message):
+            code, why = "home_unavailable", f"{self.me} was cut off, and has not written it"
+            self._refuse(
+                txn.peer, txn.boot, message, txn.id, 503, code, why, RETRY_AFTER_MS, ask_again=True
+            )
+            self._finish(entry, now_ms)
+            return
         entry.phase = Phase.WRITING
         slot = self.slot_of(entry.key)
         txn.version = self._next_version(slot, message.count)
@@ -657,7 +674,7 @@ class Directory:
     def _grant(
         self, entry: Entry, txn: Txn, state: State, record: Record | None, now_ms: int
     ) -> None:
-        if self.withdrawn or self.uncached or txn.peer in self._leaving:
+        if self.withdrawn or self.uncached or txn.peer in self._leaving or txn.id < self._sure_txn:
             self._send_grant(entry, txn, State.I, record, now_ms)
             self._finish(entry, now_ms)
             return
@@ -832,7 +849,9 @@ class Directory:
         return self._sequences[slot]
 
     def _learn(self, entry: Entry, record: Record | None) -> None:
+        assert entry.txn is not None, entry.key
         entry.known = True
+        entry.learnt_txn = entry.txn.id
         entry.version = record.version if record is not None else 0
         entry.expires_ms = record.expires_ms if record and record.expires_ms else FOREVER_MS
 
@@ -881,6 +900,14 @@ class Directory:
                 assert len(entry.sharers) == 1, (entry.key, entry.state, entry.sharers)
             assert (entry.state is State.I) == (not entry.sharers), (entry.key, entry.state)
             assert not entry.sharers or entry.known, (entry.key, entry.sharers)
+
+
+def _has_conditions(message: GetExclusive) -> bool:
+    return message.if_match is not None or message.if_none_match is not None
+
+
+def _rests_on_a_check(message: GetExclusive) -> bool:
+    return message.op in (INCR, TOUCH) or bool(message.claim) or _has_conditions(message)
 
 
 TABLE: Final = _table()  # only here do its handlers exist

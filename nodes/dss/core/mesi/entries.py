@@ -105,6 +105,7 @@ class Entry:
         "expires_ms",
         "key",
         "known",
+        "learnt_txn",
         "phase",
         "queue",
         "sharers",
@@ -120,6 +121,8 @@ class Entry:
         self.sharers: dict[str, tuple[int, int]] = {}
         """node -> (transaction that granted the copy, number of the node's lease then)."""
         self.known = False
+        self.learnt_txn = 0
+        """The transaction that has made it known."""
         self.version = 0
         self.expires_ms = FOREVER_MS
         self.txn: Txn | None = None

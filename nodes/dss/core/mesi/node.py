@@ -263,7 +263,7 @@ class CacheNode:
             if from_ms:
                 self.handover.on_no_copies(message.home, from_ms)
         elif type(message) is StandsIn and message.home_boot == self.boot:
-            self.tenure.on_doubt(now_ms)
+            self.tenure.on_replaced(now_ms)
 
     def _look_at_copies(self, event: Receive, now_ms: int) -> None:
         """What the audit says, here or elsewhere."""

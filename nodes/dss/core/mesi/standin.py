@@ -48,7 +48,7 @@ class StandIn(Directory):
     def begin(self, home_boot: str, claimed: Claimed, from_ms: int = 0) -> None:
         """Serve the keys of the slots that main memory has given to this node, from then on."""
         self.serving_from_ms = from_ms
-        self.claims.close()  # those from before: another node may have written since
+        self.claims.end_all()  # those from before: another node may have written since
         self.claims.closed = False
         self.home_boot = home_boot
         self._slots = frozenset(claimed.sequences)

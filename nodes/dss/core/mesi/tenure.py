@@ -12,6 +12,9 @@ So neither a node that is away nor main memory that is away costs a home its cop
 do. When the tenure has ended the home goes on, *uncached* (directory.py). Only main memory begins
 another one: the node that took the keys over may have restarted, and know nothing of it.
 
+Main memory may have forgotten it, too. So what the home has found out ends with its tenure, and
+without one after each lease: an heir writes no sooner than a lease after its claim.
+
 What must not live here: who takes over (takeover.py).
 """
 
@@ -54,6 +57,9 @@ class Tenure:
         self._beaten_ms = NEVER_MS
         self._ended_ms = NEVER_MS
         """When a tenure ended last."""
+        self._doubt_ms = now_ms
+        """Without a tenure: when what the home has found out ends next."""
+        self._replaced = False
         self._links: dict[str, None] = {}
         self._due_ms = now_ms
         self._out = out
@@ -86,15 +92,21 @@ class Tenure:
 
     def on_beaten(self, event: Beaten, now_ms: int) -> None:
         """Main memory has answered."""
-        if event.lost:
+        if event.lost or (self._replaced and not self._own.left):
             self._own.withdraw("another process serves these keys", now_ms)
             self._agent.end_own_copies()
         elif event.asked_ms > self._beaten_ms:
             self._beaten_ms = event.asked_ms
             self._count(now_ms)
 
-    def on_doubt(self, now_ms: int) -> None:
-        """Somebody says that another node serves these keys."""
+    def on_replaced(self, now_ms: int) -> None:
+        """Another node says that it serves these keys. The others ask there until this home has
+        begun anew, so it must, even if main memory has forgotten that node's claim.
+
+        The beat comes first: an older copy may name an earlier process of this node, which would
+        pass for a second one that runs.
+        """
+        self._replaced = True
         self._beat(now_ms)
 
     def on_tick(self, now_ms: int) -> None:
@@ -105,15 +117,21 @@ class Tenure:
             self._ask(peer, now_ms)
         missing = len(self._links) < len(self._vouched_ms)
         oldest_ms = min(self._vouched_ms.values(), default=now_ms)
-        if missing or self._own.uncached or oldest_ms <= now_ms - self._lease_ms // 2:
+        unsure = self._replaced or self._own.uncached
+        if missing or unsure or oldest_ms <= now_ms - self._lease_ms // 2:
             self._beat(now_ms)
         self._due_ms = now_ms + max(1, self._lease_ms // 3) if self._vouched_ms else FOREVER_MS
 
     def look(self, now_ms: int) -> None:
         """Before anything else is done at this time."""
-        if now_ms >= self.until_ms and not self._own.uncached:
+        if now_ms < self.until_ms:
+            return
+        if not self._own.uncached:
             self._own.trust(False)
-            self._ended_ms = now_ms
+            self._ended_ms = self._doubt_ms = now_ms
+        if now_ms >= self._doubt_ms:
+            self._own.doubt()
+            self._doubt_ms = now_ms + here_ms(self._lease_ms)
 
     # --- steps ------------------------------------------------------------------------------
 

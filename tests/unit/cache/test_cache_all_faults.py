@@ -1,0 +1,104 @@
+"""All that the simulated world has (cache_world.py), in the same runs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+
+import pytest
+from cache_seeds import seeds
+from cache_world import SimNode, World
+from test_cache_simulation import judge
+
+from dss.core.mesi import effects as fx
+from dss.core.mesi.tenure import Tenure
+
+SEEDS = seeds(200)
+BATCH = 20
+
+
+def run(seed: int) -> Counter[str]:
+    """Faults, then quiet, then the checks. Returns how often what has happened."""
+    world = World(seed, loads=True, near=True, takes_over=True, audit_ms=400)
+    chance, choice = world.random.random, world.random.choice
+    nodes = list(world.nodes.values())
+    forgets, stops = choice([0.005, 0.02]), choice([0, 0, 0.01])
+    seen: Counter[str] = Counter()
+    world.run_until(world.now + 500)
+    for _ in range(130):
+        world.operate(choice(nodes))
+        reader = choice(world.readers)
+        for _ in range(3):
+            reader.operate()
+            world.run_until(world.now + choice([0, 1, 3, 10, 50]))
+        if chance() < 0.035:
+            world.disturb()
+        if chance() < 0.02:
+            choice([reader.breaks, reader.pause])()
+        if chance() < stops:
+            world.stop_one()
+        if chance() < 0.1:
+            world.copies.append(world.memory.copy())
+        replaced = any(node.core and node.core.handover.stand_ins for node in nodes)
+        if chance() < forgets + 0.02 * replaced:
+            world.forget()
+            seen["losses under a stand-in"] += replaced
+    settle(world)
+    judge(world)
+    assert world.loaders is not None
+    seen["near reads"] = sum(reader.hits for reader in world.readers)
+    seen["loads stored"] = len(world.loaders.stored)
+    seen["loads refused"] = world.loaders.refused
+    return seen
+
+
+def settle(world: World) -> None:
+    """No new faults: the old ones end, all are answered, and each node reads each key."""
+    world.memory_faults = 0
+    nodes = world.nodes.values()
+    unread = {(node.name, key): "not answered" for node in nodes for key in world.keys}
+
+    def done(name: str, key: str, answer: fx.Answer) -> None:
+        if answer.status in (200, 404):
+            del unread[name, key]
+        else:
+            unread[name, key] = answer.message
+
+    for _ in range(60):
+        world.run_until(world.now + 500)
+        if world.cut or not all(map(rests, nodes)):
+            continue
+        if not unread:
+            return
+        for name, key in list(unread):
+            if world.nodes[name].takes_requests():
+                world.nodes[name].ask(partial(fx.Read, key=key), partial(done, name, key))
+    raise AssertionError(f"refused for good: {unread}")
+
+
+def rests(node: SimNode) -> bool:
+    return node.takes_requests() and not (node.is_severed() or node.asked or node.answers)
+
+
+@pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
+def test_all_faults_together__nothing_old_is_read_and_all_keys_come_back(first: int) -> None:
+    seen: Counter[str] = Counter()
+    for seed in range(first, first + BATCH):
+        try:
+            seen.update(run(seed))
+        except Exception as error:
+            raise AssertionError(f"seed {seed}: {error}") from error
+    assert all(seen.values()), seen
+
+
+def test_planted_bug__a_replaced_home_that_goes_on_is_found(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Tenure, "on_replaced", Tenure._beat)
+
+    def search() -> None:
+        for seed in range(37, 200):  # the first one finds it, until the code changes
+            run(seed)
+
+    with pytest.raises(AssertionError, match="refused for good"):
+        search()

@@ -1,0 +1,87 @@
+"""A home is replaced while it is silent, and main memory forgets that before the home is back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+
+import pytest
+from cache_world import SimNode, World
+from test_cache_takeover import node, said, sent
+
+from dss.core.mesi import effects as fx
+from dss.core.mesi import messages as ms
+from dss.core.mesi.messages import DELETE, INCR, PUT
+
+READ = partial(fx.Read, key="a")
+WRITE = partial(fx.Write, key="a")
+
+
+@pytest.fixture
+def pair() -> tuple[SimNode, SimNode]:
+    """The home of the key `a` and its heir, in a world without faults."""
+    worlds = (World(seed, takes_over=True) for seed in count())
+    world = next(one for one in worlds if len(one.names) == 2 and one.delay_max == 3)
+    world.memory_faults = 0
+    world.run_until(world.now + 1_000)
+    heir, home = sorted(world.nodes.values(), key=lambda one: one.name == world.home_of("a"))
+    return home, heir
+
+
+def ask(at: SimNode, event: Callable[[int], fx.Event]) -> fx.Answer:
+    answers: list[fx.Answer] = []
+    at.ask(event, answers.append)
+    while not answers:
+        at.world.run_until(at.world.now + 10)
+    return answers[0]
+
+
+def replace_and_forget(home: SimNode, heir: SimNode) -> None:
+    """The heir deletes the key. The home goes on, and has no link to it for a second more."""
+    world = home.world
+    home.paused_until = world.now + 3_000
+    world.cut_link(home, heir, 4_500)
+    world.run_until(world.now + 2_000)
+    assert ask(heir, partial(WRITE, op=DELETE)).status in (204, 404)
+    world.forgetful = True
+    world.memory.restore({name: [] for name in world.memory.TABLES})
+    world.run_until(home.paused_until + 500)
+
+
+def test_link_is_back__the_heir_reads_the_keys_again(pair: tuple[SimNode, SimNode]) -> None:
+    home, heir = pair
+    replace_and_forget(home, heir)
+    home.world.run_until(home.world.now + 2_000)
+    assert ask(heir, READ).status == 404
+
+
+def test_loaded_before_the_delete__not_stored(pair: tuple[SimNode, SimNode]) -> None:
+    home, heir = pair
+    claim = ask(home, lambda ref: fx.ReadOrLoad(ref, "a", 60_000, 0)).claim
+    replace_and_forget(home, heir)
+    assert ask(home, partial(WRITE, op=PUT, value=b"old", claim=claim)).code == "claim_ended"
+
+
+def test_version_from_before_the_delete__matches_no_more(pair: tuple[SimNode, SimNode]) -> None:
+    home, heir = pair
+    version = ask(home, partial(WRITE, op=PUT, value=b"v")).version
+    replace_and_forget(home, heir)
+    assert ask(home, partial(WRITE, op=PUT, value=b"w", if_match=(version,))).status == 412
+
+
+def test_addition_has_read_before_the_delete__not_written(pair: tuple[SimNode, SimNode]) -> None:
+    home, heir = pair
+    ask(home, partial(WRITE, op=PUT, value=b"41"))
+    home.ask(partial(WRITE, op=INCR, delta=1), lambda answer: None)
+    replace_and_forget(home, heir)
+    assert ask(home, READ).status == 404
+
+
+def test_value_comes_from_the_tenure_before__answered_but_not_kept() -> None:
+    home = node("a", "b")
+    home.step([said("b", ms.Vouched(1, "a1", 2_000))], 2_001)
+    home.step([said("b", ms.GetShared("k", 1, "a1", 1, 1, 5_000))], 2_002)
+    home.step([fx.Beaten(4_000)], 4_001)
+    (grant,) = sent(home.step([fx.MemoryRead("k", 1, ms.Record(b"v", 40))], 4_002), ms.Grant)
+    assert (grant.value, grant.state) == (b"v", 0)
