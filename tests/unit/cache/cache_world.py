@@ -18,7 +18,7 @@ readable copy has main memory's version; if main memory has forgotten, all copie
 Whatever it forgot may be missing from then on, and an older copy may bring back what had been
 evicted; but only the newest value of a key is ever read, and no version is used twice. One
 exception: when an older copy comes back and the home ends before it could notice, or is away after
-a planned stop, what the copy has counts.
+a planned stop or a take-over, what the copy has counts.
 """
 
 from __future__ import annotations
@@ -134,6 +134,7 @@ class SimMemory:
         assert numbers is not None
         for slot in numbers:
             world.nobody_knows(slot)
+        world.taken.update(numbers)
         return numbers
 
     def row(self, slot: int) -> tuple[str, int] | None:
@@ -229,6 +230,7 @@ class SimNode:
         slots = self.world.slots_of(self.name)
         for slot in slots:
             self.world.nobody_knows(slot)
+        self.world.taken.difference_update(slots)
         now = self.world.now
         numbers = tables.claim(self.world.memory.database, self.boot, 1, slots, now * 1_000)
         assert numbers is not None
@@ -499,6 +501,8 @@ class World:
         self.forgetful = False
         self.unnoticed: dict[int, list[Operation]] = {}
         """By slot: what an older copy brought back, until its home has looked."""
+        self.taken: set[int] = set()
+        """Slots that a stand-in has claimed since their home did."""
         self.brought_back: set[tuple[str, bytes]] = set()
         """Keys and values of older copies that count, as nobody could notice."""
         self.versions: dict[tuple[str, int], bytes] = {}
@@ -704,6 +708,8 @@ class World:
                 if version and version == self.memory.newest[key]:
                     self.history.append(back)
                 self.unnoticed.setdefault(self.slot_of(key), []).append(back)
+            for slot in sorted(self.taken):  # its home does not know what was written since
+                self.nobody_knows(slot)
             for other in self.nodes.values():
                 if other.leaves:  # it may not renew its slots, nor may its stand-in
                     for slot in self.slots_of(other.name):
