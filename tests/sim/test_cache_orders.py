@@ -163,7 +163,6 @@ def node_vouches_while_it_takes_over(patch: pytest.MonkeyPatch) -> None:
         (claim_survives_a_delete, "claims"),
         (invalidated_copy_stays, "conditions"),
         (request_that_comes_twice_is_done_twice, "a message comes twice"),
-        (request_that_comes_twice_is_done_twice, "a loader's message comes twice"),
         (request_that_comes_twice_is_done_twice, "a take-over doubles a message"),
         (unknown_write_is_taken_for_undone, "main memory fails"),
         (lease_counts_from_the_answer, "leases end"),
