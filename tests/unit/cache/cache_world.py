@@ -18,7 +18,7 @@ readable copy has main memory's version; if main memory has forgotten, all copie
 Whatever it forgot may be missing from then on, and an older copy may bring back what had been
 evicted; but only the newest value of a key is ever read, and no version is used twice. One
 exception: when an older copy comes back and the home ends before it could notice, or is away after
-a planned stop, what the copy has counts.
+a planned stop or a take-over, what the copy has counts.
 """
 
 from __future__ import annotations
@@ -89,6 +89,8 @@ class SimMemory:
         tables.prepare(self.database, "sim")
         self.newest: dict[str, int] = {}
         """By key: the version of its last write or delete."""
+        self.acknowledged: dict[str, int] = {}
+        """The same, without those that were done late, when nobody waited any more."""
 
     def version(self, key: str) -> int:
         row = self.database.execute("SELECT version FROM lines WHERE key=?", (key,)).fetchone()
@@ -120,6 +122,8 @@ class SimMemory:
         if isinstance(effect, fx.ReadMemory | fx.FenceMemory):
             return fx.MemoryRead(key, txn, Record(*astuple(found)) if found else None)
         self.newest[key] = effect.version
+        if ledger is not None:
+            self.acknowledged[key] = effect.version
         return fx.MemoryWritten(key, txn, found)
 
     def claim_after(
@@ -130,6 +134,7 @@ class SimMemory:
         assert numbers is not None
         for slot in numbers:
             world.nobody_knows(slot)
+        world.taken.update(numbers)
         return numbers
 
     def row(self, slot: int) -> tuple[str, int] | None:
@@ -210,7 +215,7 @@ class SimNode:
         )
         self.core.near.quiet_ms = 20
         if self.core.audit is not None:
-            self.core.audit.every_ms = 50
+            self.core.audit.every_ms = world.audit_ms
             self.core.audit.due_ms = 0
         self.memory_free_at = world.now
         self.ledger = Ledger()
@@ -225,6 +230,7 @@ class SimNode:
         slots = self.world.slots_of(self.name)
         for slot in slots:
             self.world.nobody_knows(slot)
+        self.world.taken.difference_update(slots)
         now = self.world.now
         numbers = tables.claim(self.world.memory.database, self.boot, 1, slots, now * 1_000)
         assert numbers is not None
@@ -325,6 +331,8 @@ class SimNode:
             if self.timer <= world.now or wake < self.timer:
                 self.timer = wake
                 world.at(wake, lambda: self.feed(fx.Tick()) if self.boots == boots else None)
+        self.core.check_invariants()
+        assert not self.core.agent.counters.unknown, f"{self.name} has an unknown copy"
         world.check()
 
     def carry_out(self, effect: Any) -> None:
@@ -450,6 +458,7 @@ class World:
         loads: some clients keep a database's row in the cache.
         near: some clients have near caches.
         takes_over: nodes stand in for those that are gone without a word, and faults last longer.
+        audit_ms: from one audit of a node's copies to the next.
     """
 
     def __init__(
@@ -460,9 +469,11 @@ class World:
         loads: bool = False,
         near: bool = False,
         takes_over: bool = False,
+        audit_ms: int = 50,
     ) -> None:
         self.random = random.Random(seed)
         self.older = older
+        self.audit_ms = audit_ms
         self.takes_over = takes_over
         self.now = 1_000
         self._heap: list[tuple[int, int, Callable[[], None]]] = []
@@ -490,6 +501,10 @@ class World:
         self.forgetful = False
         self.unnoticed: dict[int, list[Operation]] = {}
         """By slot: what an older copy brought back, until its home has looked."""
+        self.taken: set[int] = set()
+        """Slots that a stand-in has claimed since their home did."""
+        self.brought_back: set[tuple[str, bytes]] = set()
+        """Keys and values of older copies that count, as nobody could notice."""
         self.versions: dict[tuple[str, int], bytes] = {}
         self.readers: list[NearReader] = []
         self.near_streams = 0
@@ -693,6 +708,8 @@ class World:
                 if version and version == self.memory.newest[key]:
                     self.history.append(back)
                 self.unnoticed.setdefault(self.slot_of(key), []).append(back)
+            for slot in sorted(self.taken):  # its home does not know what was written since
+                self.nobody_knows(slot)
             for other in self.nodes.values():
                 if other.leaves:  # it may not renew its slots, nor may its stand-in
                     for slot in self.slots_of(other.name):
@@ -701,16 +718,20 @@ class World:
 
     def nobody_knows(self, slot: int) -> None:
         """The home has a new process, and the one before had not looked since an older copy."""
-        self.history += self.unnoticed.pop(slot, [])
+        for back in self.unnoticed.pop(slot, []):
+            self.history.append(back)
+            self.brought_back.add((back.key, back.arg))
+
+    def may_be_read(self, key: str, version: int, value: bytes) -> bool:
+        """Of a copy: it is the last write, whatever main memory has forgotten since."""
+        if not self.forgetful:
+            return version == self.memory.version(key)
+        return version >= self.memory.acknowledged.get(key, 0) or (key, value) in self.brought_back
 
     # --- checks -----------------------------------------------------------------------------
 
     def check(self) -> None:
         """Single writer or many readers; a readable copy is what main memory has."""
-        for node in self.nodes.values():
-            if node.core is not None:
-                node.core.check_invariants()
-                assert not node.core.agent.counters.unknown, f"{node.name} has an unknown copy"
         for reader in self.readers:
             reader.look()
         for key in self.keys:

@@ -81,6 +81,31 @@ from dss.core.mesi.messages import (
 )
 from dss.core.mesi.states import IllegalTransition, Phase, State
 
+Handler = Callable[["Directory", Entry, Txn, Any, str, int], None]
+
+
+def _table() -> dict[tuple[Phase, type], Handler]:
+    """What a transaction in each phase does with each event. Any other pair is a defect."""
+    return {
+        (Phase.READING, MemoryRead): Directory._have_record,
+        (Phase.READING, MemoryFailed): Directory._read_failed,
+        (Phase.FETCHING, FetchReply): Directory._fetched,
+        (Phase.INVALIDATING, InvalidateAck): Directory._acked,
+        (Phase.WRITING, MemoryWritten): Directory._written,
+        (Phase.WRITING, MemoryFailed): Directory._write_failed,
+        (Phase.EXPIRING, MemoryWritten): Directory._expired,
+        (Phase.EXPIRING, MemoryFailed): Directory._write_failed,
+        (Phase.RESOLVING, MemoryRead): Directory._resolved,
+        (Phase.RESOLVING, MemoryFailed): Directory._resolve_failed,
+        (Phase.GRANTED, GrantAck): Directory._grant_acked,
+    }
+
+
+ANSWERS: Final[dict[type, type]] = {
+    Downgrade: FetchReply,
+    Invalidate: InvalidateAck,
+    Grant: GrantAck,
+}
 RESOLVE_RETRY_MS: Final = 100
 LOOKED_AT: Final = 4
 """Entries, whenever there is a new one: so at most every second is of no use any more."""
@@ -137,6 +162,8 @@ class Directory:
         self.claimed = False
         self._draining: Entry | None = None
         self._next_txn = 1
+        self._sure_txn = 0
+        """What transactions before this one have found may be old (`doubt`)."""
         self.story = story
         self._out: list[Effect] = []
         self.claims = Claims(
@@ -203,6 +230,12 @@ class Directory:
     def trust(self, sure: bool) -> None:
         """Whether it is sure that no other node serves these keys (tenure.py)."""
         self.uncached = self.left or not sure
+
+    def doubt(self) -> None:
+        """Another node may have served these keys, and main memory may have forgotten that. So
+        nothing that was found out until now decides a write, or becomes a copy."""
+        self._sure_txn = self._next_txn
+        self.claims.end_all()
 
     def knows_copy(self, peer: str, key: str, txn: int) -> bool:
         """Whether `peer` would be asked for the end of the copy that it had from `txn`."""
@@ -359,7 +392,7 @@ class Directory:
             else:
                 self._fetch(entry, txn, source, now_ms)
         elif type(message) is GetClaim:
-            if entry.known:
+            if self._is_sure_of(entry):
                 self._claim(entry, txn, now_ms)
             else:
                 self._read(entry, txn)
@@ -372,8 +405,10 @@ class Directory:
         assert type(message) is GetExclusive, message
         if message.op in (INCR, TOUCH):
             return True
-        conditional = message.if_match is not None or message.if_none_match is not None
-        return (conditional or message.op == DELETE) and not entry.known
+        return (_has_conditions(message) or message.op == DELETE) and not self._is_sure_of(entry)
+
+    def _is_sure_of(self, entry: Entry) -> bool:
+        return entry.known and entry.learnt_txn >= self._sure_txn
 
     def _source(self, entry: Entry) -> str | None:
         """Who sends the value: the owner, else this node's own copy, else nobody."""
@@ -413,6 +448,13 @@ class Directory:
         """INVALIDATING -> WRITING: no copy is left that may be read."""
         message = txn.message
         assert type(message) is GetExclusive, message
+        if txn.id < self._sure_txn and _rests_on_a_check(message):
+            code, why = "home_unavailable", f"{self.me} was cut off, and has not written it"
+            self._refuse(
+                txn.peer, txn.boot, message, txn.id, 503, code, why, RETRY_AFTER_MS, ask_again=True
+            )
+            self._finish(entry, now_ms)
+            return
         entry.phase = Phase.WRITING
         slot = self.slot_of(entry.key)
         txn.version = self._next_version(slot, message.count)
@@ -632,7 +674,7 @@ class Directory:
     def _grant(
         self, entry: Entry, txn: Txn, state: State, record: Record | None, now_ms: int
     ) -> None:
-        if self.withdrawn or self.uncached or txn.peer in self._leaving:
+        if self.withdrawn or self.uncached or txn.peer in self._leaving or txn.id < self._sure_txn:
             self._send_grant(entry, txn, State.I, record, now_ms)
             self._finish(entry, now_ms)
             return
@@ -807,7 +849,9 @@ class Directory:
         return self._sequences[slot]
 
     def _learn(self, entry: Entry, record: Record | None) -> None:
+        assert entry.txn is not None, entry.key
         entry.known = True
+        entry.learnt_txn = entry.txn.id
         entry.version = record.version if record is not None else 0
         entry.expires_ms = record.expires_ms if record and record.expires_ms else FOREVER_MS
 
@@ -858,22 +902,12 @@ class Directory:
             assert not entry.sharers or entry.known, (entry.key, entry.sharers)
 
 
-ANSWERS: Final[dict[type, type]] = {
-    Downgrade: FetchReply,
-    Invalidate: InvalidateAck,
-    Grant: GrantAck,
-}
-Handler = Callable[[Directory, Entry, Txn, Any, str, int], None]
-TABLE: Final[dict[tuple[Phase, type], Handler]] = {
-    (Phase.READING, MemoryRead): Directory._have_record,
-    (Phase.READING, MemoryFailed): Directory._read_failed,
-    (Phase.FETCHING, FetchReply): Directory._fetched,
-    (Phase.INVALIDATING, InvalidateAck): Directory._acked,
-    (Phase.WRITING, MemoryWritten): Directory._written,
-    (Phase.WRITING, MemoryFailed): Directory._write_failed,
-    (Phase.EXPIRING, MemoryWritten): Directory._expired,
-    (Phase.EXPIRING, MemoryFailed): Directory._write_failed,
-    (Phase.RESOLVING, MemoryRead): Directory._resolved,
-    (Phase.RESOLVING, MemoryFailed): Directory._resolve_failed,
-    (Phase.GRANTED, GrantAck): Directory._grant_acked,
-}
+def _has_conditions(message: GetExclusive) -> bool:
+    return message.if_match is not None or message.if_none_match is not None
+
+
+def _rests_on_a_check(message: GetExclusive) -> bool:
+    return message.op in (INCR, TOUCH) or bool(message.claim) or _has_conditions(message)
+
+
+TABLE: Final = _table()  # only here do its handlers exist
