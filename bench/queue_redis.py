@@ -71,9 +71,10 @@ class Client:
             await pipeline.execute()
 
     async def consume(self, load: Load, done: Done) -> None:
-        """One XREADGROUP at a time; one message's XACK goes alone, a batch's together. What
+        """One XREADGROUP at a time; one XACK for all that it gave, or for each batch. What
         waits for its answer takes up room, and holds nobody up."""
         room = Room(load.in_flight)
+        together = load.batch if load.batch > 1 else load.in_flight
 
         async def handle(entries: list[Any]) -> None:
             done([fields[b"body"] for _, fields in entries])
@@ -88,5 +89,5 @@ class Client:
                 )
                 entries = answer[0][1] if answer else []
                 room.give(wanted - len(entries))
-                for at in range(0, len(entries), load.batch):
-                    group.create_task(handle(entries[at : at + load.batch]))
+                for at in range(0, len(entries), together):
+                    group.create_task(handle(entries[at : at + together]))

@@ -19,11 +19,10 @@ from dss.client import sync
 
 PROGRAM = """
 import os, pathlib, sys, threading, time
-from dss.client import leases, sync, worker_processes
+from dss.client import leases, sync
 
-leases.LEASE_S = 3.0
-worker_processes.KILL_S = 2.0
-endpoints, queue, gate, grace = sys.argv[1:]
+endpoints, queue, gate, grace, lease = sys.argv[1:]
+leases.LEASE_S = float(lease)
 worker = sync.Worker(sync.connect(endpoints), queue=queue, processes=2, grace=float(grace))
 
 @worker.task("wait")
@@ -50,11 +49,11 @@ class Program:
         self.queue = client.queue(self.name)
         self.log, self.gate = folder / "log", folder / "gate"
 
-    def start(self, *tasks: str, grace: float = 600) -> list[int]:
+    def start(self, *tasks: str, grace: float = 600, lease: float = 600) -> list[int]:
         """The children's pids, once each is in a task."""
         self.queue.create()
         self.queue.send_many([{"task": task} for task in tasks])
-        words = [self.endpoints, self.name, str(self.gate), str(grace)]
+        words = [self.endpoints, self.name, str(self.gate), str(grace), str(lease)]
         with self.log.open("ab") as log:
             self.parent = subprocess.Popen(
                 [sys.executable, "-c", PROGRAM, *words],
@@ -77,8 +76,7 @@ class Program:
         return self.parent.returncode
 
     def left(self, **wanted: int) -> None:
-        stats = self.queue.stats()
-        assert {name: stats[name] for name in wanted} == wanted
+        until(lambda: wanted.items() <= self.queue.stats().items(), f"counts of {wanted}", 60)
 
 
 @pytest.fixture
@@ -121,7 +119,7 @@ def test_second_signal__tasks_are_handed_back_at_once(program: Program) -> None:
 
 
 def test_child_killed__its_successor_tries_the_task_again(program: Program) -> None:
-    children = program.start("wait", "wait")
+    children = program.start("wait", "wait", lease=5)
     os.kill(children[0], signal.SIGKILL)
     program.says("begun ", 3)
     pid, tries = program.begun()[2]
@@ -131,10 +129,10 @@ def test_child_killed__its_successor_tries_the_task_again(program: Program) -> N
 
 def test_task_calls_stop__all_processes_end(program: Program) -> None:
     program.start("wait", "wait")
-    program.queue.send({"task": "stop"})
+    program.queue.send_many([{"task": "stop"}] * 20)
     program.gate.touch()
     assert program.ended() == 0
-    program.left(acked=3)
+    assert program.queue.stats()["acked"] in (3, 4), "each process may begin one of them"
 
 
 def test_parent_killed__no_child_stays_not_even_with_a_thread_that_goes_on(

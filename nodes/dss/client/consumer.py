@@ -155,7 +155,10 @@ class _Work:
             if not self._done:
                 self._begin_ack(self._loop)
             self._done.append(done)
-            if self._waiting and clock_s() - self._turned_s >= TURN_S:
+            # One that comes again may be what killed its last process.
+            if self._waiting and (
+                self._waiting[0].deliveries > 1 or clock_s() - self._turned_s >= TURN_S
+            ):
                 await self._let_acks_leave()
         if self._left is not None:
             await self._fail("")

@@ -17,6 +17,7 @@ import signal
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from multiprocessing.connection import Connection
 from typing import Final
 
@@ -45,23 +46,31 @@ class Parent:
     def __init__(self, pipe: Connection) -> None:
         self._pipe = pipe
         self._stopped = False
+        self._stop_now: Callable[[], object] = lambda: None
         signal.set_wakeup_fd(-1)  # it would be that of the parent's event loop
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._signalled)
 
     def _signalled(self, *_: object) -> None:
         # Not counted: Ctrl-C comes from the terminal and from the parent, and is one stop.
+        self._stop()
+
+    def _stop(self) -> None:
+        """From any thread: no further task begins here."""
         self._stopped = True
+        with suppress(RuntimeError):  # its loop has ended
+            self._stop_now()
 
     def tell(self, news: bytes = STOP) -> None:
         """Have it stop all children."""
-        self._stopped = True
+        self._stop()
         with suppress(OSError):  # it has stopped them, or is dead
             self._pipe.send_bytes(news)
 
     async def direct(self, run: Run) -> None:
         """Work until the parent or a signal says otherwise."""
         stopping, hurrying = asyncio.Event(), asyncio.Event()
+        self._stop_now = partial(asyncio.get_running_loop().call_soon_threadsafe, stopping.set)
         listening = asyncio.create_task(self._listen(stopping, hurrying))
         try:
             await run.until(stopping, hurrying)
@@ -169,7 +178,7 @@ class Processes:
         for child in self._children:
             for news in child.news():
                 if news == STOP:
-                    self.stop()
+                    self._stops = self._stops or 1  # several may come to that before they hear
                 elif self._error is None:
                     self._error = error_of(*msgspec.json.decode(news))
 

@@ -79,6 +79,22 @@ def test_ordered_and_no_patience__ends_only_after_the_last_of_a_key(prefetch: in
     with_client(scenario, ordered=True)
 
 
+def test_delivered_before__what_is_done_has_left_when_it_begins(monkeypatch) -> None:
+    monkeypatch.setattr(consumer, "TURN_S", NEVER_S)
+
+    async def scenario(client: Client, queue: Queue) -> None:
+        await queue.send_many([1, 2])
+        await queue.nack(*await queue.receive(2))
+        stream = queue._calls._stream
+        async with queue.consume() as messages:
+            await anext(messages)
+            ack = stream.newest_id + 1
+            await anext(messages)
+            assert stream.has_sent(ack)
+
+    with_client(scenario)
+
+
 def test_body_raises__a_try_with_its_reason_and_the_others_go_back_untried() -> None:
     async def scenario(client: Client, queue: Queue) -> None:
         await queue.send_many([1, 2, 3])
