@@ -64,6 +64,24 @@ def redis_server(
         process.wait(60)
 
 
+@contextmanager
+def sentinel(folder: Path, master: int, *settings: str) -> Iterator[int]:
+    """One that knows `master` as `main`; its port."""
+    program, port = server_program(), free_port()
+    file = folder / "sentinel.conf"
+    lines = ("bind 127.0.0.1", f"port {port}", f"dir {folder}",
+             f"sentinel monitor main 127.0.0.1 {master} 1", *settings)  # fmt: skip
+    file.write_text("\n".join(lines) + "\n")
+    process = subprocess.Popen(
+        [program, str(file), "--sentinel"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+    )
+    try:
+        yield port
+    finally:
+        process.terminate()
+        process.wait(60)
+
+
 class RedisKeys:
     """The keys of cluster `test` in a Redis."""
 

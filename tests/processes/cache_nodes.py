@@ -6,11 +6,13 @@ What must not live here: what must hold.
 from __future__ import annotations
 
 import http.client
+import json
 import threading
 import time
 from pathlib import Path
 
-from cluster_process import environment
+from cluster_process import environment, request
+from fault_proxy import FaultProxy
 from node_processes import NodeProcesses
 
 from dss.topology.model import cluster_of
@@ -41,6 +43,33 @@ class CacheNodes(NodeProcesses):
 
     def env_of(self, name: str) -> dict[str, str]:
         return self._env[name]
+
+    def lead_through(self, proxy: FaultProxy, redis_port: int) -> None:
+        """Before the start: they reach each other, and the main memory `redis`, by the proxy."""
+        for name, env in self._env.items():
+            peers = json.loads(env["CACHE_PEERS"])
+            for peer in peers:
+                if peer["id"] != name:
+                    (peer["peer_port"],) = proxy.listen([(name, peer["id"], peer["peer_port"])])
+            (port,) = proxy.listen([(name, "redis", redis_port)])
+            env.update(CACHE_PEERS=json.dumps(peers), MEMORY_URL=f"redis://127.0.0.1:{port}/0")
+
+    def stood_in_for(self, *names: str) -> list[str]:
+        """The other nodes whose keys these serve."""
+        found = []
+        for name in names:
+            reply = request("GET", f"{self.url(name)}/v1/cache:stats")
+            found += reply.body["stands_in_for"] if reply.status == 200 else []
+        return found
+
+    def total(self, metric: str) -> float:
+        """Over all nodes; each must have it."""
+        total = 0.0
+        for url in self.urls("cache"):
+            lines = request("GET", f"{url}/metrics").body.decode().splitlines()
+            (line,) = (line for line in lines if line.startswith(metric))
+            total += float(line.split()[-1])
+        return total
 
 
 class CacheClient(threading.Thread):

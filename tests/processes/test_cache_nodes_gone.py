@@ -70,14 +70,6 @@ def pause(cluster: CacheNodes, name: str, url: str) -> int:
         time.sleep(0.1)
 
 
-def stand_ins(cluster: CacheNodes, *names: str) -> list[str]:
-    found = []
-    for name in names:
-        reply = request("GET", f"{cluster.url(name)}/v1/cache:stats")
-        found += reply.body["stands_in_for"] if reply.status == 200 else []
-    return found
-
-
 def test_nodes_are_killed_and_paused__their_keys_are_served_and_no_read_is_old(
     caches: CacheNodes,
 ) -> None:
@@ -109,22 +101,22 @@ def test_nodes_are_killed_and_paused__their_keys_are_served_and_no_read_is_old(
         print(f"\nbefore: {longest_s():.2f} s without an answer at most")
         caches.kill("cache-2")
         go_on("a killed node's keys are served elsewhere")
-        assert stand_ins(caches, "cache-1", "cache-3") == ["cache-2"], caches.report()
+        assert caches.stood_in_for("cache-1", "cache-3") == ["cache-2"], caches.report()
         print(f"a node is killed: {longest_s():.2f} s")
         caches.start_node("cache-2")
         caches.until(caches.all_ready, "it serves again")
-        caches.until(lambda: stand_ins(caches, *names) == [], "nobody stands in any more")
+        caches.until(lambda: caches.stood_in_for(*names) == [], "nobody stands in any more")
         go_on("it has its keys again")
         print(f"it comes back: {longest_s():.2f} s")
         pid = pause(caches, "cache-1", f"{caches.url('cache-3')}/v1/cache/{own}")
         try:
             caches.until(
-                lambda: stand_ins(caches, "cache-2", "cache-3") == ["cache-1"], "taken over"
+                lambda: caches.stood_in_for("cache-2", "cache-3") == ["cache-1"], "taken over"
             )
         finally:
             os.kill(pid, signal.SIGCONT)
         caches.until(
-            lambda: caches.all_ready() and stand_ins(caches, *names) == [], "it begins anew"
+            lambda: caches.all_ready() and caches.stood_in_for(*names) == [], "it begins anew"
         )
         go_on("it has its keys again")
         print(f"a node is paused and goes on: {longest_s():.2f} s")
@@ -133,3 +125,4 @@ def test_nodes_are_killed_and_paused__their_keys_are_served_and_no_read_is_old(
         for counter in counters:
             counter.join(30)
     assert [wrong for counter in counters for wrong in counter.wrong] == [], caches.report()
+    assert caches.total("dss_cache_unknown_total") == 0, caches.report()

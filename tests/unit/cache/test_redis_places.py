@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 import shutil
 import subprocess
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 import redis
 from cache_cluster import until
 from free_ports import free_port
-from memory_servers import redis_server, server_program
+from memory_servers import redis_server, sentinel
 
 from dss.memory import AnotherMemory, follow_url, open_memory
 from dss.memory.ports import Memory, MemoryUnavailable, Stored
@@ -97,24 +97,6 @@ def test_tls__the_server_must_be_who_its_name_says(
 
         run(f"rediss://{NAME}:{port}/0", refused)
         run(f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={certificate}", refused)
-
-
-@contextmanager
-def sentinel(folder: Path, master: int, *settings: str) -> Iterator[int]:
-    """One that knows `master` as `main`; its port."""
-    program, port = server_program(), free_port()
-    file = folder / "sentinel.conf"
-    lines = ("bind 127.0.0.1", f"port {port}", f"dir {folder}",
-             f"sentinel monitor main 127.0.0.1 {master} 1", *settings)  # fmt: skip
-    file.write_text("\n".join(lines) + "\n")
-    process = subprocess.Popen(
-        [program, str(file), "--sentinel"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-    )
-    try:
-        yield port
-    finally:
-        process.terminate()
-        process.wait(60)
 
 
 def test_sentinel__the_master_is_found_before_and_after_a_failover(tmp_path: Path) -> None:
