@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 from typing import Any
 
-from cluster_process import Cluster, request, until
+from cluster_process import Cluster, dss, request, until
 
 
 def put(url: str, key: str, value: bytes) -> None:
@@ -52,6 +53,21 @@ def test_deleted__gone_on_both(cluster: Cluster) -> None:
     assert request("DELETE", f"{one}/v1/cache/mesi-c").status < 300
     assert request("GET", f"{two}/v1/cache/mesi-c").status == 404
     assert request("GET", f"{one}/v1/cache/mesi-c").status == 404
+
+
+def test_command_with_more_keys_than_a_batch__all_are_written_and_read(cluster: Cluster) -> None:
+    one = cluster.url("cache-1")
+    values = {f"many-{n}": f"ü {n}" for n in range(1_001)}
+    words = [word for pair in values.items() for word in pair]
+    done = dss("cache", "put-many", *words, "--ttl", "600", "--tag", "many", "--endpoints", one)
+    assert done.stdout == "1001 written\n", done
+    assert "dss-ttl-ms" in request("GET", f"{one}/v1/cache/many-0").headers
+    done = dss("cache", "get-many", "many-none", *values, "--json", "--endpoints", one)
+    assert {item["key"]: item["value"] for item in json.loads(done.stdout)["items"]} == values
+    request("POST", f"{one}/v1/cache:forget", {"tags": ["many"]})
+    put(one, "many-bytes", b"\xff")
+    done = dss("cache", "get-many", "many-0", "many-bytes", "--endpoints", one)
+    assert done.stdout.splitlines()[1:] == ["many-bytes  (no text: see --json)"]
 
 
 def test_home_that_does_not_answer__its_keys_are_served_elsewhere(cluster: Cluster) -> None:

@@ -10,7 +10,7 @@ import time
 from typing import Any
 
 from cache_nodes import CacheNodes
-from cluster_process import request
+from cluster_process import dss, request
 
 from dss.core.ring.ring import Ring
 
@@ -103,6 +103,8 @@ def test_nodes_are_killed_and_paused__their_keys_are_served_and_no_read_is_old(
         go_on("a killed node's keys are served elsewhere")
         assert caches.stood_in_for("cache-1", "cache-3") == ["cache-2"], caches.report()
         print(f"a node is killed: {longest_s():.2f} s")
+        said = dss("status", "--endpoints", caches.url("cache-1")).stdout
+        assert "the keys of cache-2 are served by cache-" in said
         caches.start_node("cache-2")
         caches.until(caches.all_ready, "it serves again")
         caches.until(lambda: caches.stood_in_for(*names) == [], "nobody stands in any more")

@@ -18,6 +18,7 @@ not pay for tables.
 * `queue_nodes.py`: how both ask
 * `cache.py`: `dss cache`
 * `cluster.py`: `dss status`, `dss partitions`
+* `cache_homes.py`: who serves the keys of each cache node
 * `ring.py`: `dss ring`: who carries what, as a picture
 * `members.py`: `dss members`
 * `backup.py`: `dss backup`, `dss restore`

@@ -44,6 +44,30 @@ def put(args: argparse.Namespace) -> int:
     return 0
 
 
+def get_many(args: argparse.Namespace) -> int:
+    """A missing key is no failure."""
+    found = _each(nodes(args), "get", "keys", args.keys)
+    rows = [[one["key"], one.get("value", "(no text: see --json)")] for one in found]
+    items = [one | {"version": str(one["version"])} for one in found]
+    Output(args.json).table({"items": items}, ["key", "value"], rows, "no such key")
+    return 0
+
+
+def put_many(args: argparse.Namespace) -> int:
+    """Where one key fails, others may be written."""
+    if len(args.pairs) % 2:
+        why = f'"{args.pairs[-1]}" has no value: give KEY VALUE KEY VALUE …'
+        raise CliError(why, EXIT_USAGE, "invalid")
+    shared: dict[str, Any] = {"tags": args.tag} if args.tag else {}
+    if args.ttl is not None:
+        shared["ttl_ms"] = _ms(args.ttl)
+    values = dict(zip(args.pairs[::2], args.pairs[1::2], strict=True))
+    items = [{"key": key, "value": value, **shared} for key, value in values.items()]
+    written = len(_each(nodes(args), "set", "items", items))
+    Output(args.json).show({"written": written}, f"{written} written")
+    return 0
+
+
 def incr(args: argparse.Namespace) -> int:
     body = {"key": args.key, "delta": args.by}
     if args.ttl is not None:
@@ -87,7 +111,7 @@ def rm(args: argparse.Namespace) -> int:
         Output(args.json).show({"forgotten": args.tag}, said)
         return 0
     if args.prefix is None:
-        deleted = _rm_keys(client, args.keys)
+        deleted = len(_each(client, "delete", "keys", args.keys))
     else:
         deleted = _rm_prefix(client, args.prefix)
     Output(args.json).show({"deleted": deleted}, f"{deleted} deleted")
@@ -105,16 +129,17 @@ def _rm_prefix(client: Nodes, prefix: str) -> int:
     return deleted
 
 
-def _rm_keys(client: Nodes, keys: list[str]) -> int:
-    deleted = 0
-    for start in range(0, len(keys), BATCH_ITEMS_MAX):
-        body = {"keys": keys[start : start + BATCH_ITEMS_MAX]}
-        for result in client.ask("cache", "POST", "/v1/cache:delete", body).json()["results"]:
-            if result["ok"]:
-                deleted += 1
+def _each(client: Nodes, verb: str, field: str, items: list[Any]) -> list[dict[str, Any]]:
+    """The results of a batch route, but for keys without a value. Raises the first failure."""
+    done = []
+    for start in range(0, len(items), BATCH_ITEMS_MAX):
+        body = {field: items[start : start + BATCH_ITEMS_MAX]}
+        for result in client.ask("cache", "POST", f"/v1/cache:{verb}", body).json()["results"]:
+            if result.pop("ok"):
+                done.append(result)
             elif result["code"] != "not_found":
                 raise CliError(f'"{result["key"]}": {result["message"]}', code=result["code"])
-    return deleted
+    return done
 
 
 def delete(args: argparse.Namespace) -> int:

@@ -13,6 +13,8 @@ if TYPE_CHECKING:
 _COMMANDS = {
     "get": "print a value as it is; with --json its version and the time it has left, too",
     "put": "write a value",
+    "get-many": "the values of several keys; those without one are left out",
+    "put-many": "write several values",
     "incr": "add to a counter, and print it",
     "touch": "give a value another life, without writing it",
     "delete": "remove a value",
@@ -27,23 +29,26 @@ def add_cache(commands: Commands) -> None:
     """`dss cache …`."""
     cache = add_group(commands, "cache", "read and write cached values")
     leaves = {
-        name: add_leaf(cache, name, summary, f"dss.cli.cache:{name}")
+        name: add_leaf(cache, name, summary, f"dss.cli.cache:{name.replace('-', '_')}")
         for name, summary in _COMMANDS.items()
     }
     for name in ("get", "put", "incr", "touch", "delete", "line"):
         leaves[name].add_argument("key", metavar="KEY")
     leaves["put"].add_argument("value", metavar="VALUE", help="- reads standard input")
+    leaves["get-many"].add_argument("keys", nargs="+", metavar="KEY")
+    leaves["put-many"].add_argument("pairs", nargs="+", metavar="KEY VALUE")
     leaves["incr"].add_argument("by", type=int, nargs="?", default=1, metavar="BY",
                                 help="default 1")  # fmt: skip
-    for name in ("put", "touch"):
+    for name in ("put", "put-many", "touch"):
         leaves[name].add_argument("--ttl", type=seconds, metavar="SECONDS",
                                   help="default: for ever")  # fmt: skip
     leaves["put"].add_argument(
         "--if-version", type=partial(whole, low=0, high=2**63 - 1), metavar="VERSION",
         help="only while the value has this version; 0: only if there is none",
     )  # fmt: skip
-    leaves["put"].add_argument("--tag", action="append", default=[], metavar="TAG",
-                               help="to remove it by; may be given several times")  # fmt: skip
+    for name in ("put", "put-many"):
+        leaves[name].add_argument("--tag", action="append", default=[], metavar="TAG",
+                                  help="to remove it by; may be given several times")  # fmt: skip
     leaves["incr"].add_argument("--ttl", type=seconds, metavar="SECONDS",
                                 help="default: the end that it has, or none")  # fmt: skip
     leaves["incr"].add_argument("--ttl-from", choices=("now", "created"), default="now",

@@ -15,6 +15,7 @@ from typing import Any, Final
 from dss.base.errors import EXIT_FAILED
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP
 from dss.base.levels import BASE_LEVEL
+from dss.cli.cache_homes import look_at_homes
 from dss.cli.connect import nodes
 from dss.cli.http import CliError, Nodes, Problem
 from dss.cli.live import LiveOutput
@@ -23,6 +24,7 @@ from dss.local.carried import carries
 
 _MISSING_LEVEL: Final = 3
 """From which on queue nodes say which copies of their partitions are missing."""
+_NO_LEADER: Final = "no leader among the lock nodes that answer: locks are refused with 503"
 
 
 def status(args: argparse.Namespace) -> int:
@@ -68,13 +70,15 @@ def _look_at_all(client: Nodes) -> dict[str, Any]:
         f"{count} of {len(placed)} partitions have no copy on {node} now"
         for node, count in sorted(missing.items())
     ]
+    caches = [view for view in views if view["role"] == "cache"]
+    wrong += look_at_homes(client, caches, seen)
     locks = [view for view in views if view["role"] == "lock"]
     leader = _leader(locks, seen)
     # Through a port-forward to a queue or cache node, their links are all that is known.
     linked = sum(view["state"] == "linked" for view in locks)
     unknown = 2 * linked > len(locks) and not any(seen.get(view["id"]) for view in locks)
     if leader is None and not unknown:
-        wrong.insert(0, "no leader among the lock nodes that answer: locks are refused with 503")
+        wrong.insert(0, _NO_LEADER)
     return {
         "cluster_id": cluster.get("cluster_id"),
         "leader": leader and leader["id"],
@@ -126,6 +130,8 @@ def _lines(summary: dict[str, Any]) -> list[str]:
     lines = list(summary["problems"])
     if summary["leader"] is not None:
         lines.append(f"leader {summary['leader']}, term {summary['term']}")
+    elif _NO_LEADER in lines and any(view["served_by"] for view in summary["nodes"]):
+        lines.append("the cache goes on: it needs no lock nodes")
     if linked := sum(view["state"] == "linked" for view in summary["nodes"]):
         lines.append(
             f"{linked} of {len(summary['nodes'])} nodes cannot be asked from here; "
@@ -170,6 +176,7 @@ def _look(client: Nodes, url: str) -> tuple[str, dict[str, Any] | None]:
             return "", None
         node_id = str(answer.json()["node_id"])
         found: dict[str, Any] = {"url": url, "groups": [], "problem": "", "supports": None}
+        found["misses"] = [node["id"] for node in answer.json()["nodes"] if not node.get("up")]
         try:
             client.ask_one(url, "/readyz")
         except Problem as problem:
@@ -189,6 +196,7 @@ def _merge(node: dict[str, Any], seen: dict[str, Any] | None) -> dict[str, Any]:
     """A node as listed, with what it said itself if it could be asked."""
     view = {"id": node["id"], "role": node["role"], "url": node["url"], "term": None}
     view |= {"feature_level": None, "supports_level": None, "missing_copies": None}
+    view["served_by"] = None
     if seen is None:
         up = bool(node.get("up"))
         reason = f" ({node['reason']})" if node.get("reason") else ""

@@ -203,6 +203,7 @@ class CacheService(CacheProcess):
             memory=self.memory.kind,
             warnings=self.memory.warnings(),
             stands_in_for=self.core.handover.stands_in_for,
+            homes=sorted(self._peers),
         )
 
     def _on_line_call(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:

@@ -54,4 +54,6 @@ class CacheStats(msgspec.Struct, frozen=True):
     memory: str
     warnings: list[str]
     stands_in_for: list[str]
-    """Nodes that are away after a planned stop, and whose keys this one serves."""
+    """Nodes that are away, and whose keys this one serves."""
+    homes: list[str]
+    """The nodes that the keys are spread over; one that is being added is not among them yet."""

@@ -1,0 +1,63 @@
+"""What `dss status` says of cache nodes that are away, and batches of `dss cache`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from test_cli import Node, dss, serve
+
+__all__ = ["serve"]
+
+
+@pytest.mark.parametrize(
+    ("stats", "third_is_up", "served_by", "said"),
+    [
+        ({"stands_in_for": ["cache-2"]}, True, "cache-1", "cache-1 until it is back"),
+        ({"homes": ["cache-1", "cache-2"]}, False, "", "nobody: they are refused with 503"),
+        ({}, False, "", "nobody: they are refused with 503"),  # an older release
+        ({}, True, None, "no node that can be asked from here"),
+        ({"homes": ["cache-1"]}, False, None, ""),  # it is being added
+    ],
+)
+def test_status__who_serves_the_keys_of_a_node_that_is_down(
+    serve: Callable[..., Node], capsys: pytest.CaptureFixture[str],
+    stats: dict[str, Any], third_is_up: bool, served_by: str | None, said: str,
+) -> None:  # fmt: skip
+    nobody = serve({"GET /v1/cluster": (404, {})})
+    listed = [
+        {"id": f"cache-{n}", "role": "cache", "url": nobody.url, "up": up}
+        for n, up in enumerate((True, False, third_is_up), 1)
+    ]
+    node = serve(
+        {
+            "GET /v1/cluster": (200, {"node_id": "cache-1", "nodes": listed}),
+            "GET /readyz": (200, {}),
+            "GET /v1/raft/status": (200, {"groups": []}),
+            "GET /v1/cache:stats": (200, {"node": "cache-1", **stats}),
+        }
+    )
+    assert dss(node, "status", "--json") == 1
+    summary = json.loads(capsys.readouterr().out)
+    assert [view["served_by"] for view in summary["nodes"][:2]] == ["cache-1", served_by]
+    lines = [line for line in summary["problems"] if "keys of cache-2" in line]
+    assert lines == ([f"the keys of cache-2 are served by {said}"] if said else [])
+
+    del listed[1:], node.requests[:]
+    dss(node, "status")
+    assert "the cache goes on: it needs no lock nodes" in capsys.readouterr().out
+    assert ("GET /v1/cache:stats", None) not in node.requests
+
+
+def test_put_many__a_key_without_a_value_or_one_that_fails_is_named(
+    serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
+) -> None:
+    full = {"ok": False, "key": "a", "code": "memory_full", "message": "it is full"}
+    node = serve({"POST /v1/cache:set": (200, {"results": [full]})})
+    assert dss(node, "cache", "put-many", "a", "1", "b") == 2
+    assert '"b" has no value' in capsys.readouterr().err
+    assert node.requests == []
+    assert dss(node, "cache", "put-many", "a", "1") == 1
+    assert '"a": it is full' in capsys.readouterr().err
