@@ -147,14 +147,14 @@ services:
         umask 077
         printf 'requirepass %s\n' "$$REDIS_PASSWORD" > /tmp/auth.conf
         exec redis-server /tmp/auth.conf --dir /data --bind '* -::*' --appendonly yes \
-          --appendfsync always --maxmemory 256mb --maxmemory-policy noeviction --save ''
+          --appendfsync always --maxmemory ${REDIS_MAXMEMORY_MIB:-256}mb --maxmemory-policy ${REDIS_MAXMEMORY_POLICY:-noeviction} --save ''
     environment:
       REDIS_PASSWORD: "${REDIS_PASSWORD:?is not set; cp .env.example .env}"
     tmpfs: ["/tmp:size=16m,mode=1777"]
     networks: [internal]
     volumes: ["redis-data:/data"]
     restart: unless-stopped
-    mem_limit: 512m
+    mem_limit: ${REDIS_CONTAINER_MIB:-512}m
     cpus: 1.0
     pids_limit: 64
     healthcheck:

@@ -34,6 +34,13 @@ spec:
             old value back'
           reason: FieldValueForbidden
           fieldPath: .spec.pod.storageClassName
+        - rule: self.spec.redis.maxmemoryMiB >= oldSelf.spec.redis.maxmemoryMiB || !(has(oldSelf.status)
+            && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Ready'
+            && c.reason != 'Forming'))
+          message: 'spec.redis.maxmemoryMiB cannot shrink: Redis loads all that it has when it starts;
+            put the old value back'
+          reason: FieldValueForbidden
+          fieldPath: .spec.redis.maxmemoryMiB
         - rule: '!quantity(self.spec.lock.storage.size).isLessThan(quantity(oldSelf.spec.lock.storage.size))
             || !(has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c,
             c.type == ''Ready'' && c.reason != ''Forming'')) || oldSelf.status.conditions.exists(c,
@@ -547,6 +554,22 @@ spec:
                     default:
                       name: ''
                       key: url
+                  maxmemoryMiB:
+                    type: integer
+                    format: int64
+                    minimum: 32
+                    maximum: 65536
+                    description: What the operator's Redis may hold, in MiB, but at most a quarter of
+                      storage.size. Cannot shrink later.
+                    default: 256
+                  maxmemoryPolicy:
+                    type: string
+                    enum:
+                    - allkeys-lru
+                    - noeviction
+                    - volatile-lru
+                    description: 'What it gives up when full: nothing, values with a TTL, or any values.'
+                    default: noeviction
                 x-kubernetes-validations:
                 - rule: '(self.enabled ? 1 : 0) + (self.externalUrl != '''' ? 1 : 0) + (self.secretRef.name
                     != '''' ? 1 : 0) == 1'
@@ -569,6 +592,8 @@ spec:
                   secretRef:
                     name: ''
                     key: url
+                  maxmemoryMiB: 256
+                  maxmemoryPolicy: noeviction
               monitoring:
                 type: object
                 description: What watches the cluster.
@@ -1884,6 +1909,8 @@ spec:
                 secretRef:
                   name: ''
                   key: url
+                maxmemoryMiB: 256
+                maxmemoryPolicy: noeviction
               monitoring:
                 prometheus:
                   enabled: true

@@ -50,6 +50,8 @@ spec:
     secretRef:
       name: ''
       key: url
+    maxmemoryMiB: 256
+    maxmemoryPolicy: noeviction
   monitoring:
     prometheus:
       enabled: true

@@ -33,6 +33,10 @@ spec:
           message: 'spec.pod.storageClassName cannot change: volumes are bound to their class; put the old value back'
           reason: FieldValueForbidden
           fieldPath: .spec.pod.storageClassName
+        - rule: self.spec.redis.maxmemoryMiB >= oldSelf.spec.redis.maxmemoryMiB || !(has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Ready' && c.reason != 'Forming'))
+          message: 'spec.redis.maxmemoryMiB cannot shrink: Redis loads all that it has when it starts; put the old value back'
+          reason: FieldValueForbidden
+          fieldPath: .spec.redis.maxmemoryMiB
         - rule: '!quantity(self.spec.lock.storage.size).isLessThan(quantity(oldSelf.spec.lock.storage.size)) || !(has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == ''Ready'' && c.reason != ''Forming'')) || oldSelf.status.conditions.exists(c, c.reason == ''ApplyRefused'')'
           message: 'spec.lock.storage.size cannot shrink: volumes only grow; put the old value back'
           reason: FieldValueForbidden
@@ -493,6 +497,21 @@ spec:
                     default:
                       name: ''
                       key: url
+                  maxmemoryMiB:
+                    type: integer
+                    format: int64
+                    minimum: 32
+                    maximum: 65536
+                    description: What the operator's Redis may hold, in MiB, but at most a quarter of storage.size. Cannot shrink later.
+                    default: 256
+                  maxmemoryPolicy:
+                    type: string
+                    enum:
+                    - allkeys-lru
+                    - noeviction
+                    - volatile-lru
+                    description: 'What it gives up when full: nothing, values with a TTL, or any values.'
+                    default: noeviction
                 x-kubernetes-validations:
                 - rule: '(self.enabled ? 1 : 0) + (self.externalUrl != '''' ? 1 : 0) + (self.secretRef.name != '''' ? 1 : 0) == 1'
                   message: 'spec.redis: expected exactly one of enabled: true, externalUrl and secretRef.name: a cache has one main memory (set enabled: false to use your own)'
@@ -512,6 +531,8 @@ spec:
                   secretRef:
                     name: ''
                     key: url
+                  maxmemoryMiB: 256
+                  maxmemoryPolicy: noeviction
               monitoring:
                 type: object
                 description: What watches the cluster.
@@ -1782,6 +1803,8 @@ spec:
                 secretRef:
                   name: ''
                   key: url
+                maxmemoryMiB: 256
+                maxmemoryPolicy: noeviction
               monitoring:
                 prometheus:
                   enabled: true

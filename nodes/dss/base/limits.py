@@ -321,6 +321,12 @@ CACHE_NEAR_KEYS_MAX: Final = 1_000
 """Keys of one message between a near cache and its node."""
 MEMORY_BATCH_OPS_MAX: Final = 512
 """Main-memory operations of one transaction or pipeline: bounds the latency of the first."""
+MEMORY_MIB_MIN: Final = 4
+"""Of a main memory with a size: room for the largest value, beside the slots' records."""
+MEMORY_MIB_MAX: Final = 65_536
+"""A larger number is more likely one of bytes."""
+MEMORY_EVICTED_MAX: Final = 16_384
+"""Values that SQLite gives up in one transaction: all other nodes wait for its lock meanwhile."""
 MEMORY_TIMEOUT_MS: Final = 2_000
 """A main-memory batch is given up after this: its writes are then of unknown outcome."""
 

@@ -30,6 +30,8 @@ from dss.base.errors import (
 )
 from dss.base.limits import (
     BACKUPS_KEPT_MAX,
+    MEMORY_MIB_MAX,
+    MEMORY_MIB_MIN,
     NODES_PER_ROLE_MAX,
     SESSION_TTL_MS_MAX,
     SESSION_TTL_MS_MIN,
@@ -219,6 +221,9 @@ def _add_up(commands: Commands) -> None:
     up.add_argument("--memory", type=_memory, metavar="URL",
                     help="the cache's main memory, such as redis://127.0.0.1:6379/0 (default: a "
                     "file in DATA_DIR)")  # fmt: skip
+    up.add_argument("--memory-mib", type=lambda text: whole(text, MEMORY_MIB_MIN, MEMORY_MIB_MAX),
+                    default=0, metavar="MIB", help="beyond this size, that file gives up the "
+                    "values that were written longest ago (default: no bound)")  # fmt: skip
     up.set_defaults(run="dss.cli.processes:up")
 
 

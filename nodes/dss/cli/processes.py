@@ -31,6 +31,7 @@ def up(args: argparse.Namespace) -> int:
         data_dir=args.data_dir,
         log_dir=args.log_dir,
         memory=args.memory or "",
+        memory_mib=args.memory_mib,
         program=program(),
     )
     return run_cluster(options, os.environ, sys.stdout)

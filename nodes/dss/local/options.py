@@ -22,6 +22,8 @@ class UpOptions(msgspec.Struct, frozen=True, kw_only=True):
     base_port: int = BASE_PORT
     memory: str = ""
     """A MEMORY_URL; empty: a SQLite file in `data_dir`."""
+    memory_mib: int = 0
+    """Beyond this, that file evicts; 0: it has no bound."""
 
     def again(self, **changed: object) -> str:
         """The command as it was typed, but for what is changed."""

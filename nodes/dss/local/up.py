@@ -60,6 +60,11 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
             f"--lock {options.lock}: expected an odd number, because an even one tolerates no more "
             f"failures than one node less. Try: {options.again(lock=options.lock + 1)}"
         )
+    if options.memory and options.memory_mib:
+        raise ConfigProblem(
+            "--memory-mib is for the file in the data directory, and --memory names another main "
+            "memory. Give a Redis its own maxmemory and policy; end a sqlite URL with ?max_mib=N"
+        )
     headers = authorization()
     cluster = cluster_of(options.lock, options.queue, options.cache)
     with DataDir(options.data_dir, options) as data:
@@ -70,6 +75,7 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
             base_port=options.base_port,
             cluster_secret=data.secret(),
             memory_url=options.memory,
+            memory_mib=options.memory_mib,
         )
         _refuse_taken_ports(nodes, options)
         data.remember(options.lock, options.queue, options.cache)

@@ -43,7 +43,7 @@ def open_memory(url: str, cluster_id: str) -> Memory:
             f"found {error}. Example: MEMORY_URL=redis://redis:6379/0"
         ) from None
     if isinstance(place, SqlitePlace):
-        return EmbeddedMemory(place.path, cluster_id)
+        return EmbeddedMemory(place.path, cluster_id, max_mib=place.max_mib)
     return RedisMemory(place, credentials, cluster_id)
 
 

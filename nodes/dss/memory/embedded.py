@@ -35,6 +35,7 @@ class EmbeddedMemory(OperationQueue):
         path: the database file; its folder is made.
         cluster_id: a file of another cluster is refused.
         timeout_ms: after this a batch's outcome counts as unknown.
+        max_mib: beyond this, the values that were written longest ago go; 0: none does.
 
     Raises:
         ConfigProblem: Python's SQLite is too old.
@@ -43,13 +44,19 @@ class EmbeddedMemory(OperationQueue):
     kind = "sqlite"
 
     def __init__(
-        self, path: str, cluster_id: str, timeout_ms: int = limits.MEMORY_TIMEOUT_MS
+        self,
+        path: str,
+        cluster_id: str,
+        timeout_ms: int = limits.MEMORY_TIMEOUT_MS,
+        *,
+        max_mib: int = 0,
     ) -> None:
         sqlite_library.require()
         super().__init__(self._schedule)
         self.path = path
         self._cluster_id = cluster_id
         self._timeout_ms = timeout_ms
+        self._bytes_max = max_mib * limits.MIB
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._batches: queue.SimpleQueue[list[Operation] | None] = queue.SimpleQueue()
@@ -79,7 +86,14 @@ class EmbeddedMemory(OperationQueue):
             self._watchdog.cancel()
 
     def warnings(self) -> list[str]:
-        return sqlite_library.warnings()  # synchronous=FULL is set here, not by the user
+        found = sqlite_library.warnings()  # synchronous=FULL is set here, not by the user
+        if not self._bytes_max:
+            return found
+        return [
+            *found,
+            f"sqlite: max_mib is {self._bytes_max // limits.MIB}: when it is full, values are "
+            "evicted before their end, and count as not cached",
+        ]
 
     # --- on the loop ------------------------------------------------------------------------
 
@@ -154,6 +168,9 @@ class EmbeddedMemory(OperationQueue):
             reading = all(op.kind in _READS for op in batch)
             database.execute("BEGIN" if reading else "BEGIN IMMEDIATE")
             outcomes = [tables.apply(database, operation) for operation in batch]
+            if self._bytes_max and not reading:
+                written = (op.key for op in batch if op.kind == batching.WRITE)
+                tables.make_room(database, written, self._bytes_max)
             committing = True
             database.execute("COMMIT")
         except (sqlite3.Error, OSError, ConfigProblem) as error:
@@ -177,9 +194,17 @@ class EmbeddedMemory(OperationQueue):
         if self._database is not None:
             try:
                 full = tables.sweep(self._database, batching.unix_ms())
+                self._shrink(self._database)
             except sqlite3.Error:  # locked, or a full disk: the next batch says so
                 self._roll_back()
         self._sweep_at = time.monotonic() + (0.0 if full else SWEEP_EVERY_S)
+
+    def _shrink(self, database: sqlite3.Connection) -> None:
+        """Go on where a batch has left too much, as after the size was lowered."""
+        if self._bytes_max and tables.excess_bytes(database, self._bytes_max):
+            database.execute("BEGIN IMMEDIATE")
+            tables.make_room(database, (), self._bytes_max)
+            database.execute("COMMIT")
 
     def _open(self) -> sqlite3.Connection:
         if self._database is not None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import sqlite3
 import time
+from collections.abc import Iterable
 from typing import Any, Final
 
 from dss.base import limits
@@ -25,6 +26,8 @@ from dss.memory.ports import Names, Owner, Stored
 SCHEMA_VERSION: Final = 1
 SWEEP_ROWS_MAX: Final = 2 * limits.MEMORY_BATCH_OPS_MAX
 """Removed in one go: more than a batch can write, so that expired values never pile up."""
+_ROW_BYTES: Final = 48
+"""About what a line takes beside its texts: numbers, headers, entries of indexes."""
 
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS meta (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
@@ -191,6 +194,45 @@ def sweep(database: sqlite3.Connection, now_unix_ms: int) -> bool:
         before,
     ).rowcount
     return removed == SWEEP_ROWS_MAX
+
+
+def make_room(database: sqlite3.Connection, written: Iterable[str], bytes_max: int) -> None:
+    """Give up the values that were written longest ago, while the pages in use take more.
+
+    Bounded: `excess_bytes` says whether more is to do. Only lines go. Slots and floors stay, so a
+    late write is refused as ever, and another node can stand in.
+
+    Args:
+        written: the keys that this transaction has written. The order is that of the row ids, and a
+            row that is overwritten keeps its own: so these move to the end.
+    """
+    database.executemany(
+        "UPDATE lines SET rowid = (SELECT max(rowid) FROM lines) + 1 WHERE key=?",
+        [(key,) for key in written],
+    )
+    left = limits.MEMORY_EVICTED_MAX
+    while left and (excess := excess_bytes(database, bytes_max)):
+        oldest = database.execute(
+            "SELECT rowid, length(value) + 2 * length(key) + length(content_type) FROM lines"
+            " ORDER BY rowid LIMIT ?",
+            (left,),
+        )
+        last = None
+        while excess > 0 and (row := oldest.fetchone()):
+            last, excess = row[0], excess - row[1] - _ROW_BYTES
+        oldest.close()
+        if last is None:
+            return
+        left -= database.execute("DELETE FROM lines WHERE rowid <= ?", (last,)).rowcount
+
+
+def excess_bytes(database: sqlite3.Connection, bytes_max: int) -> int:
+    """What the pages in use take beyond `bytes_max`."""
+    pages, free, size = (
+        int(database.execute(f"PRAGMA {name}").fetchone()[0])
+        for name in ("page_count", "freelist_count", "page_size")
+    )
+    return max(0, (pages - free) * size - bytes_max)
 
 
 def _check(database: sqlite3.Connection, stamp: Stamp) -> tuple[int, int, int]:

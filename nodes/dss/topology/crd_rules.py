@@ -99,6 +99,12 @@ ROOT_RULES: Final = [
         "Services and pods are named after it",
     ),
     _kept("pod.storageClassName", "volumes are bound to their class"),
+    _kept("redis.maxmemoryMiB", "")
+    | {
+        "rule": f"self.spec.redis.maxmemoryMiB >= oldSelf.spec.redis.maxmemoryMiB || !({_SERVED})",
+        "message": "spec.redis.maxmemoryMiB cannot shrink: Redis loads all that it has when it "
+        "starts; put the old value back",
+    },
     *(
         _grows(f"{part}.storage.size")
         for part in ("lock", "queue", "cache", "redis", "monitoring.prometheus")

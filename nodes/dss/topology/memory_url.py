@@ -1,6 +1,6 @@
 """Where the cache's main memory is: what a MEMORY_URL says, taken apart.
 
-    sqlite:///path
+    sqlite:///path[?max_mib=N]
     redis://[[user]:password@]host[:port][/db]
     redis+sentinel://[[user]:password@]host[:port],host[:port],…/NAME[/db]
 
@@ -15,6 +15,8 @@ from typing import Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import msgspec
+
+from dss.base.limits import MEMORY_MIB_MAX, MEMORY_MIB_MIN
 
 REDIS_PORT: Final = 6_379
 SENTINEL_PORT: Final = 26_379
@@ -34,6 +36,8 @@ _TLS_WORDS: Final = {
 
 class SqlitePlace(msgspec.Struct, frozen=True):
     path: str
+    max_mib: int = 0
+    """Beyond this it evicts; 0: it has no bound."""
 
 
 class RedisPlace(msgspec.Struct, frozen=True):
@@ -69,9 +73,11 @@ def parse_memory_url(text: str) -> tuple[SqlitePlace | RedisPlace, Credentials]:
     if scheme == "sqlite":
         if not text.startswith("sqlite:///") or not url.path.strip("/"):
             raise ValueError("a sqlite URL without a path")
-        if url.query or url.fragment:
-            raise ValueError("a '?' or '#': write %3F or %23 in a path")
-        return SqlitePlace(unquote(url.path)), Credentials()
+        if url.fragment or (url.query and not url.query.startswith("max_mib=")):
+            raise ValueError(
+                "a '?' or '#': write %3F or %23 in a path; the only option is ?max_mib=N"
+            )
+        return SqlitePlace(unquote(url.path), _max_mib(url.query)), Credentials()
     if scheme not in _SCHEMES:
         raise ValueError("a value with another scheme")
     if any(not host or port == 0 for host, port in servers):
@@ -86,12 +92,25 @@ def parse_memory_url(text: str) -> tuple[SqlitePlace | RedisPlace, Credentials]:
         raise ValueError("a redis URL with several hosts: that is for redis+sentinel://")
     if path not in ("", "/") and not re.fullmatch(r"/[0-9]{1,5}", path):
         raise ValueError("a redis URL whose database is not a number")
+    if "max_mib=" in url.query:
+        raise ValueError("max_mib, which is for SQLite: give Redis a maxmemory and a policy")
     tls = _tls_options(url.query) if scheme.startswith("rediss") else None
     name, _, password = user.partition(":")
     return (
         RedisPlace(servers, unquote(service), int(path.strip("/") or 0), tls),
         Credentials(unquote(name) or None, unquote(password) or None),
     )
+
+
+def _max_mib(query: str) -> int:
+    if not query:
+        return 0
+    found = re.fullmatch(r"max_mib=([0-9]{1,9})", query)
+    if not found or not MEMORY_MIB_MIN <= int(found[1]) <= MEMORY_MIB_MAX:
+        raise ValueError(
+            f"a max_mib that is no whole number from {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX}"
+        )
+    return int(found[1])
 
 
 def _server(host: str, scheme: str) -> tuple[str, int]:

@@ -46,9 +46,10 @@ def render_local(
     base_port: int = BASE_PORT,
     cluster_secret: str = "",
     memory_url: str = "",
+    memory_mib: int = 0,
 ) -> tuple[LocalNode, ...]:
     """All nodes in the order lock, queue, cache. Without `memory_url`, main memory is one SQLite
-    file in `data_dir`.
+    file in `data_dir`, which evicts beyond `memory_mib` unless that is 0.
 
     Raises:
         ConfigProblem: the model or the base port cannot work.
@@ -87,7 +88,8 @@ def render_local(
         }
         if member.role == "cache":
             file = f"sqlite:///{quote(str(data_dir / 'memory.db'))}"
-            env["MEMORY_URL"] = memory_url or file
+            size = f"?max_mib={memory_mib}" if memory_mib else ""
+            env["MEMORY_URL"] = memory_url or file + size
         port = member.http_port(base_port)
         nodes.append(
             LocalNode(

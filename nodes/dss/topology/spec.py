@@ -11,11 +11,16 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from dss.base.limits import NODES_PER_ROLE_MAX, PARTITIONS_MAX
+from dss.base.limits import MEMORY_MIB_MAX, NODES_PER_ROLE_MAX, PARTITIONS_MAX
 
 REDIS_IMAGE: Final = "redis:7.2.15-bookworm"
 PROMETHEUS_IMAGE: Final = "prom/prometheus:v2.53.3"
 GRAFANA_IMAGE: Final = "grafana/grafana:12.4.15"
+
+REDIS_MIB: Final = 256
+REDIS_MIB_MIN: Final = 32
+"""Redis counts its own buffers, too, and a batch of writes lies in them."""
+RedisPolicy = Literal["noeviction", "volatile-lru", "allkeys-lru"]
 
 QUANTITY: Final = r"^[1-9][0-9]{0,5}(Mi|Gi|Ti)$"
 """A volume's size as people write it; smaller units hold no log."""
@@ -182,6 +187,19 @@ class RedisSpec(Part, frozen=True, kw_only=True):
     secret_ref: Annotated[
         SecretKey, Meta(description="Where the whole URL of your own Redis lies, password too.")
     ] = SecretKey()
+    maxmemory_mib: Annotated[
+        int,
+        Meta(
+            ge=REDIS_MIB_MIN,
+            le=MEMORY_MIB_MAX,
+            description="What the operator's Redis may hold, in MiB, but at most a quarter of "
+            "storage.size. Cannot shrink later.",
+        ),
+    ] = msgspec.field(default=REDIS_MIB, name="maxmemoryMiB")
+    maxmemory_policy: Annotated[
+        RedisPolicy,
+        Meta(description="What it gives up when full: nothing, values with a TTL, or any values."),
+    ] = "noeviction"
 
 
 class PrometheusSpec(Part, frozen=True, kw_only=True):

@@ -43,6 +43,7 @@ def check_env_file(env: EnvFile, environ: Mapping[str, str] | None = None) -> li
     settings = _settings(env, shell, reported | set(commented))
     settings.check_new_cluster()
     _check_containers(settings, DSSCluster())
+    _check_redis(settings)
     if "CLUSTER_SECRET" not in settings.failed and not settings.values["CLUSTER_SECRET"]:
         settings.add("CLUSTER_SECRET", "is not set: containers listen for other machines")
     return unread + settings.sorted_problems() + list(_typos(env))
@@ -115,3 +116,14 @@ def _check_containers(settings: Settings, cluster: DSSCluster) -> None:
                     f"{peer.id} has the ports {peer.port} and {peer.peer_port}: in containers "
                     f"nodes listen on {HTTP_PORT} and {PEER_PORT}",
                 )
+
+
+def _check_redis(settings: Settings) -> None:
+    holds = settings.values.get("REDIS_MAXMEMORY_MIB")
+    limit = settings.values.get("REDIS_CONTAINER_MIB")
+    if holds and limit and limit < 2 * holds:
+        settings.add(
+            "REDIS_CONTAINER_MIB",
+            f"expected at least twice REDIS_MAXMEMORY_MIB, {2 * holds}, found {limit}: Redis would "
+            "be killed while it rewrites its file",
+        )

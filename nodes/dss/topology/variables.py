@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import msgspec
 
 from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL
-from dss.base.limits import PARTITIONS_MAX
+from dss.base.limits import MEMORY_MIB_MAX, PARTITIONS_MAX
 from dss.topology.jsonlist import show
 from dss.topology.memory_url import parse_memory_url
 from dss.topology.peers import ID_EXPECTED, ID_PATTERN
+from dss.topology.spec import REDIS_MIB, REDIS_MIB_MIN, RedisPolicy
 
 TEST_MODES: Final = ("split-vote", "split-vote-no-backoff")
 """consensus/split_vote.py; with the second one, `POST /v1/raft/backoff` does nothing either."""
@@ -170,8 +171,8 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         example="sqlite:////data/memory.db",
         description="The cache's main memory. Cache nodes need it, others do not read it. With "
         "MEMORY_URL_FILE a new password is used from the next connection on; a URL of another "
-        "place ends the node, so that it starts again with it. For Redis with TLS or Sentinel see "
-        "docs/cache.md.",
+        "place ends the node, so that it starts again with it. For Redis with TLS or Sentinel, "
+        "and SQLite with a size, see docs/cache.md.",
     ),
     Variable(
         name="ALLOW_TEST_MODE", field="allow_test_mode", scope="node", default="0", example="1",
@@ -302,6 +303,23 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         parse=_pattern(r"[A-Za-z0-9._~-]{8,128}", _URL_SAFE, secret=True), expected=_URL_SAFE,
         example="the output of: openssl rand -hex 16",
         description="The password of the compose stack's Redis.",
+    ),
+    Variable(
+        name="REDIS_MAXMEMORY_MIB", scope="stack", default=str(REDIS_MIB), unit="MiB",
+        parse=_integer(REDIS_MIB_MIN, MEMORY_MIB_MAX), example="1024",
+        expected=f"{REDIS_MIB_MIN} to {MEMORY_MIB_MAX}", description="What that Redis may hold.",
+    ),
+    Variable(
+        name="REDIS_MAXMEMORY_POLICY", scope="stack", default="noeviction", example="volatile-lru",
+        parse=_choice(*get_args(RedisPolicy)), expected=", ".join(get_args(RedisPolicy)),
+        description="What it gives up when it is full: nothing, values with a TTL, or any values "
+        "(docs/cache.md).",
+    ),
+    Variable(
+        name="REDIS_CONTAINER_MIB", scope="stack", default=str(2 * REDIS_MIB), unit="MiB",
+        parse=_integer(2 * REDIS_MIB_MIN, 2 * MEMORY_MIB_MAX), example="2048",
+        expected=f"{2 * REDIS_MIB_MIN} to {2 * MEMORY_MIB_MAX}",
+        description="The memory limit of its container; at least twice REDIS_MAXMEMORY_MIB.",
     ),
     Variable(
         name="GRAFANA_ADMIN_USER", scope="stack", default="admin",

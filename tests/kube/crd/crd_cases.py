@@ -168,6 +168,7 @@ FIXED: list[tuple[dict[str, Any], str]] = [
     ({"queue": {"partitions": 64}}, "spec.queue.partitions cannot change: messages would land"),
     ({"queue": {"replicationFactor": 1}}, "spec.queue.replicationFactor cannot change"),
     ({"redis": {"enabled": False, "externalUrl": "redis://r"}}, "spec.redis.enabled cannot change"),
+    ({"redis": {"maxmemoryMiB": 64}}, "spec.redis.maxmemoryMiB cannot shrink"),
     ({"pod": {"storageClassName": "fast"}}, "spec.pod.storageClassName cannot change"),
     ({"lock": {"storage": {"size": "128Mi"}}}, "spec.lock.storage.size cannot shrink"),
     ({"queue": {"storage": {"size": "128Mi"}}}, "spec.queue.storage.size cannot shrink"),

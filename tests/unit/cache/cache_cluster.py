@@ -99,9 +99,9 @@ async def until(condition: Callable[[], bool], timeout_s: float = 60.0) -> None:
 
 
 @asynccontextmanager
-async def cluster(folder: Path, count: int = 2) -> AsyncIterator[Cluster]:
-    """A ready cluster over SQLite in `folder`."""
-    made = Cluster(count, f"sqlite://{folder}/memory.db")
+async def cluster(folder: Path, count: int = 2, *, options: str = "") -> AsyncIterator[Cluster]:
+    """A ready cluster over SQLite in `folder`; `options` end its URL."""
+    made = Cluster(count, f"sqlite://{folder}/memory.db{options}")
     try:
         for name in made.configs:
             await made.start(name)

@@ -23,7 +23,8 @@ REF = ClusterRef(name="demo", namespace="team", uid="u-1")
 OBJECTS = {
     (obj["kind"], obj["metadata"]["name"]): obj for obj in render_objects(KUBE_DEFAULTS, REF)
 }
-SERVICES: dict[str, Any] = yaml.safe_load(render_compose(KUBE_DEFAULTS))["services"]
+WITH_DEFAULTS = re.sub(r"\$\{REDIS_\w+:-(\w+)\}", r"\1", render_compose(KUBE_DEFAULTS))
+SERVICES: dict[str, Any] = yaml.safe_load(WITH_DEFAULTS)["services"]
 NAMES = list(SERVICES)
 
 NOT_IN_PODS = {"SNAPSHOT_EVERY_ENTRIES", "FEATURE_LEVEL_MAX", "LOG_LEVEL"}

@@ -19,3 +19,19 @@ def test_volume__has_room_for_four_times_what_redis_may_hold(volume: str, maxmem
     made = redis_stateful_set(cluster, ClusterRef(name="demo", namespace="team", uid="1"))
     (container,) = made["spec"]["template"]["spec"]["containers"]
     assert f"--maxmemory {maxmemory} --maxmemory-policy noeviction" in container["command"][-1]
+
+
+@pytest.mark.parametrize(
+    ("wanted", "volume", "holds", "limit"),
+    [(64, "1Gi", 64, "512Mi"), (1000, "1Gi", 256, "512Mi"), (1000, "4Gi", 1000, "2000Mi")],
+)
+def test_size_and_policy__the_container_has_room(
+    wanted: int, volume: str, holds: int, limit: str
+) -> None:
+    redis = RedisSpec(
+        storage=StorageSpec(size=volume), maxmemory_mib=wanted, maxmemory_policy="volatile-lru"
+    )
+    made = redis_stateful_set(DSSCluster(redis=redis), ClusterRef(name="a", namespace="b", uid="1"))
+    (container,) = made["spec"]["template"]["spec"]["containers"]
+    assert f"--maxmemory {holds}mb --maxmemory-policy volatile-lru" in container["command"][-1]
+    assert container["resources"]["limits"]["memory"] == limit

@@ -109,3 +109,12 @@ def test_example_secrets__warned_of_and_no_problem() -> None:
     lines = [str(found) for found in env_file_warnings(env, own)]
     assert len(lines) == 3
     assert "CLUSTER_SECRET is set in this shell, which Compose prefers (.env line " in lines[1]
+
+
+def test_larger_redis__needs_a_larger_container() -> None:
+    larger = changed("REDIS_MAXMEMORY_MIB=1024")
+    (found,) = problems(larger)
+    assert found.startswith(
+        "REDIS_CONTAINER_MIB: expected at least twice REDIS_MAXMEMORY_MIB, 2048"
+    )
+    assert problems(larger, {"REDIS_CONTAINER_MIB": "2048"}) == []

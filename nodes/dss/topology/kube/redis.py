@@ -1,4 +1,4 @@
-"""The cache's main memory: one Redis that loses nothing it has acknowledged.
+"""The cache's main memory: one Redis that keeps what it has acknowledged, unless it may evict.
 
 What must not live here: a Redis of somebody else (spec.redis.externalUrl, secretRef).
 """
@@ -18,7 +18,7 @@ from dss.topology.kube.pods import (
     stateful_set,
 )
 from dss.topology.model import REDIS_PORT, DSSCluster
-from dss.topology.spec import REDIS_IMAGE
+from dss.topology.spec import REDIS_IMAGE, REDIS_MIB, RedisSpec
 
 REDIS_UID: Final = 999
 PASSWORD_PATH: Final = "/etc/dss/redis"  # noqa: S105 - a path
@@ -28,9 +28,8 @@ _START: Final = f"""\
 umask 077
 printf 'requirepass %s\\n' "$(cat {PASSWORD_PATH}/password)" > /tmp/auth.conf
 exec redis-server /tmp/auth.conf --dir /data --bind '* -::*' --appendonly yes \\
-  --appendfsync always --maxmemory MAXMEMORYmb --maxmemory-policy noeviction --save ''
+  --appendfsync always --maxmemory MAXMEMORYmb --maxmemory-policy POLICY --save ''
 """
-MAXMEMORY_MIB: Final = 256
 VOLUME_PARTS: Final = 4
 """Redis ends when its volume is full. The append-only file grows to twice its data before it is
 rewritten, and then the old and the new one lie side by side."""
@@ -39,9 +38,10 @@ _GIVEN: Final = re.compile(r"--maxmemory (\d+)mb")
 _PING: Final = f'REDISCLI_AUTH="$(cat {PASSWORD_PATH}/password)" redis-cli ping | grep -q PONG'
 
 
-def maxmemory_mib(volume: str) -> int:
-    """What Redis may hold, so that its `volume` (like 512Mi) never gets full."""
-    return min(MAXMEMORY_MIB, int(volume[:-2]) * _MIB[volume[-2:]] // VOLUME_PARTS)
+def maxmemory_mib(redis: RedisSpec) -> int:
+    """What Redis may hold, so that its volume (like 512Mi) never gets full."""
+    volume = redis.storage.size
+    return min(redis.maxmemory_mib, int(volume[:-2]) * _MIB[volume[-2:]] // VOLUME_PARTS)
 
 
 def given_maxmemory(pod: Object) -> int:
@@ -71,9 +71,10 @@ def redis_service(ref: ClusterRef) -> Object:
 
 
 def redis_stateful_set(cluster: DSSCluster, ref: ClusterRef) -> Object:
-    """As in compose: append-only file, fsync before every answer, no eviction."""
+    """As in compose: append-only file, fsync before every answer."""
     ping = ["sh", "-c", _PING]
-    start = _START.replace("MAXMEMORY", str(maxmemory_mib(cluster.redis.storage.size)))
+    mib = maxmemory_mib(cluster.redis)
+    start = _START.replace("MAXMEMORY", str(mib)).replace("POLICY", cluster.redis.maxmemory_policy)
     workload = Workload(
         component="redis",
         replicas=1,
@@ -88,7 +89,7 @@ def redis_stateful_set(cluster: DSSCluster, ref: ClusterRef) -> Object:
                 cluster.redis.resources,
                 {"cpu": "50m", "memory": "64Mi"},
                 # Twice maxmemory: a rewrite of the append-only file copies pages.
-                {"memory": "512Mi"},
+                {"memory": f"{2 * max(mib, REDIS_MIB)}Mi"},
             ),
             "startupProbe": exec_probe(ping, period=2, failures=300),
             "livenessProbe": exec_probe(ping, period=10, failures=6),
