@@ -24,6 +24,7 @@ from fault_proxy import DROP, HOLD, PASS, FaultProxy
 from memory_servers import redis_server, sentinel
 
 from dss.core.mesi.audit import AUDIT_MS
+from dss.core.ring.ring import SLOTS
 
 pytestmark = pytest.mark.faults
 RESTING = [f"resting-{n}" for n in range(12)]
@@ -146,6 +147,10 @@ def test_redis_restarts_and_is_flushed__no_read_is_old(tmp_path: Path, stack: Ex
         write_resting(caches, b"new")  # of which nodes have copies, and Redis has nothing
         assert read_resting(caches) == {b"new"}
     assert_audit_finds_nothing(caches)
+    # No other node could stand in for slots that Redis has forgotten, and nobody has used since.
+    caches.until(lambda: len(tell(port, "KEYS", "*:slot:*")) == SLOTS, "all are back", PATIENCE_S)
+    caches.kill("cache-2")
+    write_resting(caches, b"served")
 
 
 def test_sentinel_fails_over_to_an_older_copy__no_read_is_old(

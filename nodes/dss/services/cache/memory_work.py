@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import cycle, islice
 from typing import Any, Final
 
 from dss.base import limits
@@ -47,6 +48,9 @@ from dss.memory.ports import (
 log = logging.getLogger("dss.cache")
 
 CLAIM_PAUSE_S: Final = 0.5
+TEND_EVERY_S: Final = 1.0
+TENDED_SLOTS: Final = 64
+"""At a time: requests wait behind them. One of two homes has been round in about 8 s."""
 
 
 class MemoryWork:
@@ -81,6 +85,7 @@ class MemoryWork:
         self._put = put
         self._clock_ms = clock_ms
         self._claiming: asyncio.Task[None] | None = None
+        self._to_tend = cycle(self._slots_of(node_id))
 
     async def stop(self) -> None:
         """Claim no more."""
@@ -154,6 +159,13 @@ class MemoryWork:
         with suppress(TimeoutError):
             async with asyncio.timeout(limits.CACHE_HAND_OVER_MS / 1000):
                 await asyncio.gather(*fences, return_exceptions=True)
+
+    async def tend_slots(self) -> None:
+        """The same for the next few, since a home may end without a word. A read writes only where
+        the slot is forgotten, and makes an evicting Redis count it as used. What fails has its turn
+        again."""
+        reads = [self._memory.read(slot, "") for slot in islice(self._to_tend, TENDED_SLOTS)]
+        await asyncio.gather(*reads, return_exceptions=True)
 
     def _slots_of(self, home: str) -> list[int]:
         return [slot for slot in range(SLOTS) if self._ring.owner(slot) == home]

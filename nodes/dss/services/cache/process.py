@@ -41,7 +41,7 @@ from dss.core.mesi.states import IllegalTransition
 from dss.core.ring.ring import Ring, slot_of
 from dss.memory.ports import Memory
 from dss.services.cache.agreement import LOOK_S, Agreement, list_of
-from dss.services.cache.memory_work import MemoryWork
+from dss.services.cache.memory_work import TEND_EVERY_S, MemoryWork
 from dss.services.cache.near import NearStreams
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import CacheList, Peer, Transport
@@ -105,6 +105,7 @@ class CacheProcess:
         """The newest list; it is wanted when its new nodes are there."""
         self._use(self._wanted, cache_list)
         self._beginning: asyncio.Task[None] | None = None
+        self._tending: asyncio.Task[None] | None = None
         self._make_core(boot_id)
         self.near = NearStreams(
             self.core.near,
@@ -166,6 +167,18 @@ class CacheProcess:
             if node_id != self.node_id and self._transport.peer(node_id) is not None:
                 self._on_link(node_id, True, "")
         self._beginning = self._loop.create_task(self._begin(), name="cache-begin")
+        if self._level >= CACHE_HAND_OVER_LEVEL:
+            self._tending = self._loop.create_task(self._tend(), name="cache-tend")
+
+    async def _tend(self) -> None:
+        """Keep this home's slots in main memory, during its tenure: nobody else has them then."""
+        while True:
+            await asyncio.sleep(TEND_EVERY_S)
+            stays = self.core.handover.stage is Stage.STAYS and not self._failed
+            now_ms, tenure = self._clock_ms(), self.core.tenure
+            sure = tenure is not None and now_ms < tenure.until_ms
+            if stays and sure and not self.core.directory.why_not_serving(now_ms):
+                await self._memory_work.tend_slots()
 
     async def _begin(self) -> None:
         """Let what has come be worked on as soon as all cache nodes agree on whose keys are whose;
@@ -296,7 +309,7 @@ class CacheProcess:
 
     async def _stay(self) -> None:
         """Begin no more, nor anew: this node stops."""
-        for task in (self._beginning, self._coming_back):
+        for task in (self._beginning, self._coming_back, self._tending):
             if task is not None:
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
