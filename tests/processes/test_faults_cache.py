@@ -83,8 +83,42 @@ def both_ways(one: str, *others: str) -> list[tuple[str, str]]:
     return [pair for other in others for pair in ((one, other), (other, one))]
 
 
-def test_node_is_cut_off__no_read_is_old_on_either_side(tmp_path: Path, stack: ExitStack) -> None:
-    port = stack.enter_context(redis_server(tmp_path))
+def cut_off_and_heal(caches: CacheNodes, load: CacheLoad, proxy: FaultProxy) -> None:
+    links = both_ways("cache-2", "cache-1", "cache-3")
+    proxy.change(links, DROP)
+    time.sleep(3)  # longer than its leases, and than a take-over would need
+    load.goes_on(
+        "a node is cut off from the others",
+        lambda client: (client.node == "cache-2") == (client.key.home == "cache-2"),
+    )
+    proxy.change(links, PASS)
+    load.goes_on("its links are back")
+
+    write_resting(caches, b"old")
+    assert read_resting(caches) == {b"old"}
+    links += both_ways("cache-2", "redis")
+    proxy.change(links, HOLD)  # its writes reach Redis after those of its stand-in
+    load.goes_on(
+        "a node is cut off from the others and from Redis",
+        lambda client: client.node != "cache-2",
+    )
+    assert "cache-2" in caches.stood_in_for("cache-1", "cache-3"), caches.report()
+    write_resting(caches, b"new")
+    proxy.change(links, PASS)
+    caches.until(
+        lambda: caches.all_ready() and not caches.stood_in_for(*caches.names("cache")),
+        "it has its keys again",
+        PATIENCE_S,
+    )
+    load.goes_on("its links are back")
+    assert read_resting(caches) == {b"new"}
+
+
+def test_node_is_cut_off_then_redis_restarts_and_is_flushed__no_read_is_old(
+    tmp_path: Path, stack: ExitStack
+) -> None:
+    first = stack.enter_context(ExitStack())
+    port = first.enter_context(redis_server(tmp_path))
     proxy = FaultProxy()
     stack.callback(proxy.stop)
     caches = CacheNodes(tmp_path / "data", 3)
@@ -93,46 +127,9 @@ def test_node_is_cut_off__no_read_is_old_on_either_side(tmp_path: Path, stack: E
     caches.start()
     with CacheLoad(caches) as load:
         load.goes_on("no fault")
-        links = both_ways("cache-2", "cache-1", "cache-3")
-        proxy.change(links, DROP)
-        time.sleep(3)  # longer than its leases, and than a take-over would need
-        load.goes_on(
-            "a node is cut off from the others",
-            lambda client: (client.node == "cache-2") == (client.key.home == "cache-2"),
-        )
-        proxy.change(links, PASS)
-        load.goes_on("its links are back")
+        cut_off_and_heal(caches, load, proxy)
 
         write_resting(caches, b"old")
-        assert read_resting(caches) == {b"old"}
-        links += both_ways("cache-2", "redis")
-        proxy.change(links, HOLD)  # its writes reach Redis after those of its stand-in
-        load.goes_on(
-            "a node is cut off from the others and from Redis",
-            lambda client: client.node != "cache-2",
-        )
-        assert "cache-2" in caches.stood_in_for("cache-1", "cache-3"), caches.report()
-        write_resting(caches, b"new")
-        proxy.change(links, PASS)
-        caches.until(
-            lambda: caches.all_ready() and not caches.stood_in_for(*caches.names("cache")),
-            "it has its keys again",
-            PATIENCE_S,
-        )
-        load.goes_on("its links are back")
-        assert read_resting(caches) == {b"new"}
-    assert_audit_finds_nothing(caches)
-
-
-def test_redis_restarts_and_is_flushed__no_read_is_old(tmp_path: Path, stack: ExitStack) -> None:
-    first = stack.enter_context(ExitStack())
-    port = first.enter_context(redis_server(tmp_path))
-    caches = CacheNodes(tmp_path / "data", 3, f"redis://127.0.0.1:{port}/0")
-    stack.callback(caches.stop)
-    caches.start()
-    with CacheLoad(caches) as load:
-        write_resting(caches, b"old")
-        load.goes_on("no fault")
         os.kill(pid_of(port), signal.SIGKILL)
         first.close()
         first.enter_context(redis_server(tmp_path, port=port))
