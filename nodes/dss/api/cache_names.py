@@ -1,6 +1,7 @@
 """Keys by how they begin: told page by page, and deleted page by page.
 
-The names come out of main memory; a value is deleted by its home, like any other.
+The names come out of main memory; a value is deleted by its home, like any other. What main
+memory has evicted may live on in copies: so the last pages of a deletion come from the nodes.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from dss.services.cache.service import CacheService
 Prefix = Annotated[str, msgspec.Meta(max_length=limits.NAME_BYTES_MAX)]
 After = Annotated[str, msgspec.Meta(max_length=limits.NAME_BYTES_MAX)]
 """`next` of the page before; empty: the first page."""
+COPIES: Final = f"{PREFIX}\0"
+"""How the `after` of a page of copies begins."""
 
 
 class ListKeys(msgspec.Struct, forbid_unknown_fields=True):
@@ -59,7 +62,7 @@ class DeletePrefix(msgspec.Struct, forbid_unknown_fields=True):
     """Delete the next keys that begin with `prefix`; an empty one stands for all."""
 
     prefix: Prefix
-    after: After = ""
+    after: Annotated[str, msgspec.Meta(max_length=len(COPIES) + limits.NAME_BYTES_MAX)] = ""
 
 
 class DeletedPage(msgspec.Struct):
@@ -69,13 +72,12 @@ class DeletedPage(msgspec.Struct):
 
 
 async def list_keys(service: CacheService, wanted: ListKeys) -> Keys:
-    page = await _page(service, wanted)
+    page = _values(await service.memory.keys(wanted.prefix, wanted.after, wanted.limit))
     return Keys(await _visible(service, page.names), page.after or None)
 
 
-async def _page(service: CacheService, wanted: ListKeys) -> Names:
-    """Of values, not of tags."""
-    page = await service.memory.keys(wanted.prefix, wanted.after, wanted.limit)
+def _values(page: Names) -> Names:
+    """Without tags."""
     return Names([name for name in page.names if not name.key.startswith(PREFIX)], page.after)
 
 
@@ -97,7 +99,18 @@ async def delete_prefix(service: CacheService, wanted: DeletePrefix) -> DeletedP
     Raises:
         DssError: some are still there; the same request again deletes them.
     """
-    page = await _page(service, ListKeys(wanted.prefix, wanted.after))
+    deleted, after = 0, wanted.after
+    if not after.startswith(COPIES):
+        page = await service.memory.keys(wanted.prefix, after, limits.BATCH_ITEMS_MAX)
+        deleted, after = await _delete(service, _values(page)), COPIES
+        if page.after:
+            return DeletedPage(deleted, page.after)
+    page = await service.copies(wanted.prefix, after.removeprefix(COPIES))
+    deleted += await _delete(service, _values(page))
+    return DeletedPage(deleted, COPIES + page.after if page.after else None)
+
+
+async def _delete(service: CacheService, page: Names) -> int:
     visible = set(await _visible(service, page.names))  # what was forgotten goes without a word
     deleted = 0
     # All are asked for before the first is awaited: their homes work side by side.
@@ -108,7 +121,7 @@ async def delete_prefix(service: CacheService, wanted: DeletePrefix) -> DeletedP
             deleted += key in visible
         elif ended.status != 404:
             raise failure(ended)
-    return DeletedPage(deleted, page.after or None)
+    return deleted
 
 
 async def delete_many(service: CacheService, keys: list[Name]) -> Results:

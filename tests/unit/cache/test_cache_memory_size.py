@@ -13,6 +13,7 @@ from cache_cluster import cluster, until
 from test_redis_places import run
 
 from dss.api import cache_tags
+from dss.api.cache_names import DeletePrefix, delete_prefix
 from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
 from dss.core.mesi.messages import PUT
@@ -96,6 +97,28 @@ def test_tag_is_evicted_before_a_forgotten_value__that_does_not_come_back(tmp_pa
             assert await cache_tags.seen(service, found) is cache_tags.FORGOTTEN
             await cache_tags.take(service, ["t"])
             assert await cache_tags.seen(service, found) is cache_tags.FORGOTTEN
+
+    asyncio.run(scenario())
+
+
+def test_delete_prefix__ends_the_copies_of_evicted_values_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dss.base.limits.BATCH_ITEMS_MAX", 3)
+
+    async def scenario() -> None:
+        async with cluster(tmp_path, options="?max_mib=4") as made:
+            services = [node.service for node in made.nodes.values()]
+            other = made.key_at("cache-1")
+            keys = [other, *(f"p/{n}" for n in range(16))]
+            for n, key in enumerate(keys):
+                await services[n % 2].write(key, PUT, bytes(MIB))
+            assert await services[0].memory.read(slot_of(other), other) is None
+            after: str | None = ""
+            while after is not None:
+                after = (await delete_prefix(services[0], DeletePrefix("p/", after))).next
+            for service in services:
+                assert [key for key in keys if (await service.read(key)).status != 404] == [other]
 
     asyncio.run(scenario())
 

@@ -8,12 +8,14 @@ What must not live here: HTTP (api/cache.py).
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
 
-from dss.base.errors import DssError
+from dss.base import limits
+from dss.base.errors import DssError, Unavailable
 from dss.core.mesi.effects import (
     FOREVER_MS,
     Answer,
@@ -25,12 +27,15 @@ from dss.core.mesi.effects import (
 from dss.core.mesi.lines import Line
 from dss.core.mesi.messages import DELETE
 from dss.core.mesi.states import Phase
+from dss.memory.ports import Named, Names
 from dss.services.cache.process import CacheProcess
 from dss.services.cache.views import CacheStats, HomeView, LineView
 from dss.transport.ports import Peer
 
 LINE_CALL: Final = "cache.line"
 LINE_TIMEOUT_MS: Final = 1_000
+COPIES_CALL: Final = "cache.copies"
+COPIES_TIMEOUT_MS: Final = 3_000
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -40,6 +45,7 @@ class CacheService(CacheProcess):
 
     async def start(self) -> None:
         self._transport.on_call(LINE_CALL, self._on_line_call)
+        self._transport.on_call(COPIES_CALL, self._on_copies_call)
         await super().start()
 
     def readiness(self) -> str | None:
@@ -181,6 +187,29 @@ class CacheService(CacheProcess):
             node=self.node_id,
         )
 
+    async def copies(self, prefix: str, after: str) -> Names:
+        """The next keys that nodes have copies of, in order: main memory may have lost them.
+
+        A node that another one stands in for is not asked, nor one of an older release.
+
+        Raises:
+            Unavailable: a node does not answer.
+        """
+        found = self._copies_here(prefix, after)
+        routes, body = self._agent.routes, _encode((prefix, after))
+        for node in self._peers:
+            if node == self.node_id or node in self._older or routes.node_of(node) != node:
+                continue
+            try:
+                answer = await self._transport.call(node, COPIES_CALL, body, COPIES_TIMEOUT_MS)
+            except DssError as error:
+                why = f"{node} does not say which copies it has: repeat the request"
+                raise Unavailable(why) from error
+            found |= msgspec.msgpack.decode(answer, type=dict[str, str])
+        keys = sorted(found)[: limits.BATCH_ITEMS_MAX]
+        last = keys[-1] if len(keys) == limits.BATCH_ITEMS_MAX else ""
+        return Names([Named(key, found[key]) for key in keys], last)
+
     def stats(self) -> CacheStats:
         """Counters since start. Walks all lines: not for every request."""
         counters, agent = self._agent.counters, self._agent
@@ -208,6 +237,16 @@ class CacheService(CacheProcess):
 
     def _on_line_call(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         reply(200, _encode(self._home_view(bytes(body).decode())))
+
+    def _on_copies_call(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+        reply(200, _encode(self._copies_here(*msgspec.msgpack.decode(body, type=tuple[str, str]))))
+
+    def _copies_here(self, prefix: str, after: str) -> dict[str, str]:
+        """Key -> content type, of one page. Walks all lines."""
+        keys = self._agent.keys()
+        wanted = (key for key in keys if key > after and key.startswith(prefix))
+        lines = {key: self.lookup(key) for key in heapq.nsmallest(limits.BATCH_ITEMS_MAX, wanted)}
+        return {key: line.content_type if line else "" for key, line in lines.items()}
 
     def _home_view(self, key: str) -> HomeView:
         _, owner, sharers, phase = self.core.directory.view(key, self._clock_ms())
