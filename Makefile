@@ -8,7 +8,7 @@ HELM ?= 1
 ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help up install test lint generate sim zoo fuzz faults bench bench-locks bench-queues bench-cache e2e-compose e2e-kube e2e-kube-full clean
+.PHONY: help up install test lint generate sim sim-long zoo fuzz faults bench bench-locks bench-queues bench-cache e2e-compose e2e-kube e2e-kube-full clean
 
 help:
 	@echo "make up            start a cluster on this machine: 3 lock, 3 queue, 2 cache nodes"
@@ -21,6 +21,7 @@ help:
 	@echo "make bench-locks   the locks beside etcd and PySyncObj, and whether they reach their goals"
 	@echo "make bench-queues  the queues beside NATS, RabbitMQ and Redis, likewise"
 	@echo "make bench-cache   the cache beside redis-py, memcached and cachebox, likewise"
+	@echo "make sim-long      2,000 seeds each of the queues and of the cache"
 	@echo "make zoo           find every planted bug anew (the simulator's own test)"
 	@echo "make fuzz          20,000 requests from the nodes' own OpenAPI documents"
 	@echo "make faults        the longer faults of real nodes (a short choice is in make test)"
@@ -63,6 +64,11 @@ sim: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation --moving --seeds 50 --seconds 30 --jobs 2
 	$(BIN)/python -m simulation.cache
 	$(BIN)/python -m pytest -m sim tests
+
+# 2,000 seeds each of the queues and of the cache; ARGS='--ledger FILE' keeps the queues' ones.
+sim-long: $(VENV)/.installed-dev
+	$(BIN)/python -m simulation --workload queues --seeds 2000 --seconds 20 --jobs 2 $(ARGS)
+	CACHE_SEEDS=2000 $(BIN)/python -m pytest tests/unit/cache/test_cache_all_faults.py
 
 zoo: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation.zoo $(ARGS)

@@ -103,6 +103,10 @@ BUSY_KEY: Final = (
     "too many requests wait for this key, which are served one by one: send fewer at once, or "
     "spread them over several keys"
 )
+WAITED_BEHIND: Final = (
+    "it waited too long behind earlier requests for this key, and nothing was done: its home is "
+    "slow or away (dss status), or there are too many of them at once. Repeat it"
+)
 
 
 class Agent:
@@ -427,7 +431,7 @@ class Agent:
         if len(waiting) < limits.CACHE_LINE_QUEUE_MAX:
             waiting.append(asking)
         else:
-            self._refuse_busy(line, asking)
+            self._refuse_busy(line, asking, BUSY_KEY)
 
     def _granted(self, line: Line, grant: Grant, now_ms: int) -> None:
         """I_S, I_M, S_M -> S, E, M (or I, when no copy may be kept)."""
@@ -673,8 +677,8 @@ class Agent:
             self._refuse(refs, 409, "feature_level", text)
         return bool(len(refs) > 1 or op.claim or what)
 
-    def _refuse_busy(self, line: Line, asking: Asking) -> None:
-        why = f"cache key {line.key!r}: {BUSY_KEY}"
+    def _refuse_busy(self, line: Line, asking: Asking, cause: str) -> None:
+        why = f"cache key {line.key!r}: {cause}"
         self._refuse(asking.refs, 429, "overloaded", why, retry_after_ms=RETRY_AFTER_MS)
 
     def _drain(self, line: Line, now_ms: int) -> None:
@@ -682,7 +686,7 @@ class Agent:
         while line.waiting and line.state <= STABLE_MAX:
             asking = line.waiting.popleft()
             if asking.since_ms + limits.CACHE_REQUEST_MS <= now_ms:
-                self._refuse_busy(line, asking)
+                self._refuse_busy(line, asking, WAITED_BEHIND)
             else:
                 self._begin(line, asking, now_ms)
         line.waiting = line.waiting or None
