@@ -44,9 +44,9 @@ def beat(
     return done.rows, fx.Beaten(asked.asked_ms, lost), done.acknowledged
 
 
-def look(rows: Rows, asked: fx.Look, slot: int) -> fx.Looked:
-    """What main memory answers."""
-    for number, _, owner, sequence in rows[0]:
-        if (number, owner) == (slot, asked.home_boot):
-            return fx.Looked(asked.home, asked.home_boot, slot, sequence)
-    return fx.Looked(asked.home, asked.home_boot, slot, 0)
+def look(rows: Rows, asked: fx.Look, slot: int, boot: str) -> fx.Looked:
+    """What main memory answers to the process `boot`."""
+    owner, sequence = next((row[2:] for row in rows[0] if row[0] == slot), ("", 0))
+    number = sequence if owner == asked.home_boot else 0
+    mine = sequence if owner == boot else 0
+    return fx.Looked(asked.home, asked.home_boot, slot, number, asked.asked_ms, mine)

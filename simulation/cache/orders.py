@@ -554,7 +554,8 @@ class Orders:
                 return self._restart(self._add(world, *sent), node), []
             elif type(effect) is fx.Look:
                 if not self._is_severed(world, node):
-                    seen = look(world.rows, effect, NAMES.index(effect.home))
+                    boot = _boot(node, world.boots[node])
+                    seen = look(world.rows, effect, NAMES.index(effect.home), boot)
                     at_once.append((node, seen, 0))
             elif type(effect[1]) is fx.Beat:
                 if not self._is_severed(world, node):

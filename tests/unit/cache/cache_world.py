@@ -378,7 +378,10 @@ class SimNode:
                 slot = min(world.slots_of(effect.home), default=-1)
                 row = world.memory.row(slot)
                 number = row[1] if row and row[0] == effect.home_boot else 0
-                event = fx.Looked(effect.home, effect.home_boot, slot, number)
+                mine = row[1] if row and row[0] == self.boot else 0
+                event = fx.Looked(
+                    effect.home, effect.home_boot, slot, number, effect.asked_ms, mine
+                )
             if world.random.random() >= world.memory_faults:
                 wait = world.random.randint(0, 5)
                 world.after(wait, lambda: self.feed(event) if self.boots == boots else None)

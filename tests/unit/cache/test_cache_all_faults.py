@@ -39,7 +39,7 @@ def run(seed: int) -> Counter[str]:
             world.stop_one()
         if chance() < 0.1:
             world.copies.append(world.memory.copy())
-        replaced = any(node.core and node.core.handover.stand_ins for node in nodes)
+        replaced = bool(world.taken)
         if chance() < forgets + 0.02 * replaced:
             world.forget()
             seen["losses under a stand-in"] += replaced

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from itertools import count
 
 import pytest
-from cache_world import SimNode, World
-from test_cache_takeover import node, said, sent
+from cache_world import LEASE_MS, SimNode, World
+from test_cache_all_faults import settle
+from test_cache_takeover import node, said, sent, take_over
 
 from dss.core.mesi import effects as fx
 from dss.core.mesi import messages as ms
@@ -85,3 +86,69 @@ def test_value_comes_from_the_tenure_before__answered_but_not_kept() -> None:
     home.step([fx.Beaten(4_000)], 4_001)
     (grant,) = sent(home.step([fx.MemoryRead("k", 1, ms.Record(b"v", 40))], 4_002), ms.Grant)
     assert (grant.value, grant.state) == (b"v", 0)
+
+
+def test_last_look_is_lost_or_finds_a_late_claim__the_heir_waits_and_looks_again() -> None:
+    heir = node("b", "a")
+    take_over(heir, [50] * 9)
+    heir.step([fx.ClaimedAfter("a", "a1", {0: 60})], 6_000)
+    for now_ms in (7_003, 7_336):
+        assert fx.Look("a", "a1", now_ms) in heir.step([fx.Tick()], now_ms)
+    heir.step([fx.Looked("a", "a1", 0, 0, 7_336, own_sequence=55)], 7_400)
+    assert heir.handover.stands_in_for == []
+    assert fx.Look("a", "a1", 8_403) in heir.step([fx.Tick()], 8_403)
+    heir.step([fx.Looked("a", "a1", 0, 0, 8_403, own_sequence=55)], 8_404)
+    assert heir.handover.stands_in_for == ["a"]
+
+
+def evict(world: World, keys: str) -> None:
+    """The records of these keys' slots."""
+    world.forgetful = True
+    for key in keys:
+        world.memory.database.execute("DELETE FROM slots WHERE slot=?", (world.slot_of(key),))
+        world.memory.database.execute("DELETE FROM floors WHERE slot=?", (world.slot_of(key),))
+
+
+@cache
+def seed_with_two_slots(nodes: int) -> int:
+    """The key `a` is in the first slot of a home, and `b` in its second."""
+
+    def fits(world: World) -> bool:
+        together = world.home_of("a") == world.home_of("b")
+        return together and len(world.names) == nodes and world.delay_max == 3
+
+    return next(seed for seed in count() if fits(World(seed, takes_over=True)))
+
+
+@pytest.mark.parametrize("nodes", [2, 3])
+@pytest.mark.parametrize("evicted", ["a", "b", "ab"])
+@pytest.mark.parametrize("after_ms", [0, LEASE_MS // 2, LEASE_MS, 3 * LEASE_MS])
+def test_slots_are_evicted_after_the_claim__no_old_copy_is_read(
+    nodes: int, evicted: str, after_ms: int
+) -> None:
+    """The claim is slow, and meets a home that has a tenure and copies again."""
+    world = World(seed_with_two_slots(nodes), takes_over=True)
+    world.memory_faults = 0
+    world.run_until(world.now + 1_000)
+    home = world.nodes[world.home_of("a")]
+    heir = world.nodes[min(world.names, key=lambda name: (name <= home.name, name))]
+    claims: list[fx.ClaimAfter] = []
+    with pytest.MonkeyPatch.context() as slow:
+        slow.setattr(heir, "claim_after", claims.append)
+        world.cut_link(home, heir, 20 * LEASE_MS)
+        home.severed_until = world.now + 2 * LEASE_MS
+        world.run_until(home.severed_until + LEASE_MS)
+    ask(home, partial(WRITE, key="b", op=PUT, value=b"old"))
+
+    heir.claim_after(*claims)
+    home.severed_until = world.now + 5 + after_ms
+    world.run_until(home.severed_until - 1)
+    world.at(home.severed_until, partial(evict, world, evicted))
+    world.run_until(world.now + 3 * LEASE_MS)
+
+    written = ask(heir, partial(WRITE, key="b", op=PUT, value=b"new")).status < 400
+    assert home.core is not None
+    assert not (written and home.core.agent.lookup("b", home.clock()))
+    if evicted == "a" and after_ms > LEASE_MS:
+        assert written, "an heir that serves needs the first slot no more"
+    settle(world)

@@ -124,10 +124,10 @@ def test_link_to_a_node_is_lost__beats_before_that_node_may_claim() -> None:
 
 def take_over(heir: CacheNode, numbers: list[int]) -> tuple[int, list[fx.Effect]]:
     """The home is gone at 5,000 ms; `numbers`: what main memory has, one answer after the other."""
-    now_ms, look = 5_000, fx.Look("a", "a1")
+    now_ms = 5_000
     heir.step([fx.LinkDown("a")], now_ms)
     for number in numbers:
-        while look not in heir.step([fx.Tick()], now_ms):
+        while fx.Look("a", "a1", now_ms) not in heir.step([fx.Tick()], now_ms):
             now_ms += 10
         claims = heir.step([fx.Looked("a", "a1", 0, number)], now_ms)
         if fx.ClaimAfter("a", "a1") in claims:
@@ -153,8 +153,10 @@ def test_home_is_gone__served_here_once_it_must_know_and_no_copy_is_left(
         heir.step([said("c", ms.GoneNoted(1, "a", "a1"))], claimed_ms + 5)
     from_ms = claimed_ms + leases * 1_003
     heir.step([fx.Read(1, "k"), fx.Tick()], from_ms - 1)
-    assert heir.handover.stands_in_for == []
-    effects = heir.step([fx.Tick()], from_ms)
+    assert fx.Look("a", "a1", from_ms) in heir.step([fx.Tick()], from_ms)
+    heir.step([fx.Looked("a", "a1", 0, 0, from_ms - 1, own_sequence=60)], from_ms)
+    assert heir.handover.stands_in_for == [], "a look from before proves nothing"
+    effects = heir.step([fx.Looked("a", "a1", 0, 0, from_ms, own_sequence=60)], from_ms)
     assert heir.handover.stands_in_for == ["a"]
     assert [e for e in effects if isinstance(e, fx.ReadMemory)], "who waited is answered"
 

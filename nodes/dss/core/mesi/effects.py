@@ -123,6 +123,9 @@ class Looked(msgspec.Struct, frozen=True, gc=False):
     home_boot: str
     slot: int
     sequence: int
+    asked_ms: int = 0
+    own_sequence: int = 0
+    """The slot's, if the process that has asked owns it."""
 
 
 class MemoryRead(msgspec.Struct, frozen=True, gc=False):
@@ -238,6 +241,7 @@ class Look(msgspec.Struct, frozen=True, gc=False):
 
     home: str
     home_boot: str
+    asked_ms: int
 
 
 class Answer(msgspec.Struct, frozen=True, gc=False):

@@ -45,7 +45,6 @@ from dss.core.mesi.effects import (
     ClaimAfter,
     ClaimAfterFailed,
     Claimed,
-    ClaimedAfter,
     Effect,
     LinkDown,
     LinkUp,
@@ -115,8 +114,6 @@ class HandOver:
         """Nodes that may still ask this one for its keys."""
         self._moved: dict[str, str] = {}
         """Nodes that do not, and their processes: they may say so before the heir does."""
-        self._opening: dict[str, None] = {}
-        """Homes that have not agreed, whose keys this node will serve (takeover.py)."""
         self._deadline_ms = FOREVER_MS
         self._out: list[Effect] = []
 
@@ -131,8 +128,7 @@ class HandOver:
     @property
     def stands_in_for(self) -> list[str]:
         """Homes whose keys this node serves."""
-        serving = (home for home, at in self.stand_ins.items() if at.home_boot)
-        return sorted(home for home in serving if home not in self._opening)
+        return sorted(home for home, at in self.stand_ins.items() if at.home_boot)
 
     @property
     def rests(self) -> bool:
@@ -151,10 +147,8 @@ class HandOver:
             due = min(due, self._own.copies_until_ms())
         if Stage.STAYS < self.stage < Stage.OVER:
             due = min(due, self._deadline_ms)
-        for home, stand_in in self.stand_ins.items():
+        for stand_in in self.stand_ins.values():
             due = min(due, stand_in.next_deadline_ms())
-            if home in self._opening:
-                due = min(due, stand_in.serving_from_ms)
         return due
 
     def take_effects(self) -> list[Effect]:
@@ -230,37 +224,15 @@ class HandOver:
             self._end_stand_in(peer, event.boot)
             self._agent.on_serves(peer, now_ms)
 
-    def on_claimed_after(self, event: ClaimedAfter, now_ms: int, from_ms: int = 0) -> None:
-        """Main memory has given this node slots of a home that is away, or none.
-
-        Args:
-            from_ms: until then copies from the home may be read, as it has not agreed.
-        """
-        if not event.sequences or self.stage is not Stage.STAYS:
+    def stand_in(self, home: str, boot: str, sequences: dict[int, int], now_ms: int) -> None:
+        """Serve these slots of a home whose copies have all ended, and say so."""
+        if self.stage is not Stage.STAYS:
             return
-        home, boot = event.home, event.home_boot
         if not self._agent.routes.may_stand_in(home, boot):
             return  # the home is back, and has said so: nothing would end this stand-in
         if home not in self.stand_ins:
             self.stand_ins[home] = StandIn(self._own)
-        self.stand_ins[home].begin(boot, Claimed(event.sequences), from_ms)
-        if from_ms:
-            self._opening[home] = None
-            self._agent.on_leaving(home)
-        else:
-            self._open(home, now_ms)
-
-    def on_no_copies(self, home: str, from_ms: int) -> None:
-        """Its keys may be served earlier: nobody reads copies from it any more."""
-        if home in self._opening:
-            self.stand_ins[home].serving_from_ms = from_ms
-
-    def _open(self, home: str, now_ms: int) -> None:
-        """Serve its keys, and say so."""
-        self._opening.pop(home, None)
-        boot = self.stand_ins[home].home_boot
-        if not boot:
-            return  # the home is back
+        self.stand_ins[home].begin(boot, Claimed(sequences))
         self._agent.on_stands_in(home, boot, self._own.me, now_ms)
         self._story.append(f"{now_ms}: stands in for {home}")
         self._tell(StandsIn(self._own.epoch, home, boot))
@@ -277,12 +249,9 @@ class HandOver:
             self._begin(now_ms)
         if self.stand_ins:
             for home, stand_in in list(self.stand_ins.items()):
-                if home in self._opening and now_ms >= stand_in.serving_from_ms:
-                    self._open(home, now_ms)
                 stand_in.on_tick(now_ms)
                 if not stand_in.home_boot and not stand_in.open_transactions:
                     self._out += stand_in.take_effects()
-                    self._opening.pop(home, None)
                     del self.stand_ins[home]
         if self.stage in (Stage.STAYS, Stage.OVER):
             return

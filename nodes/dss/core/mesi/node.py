@@ -16,7 +16,6 @@ from dss.core.mesi.audit import Audit
 from dss.core.mesi.claiming import Claiming
 from dss.core.mesi.directory import Directory
 from dss.core.mesi.effects import (
-    FOREVER_MS,
     Answer,
     Beaten,
     ClaimAfterFailed,
@@ -259,9 +258,7 @@ class CacheNode:
             noted = GoneNoted(message.epoch, message.home, message.home_boot)
             self.agent.emit(Send(event.peer, noted))
         elif type(message) is GoneNoted:
-            from_ms = self.takeovers.on_gone_noted(event.peer, message)
-            if from_ms:
-                self.handover.on_no_copies(message.home, from_ms)
+            self.takeovers.on_gone_noted(event.peer, message)
         elif type(message) is StandsIn and message.home_boot == self.boot:
             self.tenure.on_replaced(now_ms)
 
@@ -296,9 +293,7 @@ class CacheNode:
                 self.tenure.on_link_down(event.peer)
                 self.takeovers.on_link_down(event.peer, now_ms)
         elif kind is ClaimedAfter:
-            from_ms = self.takeovers.serves_from_ms(event, now_ms) if self.takeovers else 0
-            if from_ms < FOREVER_MS:
-                self.handover.on_claimed_after(event, now_ms, from_ms)
+            self._claimed_after(event, now_ms)
         elif kind is ClaimAfterFailed:
             self.handover.on_claim_after_failed(event)
         elif kind is Leave:
@@ -311,9 +306,25 @@ class CacheNode:
         elif kind is Looked:
             assert self.takeovers is not None
             self.takeovers.on_looked(event, now_ms)
+            sequences = self.takeovers.on_last_look(event, now_ms)
+            if sequences is not None:
+                self.handover.stand_in(event.home, event.home_boot, sequences, now_ms)
         else:
             assert kind is Claimed, event
             self.directory.on_claimed(event)
+
+    def _claimed_after(self, event: ClaimedAfter, now_ms: int) -> None:
+        """The slots of a home that has agreed are served at once, others after a wait."""
+        home, boot = event.home, event.home_boot
+        if self.takeovers is not None and self.takeovers.has_begun(home, boot):
+            waits = self.takeovers.on_claimed_after(event, now_ms)
+            if waits and self.agent.routes.may_stand_in(home, boot):
+                self.agent.on_leaving(home)
+            earlier = self.handover.stand_ins.get(home)
+            if earlier is not None and event.sequences and (waits or earlier.home_boot != boot):
+                earlier.suspend()  # main memory would let it serve under the new claim
+        elif event.sequences:
+            self.handover.stand_in(home, boot, event.sequences, now_ms)
 
     def _collect(self, effects: list[Effect], now_ms: int) -> None:
         """Move both halves' effects out; deliver what they send to each other, in order.

@@ -45,9 +45,10 @@ class StandIn(Directory):
         """The home's process that has left; empty: the home serves again."""
         self._slots: frozenset[int] = frozenset()
 
-    def begin(self, home_boot: str, claimed: Claimed, from_ms: int = 0) -> None:
-        """Serve the keys of the slots that main memory has given to this node, from then on."""
-        self.serving_from_ms = from_ms
+    def begin(self, home_boot: str, claimed: Claimed) -> None:
+        """Serve the keys of the slots that main memory has given to this node."""
+        if claimed.sequences:
+            self.withdrawn = ""
         self.claims.end_all()  # those from before: another node may have written since
         self.claims.closed = False
         self.home_boot = home_boot
@@ -59,6 +60,11 @@ class StandIn(Directory):
         self.home_boot = ""
         self._slots = frozenset()
         self.claims.close()
+
+    def suspend(self) -> None:
+        """End, and also turn away the requests that wait for their key."""
+        self.end()
+        self.withdrawn = "copies from its home may still be read"
 
     def check_invariants(self) -> None:
         super().check_invariants()

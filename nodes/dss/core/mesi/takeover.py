@@ -8,12 +8,18 @@
                                        Gone: the other nodes end their copies from H
                                        waits until H has surely noticed (tenure.py), and until no
                                        copy that H has granted can be read
+                                       Look: H's first slot is still this node's
                                        stands in for H, as after a planned stop (handover.py)
 
 Only that wait keeps old values from being read: H trusts what it knows for a lease after it has
 asked whether it may, and the copies that it grants live for one lease more, unless every other node
 has said that it has ended them. Looking first is there so that a home that lives, but has no
 link to this node, keeps its keys.
+
+The last look proves that the wait has worked. Main memory may forget the claim of the first slot:
+H's next beat then renews that slot, and its tenure and copies go on. A stand-in renews nothing, so
+a slot that is still its own has refused every beat. One look is enough: H's copies have ended for
+good, and for a new one H needs the slot of that very key, which main memory gives to one of them.
 
 The nodes take turns, in the order of their names from the home's on: each waits a lease longer than
 the one before it. If two claim all the same, main memory gives the keys to one.
@@ -56,6 +62,7 @@ class Home:
         "looked_ms",
         "readers",
         "sequence",
+        "sequences",
         "silent",
         "since_ms",
     )
@@ -75,8 +82,15 @@ class Home:
         """This node has begun to take over, and cannot go back."""
         self.from_ms = 0
         """Since when it has the keys."""
+        self.sequences: dict[int, int] = {}
+        """The slots that it has claimed, while it waits to serve them."""
         self.readers: dict[str, None] = {}
         """Nodes that may still read copies from it then."""
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether a look at its first slot may decide anything."""
+        return not self.claimed or bool(self.sequences)
 
 
 class TakeOvers:
@@ -111,31 +125,34 @@ class TakeOvers:
         if self._stopped:
             return due_ms
         for home in self._homes.values():
-            if not home.claimed:
+            if home.is_watched:
                 due_ms = min(due_ms, home.due_ms)
         return due_ms
 
-    def serves_from_ms(self, event: ClaimedAfter, now_ms: int) -> int:
-        """When this node may serve the slots it has got; 0: at once, the home has agreed."""
-        if self._begun.get(event.home) != event.home_boot:
-            return 0
+    def has_begun(self, home: str, boot: str) -> bool:
+        """Whether this node has claimed the keys of that process without its word."""
+        return self._begun.get(home) == boot
+
+    # --- events -----------------------------------------------------------------------------
+
+    def on_claimed_after(self, event: ClaimedAfter, now_ms: int) -> bool:
+        """Whether the wait for the end of the home's copies begins."""
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot:
-            return FOREVER_MS  # its next process is here, and claims them back
-        if not event.sequences:
+            return False  # its next process is here, and claims them back
+        if not event.sequences and not home.from_ms:
             del self._begun[event.home]
             home.claimed = False  # somebody else has its keys
-            return 0
+            return False
         if self._slots[event.home] not in event.sequences:
-            return FOREVER_MS  # main memory has forgotten it, and the home may have it again
-        home.from_ms = now_ms
+            return False  # main memory has forgotten it, and the home may have it again
+        home.from_ms, home.sequences = now_ms, event.sequences
+        home.due_ms = self._waits_until_ms(home)
         # Not before: a home that keeps its keys would be gone for the others until it restarts.
         for peer in self._linked:
             if peer != event.home:
                 self._out.append(Send(peer, Gone(self._epoch, event.home, home.boot)))
-        return self._waits_until_ms(home)
-
-    # --- events -----------------------------------------------------------------------------
+        return True
 
     def on_link_up(self, event: LinkUp, now_ms: int) -> None:
         if not event.hands_over:
@@ -146,12 +163,13 @@ class TakeOvers:
         home = self._homes.get(event.peer)
         if home is None or home.boot != event.boot:
             home = self._homes[event.peer] = Home(event.boot, now_ms, self._lease_ms)
-        self._heard(home, now_ms)
+        if not home.claimed:
+            self._heard(home, now_ms)
 
     def on_link_down(self, peer: str, now_ms: int) -> None:
         self._linked.pop(peer, None)
         home = self._homes.get(peer)
-        if home is not None:
+        if home is not None and not home.claimed:
             home.silent, home.due_ms = True, now_ms
 
     def on_lease_of(self, peer: str, lease_ms: int) -> None:
@@ -185,24 +203,44 @@ class TakeOvers:
             home.readers = {peer: None for peer in self._peers if peer != event.home}
             self._out.append(ClaimAfter(event.home, event.home_boot))
 
+    def on_last_look(self, event: Looked, now_ms: int) -> dict[int, int] | None:
+        """The slots to serve from now on; None: this look ends no wait.
+
+        Without the first slot there are none. The node stands in all the same: the others take the
+        home for gone until it begins anew, and it does when it hears of a stand-in.
+        """
+        home = self._homes.get(event.home)
+        if home is None or home.boot != event.home_boot or not home.sequences:
+            return None
+        if event.asked_ms < self._waits_until_ms(home):
+            return None
+        if event.own_sequence not in (0, home.sequences[event.slot]):
+            # A claim that was given up has arrived after all. The home may have beaten before it.
+            home.sequences = home.sequences | {event.slot: event.own_sequence}
+            home.from_ms = now_ms
+            home.due_ms = self._waits_until_ms(home)
+            return None
+        sequences, home.sequences = home.sequences, {}
+        return sequences if event.own_sequence else {}
+
     def stop(self) -> None:
         """This node is about to end."""
         self._stopped = True
 
-    def on_gone_noted(self, peer: str, message: GoneNoted) -> int:
-        """That node has ended its copies; when this one may serve the keys, 0: it is not known."""
+    def on_gone_noted(self, peer: str, message: GoneNoted) -> None:
+        """That node has ended its copies, so the wait may be shorter."""
         home = self._homes.get(message.home)
-        if home is None or home.boot != message.home_boot or not home.claimed:
-            return 0
+        if home is None or home.boot != message.home_boot or not home.sequences:
+            return
         home.readers.pop(peer, None)
-        return self._waits_until_ms(home) if home.from_ms else 0
+        home.due_ms = self._waits_until_ms(home)
 
     def on_tick(self, now_ms: int) -> None:
         for name, home in self._homes.items():
-            if now_ms < home.due_ms or home.claimed or self._stopped:
+            if now_ms < home.due_ms or not home.is_watched or self._stopped:
                 continue
             home.silent, home.due_ms = True, now_ms + max(1, self._lease_ms // 3)
-            self._out.append(Look(name, home.boot))
+            self._out.append(Look(name, home.boot, now_ms))
 
     # --- steps ------------------------------------------------------------------------------
 

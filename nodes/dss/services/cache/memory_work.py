@@ -204,7 +204,7 @@ class MemoryWork:
             self._put(Beaten(effect.asked_ms, lost))
 
     def _look(self, effect: Look) -> None:
-        """Whether another home still beats."""
+        """Whether another home still beats, or its first slot is this process's."""
         home, boot = effect.home, effect.home_boot
         slots = self._slots_of(home)
         if not slots:
@@ -216,7 +216,8 @@ class MemoryWork:
                 return
             owner = future.result()
             sequence = owner.sequence if owner.name == _owner(home, boot) else 0
-            self._put(Looked(home, boot, slots[0], sequence))
+            mine = owner.sequence if owner.name == self._owner else 0
+            self._put(Looked(home, boot, slots[0], sequence, effect.asked_ms, mine))
 
         self._memory.look(slots[0]).add_done_callback(done)
 
