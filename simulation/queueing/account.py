@@ -189,9 +189,13 @@ class Account:
     def _receive(self, book: Book, command: Receive) -> list[Delivered]:
         """The most urgent first, then the oldest, and none that somebody has."""
         visibility_ms = command.visibility_ms or book.settings.visibility_ms
-        given = []
-        for sequence in book.visible(self._now_ms)[: command.max]:
+        given: list[Delivered] = []
+        while len(given) < command.max and (sequence := book.first()) is not None:
             kept = book.kept[sequence]
+            if 0 < kept.expires_ms <= self._now_ms:  # given back in this entry: its key goes on
+                self._give_up(book, sequence)
+                self.counts["lapsed"] += 1
+                continue
             kept.leased, kept.until_ms = True, self._now_ms + visibility_ms
             kept.deliveries += 1
             self._token += self._level >= QUEUES_LEVEL

@@ -83,18 +83,14 @@ class Book:
                 del self._turns[kept.key]
         return kept
 
-    def visible(self, now_ms: int) -> list[int]:
-        """Who can be received, the most urgent first, then the oldest."""
-        if self.settings.paused:
-            return []
+    def first(self) -> int | None:
+        """Whom a receive meets next: the most urgent, then the oldest."""
         found = [
             (-kept.priority, sequence)
             for sequence, kept in self.kept.items()
-            if not kept.until_ms
-            and self._turns.get(kept.key or "", sequence) == sequence
-            and not 0 < kept.expires_ms <= now_ms
+            if not kept.until_ms and self._turns.get(kept.key or "", sequence) == sequence
         ]
-        return [sequence for _, sequence in sorted(found)]
+        return min(found)[1] if found and not self.settings.paused else None
 
     def next_event(self, now_ms: int) -> tuple[int, int] | None:
         """(when, sequence) of the first lease, delay or life that is over by now."""

@@ -87,6 +87,12 @@ def test_a_seed__keeps_every_invariant_and_converges(seed: int):
     assert simulation.acknowledged > 0
 
 
+def test_given_back_after_its_life_and_a_receive_in_that_entry__its_key_goes_on():
+    simulation = Simulation(7718, seconds=20)
+    simulation.run()
+    assert simulation.acknowledged > 0
+
+
 def test_the_same_seed_twice__gives_the_same_trace():
     hashes = []
     for seed in (7, 7, 8):

@@ -171,6 +171,7 @@ class SimNode:
         self.rate = 1 + world.random.uniform(-0.0005, 0.0005)
         self.offset = world.random.randrange(10**6)
         self.paused_until = 0
+        self.unfed: list[tuple[int, Any]] = []
         self.severed_until = 0
         self.memory_free_at = 0
         self.core: CacheNode | None = None
@@ -305,15 +306,22 @@ class SimNode:
 
     def feed(self, event: Any) -> None:
         """Step the core now, or when its pause ends."""
-        world, boots = self.world, self.boots
-        if self.core is None:
+        if self.core is not None:
+            self.unfed.append((self.boots, event))
+            self.feed_waiting()
+
+    def feed_waiting(self) -> None:
+        """Events keep their order, also where a pause is made longer or shorter meanwhile."""
+        if self.world.now < self.paused_until:
+            self.world.at(self.paused_until, self.feed_waiting)
             return
-        if world.now < self.paused_until:
-            world.at(self.paused_until, lambda: self.feed(event) if self.boots == boots else None)
-            return
-        if isinstance(event, fx.LinkUp):
-            self.met[event.peer] = event.boot
-        self.step([event])
+        while self.unfed:
+            boots, event = self.unfed.pop(0)
+            if self.core is None or boots != self.boots:
+                continue
+            if isinstance(event, fx.LinkUp):
+                self.met[event.peer] = event.boot
+            self.step([event])
 
     def step(self, events: list[Any]) -> None:
         world, boots = self.world, self.boots

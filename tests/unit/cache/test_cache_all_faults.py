@@ -91,6 +91,11 @@ def test_all_faults_together__nothing_old_is_read_and_all_keys_come_back(first: 
     assert all(seen.values()), seen
 
 
+@pytest.mark.parametrize("seed", [1346, 1744])
+def test_link_breaks_and_heals_during_two_pauses__it_is_up_afterwards(seed: int) -> None:
+    assert run(seed)["near reads"]
+
+
 def test_planted_bug__a_replaced_home_that_goes_on_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
