@@ -44,7 +44,7 @@ from dss.core.queueing.commands import (
     receipt,
 )
 from dss.core.queueing.dead_letters import DEATH_STORY
-from dss.services.queues.base import DONE, Outcome
+from dss.services.queues.base import Outcome
 from dss.services.queues.receiver import Taken
 
 WaitMs = Annotated[int, msgspec.Meta(ge=0, le=WAIT_MS_MAX)]
@@ -357,20 +357,13 @@ def sent(outcomes: Sequence[Outcome], single: bool) -> Result:
     """A send's answer: of one message 201 `{id}` or its failure, else a result per message."""
     if single and outcomes[0].status < 400:
         return 201, SentMessage(message_id(*outcomes[0].body), outcomes[0].duplicate)
-    good = [
-        ItemResult(True, message_id(one.body[0], one.body[1]), one.duplicate)
-        for one in outcomes
-        if one.status < 400
-    ]
-    return (200, BatchResults(good)) if len(good) == len(outcomes) else _results(outcomes, single)
+    return _results(outcomes, single)
 
 
 def settled(outcomes: Sequence[Outcome], single: bool) -> Result:
     """The answer to what names receipts or ids: 200 `{}` or its failure, or results."""
     if single and outcomes[0].status < 400:
         return 200, {}
-    if outcomes.count(DONE) == len(outcomes):
-        return 200, BatchResults([ItemResult(True)] * len(outcomes))
     return _results(outcomes, single)
 
 

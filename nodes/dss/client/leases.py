@@ -107,7 +107,7 @@ class Leases:
             DssError: the queue is gone, or its nodes refuse this client.
         """
         while message.receipt in self._held:
-            if clock_s() < self._until_s[message.receipt]:
+            if self.surely_has(message, clock_s()):
                 return True
             refused = await self._extend()  # this process, or all nodes, stood still
             error = refused.get(message.receipt)

@@ -59,8 +59,6 @@ class NewMessage(_Body, frozen=True, kw_only=True):
 
 def body_arguments(body: Any) -> dict[str, Any]:
     """Of a message that has nothing else. Raises as `NewMessage.arguments`."""
-    if type(body) is bytes:
-        return {"body_bytes": body}
     if isinstance(body, _BYTES):
         return {"body_bytes": bytes(body)}
     return {"body_json": json_text(body)}
