@@ -54,9 +54,11 @@ class SplitStack(Stack):
 
     def start(self, mode: str) -> None:
         """Up with this mode, and split votes. Members that were founded before split them only
-        when they start at about the same time: if they do not, they are started again."""
+        when they start in one term and before the same deadline: else they are started again."""
         self.set_mode(mode)
         for attempt in range(1, 11):
+            # A try ends with an election, so each would else begin where the last one did.
+            time.sleep((0.3 * attempt * PERIOD_MS - 1_000 * time.time()) % PERIOD_MS / 1_000)
             self.must("up", "-d", "--no-build", *LOCKS)
             first = until("elections", lambda: [g["term"] for g in self.groups()], 90)
             while not any(group["leader"] for group in self.groups()):
@@ -64,9 +66,15 @@ class SplitStack(Stack):
                 if len(terms) == len(first) and min(terms) >= max(first) + 3:
                     return
                 time.sleep(PERIOD_MS / 4_000)
-            say(f"{mode}: somebody won election {attempt}; once more")
-            self.must("stop", *LOCKS)
+            say(f"{mode}: somebody won election {attempt}, from terms {first}; once more")
+            self.kill_in_one_term()
         raise AssertionError(f"no split vote in ten starts\n{self.logs()}")
+
+    def kill_in_one_term(self) -> None:
+        """A leader that is stopped hands over: its heir is a term ahead then, and wins next time."""
+        until("all follow", lambda: {bool(g["leader"]) for g in self.groups()} == {True}, 90)
+        self.must("kill", *LOCKS)
+        self.must("stop", *LOCKS)  # waits until they have ended
 
     def groups(self) -> list[dict[str, Any]]:
         """Groups 0 and 1 as each of the three members sees them; [] until all of them do."""
@@ -137,7 +145,7 @@ def test_split_vote__found_and_ended_by_a_backoff_then_kept_through_one_that_nee
     held = http("POST", f"{URLS[1]}/v1/locks/kept/acquire", body)
     assert held.status == 200, held.body
 
-    stack.must("stop", *LOCKS)  # their volumes stay
+    stack.kill_in_one_term()  # their volumes stay
     stack.start("split-vote-no-backoff")
     before = stack.started()
     began = time.monotonic()
