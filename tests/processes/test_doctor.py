@@ -141,8 +141,9 @@ def splitting(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluste
 
 def kill_until_stuck(cluster: Cluster) -> None:
     """Members that die together in the same terms come back together, and split their votes."""
-    for _ in range(10):
+    for attempt in range(10):
         terms = until(lambda: settled_terms(cluster), "one leader of each group", 60)
+        time.sleep(0.3 * attempt % 1)  # else each try begins equally long after an election
         pids = [cluster.pid(name) for name in cluster.names("lock")]
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
