@@ -14,11 +14,20 @@ from typing import Any, Protocol
 import msgspec
 
 from dss.core.machine import CommandCodec, Machine, PiecewiseMachine, Result, Wake
+from dss.core.queueing.commands import Delivered
 
 _encode = msgspec.msgpack.Encoder().encode
 
 STATE_EVERY = 64
 """Every so many entries the whole state is compared, by the hash of its snapshot."""
+
+
+def _without_runs(result: Result) -> Result:
+    """As users see it: a replica that was restored has single messages where others have runs."""
+    status, body = result
+    if isinstance(body, list) and body and isinstance(body[0], Delivered):
+        return status, [one for run in body for one in run.singly()]
+    return result
 
 
 class Rules(Protocol):
@@ -90,6 +99,7 @@ class Observed:
         caused[-1] += self.inner.take_wakes()  # what came of the entry as a whole
         for wakes in caused:
             self._wakes.extend(wakes)
+        results = list(map(_without_runs, results))
         if self._witness.seen(self._node, index, _encode((log_ms, results, caused))):
             steps = list(zip(commands, results, caused, strict=True))
             self._witness.rules.applied(index, log_ms, steps)

@@ -17,6 +17,7 @@ from dss.base.levels import BASE_LEVEL
 from dss.core.machine import Result, Wake
 from dss.core.queueing.commands import (
     Ack,
+    AckRuns,
     Configure,
     Counted,
     Delivered,
@@ -32,6 +33,7 @@ from dss.core.queueing.commands import (
     Reject,
     Release,
     Send,
+    SendBodies,
     SendPlanned,
     Sent,
     SentPlanned,
@@ -296,6 +298,8 @@ class Account:
 
 _RIGHT: Final[dict[type[msgspec.Struct], Callable[[Account, Book, Any], Any]]] = {
     Send: Account._send,
+    SendBodies: lambda account, book, command: account._send(book, command.spelled_out()),
+    AckRuns: lambda account, book, command: account._settle(book, command.spelled_out()),
     SendPlanned: Account._send_planned,
     Receive: Account._receive,
     Withdraw: Account._withdraw,

@@ -77,6 +77,7 @@ class QueueWorkload:
         self._spawn(users.operator(self))
         self._spawn(users.keeper(self))
         self._spawn(users.rescuer(self))
+        self._spawn(users.batcher(self))
         for _ in range(self.sim.plan.clients):
             self._spawn(users.producer(self))
             self._spawn(users.consumer(self))

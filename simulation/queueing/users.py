@@ -15,6 +15,7 @@ import msgspec
 
 from dss.core.queueing.commands import (
     Ack,
+    AckRuns,
     Configure,
     Delivered,
     DropDead,
@@ -30,6 +31,7 @@ from dss.core.queueing.commands import (
     Reject,
     Release,
     Send,
+    SendBodies,
     SendPlanned,
     Withdraw,
 )
@@ -196,6 +198,36 @@ def _release(queue: str, receipts: Some) -> Part:
     status, _ = yield Release(queue, receipts)
     if status == 409:
         yield Nack(queue, receipts)
+
+
+def batcher(load: QueueWorkload) -> Part:
+    """Sends batches of mere bodies, takes many, and acknowledges them in rows: in any order, some
+    twice and some never. The other consumers take single messages out of its batches."""
+    rng = load.rng
+    while True:
+        yield 3 * load.think()
+        queue = rng.choice([PLAIN, PLAIN, ORDERED, DEAD])
+        if load.account.kept() <= WAITING_MAX:
+            command = SendBodies(
+                queue, 1, [load.next_body() for _ in range(rng.choice([3, 9, 20]))]
+            )
+            status, body = yield command
+            if status == 200:
+                load.is_promised(command.spelled_out(), body)
+                if rng.random() < 0.1:
+                    yield Withdraw(queue, (body.first + 1,))
+        asked = load.now
+        status, taken = yield Receive(queue, rng.choice([4, 30]), rng.choice([None, 2_000]))
+        if status != 200 or not taken:
+            continue
+        load.has_received(asked, taken)
+        for _ in range(3):
+            rows = tuple((one.sequence, rng.randint(1, 5)) for one in rng.choices(taken, k=2))
+            ack = AckRuns(queue, rows)
+            status, body = yield ack
+            if status == 200:
+                named = ack.spelled_out().deliveries
+                load.is_acked([one for at, one in enumerate(named) if at not in body.stale])
 
 
 def keeper(load: QueueWorkload) -> Part:

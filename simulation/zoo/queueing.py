@@ -13,7 +13,7 @@ from dss.core.machine import Result
 from dss.core.queueing import snapshots
 from dss.core.queueing.commands import Ack, Nack, Release, Withdraw
 from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.records import LEASED, READY, Letter, Queue, Record
+from dss.core.queueing.records import LEASED, READY, Letter, Queue, Record, Run
 
 
 @contextlib.contextmanager
@@ -203,7 +203,7 @@ def redriven_message_keeps_its_tries() -> Iterator[None]:
         self: QueueMachine, queue: Queue, letter: Letter, message: Any, *, moved: bool
     ) -> None:
         original(self, queue, letter, message, moved=moved)
-        queue.records[letter.sequence].tries = letter.tries
+        self._single(queue, letter.sequence).tries = letter.tries
 
     with mock.patch.object(QueueMachine, "_revive", broken):
         yield
@@ -265,6 +265,30 @@ def paused_queue_delivers() -> Iterator[None]:
         yield
 
 
+@contextlib.contextmanager
+def ack_in_a_run_ends_those_before() -> Iterator[None]:
+    """Who is done with the later half of a batch loses somebody else's messages."""
+    original = QueueMachine._end_part
+
+    def broken(self: QueueMachine, queue: Queue, run: Run, first: int, count: int) -> Run:
+        return original(self, queue, run, run.sequence, count)
+
+    with mock.patch.object(QueueMachine, "_end_part", broken):
+        yield
+
+
+@contextlib.contextmanager
+def try_of_a_run_does_not_count() -> Iterator[None]:
+    """A message that fails out of a batch is tried once too often."""
+    original = Run.record
+
+    def broken(self: Run, sequence: int) -> Record:
+        return msgspec.structs.replace(original(self, sequence), tries=0)
+
+    with mock.patch.object(Run, "record", broken):
+        yield
+
+
 BUGS: Final[tuple[Callable[[], Any], ...]] = (
     release_is_a_try,
     tries_lost_in_a_snapshot,
@@ -284,4 +308,6 @@ BUGS: Final[tuple[Callable[[], Any], ...]] = (
     cause_of_death_lost_in_a_snapshot,
     delivery_token_lost_in_a_snapshot,
     paused_queue_delivers,
+    ack_in_a_run_ends_those_before,
+    try_of_a_run_does_not_count,
 )

@@ -71,7 +71,7 @@ class SplitStack(Stack):
         raise AssertionError(f"no split vote in ten starts\n{self.logs()}")
 
     def kill_in_one_term(self) -> None:
-        """A leader that is stopped hands over: its heir is a term ahead then, and wins next time."""
+        """A leader that is stopped hands over: its heir is a term ahead, and wins next time."""
         until("all follow", lambda: {bool(g["leader"]) for g in self.groups()} == {True}, 90)
         self.must("kill", *LOCKS)
         self.must("stop", *LOCKS)  # waits until they have ended

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from cluster_process import environment, until
+from fault_batches import Batches
 from fault_cluster import FaultCluster
 from fault_ledger import Ledger, Sent
 
@@ -220,9 +221,10 @@ class Scene(NamedTuple):
 
 @contextlib.contextmanager
 def at_work(cluster: FaultCluster, place: Path, *, victim: str) -> Iterator[Scene]:
-    """Workers and consumers before, in and after the body; then the verdict."""
+    """Workers, consumers and batches before, in and after the body; then the verdict."""
     ask = cluster.others(victim)[0]
     with contextlib.ExitStack() as stack:
+        batches = stack.enter_context(Batches(cluster.url(ask), f"{place.name}-batches"))
         works = []
         for kind in ("worker", "consumer"):
             works.append(Work(cluster, kind, place, ask=ask, victim=victim))
@@ -233,5 +235,6 @@ def at_work(cluster: FaultCluster, place: Path, *, victim: str) -> Iterator[Scen
         cluster.heal()
         cluster.wait_ready()
         scene.goes_on()
+        batches.finish(SETTLE_S)
         for work in works:
             work.finish()

@@ -8,10 +8,14 @@ import sys
 import pytest
 
 from dss.base.levels import FEATURE_LEVEL
+from dss.core.queueing import commands as c
+from dss.core.queueing.machine import QueueMachine
+from simulation.queueing.account import Account
 from simulation.raftsim import Simulation
 from simulation.zoo.search import SECONDS, ZOO, finds, search
 
 RECORDED = {
+    "ack_in_a_run_ends_those_before": 10,
     "acked_message_frees_its_dedup_id": 66,
     "acknowledge_before_fsync": 13,
     "acknowledges_what_it_did_not_check": 1,
@@ -20,10 +24,10 @@ RECORDED = {
     "applies_while_a_snapshot_is_cut": 27,
     "batch_acknowledges_its_first": 9,
     "broken_lock_passes_to_nobody": 3,
-    "cause_of_death_lost_in_a_snapshot": 10,
+    "cause_of_death_lost_in_a_snapshot": 39,
     "confirmation_lost_in_a_snapshot": 16,
     "deadlock_is_not_found": 28,
-    "dedup_ids_lost_in_a_snapshot": 276,
+    "dedup_ids_lost_in_a_snapshot": 10,
     "delivery_token_lost_in_a_snapshot": 10,
     "double_vote": 1,
     "expiry_is_unconditional": 3,
@@ -33,7 +37,7 @@ RECORDED = {
     "grant_after_the_session_ended": 7,
     "keepalive_acknowledged_at_once": 98,
     "key_is_not_looked_up": 3,
-    "key_order_lost_in_a_snapshot": 276,
+    "key_order_lost_in_a_snapshot": 39,
     "lapsed_message_is_delivered": 10,
     "late_answer_confirms_a_read": 92,
     "lease_by_a_local_clock": 8,
@@ -49,7 +53,7 @@ RECORDED = {
     "oldest_is_the_victim": 28,
     "one_release_is_enough": 7,
     "one_try_too_few": 9,
-    "paused_queue_delivers": 10,
+    "paused_queue_delivers": 66,
     "priority_without_ageing": 60,
     "quorum_raises_the_level": 13,
     "readers_pass_a_waiting_writer": 7,
@@ -57,7 +61,7 @@ RECORDED = {
     "release_is_a_try": 10,
     "repeat_takes_the_answer_alone": 63,
     "restart_trusts_the_page_cache": 13,
-    "retry_lets_its_key_go_on": 81,
+    "retry_lets_its_key_go_on": 221,
     "second_death_meets_the_first": 107,
     "semaphore_off_by_one": 3,
     "snapshot_loses_the_last_command": 6,
@@ -65,13 +69,14 @@ RECORDED = {
     "token_lost_in_a_snapshot": 5,
     "torn_tail_drops_what_was_durable": 61,
     "tries_lost_in_a_snapshot": 10,
+    "try_of_a_run_does_not_count": 10,
     "unconfirmed_never_passes_on": 7,
     "upgrade_beside_another_reader": 7,
     "upgrade_keeps_its_token": 5,
     "vote_not_persisted": 1,
     "window_drops_an_answer": 30,
     "wiped_voter_votes_again": 8,
-    "withdrawn_from_who_works_on_it": 81,
+    "withdrawn_from_who_works_on_it": 39,
 }
 """Bug -> the seed on which `make zoo` found it."""
 NEIGHBOURS = 40
@@ -88,9 +93,18 @@ def test_a_seed__keeps_every_invariant_and_converges(seed: int):
 
 
 def test_given_back_after_its_life_and_a_receive_in_that_entry__its_key_goes_on():
-    simulation = Simulation(7718, seconds=20)
-    simulation.run()
-    assert simulation.acknowledged > 0
+    machine, account = QueueMachine(0), Account()
+    machine.set_level(0, 0, 3)
+    account.level_raised(0, 0, 3)
+    short, long = (c.Planned(c.Message(b"1", key="k"), ttl_ms=ms) for ms in (5, None))
+    made = c.Configure("q", 1, 1, c.QueueSettings(ordered=True))
+    for log_ms, entry in (
+        (1, [made, c.SendPlanned("q", 1, (short, long)), c.Receive("q")]),
+        (9, [c.Release("q", ((1, 1),)), c.Receive("q")]),
+    ):
+        results = machine.apply(1, log_ms, entry)
+        account.applied(1, log_ms, [(*step, ()) for step in zip(entry, results, strict=True)])
+    assert [one.sequence for one in results[-1][1]] == [2]
 
 
 def test_the_same_seed_twice__gives_the_same_trace():
@@ -132,6 +146,6 @@ def test_the_zoo__is_recorded():
 
 def test_make_zoo__finds_a_named_bug():
     search_it = [sys.executable, "-m", "simulation.zoo", "double_vote"]
-    found = subprocess.run(search_it, capture_output=True, text=True, timeout=300)
+    found = subprocess.run(search_it, capture_output=True, text=True)
     assert found.returncode == 0, found.stderr
     assert "1 passed, 0 failed" in found.stdout

@@ -13,7 +13,7 @@ import msgspec
 from dss.api import queue_shapes
 from dss.core.machine import Result
 from dss.services.queues.base import DONE, Outcome, SentInRow
-from dss.services.queues.receiver import Taken
+from dss.services.queues.taken import Taken
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 

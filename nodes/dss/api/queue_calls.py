@@ -22,7 +22,8 @@ from dss.api.queue_shapes import (
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, LIST_ITEMS_DEFAULT, LIST_ITEMS_MAX
 from dss.core.machine import Result
-from dss.core.queueing.commands import Name, message_id, parse_id
+from dss.core.queueing.commands import Name
+from dss.core.queueing.receipts import message_id, parse_id
 from dss.services.queues.looks import Seen
 from dss.services.queues.registry import LASTING
 from dss.services.queues.service import QueueService

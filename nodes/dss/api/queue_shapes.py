@@ -40,12 +40,11 @@ from dss.core.queueing.commands import (
     Reason,
     TtlMs,
     VisibilityMs,
-    message_id,
-    receipt,
 )
 from dss.core.queueing.dead_letters import DEATH_STORY
+from dss.core.queueing.receipts import message_id, receipt
 from dss.services.queues.base import Outcome
-from dss.services.queues.receiver import Taken
+from dss.services.queues.taken import Taken
 
 WaitMs = Annotated[int, msgspec.Meta(ge=0, le=WAIT_MS_MAX)]
 Receipt = Annotated[str, msgspec.Meta(max_length=64)]

@@ -52,10 +52,10 @@ from dss.api.stream_calls import Handle, Op, StreamCalls
 from dss.base.errors import Invalid, Overloaded, RemoteError, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.core.machine import Result
-from dss.services.queues.base import Outcome
-from dss.services.queues.receiver import Taken
+from dss.services.queues.base import Bodies, Outcome
 from dss.services.queues.sender import AnyMessage
 from dss.services.queues.service import QueueService
+from dss.services.queues.taken import Pile, Taken
 
 PATH: Final = "/v1/queues:stream"
 
@@ -242,7 +242,7 @@ class QueueStream(StreamCalls):
         """Where a queue is too full for all, or does not allow one of them, each tries alone."""
         refused = []
         try:
-            outcomes = await self._send_batch(queue, _items(parts))
+            outcomes = await self._send_batch(queue, _messages(parts))
         except Invalid:  # nothing was sent
             if len(parts) == 1:
                 raise
@@ -297,14 +297,13 @@ class QueueStream(StreamCalls):
             self._poll(queue, visibility_ms, part, over=over)
 
     def _share(self, queue: str, waiting: deque[_Part], taken: Sequence[Taken]) -> None:
-        at = 0
-        while waiting and at < len(taken):
+        left = Pile(taken)
+        while waiting and left:
             part = waiting.popleft()
-            share = [] if self._looking[part.request_id] else taken[at : at + len(part.items)]
-            self._finish_receive(part, share)
-            at += len(share)
-        if at < len(taken):
-            self._service.give_back(queue, taken[at:])
+            wanted = 0 if self._looking[part.request_id] else len(part.items)
+            self._finish_receive(part, left.take(wanted))
+        if left:
+            self._service.give_back(queue, left.take(BATCH_ITEMS_MAX))
 
     def _poll(self, queue: str, visibility_ms: int | None, part: _Part, *, over: bool) -> None:
         if over:
@@ -358,6 +357,19 @@ def _items(parts: Sequence[_Part]) -> list[Any]:
     for part in parts:
         items += part.items
     return items
+
+
+def _messages(parts: Sequence[_Part]) -> Sequence[AnyMessage]:
+    """As `_items`: mere bodies of one form stay that."""
+    first = parts[0].items
+    if type(first) is not Bodies:
+        return _items(parts)
+    bodies: list[bytes] = []
+    for part in parts:
+        if type(part.items) is not Bodies or part.items.base64 != first.base64:
+            return _items(parts)
+        bodies += part.items.bodies
+    return Bodies(bodies, first.base64)
 
 
 def _found_no_room(outcomes: Sequence[Outcome]) -> bool:

@@ -6,7 +6,6 @@ Everything that is no body is as over HTTP (queue_shapes.py).
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import repeat
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -24,9 +23,11 @@ from dss.api.queue_shapes import (
 )
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
-from dss.core.queueing.commands import Message, message_id, receipt
-from dss.services.queues.receiver import Taken
+from dss.core.queueing.commands import Message
+from dss.core.queueing.receipts import message_id, receipt
+from dss.services.queues.base import Bodies
 from dss.services.queues.sender import AnyMessage
+from dss.services.queues.taken import Taken, singly
 
 _Bodies = Annotated[list[bytes], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
 _check_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
@@ -107,9 +108,11 @@ def messages_of(args: SendArgs) -> tuple[Sequence[AnyMessage], bool]:
     if batch is None and texts is None and data is None:
         return [_message(args, "")], True
     if data is not None and args == SendArgs(queue=queue, bodies_bytes=data):
-        return list(map(Message, data, repeat(True))), False
+        return Bodies(data, True), False
     if texts is not None and args == SendArgs(queue=queue, bodies_json=texts):
-        return [Message(_json(text, "bodies_json[{}]", i)) for i, text in enumerate(texts)], False
+        return Bodies(
+            [_json(one, "bodies_json[{}]", i) for i, one in enumerate(texts)], False
+        ), False
     if batch is not None and args == SendArgs(queue=queue, messages=batch):
         return [_message(new, f"messages[{i}].") for i, new in enumerate(batch)], False
     if batch is not None:
@@ -148,7 +151,7 @@ def body_of(body: bytes, base64: bool) -> dict[str, Any]:
 def received(taken: Sequence[Taken]) -> StreamReceivedMessages:
     """As `receive` answers them."""
     messages = []
-    for each in taken:
+    for each in singly(taken):
         one = each.delivered
         deliveries = one.deliveries
         messages.append(

@@ -60,6 +60,7 @@ from dss.api.routes import Route
 from dss.core.queueing.commands import QueueSettings
 from dss.core.ring.ring import LOAD_PERCENT_MAX, VIRTUAL_NODES
 from dss.services.queues.service import QueueService
+from dss.services.queues.taken import singly
 
 
 class _Handlers:
@@ -115,7 +116,7 @@ class _Handlers:
         taken = await self._service.receive(
             name, body.max, body.wait_ms, body.visibility_ms, partial(has_gone, request)
         )
-        return result_response(200, ReceivedMessages([received(one) for one in taken]))
+        return result_response(200, ReceivedMessages([received(one) for one in singly(taken)]))
 
     async def ack(self, request: web.Request) -> web.Response:
         name = path_name(request)

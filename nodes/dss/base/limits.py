@@ -51,7 +51,7 @@ ENTRY_BYTES_MAX: Final = 4 * MIB
 """One log entry: all commands that were pending together; a larger batch is cut in two."""
 APPEND_BYTES_MAX: Final = 4 * MIB
 """Entries of one append message: keeps the peer link responsive for heartbeats."""
-LAZY_BYTES_MAX: Final = 64 * KIB
+LAZY_BYTES_MAX: Final = 512 * KIB
 """Entries that gather for a voter whom the quorum does not need: more leave before LAZY_MS."""
 LAZY_MS: Final = 10
 """For so long they gather at most; and for so long a voter that the quorum needs may be silent
@@ -66,6 +66,8 @@ READS_PENDING_MAX: Final = 65_536
 """Reads waiting for their ReadIndex round in one group: beyond, they fail at once."""
 UNCOMMITTED_BYTES_MAX: Final = 64 * MIB
 """Uncommitted payload on a leader: beyond, proposals are refused with 503 `overloaded`."""
+APPLY_STEP_EFFORT: Final = 10_000
+"""Messages that are leased or acknowledged before the loop has a turn."""
 APPLY_STEP_BYTES: Final = 128 * KIB
 """Payload that a group applies in one go, a whole entry at least: about 1,000 small messages, which
 can be one command. A node that replays a long log hears its peers meanwhile."""
@@ -100,8 +102,8 @@ STORY_LINES_MAX: Final = 64
 # --- storage ---
 WAL_SEGMENT_BYTES: Final = 16 * MIB
 """Preallocated, so that fdatasync has no metadata to write."""
-WAL_SPARES_MAX: Final = 2
-"""Reclaimed segments kept for reuse: one to roll into, one while the next is prepared."""
+WAL_SPARES_MAX: Final = SNAPSHOT_EVERY_BYTES // WAL_SEGMENT_BYTES + 1
+"""Reclaimed segments kept for reuse: those that a snapshot frees, beside the one at hand."""
 SNAPSHOT_BLOCK_BYTES: Final = 64 * KIB
 """One checksum each: a piece can be read and checked without reading the whole snapshot."""
 SNAPSHOT_BYTES_MAX: Final = 2 * 1024 * MIB
@@ -365,6 +367,8 @@ DEDUP_IDS_MAX: Final = 100_000
 """`dedup_id`s remembered in one partition, about 25 MB: beyond is `dedup_full`."""
 QUEUE_EXPIRES_MS_MIN: Final = 60_000
 """The shortest `expires_ms`: longer than a node's restart, and than the longest poll."""
+RUN_MESSAGES_MIN: Final = 8
+"""Fewer messages in a row are cheaper one by one than as a run (core/queueing/runs.py)."""
 SWEEP_ITEMS_MAX: Final = 1_000
 """Messages that one log entry purges, sends again or drops: a few ms."""
 HEADERS_MAX: Final = 32

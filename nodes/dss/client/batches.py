@@ -10,6 +10,7 @@ import asyncio
 import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from itertools import repeat
 from operator import attrgetter
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ import msgspec
 
 from dss.base.errors import DssError, Indeterminate, Invalid, Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
+from dss.base.numbering import numbered
 from dss.client.calls import PAUSE_S, PAUSE_S_MAX, RETRY_S
 from dss.client.clock import clock_s
 from dss.client.errors import REPEATABLE, error_of
@@ -115,8 +117,8 @@ def _all_done(items: Sequence[Any], body: dict[str, Any]) -> list[Result]:
     """Of a brief answer."""
     if "first" not in body:
         return list(map(Result, items))
-    prefix, first = f"{body['partition']}-", body["first"]
-    return [Result(item, None, f"{prefix}{at}") for at, item in enumerate(items, first)]
+    ids = numbered(f"{body['partition']}-", body["first"], len(items)).split(" ")
+    return list(map(Result, items, repeat(None), ids))
 
 
 async def _complete(

@@ -7,6 +7,8 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.base.numbering import numbered
+
 
 class _Content(msgspec.Struct, frozen=True, kw_only=True):
     """What was sent, and how often somebody had it."""
@@ -94,6 +96,8 @@ class _Packed(msgspec.Struct, array_like=True, gc=False):
     key: str | None
     tries: int
     token: int
+    more: tuple[bytes, ...]
+    """Bodies of messages whose sequences and tokens count on: all are first deliveries."""
 
 
 class _From(msgspec.Struct, array_like=True, gc=False):
@@ -108,12 +112,15 @@ def messages_of(answer: dict[str, Any]) -> list[Message]:
     """Those of a receive's answer, as the stream or HTTP carries it."""
     if "packed" not in answer:
         return [msgspec.convert(_decoded(one), Message) for one in answer["messages"]]
-    messages = []
+    messages: list[Message] = []
     partition, prefix = -1, ""
     for each in _unpack(answer["packed"]):
         if each.partition != partition:
             partition, prefix = each.partition, f"{each.partition}-"
         one = each.message
+        if one.more:
+            messages += _run_of(prefix, one)
+            continue
         name, deliveries = f"{prefix}{one.sequence}", one.deliveries
         body, body_bytes = (None, one.body) if one.is_bytes else _json_body(one.body)
         messages.append(
@@ -130,6 +137,27 @@ def messages_of(answer: dict[str, Any]) -> list[Message]:
             )
         )
     return messages
+
+
+def _run_of(prefix: str, first: _Packed) -> list[Message]:
+    count = 1 + len(first.more)
+    rows = zip(
+        numbered(prefix, first.sequence, count).split(" "),
+        numbered(prefix, first.sequence, count, "-1").split(" "),
+        range(first.token, first.token + count),
+        (first.body, *first.more),
+        strict=True,
+    )
+    if first.is_bytes:
+        return [
+            Message(id=name, body_bytes=data, receipt=receipt, token=token)
+            for name, receipt, token, data in rows
+        ]
+    return [
+        Message(id=name, body=body, body_bytes=data, receipt=receipt, token=token)
+        for name, receipt, token, text in rows
+        for body, data in [_json_body(text)]
+    ]
 
 
 def peeked_of(found: dict[str, Any]) -> PeekedMessage:

@@ -125,6 +125,11 @@ class PreparedMachine(Protocol):
         ...
 
 
+def effort_of(machine: Machine) -> int:
+    """Its `effort`, if it has small commands about many things: a count of these, and no state."""
+    return getattr(machine, "effort", 0)
+
+
 def swap_state(machine: Any, fresh: Any, fields: Sequence[str]) -> None:
     """Give `machine` the state of `fresh`, which keeps the old one: to be freed in a thread."""
     for field in fields:

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from dss.base import limits
-from dss.core.machine import PENDING
+from dss.core.machine import PENDING, effort_of
 from dss.core.raft import effects as fx
 from dss.core.raft import membership as members
 from dss.core.raft.messages import COMMAND, CONFIGURATION, LEVEL, NOOP, Entry
@@ -44,8 +44,8 @@ class Applier:
             sink.flush()
 
     def apply(self, group: Group) -> None:
-        """What is committed, up to about BATCH_ITEMS_MAX commands or APPLY_STEP_BYTES; then the
-        loop turns before the rest goes on, even while the disk syncs."""
+        """What is committed, up to about BATCH_ITEMS_MAX commands, APPLY_STEP_BYTES or
+        APPLY_STEP_EFFORT; then the loop turns before the rest, even while the disk syncs."""
         if group.cutting:
             return  # snapshotter.py calls again
         entries, group.to_apply = group.to_apply, []
@@ -53,8 +53,13 @@ class Applier:
         applied = False
         pause_at = self.commands_applied + limits.BATCH_ITEMS_MAX
         pause_at_bytes = group.applied_bytes + limits.APPLY_STEP_BYTES
+        pause_at_effort = effort_of(machine) + limits.APPLY_STEP_EFFORT
         for position, entry in enumerate(entries):
-            if self.commands_applied >= pause_at or group.applied_bytes >= pause_at_bytes:
+            if position and (
+                self.commands_applied >= pause_at
+                or group.applied_bytes >= pause_at_bytes
+                or effort_of(machine) >= pause_at_effort
+            ):
                 group.to_apply = entries[position:]
                 self._engine.hooks.soon(partial(self._go_on, group))
                 break

@@ -25,6 +25,10 @@ log = logging.getLogger("dss.raft")
 
 SNAPSHOTS_PER_RECLAIM: Final = 2
 """Each may copy a machine's state on the loop: many in one turn would hold heartbeats up."""
+SMALL_BYTES: Final = 16 * limits.KIB
+SMALL_SHARE: Final = 1 / 16
+"""What a smaller one counts of these. Most partitions are nearly empty, and until the last of them
+has its snapshot no segment is used again: each new one has to be filled with zeros first."""
 
 
 class SnapshotMark(msgspec.Struct, frozen=True):
@@ -91,7 +95,7 @@ class Snapshotter:
     def take_pinned(self) -> None:
         """Snapshot quiet groups whose old entries keep WAL segments alive, a few at a time."""
         pinned = self._engine.wal.pinned()
-        taken = 0
+        taken = 0.0
         for gid in sorted(pinned, key=lambda gid: (-pinned[gid], gid)):
             group = self._engine.groups.get(gid)
             if (
@@ -102,17 +106,16 @@ class Snapshotter:
                 and taken < SNAPSHOTS_PER_RECLAIM
                 and group.applied_index >= self._retry_at.get(gid, 0)
             ):
-                taken += 1
-                self.take(group)
+                taken += SMALL_SHARE if self.take(group) else 1
 
-    def take(self, group: Group) -> None:
-        """Save the machine's state; the log up to here may then go.
+    def take(self, group: Group) -> bool:
+        """Save the machine's state; the log up to here may then go. True: it was small.
 
         Not while this node does not know who the members were at that point: it has joined, and
         applied no configuration yet (consensus/founding.py).
         """
         if not group.configuration.voters:
-            return
+            return False
         index, log_ms = group.applied_index, group.applied_log_ms
         term = group.raft.log.term_at(index)
         assert term is not None, "what is applied is in the log or the snapshot"
@@ -123,8 +126,10 @@ class Snapshotter:
         machine = group.machine
         if isinstance(machine, PiecewiseMachine) and machine.snapshot_rows() > self.inline_rows:
             self._cut(group, mark, machine.snapshot_pieces())
-        else:
-            self._save(group, mark, [machine.snapshot()])
+            return False
+        state = machine.snapshot()
+        self._save(group, mark, [state])
+        return len(state) < SMALL_BYTES
 
     def _cut(self, group: Group, mark: SnapshotMark, pieces: Iterator[bytes]) -> None:
         """Encode a large state in a thread. The group goes on appending, acknowledging and beating

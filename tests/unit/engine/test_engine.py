@@ -628,7 +628,8 @@ def test_follower_far_behind__gets_the_snapshot_and_the_old_file_goes():
     assert slow.machine.idents == list(range(60))
 
 
-def test_many_quiet_groups_pin_the_log__a_few_snapshots_per_turn():
+def test_many_quiet_groups_pin_the_log__a_few_snapshots_per_turn(monkeypatch):
+    monkeypatch.setattr("dss.engine.snapshotter.SMALL_BYTES", 0)
     world = World("a", ALONE)
     node = world.elect()
     for gid in range(10, 16):

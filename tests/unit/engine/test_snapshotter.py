@@ -13,7 +13,15 @@ from dss.base import limits
 from dss.core.locks.commands import LOG_CODEC, Acquire, SessionCreate
 from dss.core.locks.machine import LockMachine
 from dss.core.machine import join_items
-from dss.core.queueing.commands import Configure, QueueSettings
+from dss.core.queueing.commands import (
+    AckRuns,
+    Configure,
+    Message,
+    QueueSettings,
+    Receive,
+    Send,
+    SendBodies,
+)
 from dss.core.queueing.machine import QueueMachine
 from dss.core.raft import effects as fx
 from dss.core.raft import messages as msg
@@ -533,3 +541,42 @@ def test_export__is_encoded_beside_the_loop_and_has_nothing_that_came_meanwhile(
     assert (found[1].index, b"".join(found[1].pieces)) == (index, before)
     assert loop.answers.statuses == [200]
     assert not loop.group.snapshot_busy
+
+
+@pytest.mark.parametrize(("body_bytes", "at_once"), [(1, 20), (20_000, 2)])
+def test_quiet_groups_keep_old_segments__small_ones_let_go_together(body_bytes, at_once):
+    loop = Loop()
+    for gid in range(2, 22):
+        machine = QueueMachine(gid)
+        message = Message(bytes(body_bytes))
+        machine.apply(0, 0, [Configure("q", 1, 1, QueueSettings()), Send("q", 1, (message,))])
+        loop.engine.create_group(gid, ALONE, machine)
+    loop.now += 10_000
+    loop.engine.tick()
+    loop.run()
+    loop.engine.wal.pinned = lambda: dict.fromkeys(range(2, 22), 2)
+    loop.engine.snapshotter.take_pinned()
+    assert len(loop.offloaded) == at_once
+
+
+def test_small_entries_about_many_messages__the_loop_turns_between_them():
+    loop, machine, later = Loop(), QueueMachine(0), []
+    loop.soon = later.append
+    batches = [SendBodies("q", 1, [b""] * 1_000)] * 12
+    machine.set_level(0, 0, 3)
+    machine.apply(0, 0, [Configure("q", 1, 1, QueueSettings()), *batches])
+    group = loop.group
+    group.machine = machine
+    for at in range(12):
+        both = (Receive("q", 1_000), AckRuns("q", ((1_000 * at + 1, 1_000),)))
+        payload = join_items(2, [machine.codec.encode_item(1, one) for one in both])
+        index = group.applied_index + 1 + at
+        group.to_apply.append(
+            msg.Entry(index=index, term=1, kind=msg.COMMAND, log_ms=1, payload=payload)
+        )
+    loop.engine.applier.apply(group)
+    left = [machine.length("q")]
+    while later:
+        later.pop()()
+        left.append(machine.length("q"))
+    assert left == [7_000, 2_000, 0]

@@ -13,7 +13,8 @@ from queue_world import until
 from dss.core.queueing.commands import Message, QueueSettings
 from dss.services.queues import polls as queue_polls
 from dss.services.queues import receiver as queue_receiver
-from dss.services.queues.receiver import RECEIVE, Taken
+from dss.services.queues.receiver import RECEIVE
+from dss.services.queues.taken import Taken
 
 ONE_TRY = QueueSettings(visibility_ms=LONG_MS, max_deliveries=1)
 

@@ -24,11 +24,9 @@ from dss.core.queueing.commands import (
     Release,
     Send,
     Settled,
-    message_id,
-    parse_receipt,
-    receipt,
 )
 from dss.core.queueing.machine import QueueMachine
+from dss.core.queueing.receipts import message_id, parse_receipt, receipt
 
 STALE = (200, Settled((0,)))
 DONE = (200, Settled())

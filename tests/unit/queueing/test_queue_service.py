@@ -12,7 +12,8 @@ from queue_world import World, until
 
 from dss.base.errors import DssError, NotFound, Unavailable
 from dss.base.ids import META_GROUP, partition_group
-from dss.core.queueing.commands import Message, Planned, QueueSettings, receipt
+from dss.core.queueing.commands import Message, Planned, QueueSettings
+from dss.core.queueing.receipts import receipt
 from dss.services.metadata import view
 from dss.services.metadata.calls import REGISTER
 from dss.services.queues import partitions as queue_partitions
@@ -20,9 +21,10 @@ from dss.services.queues import polls as queue_polls
 from dss.services.queues import receiver as queue_receiver
 from dss.services.queues.base import Outcome
 from dss.services.queues.coming import COUNTS_S, Coming
-from dss.services.queues.receiver import RECEIVE, Taken
+from dss.services.queues.receiver import RECEIVE
 from dss.services.queues.sender import DRAINED_MESSAGES
 from dss.services.queues.service import QueueService
+from dss.services.queues.taken import Taken
 from dss.transport.ports import Peer
 from dss.transport.reach import REACH
 

@@ -10,7 +10,7 @@ from queue_world import until
 from dss.api.queue_stream import PATH
 from dss.client import NewMessage, connect
 from dss.client.stream import Stream
-from dss.core.queueing.commands import deliveries_of, parse_receipt
+from dss.core.queueing.receipts import deliveries_of, parse_receipt
 from dss.services.queues import rides
 
 

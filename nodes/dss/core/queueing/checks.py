@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from dss.core.queueing.records import (
     BEHIND,
     DEAD,
@@ -12,6 +14,7 @@ from dss.core.queueing.records import (
     STATES,
     Queue,
     Record,
+    Run,
     origin_of,
 )
 
@@ -25,7 +28,7 @@ def check_queue(queue: Queue, newest: int) -> int:
     assert queue.alive, story
     counts = [0] * len(STATES)
     size = due = 0
-    for sequence, record in queue.records.items():
+    for sequence, record in zip(queue.records, queue.singly(), strict=True):
         where = f"{story}: {record}"
         assert 0 < sequence == record.sequence <= newest, where
         lives = record.plan is not None and record.plan.expires_ms > 0
@@ -38,7 +41,7 @@ def check_queue(queue: Queue, newest: int) -> int:
     assert (counts[DEAD], counts[GONE]) == (0, 0), story
     assert queue.counts == counts, f"{story}: {queue.counts} are {counts}"
     moved: dict[str, list[Record]] = {}
-    for one in queue.records.values():
+    for one in queue.singly():
         if one.plan is not None and one.plan.moved:
             moved.setdefault(origin_of(one.message), []).append(one)
     assert moved == {name: list(own.values()) for name, own in queue.moved.items()}, story
@@ -50,8 +53,26 @@ def check_queue(queue: Queue, newest: int) -> int:
     assert queue.bytes == size, story
     sent_ms = [at_ms for _, at_ms in queue.ids.values()]
     assert sent_ms == sorted(sent_ms), story
+    _check_runs(queue, story)
     _check_lines(queue, story)
     return due
+
+
+def sequences_of(record: Record | Run) -> Iterable[int]:
+    """Of the messages that it stands for."""
+    return record.sequences() if isinstance(record, Run) else (record.sequence,)
+
+
+def _check_runs(queue: Queue, story: str) -> None:
+    """A run is found under its own sequences, and under no others."""
+    for sequence, run in queue.records.items():
+        if isinstance(run, Run):
+            assert queue.lines is None, story
+            assert sequence in run.sequences(), story
+            assert queue.records.get(run.sequence) is run, story
+            if sequence == run.sequence:
+                assert all(queue.records.get(at) is run for at in run.sequences()), story
+                assert run.size == sum(map(len, run.bodies)), story
 
 
 def _check_lines(queue: Queue, story: str) -> None:
@@ -61,12 +82,12 @@ def _check_lines(queue: Queue, story: str) -> None:
     standing = list(queue.fresh)
     standing += [record for _, record in queue.returned]
     standing += [record for _, _, record in queue.urgent]
-    visible = [record.sequence for record in standing if record.state == READY]
+    visible = [at for one in standing if one.state == READY for at in sequences_of(one)]
     assert len(visible) == len(dict.fromkeys(visible)) == queue.counts[READY], story
-    gone = len(standing) - len(visible)
+    gone = sum(one.state != READY for one in standing)
     if queue.lines is not None:
         heads = dict.fromkeys(queue.lines, 0)
-        for record in queue.records.values():
+        for record in queue.singly():
             if record.message.key is not None and record.state != BEHIND:
                 heads[record.message.key] += 1
                 assert record is queue.heads[record.message.key], story

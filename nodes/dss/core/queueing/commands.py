@@ -1,4 +1,4 @@
-"""The commands, results and receipts of a queue partition: plain structs, bounds included.
+"""The commands and results of a queue partition: plain structs, bounds included.
 
 Bodies are bytes: of a JSON body exactly the bytes that the producer sent; of a base64 body the raw
 bytes, with `base64` set. What must not live here: the state machine, HTTP's shapes (api/queues.py).
@@ -7,11 +7,11 @@ bytes, with `base64` set. What must not live here: the state machine, HTTP's sha
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import repeat
 from typing import Annotated, ClassVar
 
 import msgspec
 
-from dss.base.errors import Invalid
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     BODY_BYTES_MAX,
@@ -36,6 +36,7 @@ from dss.base.limits import (
 from dss.core.machine import CommandCodec
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
+Body = Annotated[bytes, msgspec.Meta(max_length=BODY_BYTES_MAX)]
 Key = Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)]
 HeaderText = Annotated[str, msgspec.Meta(max_length=HEADER_CHARS_MAX)]
 KeptHeaders = Annotated[
@@ -97,7 +98,7 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
 class Message(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """What a producer sent. It is kept as it is until the ack."""
 
-    body: Annotated[bytes, msgspec.Meta(max_length=BODY_BYTES_MAX)]
+    body: Body
     base64: bool = False
     headers: KeptHeaders | None = None
     key: Key | None = None
@@ -136,6 +137,22 @@ class Send(msgspec.Struct, frozen=True, omit_defaults=True):
     queue: Name
     incarnation: Counter
     messages: Annotated[tuple[Message, ...], msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
+
+
+class SendBodies(msgspec.Struct, frozen=True, omit_defaults=True):
+    """As Send, of messages that have nothing but a body."""
+
+    since_level: ClassVar[int] = 3
+
+    queue: Name
+    incarnation: Counter
+    bodies: Annotated[list[Body], msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
+    base64: bool = False
+
+    def spelled_out(self) -> Send:
+        """What does the same."""
+        messages = map(Message, self.bodies, repeat(self.base64))
+        return Send(self.queue, self.incarnation, tuple(messages))
 
 
 class SendPlanned(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -191,6 +208,27 @@ Deliveries = Annotated[tuple[Delivery, ...], msgspec.Meta(min_length=1, max_leng
 class Ack(msgspec.Struct, frozen=True, omit_defaults=True):
     queue: Name
     deliveries: Deliveries
+
+
+class AckRuns(msgspec.Struct, frozen=True, omit_defaults=True):
+    """As Ack, of first deliveries with sequences in a row: (the first one, how many) of each."""
+
+    since_level: ClassVar[int] = 3
+
+    queue: Name
+    runs: Annotated[
+        tuple[tuple[Counter, BatchSize], ...],
+        msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX),
+    ]
+
+    def __post_init__(self) -> None:
+        if sum(count for _, count in self.runs) > BATCH_ITEMS_MAX:
+            raise ValueError(f"more than {BATCH_ITEMS_MAX} deliveries")
+
+    def spelled_out(self) -> Ack:
+        """What does the same."""
+        rows = (range(first, first + count) for first, count in self.runs)
+        return Ack(self.queue, tuple((sequence, 1) for row in rows for sequence in row))
 
 
 class Nack(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -278,11 +316,13 @@ QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
     "configure": Configure,
     "drop": Drop,
     "send": Send,
+    "send_bodies": SendBodies,
     "send_planned": SendPlanned,
     "withdraw": Withdraw,
     "purge": Purge,
     "receive": Receive,
     "ack": Ack,
+    "ack_runs": AckRuns,
     "nack": Nack,
     "fail": Fail,
     "reject": Reject,
@@ -317,7 +357,7 @@ class SentPlanned(msgspec.Struct, frozen=True, gc=False):
 
 
 class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One message as `receive` answers it."""
+    """One message as `receive` answers it, or the first one of a run."""
 
     sequence: int
     deliveries: int
@@ -331,6 +371,29 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
     token: int = 0
     """Rises with every delivery in the partition, so also from one message of a key to the next. 0:
     below feature level 3."""
+    more: Sequence[bytes] = ()
+    """The bodies of the run's other messages. Their sequences and tokens count on from this one's,
+    and all else is the same."""
+
+    def part(self, begin: int, end: int) -> Delivered:
+        """Of the run's messages, at least one."""
+        return msgspec.structs.replace(
+            self,
+            sequence=self.sequence + begin,
+            body=self.more[begin - 1] if begin else self.body,
+            token=self.token + begin,
+            more=self.more[begin : end - 1] or (),
+        )
+
+    def singly(self) -> list[Delivered]:
+        """One for each message."""
+        return [
+            Delivered(
+                self.sequence + at, self.deliveries, body, self.base64, self.headers, self.key,
+                self.tries, self.token + at,
+            )
+            for at, body in enumerate((self.body, *self.more))
+        ]  # fmt: skip
 
 
 class Settled(msgspec.Struct, frozen=True, gc=False):
@@ -352,70 +415,3 @@ class Counted(msgspec.Struct, frozen=True, gc=False):
     count: int
     more: bool = False
     until: int = 0
-
-
-# --- names that clients see ---------------------------------------------------------------
-
-
-_Number = Annotated[int, msgspec.Meta(le=2**63 - 1)]
-_decode_deliveries = msgspec.json.Decoder(tuple[tuple[_Number, _Number], ...]).decode
-
-
-def message_id(partition: int, sequence: int) -> str:
-    """A message's id: unique for ever, as a partition never counts a sequence twice."""
-    return f"{partition}-{sequence}"
-
-
-def parse_id(text: str) -> tuple[int, int]:
-    """(partition, sequence) of a message's id.
-
-    Raises:
-        Invalid: it is none.
-    """
-    numbers = _numbers(text, 2)
-    if numbers is None:
-        raise Invalid(f"{text[:64]!r} is not a message's id: use the one that send gave")
-    return numbers[0], numbers[1]
-
-
-def receipt(partition: int, sequence: int, deliveries: int) -> str:
-    """The name of one delivery of one message. Clients that get brief answers write it, too."""
-    return f"{partition}-{sequence}-{deliveries}"
-
-
-def parse_receipt(text: str) -> tuple[int, int, int]:
-    """(partition, sequence, deliveries) of a receipt.
-
-    Raises:
-        Invalid: it is none.
-    """
-    numbers = _numbers(text, 3)
-    if numbers is None:
-        raise Invalid(f"{text[:64]!r} is not a receipt: use the one that receive gave")
-    return numbers[0], numbers[1], numbers[2]
-
-
-def deliveries_of(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | None:
-    """(partition, deliveries) of receipts, in one pass, if they are all of one partition and as
-    `receipt` wrote them. None: `parse_receipt` has to look at each."""
-    first = _numbers(texts[0], 3) if texts else None
-    if first is None or "".join(texts).encode("ascii", "replace").translate(None, b"0123456789-"):
-        return None
-    # ";3-7-1;3-8-1" becomes "[[7,1],[8,1]]". A ";" that is left is no JSON.
-    pairs = f";{';'.join(texts)}".replace(f";{first[0]}-", "],[").replace("-", ",")
-    try:
-        return first[0], _decode_deliveries(f"[{pairs.removeprefix('],')}]]")
-    except msgspec.DecodeError:
-        return None
-
-
-def _numbers(text: str, count: int) -> list[int] | None:
-    """The `count` numbers of an id or a receipt."""
-    parts = text.split("-")
-    if len(text) > 64 or len(parts) != count:
-        return None
-    try:
-        numbers = [int(part) for part in parts]
-    except ValueError:
-        return None
-    return numbers if min(numbers) >= 0 and max(numbers) < 2**63 else None

@@ -9,7 +9,17 @@ from heapq import heappop
 
 from dss.base.limits import DUE_ITEMS_MAX
 from dss.core.machine import Result
-from dss.core.queueing.commands import Ack, Expire, Extend, Fail, Nack, Reject, Release, Settled
+from dss.core.queueing.commands import (
+    Ack,
+    AckRuns,
+    Expire,
+    Extend,
+    Fail,
+    Nack,
+    Reject,
+    Release,
+    Settled,
+)
 from dss.core.queueing.dead_letters import DeadLetters
 from dss.core.queueing.partition import DONE, NO_MESSAGE, unknown_queue
 from dss.core.queueing.records import (
@@ -20,10 +30,12 @@ from dss.core.queueing.records import (
     REJECTED,
     Queue,
     Record,
+    Run,
 )
+from dss.core.queueing.runs import Runs
 
 
-class Endings(DeadLetters):
+class Endings(DeadLetters, Runs):
     """See the module."""
 
     def _ack(self, command: Ack) -> Result:
@@ -40,18 +52,42 @@ class Endings(DeadLetters):
             if record is None or record.state != LEASED or record.deliveries != deliveries:
                 stale.append(position)
                 continue
+            if isinstance(record, Run):
+                record = self._single(queue, sequence)
             del records[sequence]
             if moved:
                 queue.forget_moved(record)
             size += len(record.message.body)
             record.state, record.due_ms, record.message = GONE, 0, NO_MESSAGE
-        done = len(command.deliveries) - len(stale)
+        self._count_acked(queue, len(command.deliveries) - len(stale), size)
+        return (200, Settled(tuple(stale))) if stale else DONE
+
+    def _ack_runs(self, command: AckRuns) -> Result:
+        """From the first message on that is in no leased run, it is an ordinary ack."""
+        queue = self._queues.get(command.queue)
+        if queue is None:
+            return unknown_queue(command.queue)
+        self.effort += sum(count for _, count in command.runs)
+        done = 0
+        for first, count in command.runs:
+            at, end = first, first + count
+            while at < end:
+                run = queue.records.get(at)
+                if not isinstance(run, Run) or run.state != LEASED:
+                    _, rest = self._ack(Ack(queue.name, command.spelled_out().deliveries[done:]))
+                    return 200, Settled(tuple(done + position for position in rest.stale))
+                part = self._end_part(queue, run, at, end - at)
+                self._count_acked(queue, len(part.bodies), part.size)
+                at += len(part.bodies)
+                done += len(part.bodies)
+        return DONE
+
+    def _count_acked(self, queue: Queue, done: int, size: int) -> None:
         queue.counts[LEASED] -= done
         queue.counters.acked += done
         queue.bytes -= size
         self._messages -= done
         self._bytes -= size
-        return (200, Settled(tuple(stale))) if stale else DONE
 
     def _ack_in_order(self, queue: Queue, command: Ack) -> Result:
         """Each one lets the next of its key step up."""
@@ -126,7 +162,12 @@ class Endings(DeadLetters):
                 self._due_records -= len(records)
                 if queue.alive:
                     for record in records:
-                        if record.due_ms == at_ms:
+                        if record.due_ms != at_ms:
+                            continue
+                        if isinstance(record, Run):
+                            # Its records are due in this ms, too.
+                            self._unfold(queue, record, record.sequence, len(record.bodies))
+                        else:
                             ripe[record.sequence] = queue, record
             moved += len(ripe)
             for _, (queue, record) in sorted(ripe.items()):

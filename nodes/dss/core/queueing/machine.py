@@ -8,7 +8,7 @@ has stood still, so a lease may end late, never early.
 
 What each command does stands in sends.py, receives.py, endings.py and dead_letters.py. What must
 not live here: which partition a message belongs to, who waits for messages (the queue service). A
-seam for later: only `Record.message` and `Letter.message` hold a body; queue bodies outside memory
+seam for later: only a Record, a Run and a Letter hold bodies; queue bodies outside memory
 replace them by their place in the WAL.
 """
 
@@ -24,9 +24,10 @@ import msgspec
 from dss.base.limits import EXPIRY_RETRY_MS, QUEUES_MAX
 from dss.core.machine import CommandCodec, Result, Wake, swap_state
 from dss.core.queueing import views
-from dss.core.queueing.checks import check_queue
+from dss.core.queueing.checks import check_queue, sequences_of
 from dss.core.queueing.commands import (
     Ack,
+    AckRuns,
     Configure,
     Drop,
     DropDead,
@@ -40,6 +41,7 @@ from dss.core.queueing.commands import (
     Reject,
     Release,
     Send,
+    SendBodies,
     SendPlanned,
     Withdraw,
     queue_codec,
@@ -70,11 +72,13 @@ class QueueMachine(Sends, Receives, Endings):
             Configure: self._configure,
             Drop: self._drop,
             Send: self._send,
+            SendBodies: self._send_bodies,
             SendPlanned: self._send_planned,
             Withdraw: self._withdraw,
             Purge: self._purge,
             Receive: self._receive,
             Ack: self._ack,
+            AckRuns: self._ack_runs,
             Nack: self._nack,
             Fail: self._nack,
             Reject: self._reject,
@@ -165,7 +169,7 @@ class QueueMachine(Sends, Receives, Endings):
         self._log_ms = log_ms
         self._token = self._sequence = floor
         for queue in self._queues.values():
-            leased = [record for record in queue.records.values() if record.state == LEASED]
+            leased = [record for record in queue.singly() if record.state == LEASED]
             self._release(Release(queue.name, tuple((r.sequence, r.deliveries) for r in leased)))
 
     def check_invariants(self) -> None:
@@ -181,7 +185,7 @@ class QueueMachine(Sends, Receives, Endings):
         for due_ms, _, queue, records in self._due:
             for record in records:
                 if queue.alive and record.due_ms == due_ms:
-                    held[record.sequence] = None
+                    held.update(dict.fromkeys(sequences_of(record)))
         assert len(held) == waiting, f"{self._story()}: {len(held)} due, {waiting} wait"
         assert self._due_records == sum(len(entry[3]) for entry in self._due), self._story()
 
@@ -258,8 +262,7 @@ class QueueMachine(Sends, Receives, Endings):
     def messages(self, queue: str, newest: bool = False) -> Iterator[Record]:
         """The messages of `queue` in this partition, the oldest or the newest first."""
         found = self._queues.get(queue)
-        records = found.records if found is not None else {}
-        return iter(reversed(records.values()) if newest else records.values())
+        return found.singly(newest) if found is not None else iter(())
 
     # --- queues ---
 

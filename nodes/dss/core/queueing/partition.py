@@ -6,6 +6,7 @@ must not live here: any command.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from heapq import heapify, heappop, heappush
 from typing import Any, Final
 
@@ -14,7 +15,7 @@ import msgspec
 from dss.base.levels import BASE_LEVEL
 from dss.core.machine import Result
 from dss.core.queueing.commands import Delivered, Message, Settled
-from dss.core.queueing.records import BEHIND, DELAYED, GONE, LEASED, READY, Plan, Queue, Record
+from dss.core.queueing.records import BEHIND, DELAYED, GONE, LEASED, READY, Plan, Queue, Record, Run
 
 NO_MESSAGE: Final = Message(b"")
 DONE: Final[Result] = (200, Settled())
@@ -52,7 +53,7 @@ class Partition:
         self._bytes = 0
         self._ids = 0
         """Of all queues' `ids`."""
-        self._due: list[tuple[int, int, Queue, list[Record]]] = []
+        self._due: list[tuple[int, int, Queue, Sequence[Record | Run]]] = []
         """(due_ms, tie, queue, records): one entry for all that one command made due at once.
 
         A record that was settled or moved since has another `due_ms` and is skipped.
@@ -65,10 +66,12 @@ class Partition:
         self._late: list[tuple[str, list[Delivered]]] = []
         """What such receives have leased after all, by queue."""
         self._log_ms = 0
+        self.effort = 0
+        """See core.machine.effort_of."""
 
     # --- where a record stands -----------------------------------------------------------
 
-    def _wait(self, queue: Queue, records: list[Record], state: int, due_ms: int) -> None:
+    def _wait(self, queue: Queue, records: Sequence[Record | Run], state: int, due_ms: int) -> None:
         """Put records into `state` until `due_ms`. The caller counts."""
         for record in records:
             record.state = state
@@ -81,7 +84,7 @@ class Partition:
 
     def _compact_due(self) -> None:
         """Drop what is void: acked messages' leases would stay until they would have ended."""
-        kept = []
+        kept: list[tuple[int, int, Queue, Sequence[Record | Run]]] = []
         for due_ms, tie, queue, records in self._due:
             if queue.alive:
                 valid = [record for record in records if record.due_ms == due_ms]
@@ -206,23 +209,3 @@ class Partition:
         """The life of a record that nobody has is over."""
         queue.counters.lapsed += 1
         self._finish(queue, record)
-
-    def _held(
-        self, queue: Queue, deliveries: tuple[tuple[int, int], ...]
-    ) -> tuple[list[Record], tuple[int, ...]]:
-        """The leased records of `deliveries`, each once, and the positions of the stale ones."""
-        held: dict[int, Record] = {}
-        stale = []
-        records = queue.records
-        for position, (sequence, number) in enumerate(deliveries):
-            record = records.get(sequence)
-            if (
-                record is None
-                or record.state != LEASED
-                or record.deliveries != number
-                or sequence in held
-            ):
-                stale.append(position)
-            else:
-                held[sequence] = record
-        return list(held.values()), tuple(stale)

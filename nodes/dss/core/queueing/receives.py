@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from heapq import heappop
+from itertools import accumulate
 from typing import Final
 
+from dss.base.limits import RUN_MESSAGES_MIN
 from dss.core.machine import Result
 from dss.core.queueing.commands import Delivered, Message, Receive
-from dss.core.queueing.partition import Partition, unknown_queue
-from dss.core.queueing.records import LEASED, QUEUES_LEVEL, READY, Queue, Record
+from dss.core.queueing.partition import unknown_queue
+from dss.core.queueing.records import LEASED, QUEUES_LEVEL, READY, Queue, Record, Run
+from dss.core.queueing.runs import Runs
 
 UNANSWERED_MAX: Final = 1_000
 """Most of them are never applied. An outage leaves one for each poll that was under way."""
 
 
-class Receives(Partition):
+class Receives(Runs):
     """See the module."""
 
     def _receive(self, command: Receive) -> Result:
@@ -32,7 +36,18 @@ class Receives(Partition):
             return 200, []
         token, step = (self._token, 1) if self.level >= QUEUES_LEVEL else (0, 0)
         answer: list[Delivered] = []
+        count = len(taken)
         for record in taken:
+            if isinstance(record, Run):
+                body, more = record.bodies[0], record.bodies[1:]
+                answer.append(
+                    Delivered(
+                        record.sequence, 1, body, record.base64, None, None, 1, token + 1, more
+                    )
+                )
+                token += 1 + len(more)
+                count += len(more)
+                continue
             message = record.message
             record.deliveries = deliveries = record.deliveries + 1
             record.tries = tries = record.tries + 1
@@ -53,9 +68,10 @@ class Receives(Partition):
             )
         self._token = token
         self._wait(queue, taken, LEASED, self._log_ms + visibility_ms)
-        queue.counts[READY] -= len(taken)
-        queue.counts[LEASED] += len(taken)
-        queue.counters.received += len(taken)
+        queue.counts[READY] -= count
+        queue.counts[LEASED] += count
+        queue.counters.received += count
+        self.effort += count
         if command.mark in self._unanswered:
             del self._unanswered[command.mark]
             self._late.append((queue.name, answer))
@@ -73,10 +89,11 @@ class Receives(Partition):
         late, self._late = self._late, []
         return late
 
-    def _take(self, queue: Queue, count: int, room: int) -> list[Record]:
+    def _take(self, queue: Queue, count: int, room: int) -> list[Record | Run]:
         """Out of all lines; what is gone stays nowhere, what has lapsed goes now."""
-        taken: list[Record] = []
-        while len(taken) < count:
+        taken: list[Record | Run] = []
+        record: Record | Run
+        while count:
             fresh, returned, urgent = queue.fresh, queue.returned, queue.urgent
             if urgent:
                 record = urgent[0][2]
@@ -87,6 +104,9 @@ class Receives(Partition):
             else:
                 break
             if record.state == READY:
+                if isinstance(record, Run):
+                    count, room = self._take_run(queue, record, count, room, taken)
+                    continue
                 if 0 < record.due_ms <= self._log_ms:
                     self._lapse(queue, record)
                     continue
@@ -95,6 +115,7 @@ class Receives(Partition):
                     break
                 record.state = LEASED  # the lines may be made anew while it is in none
                 taken.append(record)
+                count -= 1
             else:
                 queue.gone -= 1
             if urgent:
@@ -105,18 +126,51 @@ class Receives(Partition):
                 fresh.popleft()
         return taken
 
-    def _take_fresh(self, queue: Queue, count: int, room: int) -> list[Record]:
+    def _take_fresh(self, queue: Queue, count: int, room: int) -> list[Record | Run]:
         """The usual case: nothing has come back, and nothing is special."""
         fresh = queue.fresh
-        taken: list[Record] = []
-        for _ in range(min(count, len(fresh))):
-            message = fresh[0].message
+        taken: list[Record | Run] = []
+        while count and fresh:
+            record = fresh[0]
+            if isinstance(record, Run):
+                count, room = self._take_run(queue, record, count, room, taken)
+                continue
+            message = record.message
             bare = message.headers is None and message.key is None
             room -= len(message.body) if bare else self._size(message)
             if room < 0 and taken:
                 break
             taken.append(fresh.popleft())
+            count -= 1
         return taken
+
+    def _take_run(
+        self, queue: Queue, run: Run, count: int, room: int, taken: list[Record | Run]
+    ) -> tuple[int, int]:
+        """Add to `taken` what fits of the run in front; the count and the room that are left."""
+        fit = min(count, len(run.bodies))
+        if run.size > room:
+            fit = bisect_right(list(accumulate(map(len, run.bodies[:fit]))), room) or int(not taken)
+            if not fit:
+                return 0, 0
+        if fit < len(run.bodies):
+            part = run.behead(fit)
+        else:
+            part = run
+            if queue.fresh and queue.fresh[0] is run:
+                queue.fresh.popleft()
+            else:
+                heappop(queue.returned)
+        if fit < RUN_MESSAGES_MIN:
+            for record in self._records_for(queue, part):
+                record.state = LEASED
+                taken.append(record)
+        else:
+            if part is not run:
+                self._place(queue, part)
+            part.state = LEASED
+            taken.append(part)
+        return count - fit, room - part.size
 
     def _size(self, message: Message) -> int:
         """What it takes of an answer's room. Below QUEUES_LEVEL only bodies count."""

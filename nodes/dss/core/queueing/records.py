@@ -6,9 +6,9 @@ What must not live here: what commands do to them (the machine's parts), their b
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop
-from typing import Final
+from typing import ClassVar, Final
 
 import msgspec
 
@@ -94,9 +94,58 @@ class Record(msgspec.Struct, gc=False):
     """Deliveries that were not released: what `max_deliveries` bounds."""
     plan: Plan | None = None
 
-    def __lt__(self, other: Record) -> bool:
+    def __lt__(self, other: Record | Run) -> bool:
         """No order: in heaps a record may meet the one that was here under its sequence before."""
         return False
+
+
+class Run(msgspec.Struct, gc=False):
+    """Mere bodies with sequences in a row: all READY and never delivered, or all LEASED for the
+    first time. See runs.py."""
+
+    sequence: int
+    """Of the first one."""
+    bodies: list[bytes]
+    size: int
+    """Of all bodies."""
+    base64: bool
+    sent_ms: int
+    state: int = READY
+    due_ms: int = 0
+
+    plan: ClassVar[None] = None
+
+    def __lt__(self, other: Record | Run) -> bool:
+        """As a Record's."""
+        return False
+
+    @property
+    def deliveries(self) -> int:
+        return int(self.state == LEASED)
+
+    def sequences(self) -> range:
+        return range(self.sequence, self.sequence + len(self.bodies))
+
+    def record(self, sequence: int) -> Record:
+        """What one of its messages would be by itself."""
+        message, tries = (
+            Message(self.bodies[sequence - self.sequence], self.base64),
+            self.deliveries,
+        )
+        return Record(sequence, message, self.sent_ms, self.state, self.due_ms, tries, tries)
+
+    def behead(self, count: int) -> Run:
+        """It loses up to `count` messages at its beginning: they are a run of their own."""
+        if count >= len(self.bodies):
+            bodies, size, self.bodies = self.bodies, self.size, []
+        else:
+            bodies = self.bodies[:count]
+            size = sum(map(len, bodies))
+            del self.bodies[:count]
+        head = Run(self.sequence, bodies, size, self.base64, self.sent_ms, self.state, self.due_ms)
+        self.sequence += len(bodies)
+        self.size -= size
+        return head
 
 
 class Letter(msgspec.Struct, frozen=True, gc=False):
@@ -145,14 +194,14 @@ class Queue:
         self.incarnation = incarnation
         self.version = version
         self.settings = settings
-        self.records: dict[int, Record] = {}
+        self.records: dict[int, Record | Run] = {}
         """By sequence; those that came back from the dead stand behind younger ones."""
         self.counts = [0] * len(STATES)
         """Of the records, by state."""
-        self.fresh: deque[Record] = deque()
+        self.fresh: deque[Record | Run] = deque()
         """Visible, without a plan, by sequence: what was never anything else, and what stood so
         when the queue was last lined up."""
-        self.returned: list[tuple[int, Record]] = []
+        self.returned: list[tuple[int, Record | Run]] = []
         """A heap of the other visible ones without a priority, by sequence."""
         self.urgent: list[tuple[int, int, Record]] = []
         """A heap of those with one: (-priority, sequence, record)."""
@@ -175,6 +224,15 @@ class Queue:
         self.counters = Counters()
         self.alive = True
         """False once dropped: what the due heap still holds of it is void."""
+
+    def singly(self, newest: bool = False) -> Iterator[Record]:
+        """A record for each message, to be read only, in the order of `records` or against it."""
+        for sequence, one in reversed(self.records.items()) if newest else self.records.items():
+            yield one.record(sequence) if isinstance(one, Run) else one
+
+    def distinct(self) -> Iterator[Record | Run]:
+        """Of `records`, each run once."""
+        return (one for sequence, one in self.records.items() if one.sequence == sequence)
 
     def note_moved(self, record: Record) -> None:
         """It comes to the queue, and its plan says `moved`."""
@@ -200,20 +258,22 @@ class Queue:
     def line_up(self) -> None:
         """Who stands where follows from the records alone."""
         self.gone = 0
-        ready = [record for record in self.records.values() if record.state == READY]
+        ready = [record for record in self.distinct() if record.state == READY]
         ready.sort(key=_sequence)
         self.fresh = deque(record for record in ready if record.plan is None)
-        planned = [(record, record.plan) for record in ready if record.plan is not None]
+        planned = [
+            (one, one.plan) for one in ready if one.plan is not None and isinstance(one, Record)
+        ]
         self.returned = [(one.sequence, one) for one, plan in planned if not plan.priority]
         self.urgent = [
             (-plan.priority, one.sequence, one) for one, plan in planned if plan.priority
         ]
         heapify(self.urgent)
         if self.lines is not None:
-            self.lines = _lines(self.records.values())
+            self.lines = _lines(self.singly())  # an ordered queue has no runs
             self.heads = {
                 record.message.key: record
-                for record in self.records.values()
+                for record in self.singly()
                 if record.message.key is not None and record.state != BEHIND
             }
 
@@ -223,7 +283,7 @@ def origin_of(message: Message) -> str:
     return (message.headers or {}).get(DEAD_QUEUE, "")
 
 
-def _sequence(record: Record) -> int:
+def _sequence(record: Record | Run) -> int:
     return record.sequence
 
 

@@ -22,17 +22,19 @@ from dss.core.queueing.commands import (
     Planned,
     Purge,
     Send,
+    SendBodies,
     SendPlanned,
     Sent,
     SentPlanned,
     Withdraw,
     Withdrawn,
 )
-from dss.core.queueing.partition import Partition, problem, unknown_queue
-from dss.core.queueing.records import LEASED, READY, Plan, Queue, Record
+from dss.core.queueing.partition import problem, unknown_queue
+from dss.core.queueing.records import LEASED, READY, Plan, Queue, Record, Run
+from dss.core.queueing.runs import Runs
 
 
-class Sends(Partition):
+class Sends(Runs):
     """See the module."""
 
     def _send(self, command: Send) -> Result:
@@ -43,10 +45,7 @@ class Sends(Partition):
         size = 0
         for message in messages:
             size += len(message.body)
-        if (
-            self._messages + len(messages) > PARTITION_MESSAGES_MAX
-            or self._bytes + size > PARTITION_BYTES_MAX
-        ):
+        if not self._has_room(len(messages), size):
             return self._full(queue)
         first = sequence = self._sequence + 1
         now_ms = self._log_ms
@@ -72,11 +71,36 @@ class Sends(Partition):
                 plan = Plan(not_before_ms=now_ms + delay_ms) if delay_ms else None
                 self._enter(queue, Record(sequence, message, now_ms, plan=plan))
                 sequence += 1
-        self._sequence = sequence - 1
-        self._messages += len(messages)
-        self._bytes += size
-        queue.counters.sent += len(messages)
+        self._count_sent(queue, len(messages), size)
         return 200, Sent(first)
+
+    def _send_bodies(self, command: SendBodies) -> Result:
+        queue = self._queues.get(command.queue)
+        if queue is None or queue.incarnation != command.incarnation or queue.lines is not None:
+            return self._send(command.spelled_out())
+        count, size = len(command.bodies), sum(map(len, command.bodies))
+        if not self._has_room(count, size):
+            return self._full(queue)
+        run = Run(self._sequence + 1, list(command.bodies), size, command.base64, self._log_ms)
+        self._place(queue, run)
+        queue.fresh.append(run)
+        queue.bytes += size
+        queue.counts[READY] += count
+        self._became_ready[queue.name] = None
+        self._count_sent(queue, count, size)
+        return 200, Sent(run.sequence)
+
+    def _has_room(self, count: int, size: int) -> bool:
+        return (
+            self._messages + count <= PARTITION_MESSAGES_MAX
+            and self._bytes + size <= PARTITION_BYTES_MAX
+        )
+
+    def _count_sent(self, queue: Queue, count: int, size: int) -> None:
+        self._sequence += count
+        self._messages += count
+        self._bytes += size
+        queue.counters.sent += count
 
     def _send_planned(self, command: SendPlanned) -> Result:
         queue = self._queues.get(command.queue)
@@ -102,20 +126,14 @@ class Sends(Partition):
             else:
                 duplicates.append(position)
             sequences.append(first)
-        if (
-            self._messages + len(new) > PARTITION_MESSAGES_MAX
-            or self._bytes + size > PARTITION_BYTES_MAX
-        ):
+        if not self._has_room(len(new), size):
             return self._full(queue)
         if known and not self._has_room_for_ids(len(known)):
             return self._too_many_ids(queue)
         for sequence, planned in new:
             self._add(queue, self._record(sequence, planned))
         self._remember(queue, known)
-        self._sequence += len(new)
-        self._messages += len(new)
-        self._bytes += size
-        queue.counters.sent += len(new)
+        self._count_sent(queue, len(new), size)
         queue.counters.duplicates += len(duplicates)
         return 200, SentPlanned(tuple(sequences), tuple(duplicates))
 
@@ -220,7 +238,7 @@ class Sends(Partition):
             elif record.state == LEASED:
                 leased.append(position)
             else:
-                self._finish(queue, record)
+                self._finish(queue, self._single(queue, sequence))
         queue.counters.withdrawn += len(command.sequences) - len(missing) - len(leased)
         return 200, Withdrawn(tuple(missing), tuple(leased))
 
@@ -230,14 +248,14 @@ class Sends(Partition):
             return unknown_queue(command.queue)
         through = self._sequence if command.through is None else command.through
         waiting = (
-            record
-            for record in queue.records.values()
-            if record.state != LEASED and record.sequence <= through
+            sequence
+            for sequence, record in queue.records.items()
+            if record.state != LEASED and sequence <= through
         )
         found = list(islice(waiting, SWEEP_ITEMS_MAX + 1))
         more = len(found) > SWEEP_ITEMS_MAX
-        for record in found[:SWEEP_ITEMS_MAX]:
-            self._finish(queue, record)
+        for sequence in found[:SWEEP_ITEMS_MAX]:
+            self._finish(queue, self._single(queue, sequence))
         count = len(found) - more
         queue.counters.withdrawn += count
         return 200, Counted(count, more, through)

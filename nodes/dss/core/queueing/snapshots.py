@@ -5,7 +5,8 @@ What must not live here: what follows from the records (records.py, machine.py).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import repeat, takewhile
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -22,6 +23,7 @@ from dss.core.queueing.records import (
     Plan,
     Queue,
     Record,
+    Run,
     plan_of,
 )
 
@@ -112,13 +114,20 @@ def _items(rows: Collection[Any]) -> bytes:
     return _encode(rows)[len(array_header(len(rows))) :]
 
 
-def _messages(kept: Collection[_Kept], row_of: Callable[[_Kept], Any]) -> Iterator[bytes]:
-    yield array_header(len(kept))
-    rows, size = [], 0
+def _messages(
+    count: int, kept: Iterable[_Kept | Run], row_of: Callable[[_Kept], Any]
+) -> Iterator[bytes]:
+    yield array_header(count)
+    rows: list[Any] = []
+    size = 0
     for each in kept:
-        rows.append(row_of(each))
-        size += len(each.message.body)
-        if len(rows) == SNAPSHOT_PIECE_ROWS or size >= SNAPSHOT_PIECE_BYTES:
+        if isinstance(each, Run):
+            rows += _run_rows(each)
+            size += each.size
+        else:
+            rows.append(row_of(each))
+            size += len(each.message.body)
+        if len(rows) >= SNAPSHOT_PIECE_ROWS or size >= SNAPSHOT_PIECE_BYTES:
             yield _items(rows)
             rows, size = [], 0
     if rows:
@@ -128,10 +137,11 @@ def _messages(kept: Collection[_Kept], row_of: Callable[[_Kept], Any]) -> Iterat
 def _queue_pieces(queue: Queue, log_ms: int) -> Iterator[bytes]:
     """A QueueState."""
     yield _begin((queue.name, queue.incarnation, queue.version, queue.settings, queue.counters), 3)
-    yield from _messages(queue.records.values(), _record_row)
-    yield from _messages(queue.dead.values(), _letter_row)
+    yield from _messages(len(queue.records), queue.distinct(), _record_row)
+    yield from _messages(len(queue.dead), queue.dead.values(), _letter_row)
     since_ms = log_ms - queue.settings.dedup_window_ms
-    ids = [(text, number, at_ms) for text, (number, at_ms) in queue.ids.items() if at_ms > since_ms]
+    newest = takewhile(lambda one: one[1][1] > since_ms, reversed(queue.ids.items()))
+    ids = [(text, *sent) for text, sent in newest][::-1]
     yield array_header(len(ids))
     for start in range(0, len(ids), SNAPSHOT_PIECE_ROWS):
         yield _items(ids[start : start + SNAPSHOT_PIECE_ROWS])
@@ -141,6 +151,13 @@ def _record_row(record: Record) -> tuple[Any, ...]:
     """A RecordState."""
     row = _old_record_row(record)
     return (*row, record.tries) if record.plan is None else (*row, record.tries, record.plan)
+
+
+def _run_rows(run: Run) -> Iterator[tuple[Any, ...]]:
+    """A RecordState for each message, as `_record_row` would give it."""
+    messages = map(Message, run.bodies, repeat(run.base64))
+    same = (run.sent_ms, run.state, run.due_ms, run.deliveries, run.deliveries)
+    return zip(run.sequences(), messages, *map(repeat, same), strict=False)
 
 
 def _letter_row(letter: Letter) -> tuple[Any, ...]:
@@ -153,8 +170,9 @@ def _letter_row(letter: Letter) -> tuple[Any, ...]:
 def _old_queue_pieces(queue: Queue) -> Iterator[bytes]:
     counters = msgspec.structs.astuple(queue.counters)[:_OLD_COUNTERS]
     yield _begin((queue.name, queue.incarnation, queue.version, queue.settings, counters), 2)
-    yield from _messages(queue.records.values(), _old_record_row)
-    yield from _messages([queue.dead[sequence] for sequence in sorted(queue.dead)], _old_letter_row)
+    yield from _messages(len(queue.records), queue.singly(), _old_record_row)
+    letters = [queue.dead[sequence] for sequence in sorted(queue.dead)]
+    yield from _messages(len(letters), letters, _old_letter_row)
 
 
 def _old_record_row(record: Record) -> tuple[Any, ...]:

@@ -36,7 +36,9 @@ def stats(queue: Queue) -> dict[str, int]:
 
 def what_fills(queues: Iterable[Queue]) -> str:
     """Of a full partition: which queue takes most room, with what, and what makes room."""
-    largest = max(queues, key=lambda queue: (queue.bytes, len(queue.records) + len(queue.dead)))
+    largest = max(
+        queues, key=lambda queue: (queue.bytes, len(queue.records) + len(queue.dead), queue.name)
+    )
     counts = stats(largest)
     return (
         f"Queue {largest.name!r} takes most room: {in_words(counts)}. "

@@ -5,6 +5,7 @@
 * `registry.py`: which queues there are, and their settings
 * `sender.py`: which partition a message goes to
 * `receiver.py`: messages taken here and at other nodes
+* `taken.py`: what they are on their way to who asked
 * `coming.py`: what is being sent, for who waits for it
 * `rides.py`: what waits for the next write of the log
 * `turns.py`: whose messages come first

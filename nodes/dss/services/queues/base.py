@@ -9,6 +9,7 @@ from typing import Any, Final, overload
 import msgspec
 
 from dss.base.errors import Invalid
+from dss.core.queueing.commands import Message
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.registry import Registry
@@ -28,6 +29,31 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
 
 
 DONE: Final = Outcome(200)
+
+
+class Bodies(Sequence[Message]):
+    """Messages that have nothing but a body, without an object for each."""
+
+    __slots__ = ("base64", "bodies")
+
+    def __init__(self, bodies: list[bytes], base64: bool) -> None:
+        self.bodies = bodies
+        self.base64 = base64
+
+    def __len__(self) -> int:
+        return len(self.bodies)
+
+    def __iter__(self) -> Iterator[Message]:
+        return map(Message, self.bodies, repeat(self.base64))
+
+    @overload
+    def __getitem__(self, at: int) -> Message: ...
+    @overload
+    def __getitem__(self, at: slice) -> Bodies: ...
+    def __getitem__(self, at: int | slice) -> Message | Bodies:
+        if isinstance(at, slice):
+            return Bodies(self.bodies[at], self.base64)
+        return Message(self.bodies[at], self.base64)
 
 
 class SentInRow(Sequence[Outcome]):

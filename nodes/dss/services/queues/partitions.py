@@ -31,6 +31,7 @@ from dss.core.queueing.commands import (
     queue_codec,
 )
 from dss.core.queueing.machine import QueueMachine
+from dss.core.queueing.records import QUEUES_LEVEL
 from dss.core.raft.messages import Configuration, Member
 from dss.core.ring.ring import point
 from dss.engine.levels import not_known, refusal
@@ -263,6 +264,10 @@ class Partitions:
         if older is not None and not_known(*answer):
             answer = await self.submit(partition, older)
         return answer
+
+    def knows_runs(self, partition: int) -> bool:
+        """Whether it takes SendBodies and AckRuns for certain."""
+        return partition in self.machines and self.machines[partition].level >= QUEUES_LEVEL
 
     def check_level(self, settings: QueueSettings) -> None:
         """Every queue node reads every queue's settings: what one of them does not know is refused.

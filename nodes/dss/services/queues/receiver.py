@@ -22,9 +22,11 @@ from dss.base.errors import DssError, Indeterminate, NotFound, Unavailable
 from dss.base.limits import QUEUES_MAX, RECEIVE_BYTES_MAX, TAKE_PARTITIONS_MAX
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import Delivered, Receive
+from dss.core.queueing.records import QUEUES_LEVEL
 from dss.services.queues.coming import Coming
 from dss.services.queues.partitions import AnswerFuture, Answers, Partitions
 from dss.services.queues.polls import Poll, Polls
+from dss.services.queues.taken import Taken, singly
 from dss.services.queues.turns import Turns
 from dss.transport.ports import Peer, Transport
 
@@ -57,13 +59,6 @@ class Ask(msgspec.Struct, frozen=True, array_like=True):
     max: int
     visibility_ms: int | None
     interested: bool
-
-
-class Taken(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A message out of `partition`."""
-
-    partition: int
-    delivered: Delivered
 
 
 class Known(Protocol):
@@ -257,7 +252,7 @@ class Receiver:
     def give_back(self, queue: str, taken: Iterable[Taken]) -> None:
         """Messages that reach nobody: others get them, and that was no try."""
         deliveries: dict[int, list[tuple[int, int]]] = {}
-        for one in taken:
+        for one in singly(taken):
             delivery = (one.delivered.sequence, one.delivered.deliveries)
             deliveries.setdefault(one.partition, []).append(delivery)
         for partition, some in deliveries.items():
@@ -402,7 +397,7 @@ class Receiver:
             if loop.time() > until_s or self._transport.peer(peer.node_id) is not peer:
                 self.give_back(ask.queue, taken)
                 taken = []
-            reply(200, _encode(taken))
+            reply(200, _encode(taken if peer.feature_level >= QUEUES_LEVEL else singly(taken)))
 
         asyncio.gather(*(future for _, future in takes)).add_done_callback(done)
 

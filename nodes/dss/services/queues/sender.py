@@ -19,11 +19,19 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import DssError, Invalid, RemoteError
-from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUE_LENGTH_MAX
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUE_LENGTH_MAX, RUN_MESSAGES_MIN
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing import views
-from dss.core.queueing.commands import Message, Planned, Send, SendPlanned, Sent, SentPlanned
-from dss.services.queues.base import Outcome, SentInRow
+from dss.core.queueing.commands import (
+    Message,
+    Planned,
+    Send,
+    SendBodies,
+    SendPlanned,
+    Sent,
+    SentPlanned,
+)
+from dss.services.queues.base import Bodies, Outcome, SentInRow
 from dss.services.queues.partitions import Answers, Partitions, all_of
 from dss.services.queues.receiver import Receiver, as_kind
 from dss.services.queues.registry import Registry
@@ -38,6 +46,7 @@ SEND_ATTEMPTS: Final = 3
 """Of a send to a partition that has to be told of the queue first, or has no leader."""
 
 AnyMessage = Message | Planned
+AnySend = Send | SendBodies | SendPlanned
 Group = tuple[int, Sequence[int]]
 """A partition, and the positions of its messages."""
 
@@ -63,7 +72,7 @@ class Sender:
         outcomes: list[Outcome] = [Outcome(500)] * len(messages)
         pending, everything = self._groups(entry.name, messages), range(len(messages))
         for _ in range(SEND_ATTEMPTS):
-            commands = [_command(entry, messages, positions) for _, positions in pending]
+            commands = [self._command(entry, messages, *group) for group in pending]
             answers = await all_of(
                 [self._submit(entry, p, one) for (p, _), one in zip(pending, commands, strict=True)]
             )
@@ -78,9 +87,10 @@ class Sender:
         return outcomes
 
     def _groups(self, queue: str, messages: Sequence[AnyMessage]) -> list[Group]:
-        names = [one.key if type(one) is Message else _bound_by(one) for one in messages]
-        if names and names.count(None) == len(names):
-            return [(self._sticky_partition(len(names)), range(len(names)))]
+        named = () if type(messages) is Bodies else messages
+        names = [one.key if type(one) is Message else _bound_by(one) for one in named]
+        if messages and names.count(None) == len(names):
+            return [(self._sticky_partition(len(messages)), range(len(messages)))]
         groups: dict[int, list[int]] = {}
         for position, name in enumerate(names):
             partition = -1 if name is None else self._partitions.of(queue, name)
@@ -90,18 +100,38 @@ class Sender:
             groups.setdefault(self._sticky_partition(len(free)), []).extend(free)
         return list(groups.items())
 
+    def _command(
+        self,
+        entry: QueueEntry,
+        messages: Sequence[AnyMessage],
+        partition: int,
+        positions: Sequence[int],
+    ) -> AnySend:
+        if positions != range(len(messages)):
+            messages = [messages[position] for position in positions]
+        if (
+            type(messages) is Bodies
+            and len(messages) >= RUN_MESSAGES_MIN
+            and self._partitions.knows_runs(partition)
+        ):
+            return SendBodies(entry.name, entry.incarnation, messages.bodies, messages.base64)
+        plain = tuple([message for message in messages if type(message) is Message])
+        if len(plain) == len(messages):
+            return Send(entry.name, entry.incarnation, plain)
+        return SendPlanned(entry.name, entry.incarnation, tuple(map(_planned, messages)))
+
     async def _note(
         self,
         entry: QueueEntry,
         messages: Sequence[AnyMessage],
-        tried: Iterable[tuple[Group, Send | SendPlanned, Answers]],
+        tried: Iterable[tuple[Group, AnySend, Answers]],
         outcomes: list[Outcome],
     ) -> list[Group]:
         """Put the partitions' answers into `outcomes`; the groups that another try may help."""
         again: list[Group] = []
         for (partition, positions), command, (status, body) in tried:
             if status < 400:
-                sequences, duplicates = _sent(command, body)
+                sequences, duplicates = _sent(command, len(positions), body)
                 for position, sequence in zip(positions, sequences, strict=True):
                     outcomes[position] = Outcome(status, (partition, sequence))
                 for at in duplicates:
@@ -127,16 +157,19 @@ class Sender:
         return again
 
     def _submit(
-        self, entry: QueueEntry, partition: int, command: Send | SendPlanned
+        self, entry: QueueEntry, partition: int, command: AnySend
     ) -> asyncio.Future[Answers]:
         submit = partial(self._partitions.submit, partition, command)
         settings = entry.settings
         if (
-            isinstance(command, Send)
+            not isinstance(command, SendPlanned)
             and partition in self._partitions.led
             and not (settings.ordered or settings.paused)
         ):
-            visible = [message.delay_ms for message in command.messages].count(0)
+            if isinstance(command, SendBodies):
+                visible = len(command.bodies)
+            else:
+                visible = [message.delay_ms for message in command.messages].count(0)
             if visible:
                 return self._receiver.propose(entry.name, partition, visible, submit)
         return submit()
@@ -218,17 +251,6 @@ def _bound_by(message: AnyMessage) -> str | None:
     return message.message.key if message.message.key is not None else message.dedup_id
 
 
-def _command(
-    entry: QueueEntry, messages: Sequence[AnyMessage], positions: Sequence[int]
-) -> Send | SendPlanned:
-    if positions != range(len(messages)):
-        messages = [messages[position] for position in positions]
-    plain = tuple([message for message in messages if type(message) is Message])
-    if len(plain) == len(messages):
-        return Send(entry.name, entry.incarnation, plain)
-    return SendPlanned(entry.name, entry.incarnation, tuple(_planned(each) for each in messages))
-
-
 def _planned(message: AnyMessage) -> Planned:
     if isinstance(message, Planned):
         return message
@@ -236,11 +258,11 @@ def _planned(message: AnyMessage) -> Planned:
     return Planned(msgspec.structs.replace(message, delay_ms=0), delay_ms=delay_ms)
 
 
-def _sent(command: Send | SendPlanned, body: Any) -> tuple[Sequence[int], Sequence[int]]:
+def _sent(command: AnySend, count: int, body: Any) -> tuple[Sequence[int], Sequence[int]]:
     """The sequence of each message, and the positions of duplicates."""
-    if isinstance(command, Send):
+    if not isinstance(command, SendPlanned):
         first = as_kind(Sent, body).first
-        return range(first, first + len(command.messages)), ()
+        return range(first, first + count), ()
     sent = as_kind(SentPlanned, body)
     return sent.sequences, sent.duplicates
 

@@ -24,11 +24,12 @@ from dss.services.queues.looks import Looks, Seen
 from dss.services.queues.moves import Moves
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.polls import Polls
-from dss.services.queues.receiver import Ask, Receiver, Taken
+from dss.services.queues.receiver import Ask, Receiver
 from dss.services.queues.registry import LASTING
 from dss.services.queues.sender import AnyMessage, Sender
 from dss.services.queues.settlements import Settlements
 from dss.services.queues.sweeps import Sweeps
+from dss.services.queues.taken import Taken
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Peer, Transport
 
@@ -147,6 +148,7 @@ class QueueService(Settlements, Sweeps):
     ) -> list[Taken]:
         """Up to `max_messages`, leased; with `wait_ms` wait so long for the first of them.
 
+        Some may come as runs: see `taken.singly`.
         Who is cancelled gets none: what was taken goes back, and that was no try.
 
         Args:
@@ -157,8 +159,9 @@ class QueueService(Settlements, Sweeps):
         taken = await self._receiver.receive(ask, wait_ms, self._view, gone)
         if taken:
             counts = self._count(queue)
-            counts.received += len(taken)
-            counts.redelivered += len([one for one in taken if one.delivered.deliveries > 1])
+            for one in taken:
+                counts.received += 1 + len(one.delivered.more)
+                counts.redelivered += one.delivered.deliveries > 1
         return taken
 
     def give_back(self, queue: str, taken: Sequence[Taken]) -> None:

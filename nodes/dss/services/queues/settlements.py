@@ -8,23 +8,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from dss.base.limits import VISIBILITY_MS_MAX
-from dss.core.queueing.commands import (
-    Ack,
-    Extend,
-    Fail,
-    Nack,
-    Reject,
-    Settled,
-    deliveries_of,
-    parse_receipt,
-)
+from dss.base.limits import RUN_MESSAGES_MIN, VISIBILITY_MS_MAX
+from dss.core.queueing.commands import Ack, AckRuns, Extend, Fail, Nack, Reject, Settled
+from dss.core.queueing.receipts import deliveries_of, parse_receipt, runs_of
 from dss.services.queues.base import DONE, Outcome, QueueBase, done
 from dss.services.queues.partitions import Answers, all_of
 from dss.services.queues.receiver import as_kind
 
 Some = tuple[tuple[int, int], ...]
-"""Deliveries of one partition."""
+"""Deliveries of one partition, or runs of them."""
 _Share = tuple[Sequence[tuple[int, int]], Sequence[int]]
 """The same, and the position of each in the request."""
 
@@ -50,8 +42,12 @@ class Settlements(QueueBase):
         """
         submit = self.partitions.submit
         rides = not hurry and not (await self._registry.get(queue)).settings.ordered
+        found = runs_of(receipts) if len(receipts) >= RUN_MESSAGES_MIN else None
+        if found is not None and not self.partitions.knows_runs(found[0]):
+            found = None
+        kind = Ack if found is None else AckRuns
         outcomes = await self._settle(
-            queue, receipts, lambda p, some: submit(p, Ack(queue, some)), rides
+            queue, receipts, lambda p, some: submit(p, kind(queue, some)), rides, found
         )
         self._count(queue).acked += done(outcomes)
         return outcomes
@@ -109,9 +105,10 @@ class Settlements(QueueBase):
         receipts: Sequence[str],
         settle: Callable[[int, Some], Awaitable[Answers]],
         rides: bool = False,
+        found: tuple[int, Some] | None = None,
     ) -> list[Outcome]:
         await self._use(queue)
-        outcomes, shares = self._shares(receipts)
+        outcomes, shares = self._shares(receipts, found or deliveries_of(receipts))
         if rides and all(partition in self.partitions.led for partition in shares):
             await self.partitions.rides.next()
         answers = await all_of([settle(p, tuple(some)) for p, (some, _) in shares.items()])
@@ -124,9 +121,10 @@ class Settlements(QueueBase):
                 outcomes[positions[offset]] = _STALE
         return outcomes
 
-    def _shares(self, receipts: Sequence[str]) -> tuple[list[Outcome], dict[int, _Share]]:
-        """As `_grouped`. Receipts mostly come as one receive gave them."""
-        found = deliveries_of(receipts)
+    def _shares(
+        self, receipts: Sequence[str], found: tuple[int, Some] | None
+    ) -> tuple[list[Outcome], dict[int, _Share]]:
+        """As `_grouped`. `found`: what they all say, where they come as one receive gave them."""
         if found is not None and found[0] < self.partitions.count:
             return [DONE] * len(receipts), {found[0]: (found[1], range(len(receipts)))}
         outcomes, groups = self._grouped(receipts, parse_receipt)

@@ -9,15 +9,8 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import RemoteError
-from dss.core.queueing.commands import (
-    Counted,
-    DropDead,
-    Purge,
-    Redrive,
-    Withdraw,
-    Withdrawn,
-    parse_id,
-)
+from dss.core.queueing.commands import Counted, DropDead, Purge, Redrive, Withdraw, Withdrawn
+from dss.core.queueing.receipts import parse_id
 from dss.services.queues.base import Outcome, QueueBase, tell_all
 from dss.services.queues.receiver import as_kind
 

@@ -1,0 +1,25 @@
+"""Texts that count up, such as the ids and receipts of a batch, without a step for each."""
+
+from __future__ import annotations
+
+from typing import Final
+
+_PLAIN: Final = [str(number) for number in range(1_000)]
+_PADDED: Final = [text.zfill(3) for text in _PLAIN]
+
+
+def numbered(before: str, first: int, count: int, after: str = "") -> str:
+    """`count` numbers from `first` on, each between `before` and `after`, with spaces between.
+
+    Example:
+        assert numbered("3-", 999, 2, "-1") == "3-999-1 3-1000-1"
+    """
+    pieces = []
+    while count > 0:
+        thousands, rest = divmod(first, 1_000)
+        head, tails = (f"{before}{thousands}", _PADDED) if thousands else (before, _PLAIN)
+        some = tails[rest : rest + count]
+        pieces.append(head + f"{after} {head}".join(some) + after)
+        first += len(some)
+        count -= len(some)
+    return " ".join(pieces)

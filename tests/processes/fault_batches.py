@@ -1,0 +1,63 @@
+"""Batches of mere bodies under faults: none is lost, changed, or delivered after its ack."""
+
+import contextlib
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count, islice
+
+from dss.client import DssError, sync
+
+LEASE_S = 2.0
+
+
+class Batches:
+    """Goes on from `with` until `finish`. Receives cut the batches, and acks the receives."""
+
+    def __init__(self, url, name):
+        self._client = sync.connect(url)
+        self._queue = self._client.queue(name)
+        self._queue.create(visibility=LEASE_S, max_deliveries=1_000)
+        self._sent, self._got, self._acked = {}, {}, set()
+        self._stopped = threading.Event()
+        self._pool = ThreadPoolExecutor(1)
+
+    def __enter__(self):
+        self._flow = self._pool.submit(self._go)
+        return self
+
+    def __exit__(self, *error):
+        self._stopped.set()
+        self._pool.shutdown()
+        self._client.close()
+
+    def _go(self):
+        numbers = count()
+        while not self._stopped.wait(0.1 if self._sent else 0.001):
+            for one in self._queue.send_many(islice(numbers, 40), check=False):
+                if one.ok:
+                    self._sent[one.id] = one.item
+            self._take(36)
+
+    def _take(self, wanted):
+        sure_s = time.monotonic() + LEASE_S  # later a repeated ack is answered well in any case
+        with contextlib.suppress(DssError):
+            messages = self._queue.receive(wanted)
+            for one in messages:
+                assert one.id not in self._acked, f"{one} comes after its ack"
+                assert self._got.setdefault(one.id, one.body) == one.body
+            for part in (messages[12:], messages[:12]):
+                results = self._queue.ack(*part, check=False)
+                if time.monotonic() < sure_s:
+                    self._acked.update(one.item.id for one in results if one.ok)
+
+    def finish(self, within_s):
+        """The cluster is whole again."""
+        self._stopped.set()
+        self._flow.result(within_s)
+        end_s = time.monotonic() + within_s
+        while lost := self._sent.items() - self._got.items():
+            assert time.monotonic() < end_s, f"{len(lost)} are lost, such as {min(lost)}"
+            self._take(1_000)
+            time.sleep(0.05)
+        assert self._sent
