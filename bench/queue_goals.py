@@ -12,7 +12,7 @@ RATIOS = (
     ("1 in flight, DSS / NATS", "dss-1", "nats-1", 2.0),
     ("64 in flight, DSS / NATS", "dss-64", "nats-64", 4.0),
     ("64 in flight, DSS / Redis (not replicated)", "dss-64", "redis-64", 1.5),
-    ("batches of 100, DSS / NATS", "dss-batches", "nats-batches", 8.0),
+    ("batches of 100, DSS / NATS", "dss-batches", "nats-batches", 9.0),
     ("64 in flight, ten times the backlog / the backlog", "dss-backlog-10", "dss-backlog", 0.9),
 )
 """Title, numerator, denominator, goal."""
