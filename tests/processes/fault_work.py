@@ -84,7 +84,8 @@ class Work:
         number = 0
         try:
             while not self._stopped.is_set():
-                if len(self.ledger.sent) - len(self.read().done) < UNDONE_MAX:
+                good = len(self.ledger.sent) * (1 - 1 / SPOILED_EVERY)  # the others are never done
+                if good - len(self.read().done) < UNDONE_MAX:
                     self._send_to_all_keys(number)
                     number += 1
                 time.sleep(0.03)
