@@ -110,9 +110,8 @@ def messages_of(args: SendArgs) -> tuple[Sequence[AnyMessage], bool]:
     if data is not None and args == SendArgs(queue=queue, bodies_bytes=data):
         return Bodies(data, True), False
     if texts is not None and args == SendArgs(queue=queue, bodies_json=texts):
-        return Bodies(
-            [_json(one, "bodies_json[{}]", i) for i, one in enumerate(texts)], False
-        ), False
+        checked = [_json(one, "bodies_json[{}]", i) for i, one in enumerate(texts)]
+        return Bodies(checked, False), False
     if batch is not None and args == SendArgs(queue=queue, messages=batch):
         return [_message(new, f"messages[{i}].") for i, new in enumerate(batch)], False
     if batch is not None:

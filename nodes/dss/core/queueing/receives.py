@@ -40,11 +40,8 @@ class Receives(Runs):
         for record in taken:
             if isinstance(record, Run):
                 body, more = record.bodies[0], record.bodies[1:]
-                answer.append(
-                    Delivered(
-                        record.sequence, 1, body, record.base64, None, None, 1, token + 1, more
-                    )
-                )
+                first, base64 = record.sequence, record.base64
+                answer.append(Delivered(first, 1, body, base64, None, None, 1, token + 1, more))
                 token += 1 + len(more)
                 count += len(more)
                 continue
