@@ -601,6 +601,20 @@ def test_max_length__429_queue_full() -> None:
     run(scenario)
 
 
+def test_batch_without_room__its_size_and_the_next_step_are_named() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings(max_length=3))
+        with pytest.raises(DssError, match=r"batch of 4 .* smaller batches, or raise") as caught:
+            await services[0].send("jobs", body(1, 2, 3, 4))
+        assert (caught.value.status, caught.value.code) == (429, "queue_full")
+        assert "purge" not in caught.value.message
+        assert ok(await services[0].send("jobs", body(1, 2)))
+        with pytest.raises(DssError, match=r"purge jobs.* batch of 2 .* smaller batches"):
+            await services[0].send("jobs", body(3, 4))
+
+    run(scenario)
+
+
 def test_repeat_to_a_full_queue__is_a_duplicate() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings(max_length=1))

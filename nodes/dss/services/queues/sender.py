@@ -218,7 +218,7 @@ class Sender:
             return
         new = sum(not self._is_known(entry.name, message) for message in messages)
         if new and held + new > bound:
-            raise RemoteError(429, self._full(entry, held))
+            raise RemoteError(429, self._full(entry, held, new))
 
     def _is_known(self, queue: str, message: AnyMessage) -> bool:
         """Whether a replica of this node remembers its `dedup_id`."""
@@ -228,20 +228,22 @@ class Sender:
         machine = self._partitions.machines.get(partition)
         return machine is not None and machine.remembers(queue, message.dedup_id)
 
-    def _full(self, entry: QueueEntry, held: int) -> dict[str, Any]:
-        """The body of a 429 `queue_full`."""
+    def _full(self, entry: QueueEntry, held: int, new: int) -> dict[str, Any]:
+        """The body of a 429 `queue_full`, for a send that would add `new` messages."""
         parts = [machine.stats(entry.name) or {} for machine in self._partitions.machines.values()]
         counts = {
             state: sum(part.get(state, 0) for part in parts) for state in (*views.HELD, "dead")
         }
-        return {
-            "code": "queue_full",
-            "message": f"queue {entry.name!r} holds {held} messages, its max_length is "
-            f"{entry.settings.max_length}: {views.in_words(counts)}. "
-            f"{views.makes_room(entry.name, counts)}",
-            "retry_after_ms": 1_000,
-            **counts,
-        }
+        name, bound = entry.name, entry.settings.max_length
+        message = f"queue {name!r} holds {held} messages, its max_length is {bound}"
+        if new <= bound:  # else not even the empty queue has room
+            message += f": {views.in_words(counts)}. {views.makes_room(name, counts)}"
+        if new > bound or held < bound:
+            message += (
+                f". A batch of {new} new messages does not fit: send smaller batches, or raise "
+                f"max_length (dss queue create --max-length N {name})"
+            )
+        return {"code": "queue_full", "message": message, "retry_after_ms": 1_000, **counts}
 
 
 def _bound_by(message: AnyMessage) -> str | None:
