@@ -1,20 +1,22 @@
-"""`dss ring`: which queue node carries which partitions, as a picture on a terminal.
+"""`dss ring`: which queue node carries which partitions, as a picture.
 
-Pipes and --json get the counts of each node, for programs.
+Programs read the counts of each node, from a pipe or from --json. Beside a pipe the picture
+therefore goes to standard error.
 """
 
 from __future__ import annotations
 
 import argparse
+import shutil
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, TextIO
 
 from dss.cli.cluster import table_of
 from dss.cli.connect import nodes
 from dss.cli.http import Nodes
-from dss.cli.output import Output, clipped
+from dss.cli.output import Output
 
 _MARKS: Final = ("●", "○", "·")
 _PLAIN_MARKS: Final = ("#", "o", ".")
@@ -22,31 +24,48 @@ _PLAIN_MARKS: Final = ("#", "o", ".")
 _GROUP: Final = 8
 _ROW: Final = 32
 """Partitions side by side: with names and counts they fit 80 columns."""
-_NAME_CHARS: Final = 20
+_WIDE_ROW: Final = 64
+"""Without counts, where the terminal has room."""
+_MISSING: Final = "!"
+_NOT_PLACED: Final = "the ring is not placed yet"
 _HEAVY_BYTES: Final = 10_000_000
 """Below that it does not matter where messages are."""
 
 
 def ring(args: argparse.Namespace) -> int:
-    if args.json or not sys.stdout.isatty():
-        return table_of(args, "/v1/ring", "the ring is not placed yet")
-    placed = placed_by(nodes(args))
-    output = Output(False)
-    if not placed:
-        output.show(None, "the ring is not placed yet")
+    piped = not sys.stdout.isatty()
+    if args.json or piped:
+        table_of(args, "/v1/ring", _NOT_PLACED)
+        sys.stdout.flush()
+    if args.json:
         return 0
-    leads, carries, other = marks = _marks(sys.stdout.encoding)
-    names = sorted({node for row in placed for node in row["replicas"]})
-    for begin in range(0, len(placed), _ROW):
-        shown = placed[begin : begin + _ROW]
-        rows = [
-            (clipped(name, _NAME_CHARS), _line(name, shown, marks), *_counts(name, placed))
-            for name in names
-        ]
-        output.table(None, ("node", _numbers(shown), "leads", "carries"), rows, "")
-    output.show(None, "", f"{leads} leads the partition  {carries} has a copy  {other} has none")
-    output.show(None, *_wrong(placed))
+    if placed := placed_by(nodes(args)):
+        _draw(placed, sys.stderr if piped else sys.stdout)
+    elif not piped:
+        print(_NOT_PLACED)
     return 0
+
+
+def _draw(placed: Sequence[dict[str, Any]], out: TextIO) -> None:
+    """A line for each node and a mark for each partition; counts beside one row, below several."""
+    output = Output(False, out)
+    leads, carries, other = marks = _marks(out.encoding)
+    names = sorted({node for row in placed for node in (*row["replicas"], row["leader"]) if node})
+    if len(placed) <= _ROW:
+        lines = [(name, _line(name, placed, marks), *_counts(name, placed)) for name in names]
+        output.table(None, ("node", _numbers(placed), "leads", "carries"), lines, "")
+    else:
+        columns = max(map(len, names)) + len("  ") + len(_grouped([other] * _WIDE_ROW))
+        length = _WIDE_ROW if columns <= shutil.get_terminal_size().columns else _ROW
+        for begin in range(0, len(placed), length):
+            shown = placed[begin : begin + length]
+            rows = [(name, _line(name, shown, marks)) for name in names]
+            output.table(None, ("node", _numbers(shown)), rows, "")
+        output.show(None, "")
+        counts = [(name, *_counts(name, placed)) for name in names]
+        output.table(None, ("node", "leads", "carries"), counts, "")
+    legend = f"{leads} leads the partition  {carries} has a copy  {other} has none"
+    output.show(None, "", f"{legend}  {_MISSING} its copy is missing", *_wrong(placed))
 
 
 def placed_by(client: Nodes) -> list[dict[str, Any]]:
@@ -71,13 +90,16 @@ def _marks(encoding: str) -> tuple[str, str, str]:
 
 
 def _line(name: str, placed: Sequence[dict[str, Any]], marks: tuple[str, str, str]) -> str:
+    return _grouped([_mark(name, row, marks) for row in placed])
+
+
+def _mark(name: str, row: dict[str, Any], marks: tuple[str, str, str]) -> str:
     leads, carries, other = marks
-    return _grouped(
-        [
-            leads if row["leader"] == name else carries if name in row["replicas"] else other
-            for row in placed
-        ]
-    )
+    if row["leader"] == name:
+        return leads
+    if name in row.get("missing", ()):
+        return _MISSING
+    return carries if name in row["replicas"] else other
 
 
 def _numbers(placed: Sequence[dict[str, Any]]) -> str:

@@ -842,3 +842,52 @@ def test_dss_node__loads_neither_tables_nor_the_http_client() -> None:
 def test_duration__in_words_for_people() -> None:
     shown = [duration(ms) for ms in (None, 350, 2500, 12_000, 240_000, 7_200_000)]
     assert shown == ["-", "350 ms", "2.5 s", "12 s", "4 min", "2 h"]
+
+
+def ring_node(serve: Callable[..., Node], count: int, names: list[str]) -> Node:
+    """Partition p is led by the node p mod n, and the next one has a copy; that of 0 is missing."""
+    items: list[dict[str, Any]] = []
+    for number in range(count):
+        leader, follower = (names[(number + at) % len(names)] for at in (0, 1))
+        items.append({"partition": number, "replicas": [leader, follower],
+                      "leader": leader, "preferred_leader": leader})  # fmt: skip
+    items[0]["missing"] = [names[1]]
+    counts = {"partitions": count, "nodes": [{"id": names[0], "replicas": 2}]}
+    return serve({"GET /v1/ring": (200, counts), "GET /v1/partitions": (200, {"items": items})})
+
+
+def test_ring_through_a_pipe__counts_for_the_program_and_the_picture_for_the_reader(
+    serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
+) -> None:
+    node = ring_node(serve, 10, ["queue-1", "queue-2", "queue-3"])
+    assert dss(node, "ring") == 0
+    said = capsys.readouterr()
+    assert said.out == "partitions: 10\nid       replicas\nqueue-1  2\n"
+    assert said.err.splitlines()[:4] == [
+        "node     0        8   leads  carries",
+        "queue-1  ●·○●·○●· ○●  4      7",
+        "queue-2  !●·○●·○● ·○  3      7",
+        "queue-3  ·○●·○●·○ ●·  3      6",
+    ]
+    assert dss(node, "ring", "--json") == 0
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize(("prefix", "lines_max"), [("", 25), ("cluster-of-the-web-shop-", 41)])
+def test_ring_of_many_partitions__fits_the_terminal_and_has_whole_names_and_counts_once(
+    serve: Callable[..., Node],
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    prefix: str,
+    lines_max: int,
+) -> None:
+    names = [f"{prefix}queue-{number}" for number in (1, 2, 3)]
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    assert dss(ring_node(serve, 256, names), "ring") == 0
+    lines = re.sub(r"\x1b\[\d*m", "", capsys.readouterr().out).splitlines()
+    assert len(lines) <= lines_max
+    assert max(map(len, lines)) <= 80
+    *picture, counts = (line.split()[1:] for line in lines if line.startswith(names[0]))
+    assert "".join(map("".join, picture)) == ("●·○" * 86)[:256]
+    assert counts == ["86", "171"]
