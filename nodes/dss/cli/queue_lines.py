@@ -12,7 +12,8 @@ from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.cli.connect import sdk
 from dss.cli.output import Output
-from dss.cli.queues import parsed
+from dss.cli.queue_nodes import in_commands
+from dss.cli.queues import check_dedup_id, parsed, sent_line
 from dss.client import NewMessage, Result, sync
 
 _TELL_EVERY_S: Final = 1.0
@@ -51,6 +52,7 @@ class _Lines:
     def messages(self, batch: Sequence[bytes]) -> list[NewMessage]:
         """Raises Invalid."""
         args, found = self._args, []
+        check_dedup_id(args, self.read + len(batch))
         for number, line in enumerate(batch, self.read + 1):
             try:
                 text = line.decode(sys.stdin.encoding).removesuffix("\n").removesuffix("\r")
@@ -70,15 +72,17 @@ class _Lines:
     def sent(self, results: Sequence[Result]) -> None:
         """Raises the first refusal, with the lines that it is about."""
         before, self.read = self.read, self.read + len(results)
-        good = [result for result in results if result.ok]
+        more = {"duplicate": True}
+        good = [{"id": one.id, **(more if one.duplicate else {})} for one in results if one.ok]
         if self._args.json:
-            more = {"duplicate": True}
-            self._results += [{"id": one.id, **(more if one.duplicate else {})} for one in good]
+            self._results += good
         else:
-            self._output.show(None, *(f"sent {one.id}" for one in good))
+            self._output.show(None, *map(sent_line, good))
             sys.stdout.flush()
         if len(good) < len(results):
-            raise _refusal(results, before)
+            refusal = _refusal(results, before)
+            refusal.message = in_commands(refusal.message, self._args, self._args.queue)
+            raise refusal
         self._tell()
 
     def _tell(self) -> None:

@@ -13,7 +13,7 @@ from dss.cli.http import Answer, CliError, Problem, segment
 from dss.cli.suggestions import command
 
 _CREATE: Final = re.compile(r"create it with PUT /v1/queues/(.*)", re.DOTALL)
-_MAKE_ROOM: Final = (("redrive",), ("purge", "--dead"), ("purge",))
+_MAKE_ROOM: Final = (("redrive",), ("purge", "--dead"), ("purge",), ("create", "--max-length", "N"))
 _NO_SUCH_ROUTE: Final = ("not_found", "unknown_route")
 _NOT_ALLOWED: Final = 405
 

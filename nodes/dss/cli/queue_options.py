@@ -15,6 +15,8 @@ _COMMANDS = {
     "ls": ("all queues: what waits, and dead letters", "queue_upkeep"),
     "show": ("one queue: what is in it, and its settings", "queue_upkeep"),
     "create": ("make a queue, or change settings of it: others stay", "queues"),
+    "pause": ("deliver nothing until resume; sending goes on", "queues"),
+    "resume": ("deliver again after a pause", "queues"),
     "send": ("send messages (makes the queue if it is new)", "queues"),
     "receive": ("receive messages, each leased until acknowledged", "queues"),
     "ack": ("acknowledge by receipt: the messages are done", "queues"),
@@ -22,10 +24,12 @@ _COMMANDS = {
     "reject": ("by receipt: the messages are dead letters now", "queues"),
     "release": ("give back what was not begun, by receipt: that is no try", "queues"),
     "extend": ("lease messages for longer, by receipt", "queues"),
+    "withdraw": ("take messages back that nobody has, by id", "queues"),
     "peek": ("look at the oldest messages; none is taken", "queue_upkeep"),
     "tail": ("the newest messages, then those that come, until Ctrl-C; none is taken, and what is "
              "gone at once is not seen", "queue_upkeep"),
     "redrive": ("send dead letters again", "queue_upkeep"),
+    "drop": ("delete dead letters by id; purge --dead deletes all", "queue_upkeep"),
     "purge": ("delete all messages that nobody has", "queue_upkeep"),
     "delete": ("delete a queue and all that is in it", "queue_upkeep"),
     "stats": ("depth and deliveries; of all queues without NAME", "queues"),
@@ -33,7 +37,6 @@ _COMMANDS = {
 _IN_SECONDS = {
     ("create", "visibility"): "how long a received message is leased",
     ("create", "dedup-window"): "how long a --dedup-id is remembered",
-    ("create", "expires"): "delete the queue when nobody has used it for so long",
     ("send", "delay"): "deliver later",
     ("send", "ttl"): "do not deliver it after so long",
     ("receive", "visibility"): "how long the message is leased (default: the queue's)",
@@ -62,20 +65,26 @@ def add_queue(commands: Commands) -> None:
     create.add_argument("--max-dead-letters", type=int, metavar="N",
                         help="beyond, the oldest dead letters go")  # fmt: skip
     create.add_argument("--dead-letter-queue", metavar="OTHER",
-                        help="where dead letters go instead")  # fmt: skip
+                        help="where dead letters go instead; '' unsets it")  # fmt: skip
+    create.add_argument("--expires", type=_seconds_or_empty, metavar="SECONDS",
+                        help="delete the queue when nobody has used it for so long; "
+                        "'' unsets it")  # fmt: skip
     create.add_argument("--ordered", action="store_true", default=None,
                         help="one message of a key at a time; only for a new queue")  # fmt: skip
     send.add_argument("body", metavar="BODY", nargs="+",
                       help="JSON, else taken as text; - reads lines of standard input")  # fmt: skip
     send.add_argument("--key", help="messages of one key keep their order")
     send.add_argument("--priority", type=int, metavar="0…9", help="higher ones come first")
-    send.add_argument("--dedup-id", metavar="ID", help="a repeat with the same one adds nothing")
+    send.add_argument("--dedup-id", metavar="ID",
+                      help="of one message: a repeat with the same one adds nothing")  # fmt: skip
     receive.add_argument("--max", type=int, default=1, metavar="N", help="default 1")
     receive.add_argument("--wait", type=seconds, default=0.0, metavar="SECONDS",
                          help="how long to wait for a message (default 0)")  # fmt: skip
     receive.add_argument("--ack", action="store_true", help="acknowledge at once after printing")
     for name in ("ack", "nack", "reject", "release", "extend"):
         leaves[name].add_argument("receipt", nargs="+", metavar="RECEIPT")
+    for name in ("withdraw", "drop"):
+        leaves[name].add_argument("id", nargs="+", metavar="ID")
     for name in ("nack", "reject"):
         leaves[name].add_argument("--reason", help="kept with the dead letter")
     leaves["extend"].add_argument(
@@ -93,3 +102,7 @@ def add_queue(commands: Commands) -> None:
     leaves["redrive"].add_argument("id", nargs="*", metavar="ID", help="default: all")
     leaves["redrive"].add_argument("--to", metavar="OTHER", help="another queue")
     leaves["purge"].add_argument("--dead", action="store_true", help="dead letters instead")
+
+
+def _seconds_or_empty(text: str) -> float | str:
+    return text and seconds(text)

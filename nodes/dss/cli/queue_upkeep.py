@@ -1,4 +1,4 @@
-"""`dss queue ls`, `show`, `peek`, `tail`, `redrive`, `purge`, `delete`: what people do with queues.
+"""`dss queue ls`, `show`, `peek`, `tail`, `redrive`, `drop`, `purge`, `delete`: their upkeep.
 
 None of it takes a message.
 """
@@ -21,6 +21,7 @@ from dss.cli.suggestions import command
 _HELD: Final = ("ready", "leased", "delayed", "behind")
 _DIED_IN: Final = "dss-dead-queue"
 """The header of a message that came by its death."""
+_NOT_DEAD: Final = "the others are no dead letters of this queue (any more)"
 _OLDEST: Final = 100
 _BODY_CHARS: Final = 60
 """Of a body in a table; --json has all."""
@@ -131,8 +132,7 @@ def redrive(args: argparse.Namespace) -> int:
     Output(args.json).show(found, f"{_count(found, 'dead letter')} sent again{where}")
     stuck = _without_origin(args, client) if args.to is None else ""
     if found["count"] < len(args.id):
-        why = stuck or "the others are no dead letters of this queue (any more)"
-        raise CliError(why, EXIT_FAILED)
+        raise CliError(stuck or _NOT_DEAD, EXIT_FAILED)
     if stuck:
         print(stuck, file=sys.stderr)
     return 0
@@ -154,11 +154,24 @@ def _without_origin(args: argparse.Namespace, client: QueueNodes) -> str:
     return f"what died in {names} stays, as that queue is gone. Send it to another one: {there}"
 
 
+def drop(args: argparse.Namespace) -> int:
+    """The named dead letters."""
+    if _drop(args, {"ids": args.id}) < len(set(args.id)):
+        raise CliError(_NOT_DEAD, EXIT_FAILED)
+    return 0
+
+
+def _drop(args: argparse.Namespace, which: dict[str, Any]) -> int:
+    """How many dead letters went."""
+    found = QueueNodes(args).ask("POST", args.queue, "/dead/drop", which).json()
+    Output(args.json).show(found, f"{_count(found, 'dead letter')} deleted")
+    return int(found["count"])
+
+
 def purge(args: argparse.Namespace) -> int:
     """Messages that nobody has, or dead letters."""
     if args.dead:
-        found = QueueNodes(args).ask("POST", args.queue, "/dead/drop", {"all": True}).json()
-        Output(args.json).show(found, f"{_count(found, 'dead letter')} deleted")
+        _drop(args, {"all": True})
         return 0
     found = QueueNodes(args).ask("POST", args.queue, "/purge", {}).json()
     line = f"{_count(found, 'message')} deleted; what is leased stays, and so do dead letters"

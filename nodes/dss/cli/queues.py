@@ -1,4 +1,4 @@
-"""`dss queue create`, `send`, `receive`, `stats`, and what becomes of messages by receipt."""
+"""`dss queue create`, `pause`, `send`, `receive`, `stats`, and what becomes of single messages."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from dss.base.errors import EXIT_FAILED
+from dss.base.errors import EXIT_FAILED, Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, WAIT_MS_MAX
 from dss.cli.http import CliError, Problem
 from dss.cli.output import Output
@@ -20,18 +20,35 @@ _REFUSED: Final = (413, 422, 429)
 
 
 def create(args: argparse.Namespace) -> int:
-    settings = {
-        "visibility_ms": _ms(args.visibility),
-        "max_deliveries": args.max_deliveries,
-        "max_length": args.max_length,
-        "max_dead_letters": args.max_dead_letters,
-        "dead_letter_queue": args.dead_letter_queue,
-        "ordered": args.ordered,
-        "dedup_window_ms": _ms(args.dedup_window),
-        "expires_ms": _ms(args.expires),
-    }
+    given = _given(
+        visibility_ms=_ms(args.visibility),
+        max_deliveries=args.max_deliveries,
+        max_length=args.max_length,
+        max_dead_letters=args.max_dead_letters,
+        dead_letter_queue=args.dead_letter_queue,
+        ordered=args.ordered,
+        dedup_window_ms=_ms(args.dedup_window),
+        expires_ms="" if args.expires == "" else _ms(args.expires),
+    )
+    settings = {name: None if value == "" else value for name, value in given.items()}
     result = _create(QueueNodes(args), args.queue, settings)
     Output(args.json).show(result, f'queue "{args.queue}" is there')
+    return 0
+
+
+def pause(args: argparse.Namespace) -> int:
+    return _set_paused(args, True, "is paused: it takes messages, and delivers none")
+
+
+def resume(args: argparse.Namespace) -> int:
+    return _set_paused(args, False, "delivers messages")
+
+
+def _set_paused(args: argparse.Namespace, paused: bool, done: str) -> int:
+    client = QueueNodes(args)
+    client.ask("GET", args.queue)  # PATCH would make a queue of a mistyped name
+    result = client.ask("PATCH", args.queue, "", {"paused": paused}).json()
+    Output(args.json).show(result, f'queue "{args.queue}" {done}')
     return 0
 
 
@@ -41,17 +58,15 @@ def send(args: argparse.Namespace) -> int:
         from dss.cli.queue_lines import send_lines
 
         return send_lines(args)
-    messages = [
-        _given(
-            body=body,
-            key=args.key,
-            delay_ms=_ms(args.delay),
-            ttl_ms=_ms(args.ttl),
-            priority=args.priority,
-            dedup_id=args.dedup_id,
-        )
-        for body in map(parsed, args.body)
-    ]
+    check_dedup_id(args, len(args.body))
+    options = _given(
+        key=args.key,
+        delay_ms=_ms(args.delay),
+        ttl_ms=_ms(args.ttl),
+        priority=args.priority,
+        dedup_id=args.dedup_id,
+    )
+    messages = [{"body": parsed(text), **options} for text in args.body]
     sent: list[Any] = []
     try:
         for one in _send_all(QueueNodes(args), args.queue, messages):
@@ -62,6 +77,15 @@ def send(args: argparse.Namespace) -> int:
         raise
     _show_sent(args, sent)
     return 0
+
+
+def check_dedup_id(args: argparse.Namespace, count: int) -> None:
+    """Of `count` messages. Raises Invalid: the queue would keep the first one alone."""
+    if args.dedup_id is not None and count > 1:
+        raise Invalid(
+            "--dedup-id names one message, and there are several: nothing was sent. "
+            "Send each by itself, with an id of its own"
+        )
 
 
 def _send_all(
@@ -89,8 +113,15 @@ def _send_all(
 def _show_sent(args: argparse.Namespace, sent: list[Any]) -> None:
     Output(args.json).show(
         sent[0] if len(sent) == 1 else {"results": sent},
-        *(f"sent {message['id']}" for message in sent),
+        *map(sent_line, sent),
     )
+
+
+def sent_line(result: dict[str, Any]) -> str:
+    """What became of a message that the queue has taken."""
+    if result.get("duplicate"):
+        return f"duplicate of {result['id']}: nothing was added"
+    return f"sent {result['id']}"
 
 
 def _send(client: QueueNodes, queue: str, message: dict[str, Any]) -> Any:
@@ -144,6 +175,11 @@ def release(args: argparse.Namespace) -> int:
         return _settle_named(args, "nack", "given back, as tries,")
 
 
+def withdraw(args: argparse.Namespace) -> int:
+    body = {"ids": args.id}
+    return _settle(QueueNodes(args), args.queue, "withdraw", body, Output(args.json), "withdrawn")
+
+
 def stats(args: argparse.Namespace) -> int:
     client = QueueNodes(args)
     if args.queue:
@@ -160,9 +196,8 @@ def stats(args: argparse.Namespace) -> int:
     return 0
 
 
-def _create(client: QueueNodes, queue: str, settings: dict[str, Any]) -> Any:
+def _create(client: QueueNodes, queue: str, given: dict[str, Any]) -> Any:
     """Make it, or change what is given of it; the rest stays."""
-    given = _given(**settings)
     try:
         return client.ask("PATCH", queue, "", given).json()
     except OlderNode:  # it replaces all settings
@@ -195,7 +230,7 @@ def _settle(
     results = reply.get("results", [])
     bad = [result for result in results if not result.get("ok", True)]
     if output is not None:
-        count = len(body["receipts"])
+        count = len(body.get("receipts") or body["ids"])
         output.show(reply, f"{done} {count - len(bad)} of {count}")
     if bad:
         raise CliError(str(bad[0].get("message", f"{verb}: refused")), EXIT_FAILED)
@@ -203,16 +238,14 @@ def _settle(
 
 
 def parsed(text: str) -> Any:
-    """JSON when it is JSON, else the text itself."""
+    """JSON when it is JSON that can be sent, else the text itself."""
     try:
-        return json.loads(text, parse_constant=_no_json)
-    except ValueError:
+        value = json.loads(text)
+        # Python also reads NaN, Infinity, 1e999 and half a surrogate pair.
+        json.dumps(value, ensure_ascii=False, allow_nan=False).encode()
+    except (ValueError, RecursionError):
         return text
-
-
-def _no_json(name: str) -> None:
-    """Python would read NaN and Infinity."""
-    raise ValueError(name)
+    return value
 
 
 def _given(**values: Any) -> dict[str, Any]:
