@@ -7,6 +7,8 @@ import random
 from collections.abc import Callable
 from typing import Any, Final, cast
 
+import msgspec
+
 from dss.base.errors import DssError
 from dss.base.ids import FIRST_PARTITION_GROUP, GroupId, group_partition
 from dss.core.raft.messages import Configuration, Member
@@ -24,6 +26,7 @@ from simulation.plan import Plan
 from simulation.raftsim import Simulation
 from simulation.simnode import SimNode
 from simulation.upgrades import NEW
+from simulation.world import NetFaults
 
 KINDS: Final = (
     "crash", "partition", "slow_link", "pause", "disk_error", "disk_full", "wipe", "restart_all",
@@ -31,6 +34,22 @@ KINDS: Final = (
 )  # fmt: skip
 FIRST: Final = 3
 """So many queue nodes carry partitions at first."""
+
+
+def _long_way_back(plan: Plan) -> None:
+    """Who comes back to a group gets its whole log, an entry at a time, and is cut off meanwhile.
+    With one copy, that log says for a while that it is the only voter."""
+    plan.workloads = ("queues",) * 2
+    plan.settings = msgspec.structs.replace(
+        plan.settings, max_append_bytes=1, max_inflight=1, log_tail_entries=1_000
+    )
+    plan.snapshot_every_entries = 100_000
+    plan.net = NetFaults(delay_ms_min=1.0)
+    plan.sync_ms = 0.3
+    plan.kinds = ("partition",)
+    plan.calms = False
+    plan.fault_every_ms = 500.0
+    plan.aims_at_leader = 0.9
 
 
 class Moving(Simulation):
@@ -48,6 +67,9 @@ class Moving(Simulation):
         plan.kinds = tuple(rng.sample(KINDS, rng.randint(0, 6)))
         plan.joins_ms = 0.0
         self.copies = rng.choice([1, 3, 3])
+        if rng.random() < 0.2:
+            self.copies = 1
+            _long_way_back(plan)
         super().__init__(seed, seconds=seconds, plan=plan)
         self.upgrades.story = NEW
         self.founded: dict[int, Configuration] = {}

@@ -6,7 +6,7 @@ import multiprocessing
 import os
 import sys
 
-from simulation.zoo.search import ZOO, search_quietly
+from simulation.zoo.search import SEEDS, ZOO, search_quietly
 
 
 def main() -> int:
@@ -15,7 +15,7 @@ def main() -> int:
     with multiprocessing.get_context("spawn").Pool(os.cpu_count()) as pool:
         for bug, found in pool.imap_unordered(search_quietly, bugs):
             hidden += found is None
-            seed, seen = found or (0, "NOT FOUND within 500 seeds")
+            seed, seen = found or (0, f"NOT FOUND within {SEEDS} seeds")
             print(f"{bug:36} seed {seed:<4} {seen[:120]}", flush=True)
     print(f"{len(bugs) - hidden} passed, {hidden} failed")
     return 1 if hidden else 0

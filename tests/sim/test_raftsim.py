@@ -21,12 +21,12 @@ RECORDED = {
     "acknowledges_what_it_did_not_check": 1,
     "answers_lost_in_a_snapshot": 23,
     "any_member_is_let_in": 8,
-    "applies_while_a_snapshot_is_cut": 27,
+    "applies_while_a_snapshot_is_cut": 5,
     "batch_acknowledges_its_first": 9,
     "broken_lock_passes_to_nobody": 3,
     "cause_of_death_lost_in_a_snapshot": 39,
     "confirmation_lost_in_a_snapshot": 16,
-    "deadlock_is_not_found": 28,
+    "deadlock_is_not_found": 4,
     "dedup_ids_lost_in_a_snapshot": 10,
     "delivery_token_lost_in_a_snapshot": 10,
     "double_vote": 1,
@@ -34,38 +34,38 @@ RECORDED = {
     "extend_by_half": 9,
     "founds_a_group_again": 1,
     "gathering_counts_as_acknowledged": 1,
-    "grant_after_the_session_ended": 7,
+    "grant_after_the_session_ended": 3,
     "keepalive_acknowledged_at_once": 98,
     "key_is_not_looked_up": 3,
     "key_order_lost_in_a_snapshot": 39,
     "lapsed_message_is_delivered": 10,
-    "late_answer_confirms_a_read": 92,
+    "late_answer_confirms_a_read": 6,
     "lease_by_a_local_clock": 8,
     "leased_message_lost_in_a_snapshot": 9,
-    "leaves_before_that_is_committed": 7,
+    "leaves_before_that_is_committed": 10,
     "leaves_by_the_table": 1,
     "level_changes_at_a_restart": 2,
-    "many_takes_a_part": 7,
+    "many_takes_a_part": 5,
     "new_leader_gives_no_full_ttl": 3,
-    "old_members_count_again": 5,
+    "old_members_count_again": 3,
     "old_receipt_is_good": 9,
-    "old_terms_count_as_committed": 147,
-    "oldest_is_the_victim": 28,
+    "old_terms_count_as_committed": 134,
+    "oldest_is_the_victim": 4,
     "one_release_is_enough": 7,
     "one_try_too_few": 9,
     "paused_queue_delivers": 66,
     "priority_without_ageing": 60,
-    "quorum_raises_the_level": 13,
+    "quorum_raises_the_level": 6,
     "readers_pass_a_waiting_writer": 7,
     "redriven_message_keeps_its_tries": 10,
     "release_is_a_try": 10,
-    "repeat_takes_the_answer_alone": 63,
+    "repeat_takes_the_answer_alone": 21,
     "restart_trusts_the_page_cache": 13,
     "retry_lets_its_key_go_on": 221,
     "second_death_meets_the_first": 107,
     "semaphore_off_by_one": 3,
     "snapshot_loses_the_last_command": 6,
-    "stale_read": 53,
+    "stale_read": 6,
     "token_lost_in_a_snapshot": 5,
     "torn_tail_drops_what_was_durable": 61,
     "tries_lost_in_a_snapshot": 10,
@@ -74,14 +74,12 @@ RECORDED = {
     "upgrade_beside_another_reader": 7,
     "upgrade_keeps_its_token": 5,
     "vote_not_persisted": 1,
-    "window_drops_an_answer": 30,
+    "window_drops_an_answer": 7,
     "wiped_voter_votes_again": 8,
     "withdrawn_from_who_works_on_it": 39,
 }
-"""Bug -> the seed on which `make zoo` found it."""
-NEIGHBOURS = 40
-"""A change of the code changes what a seed does: then so many seeds after the recorded one are
-tried, before the search must be made anew (`make zoo`)."""
+"""Bug -> the seed on which `make zoo` found it. A change of the code changes what a seed does:
+then the test searches as `make zoo` does, which only takes longer."""
 
 
 @pytest.mark.parametrize("seed", range(1001, 1013))
@@ -129,10 +127,8 @@ def test_an_upgrade_in_every_story__ends_at_its_level(story: str):
 
 
 @pytest.mark.parametrize("bug", sorted(RECORDED))
-def test_a_planted_bug__is_found_on_its_recorded_seed(bug: str):
-    seed = RECORDED[bug]
-    if finds(bug, seed) is None:
-        assert search(bug, first=seed + 1, seeds=NEIGHBOURS) is not None
+def test_a_planted_bug__is_found(bug: str):
+    assert finds(bug, RECORDED[bug]) or search(bug)
 
 
 @pytest.mark.parametrize("seed", sorted(set(RECORDED.values())))
