@@ -24,7 +24,7 @@ LEVELS: Final[dict[int, str]] = {
     2: "the levels themselves: a machine's snapshot names its own; locks: kept places lapse, "
     "repeats of a request that waits get its answer, waits and holders are bounded in all",
     3: "queues: order by key, priorities, lives, deduplication, dead letters to read and send "
-    "again, messages given back without a try, settings changed one at a time; cache nodes: at a "
-    "planned stop another one serves the keys meanwhile",
+    "again, messages given back without a try, settings changed one at a time, batches of mere "
+    "bodies as one command; cache nodes: at a planned stop another one serves the keys meanwhile",
 }
 """What each level brings; every one from BASE_LEVEL to FEATURE_LEVEL has its line."""

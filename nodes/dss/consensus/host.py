@@ -237,8 +237,7 @@ class Host(GroupViews):
             self.sync_seconds.observe(took_ns / 1e9)
         if self._wal.bytes_written >= self._spare_at_bytes:
             self._spare_at_bytes += SPARE_EVERY_BYTES
-            self._reclaim_timer.cancel()
-            self._reclaim_timer = self.loop.call_later(0, self._reclaim)
+            self.loop.call_soon(self._make_room, True)
 
     def _broken(self, error: BaseException) -> None:
         if isinstance(error, ConfigProblem):
@@ -297,16 +296,20 @@ class Host(GroupViews):
             self._broken(error)
 
     def _reclaim(self) -> None:
+        self._make_room(early=False)
+        if not self._stopped:
+            self._reclaim_timer = self.loop.call_later(RECLAIM_EVERY_S, self._reclaim)
+
+    def _make_room(self, early: bool) -> None:
         if self._stopped:
             return
         if not self._syncing:
             try:
-                self.engine.reclaim()
+                self.engine.reclaim(early=early)
             except Exception as error:
                 self._broken(error)
                 return
         self._have_spare()  # unless an old segment has just become one
-        self._reclaim_timer = self.loop.call_later(RECLAIM_EVERY_S, self._reclaim)
 
     def _have_spare(self) -> None:
         """Zero-filling a segment takes tens of ms: never on the loop."""

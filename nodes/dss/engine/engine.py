@@ -345,9 +345,9 @@ class Engine:
         """See Ticker.next_tick_ms."""
         return self.ticker.next_tick_ms()
 
-    def reclaim(self) -> None:
+    def reclaim(self, *, early: bool = False) -> None:
         """See Snapshotter.reclaim."""
-        self.snapshotter.reclaim()
+        self.snapshotter.reclaim(early=early)
 
     def abandon(self) -> None:
         """See Applier.abandon."""

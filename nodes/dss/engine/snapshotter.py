@@ -29,6 +29,9 @@ SMALL_BYTES: Final = 16 * limits.KIB
 SMALL_SHARE: Final = 1 / 16
 """What a smaller one counts of these. Most partitions are nearly empty, and until the last of them
 has its snapshot no segment is used again: each new one has to be filled with zeros first."""
+LOG_PER_SNAPSHOT: Final = 16
+"""After a snapshot, an early reclaim takes none until the log has grown by so many times its size.
+Else a growing backlog would be written again and again, at the square of its cost."""
 
 
 class SnapshotMark(msgspec.Struct, frozen=True):
@@ -73,6 +76,8 @@ class Snapshotter:
         self.installed = 0
         self.refused = 0
         self._retry_at: dict[int, int] = {}
+        self._paid_at_bytes = 0
+        """Of the log: see LOG_PER_SNAPSHOT."""
         self._installer = SnapshotInstaller(engine, store)
 
     def take_if_due(self, group: Group) -> None:
@@ -93,7 +98,7 @@ class Snapshotter:
             self.take(group)
 
     def take_pinned(self) -> None:
-        """Snapshot quiet groups whose old entries keep WAL segments alive, a few at a time."""
+        """Snapshot groups whose old entries keep WAL segments alive, a few at a time."""
         pinned = self._engine.wal.pinned()
         taken = 0.0
         for gid in sorted(pinned, key=lambda gid: (-pinned[gid], gid)):
@@ -187,6 +192,8 @@ class Snapshotter:
             self._refuse(group, index, size)
             return
         self._retry_at.pop(group.gid, None)
+        paid_at_bytes = self._engine.wal.bytes_written + LOG_PER_SNAPSHOT * size
+        self._paid_at_bytes = max(self._paid_at_bytes, paid_at_bytes)
 
         def work() -> None:
             self._store.save(group.gid, index, term, log_ms, configuration, pieces)
@@ -220,13 +227,19 @@ class Snapshotter:
             limits.SNAPSHOT_BYTES_MAX // limits.MIB,
         )
 
-    def reclaim(self) -> None:
-        """Free WAL segments and snapshot files that nothing needs, at a quiet moment."""
-        self._engine.wal.reclaim()
-        self.take_pinned()
+    def reclaim(self, *, early: bool) -> None:
+        """Free WAL segments and snapshot files that nothing needs, at a quiet moment.
+
+        Args:
+            early: not its time has come, but much has been written.
+        """
+        wal = self._engine.wal
+        wal.reclaim()
+        if not early or wal.bytes_written >= self._paid_at_bytes:
+            self.take_pinned()
         for gid, group in self._engine.groups.items():
             # Only behind a mark that is durable: recovery may still ask for the older file.
-            keep_index = self._engine.wal.durable_snapshot(gid)
+            keep_index = wal.durable_snapshot(gid)
             in_transfer = group.raft.snapshot_in_transfer
             if in_transfer is not None:
                 keep_index = min(keep_index, in_transfer)

@@ -543,8 +543,7 @@ def test_export__is_encoded_beside_the_loop_and_has_nothing_that_came_meanwhile(
     assert not loop.group.snapshot_busy
 
 
-@pytest.mark.parametrize(("body_bytes", "at_once"), [(1, 20), (20_000, 2)])
-def test_quiet_groups_keep_old_segments__small_ones_let_go_together(body_bytes, at_once):
+def twenty_keep_old_segments(body_bytes: int) -> Loop:
     loop = Loop()
     for gid in range(2, 22):
         machine = QueueMachine(gid)
@@ -555,8 +554,24 @@ def test_quiet_groups_keep_old_segments__small_ones_let_go_together(body_bytes, 
     loop.engine.tick()
     loop.run()
     loop.engine.wal.pinned = lambda: dict.fromkeys(range(2, 22), 2)
+    return loop
+
+
+@pytest.mark.parametrize(("body_bytes", "at_once"), [(1, 20), (20_000, 2)])
+def test_quiet_groups_keep_old_segments__small_ones_let_go_together(body_bytes, at_once):
+    loop = twenty_keep_old_segments(body_bytes)
     loop.engine.snapshotter.take_pinned()
     assert len(loop.offloaded) == at_once
+
+
+def test_backlog__early_snapshots_wait_until_the_log_has_outgrown_the_last_ones():
+    loop = twenty_keep_old_segments(20_000)
+    taken = []
+    for early, written in ((True, 0), (True, 200_000), (True, 200_000), (True, 0), (False, 0)):
+        loop.engine.wal.bytes_written += written
+        loop.engine.reclaim(early=early)
+        taken.append(len(loop.offloaded))
+    assert taken == [2, 2, 4, 4, 6]
 
 
 def test_small_entries_about_many_messages__the_loop_turns_between_them():
