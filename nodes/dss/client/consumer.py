@@ -10,6 +10,7 @@ import asyncio
 import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine
+from operator import attrgetter
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,19 +18,21 @@ from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.client.checks import check_seconds
 from dss.client.clock import clock_s
-from dss.client.leases import Leases
+from dss.client.leases import Leases, patiently
 from dss.client.messages import Message
 
 if TYPE_CHECKING:
     from dss.client.queues import Queue
 
-REASON_CHARS: Final = 500
-"""Of an exception's text: enough to find the place, and dead letters stay small."""
+ALONE_FROM_TRY: Final = 3
+"""From this try on, and on its last one, a message does not wait here, nor does any behind it. A
+process that dies costs all its messages a try, and they come back together."""
 END_S: Final = 5.0
 """How long a loop's end waits for nodes that do not answer."""
 TURN_S: Final = 0.001
 """Acknowledgements of so much work may leave together."""
 ONE_LOOP: Final = "one loop per consumer: call queue.consume() in each"
+_TRIES: Final = attrgetter("tries")
 
 BeforeClose = Callable[[Coroutine[Any, Any, None]], None]
 """Has something carried out at the latest when the client disconnects."""
@@ -37,8 +40,11 @@ BeforeClose = Callable[[Coroutine[Any, Any, None]], None]
 
 def reason_of(error: BaseException) -> str:
     """What a dead letter says of the exception that ended its try."""
-    text = str(error)
-    return f"{type(error).__name__}: {text}"[:REASON_CHARS] if text else type(error).__name__
+    try:
+        text = str(error)
+    except Exception:  # its message must be settled all the same
+        text = ""
+    return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
 class Consumer:
@@ -65,6 +71,7 @@ class Consumer:
         self._work = _Work(queue, prefetch, idle, before_close)
         self._loop: Callable[[], _Loop | None] = lambda: None
         """The one that goes on, if any."""
+        self._entered = False
         if not 1 <= prefetch <= BATCH_ITEMS_MAX:
             raise Invalid(f"prefetch is 1 to {BATCH_ITEMS_MAX} messages, not {prefetch}")
         if idle is not None:
@@ -84,7 +91,14 @@ class Consumer:
             raise StopAsyncIteration
         return message
 
+    def _loop_left(self) -> None:
+        """What it had goes back, unless `async with` will see to that. Another one may follow."""
+        if not self._entered:
+            self._work.abandon()
+            self._work = self._work.following()
+
     async def __aenter__(self) -> Consumer:
+        self._entered = True
         return self
 
     async def __aexit__(
@@ -110,6 +124,9 @@ class _Loop:
 
     def __anext__(self) -> Coroutine[Any, Any, Message]:
         return self._consumer.__anext__()
+
+    def __del__(self) -> None:
+        self._consumer._loop_left()
 
 
 class _Work:
@@ -137,11 +154,25 @@ class _Work:
         """Messages in them."""
         self._turned_s = 0.0
         """When the event loop last had a turn between two messages."""
-        self._ended = False
+        self._alone_from = 0
+        """The try from which on a message is received alone; 0: the queue has not been asked."""
+        self._wanted = prefetch
+        """Of the next receive."""
+        self._before: _Work | None = None
+        """Of the last loop, until that has handed back what it had."""
+        self._ending: asyncio.Task[None] | None = None
+
+    def following(self) -> _Work:
+        """For another loop."""
+        if self._loop is None:
+            return self
+        work = _Work(self._queue, self._prefetch, self._idle, self._before_close)
+        work._before = self
+        return work
 
     async def next(self) -> Message | None:
         """The one before is done. None: nothing came for `idle` seconds."""
-        if self._ended:
+        if self._ending is not None:
             return None
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
@@ -198,6 +229,8 @@ class _Work:
 
     async def _receive(self) -> None:
         """In one message with the last acknowledgements, unless earlier ones are not answered."""
+        if not self._alone_from:
+            await self._begin()
         if self._done:
             await asyncio.sleep(0)
         if self._idle is not None and self._acks:
@@ -205,8 +238,22 @@ class _Work:
             await asyncio.wait(self._acks, timeout=END_S)
         while self._unanswered > self._prefetch:
             await asyncio.wait(self._acks, return_when=asyncio.FIRST_COMPLETED)
-        self._waiting.extend(await self._leases.receive(self._prefetch, self._idle))
+        messages = await self._leases.receive(self._wanted, self._idle)
+        self._wanted = self._prefetch
+        if messages and max(map(_TRIES, messages)) >= self._alone_from:
+            self._wanted = 1
+            await self._leases.release(*messages[1:])
+            del messages[1:]
+        self._waiting.extend(messages)
         self._turned_s = clock_s()
+
+    async def _begin(self) -> None:
+        if self._before is not None:
+            await self._before.end("")
+            self._before = None
+        ask = self._queue.settings
+        settings = await (patiently(self._queue, ask) if self._idle is None else ask())
+        self._alone_from = min(ALONE_FROM_TRY, settings["max_deliveries"])
 
     def leave(self) -> None:
         """A loop ends, or another one begins: what is in hand was not done."""
@@ -223,16 +270,14 @@ class _Work:
     async def end(self, reason: str) -> None:
         """Settle all that is here. Who is cancelled meanwhile leaves the rest to the client's
         end."""
-        if self._ended:
-            return
-        self._ended = True
-        self.leave()
-        self._waiting.clear()
-        ending = asyncio.create_task(self._settle(reason))
+        if self._ending is None:
+            self.leave()
+            self._waiting.clear()
+            self._ending = asyncio.create_task(self._settle(reason))
         try:
-            await asyncio.shield(ending)
+            await asyncio.shield(self._ending)
         except asyncio.CancelledError:
-            self._before_close(_over(ending))
+            self._before_close(_over(self._ending))
             raise
 
     async def _settle(self, reason: str) -> None:
@@ -244,7 +289,7 @@ class _Work:
 
     def abandon(self) -> None:
         """`end`, for a loop that was left, in whatever thread that is noticed."""
-        if self._loop is None or self._ended or self._loop.is_closed():
+        if self._loop is None or self._ending is not None or self._loop.is_closed():
             return
         if self._loop is asyncio._get_running_loop():
             self._end_soon()  # before the client can disconnect

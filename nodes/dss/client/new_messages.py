@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final
 
@@ -14,6 +14,7 @@ from dss.client.checks import check_seconds
 from dss.client.json_text import json_text
 
 _BYTES: Final = (bytes, bytearray, memoryview)
+_TEXTS: Final = ("key", "dedup_id", "headers")
 _FRAME_BYTES: Final = 128
 """Names of fields and numbers, rounded up: of a message, and of the request around all."""
 
@@ -50,7 +51,7 @@ class NewMessage(_Body, frozen=True, kw_only=True):
             args["ttl_ms"] = check_seconds("ttl", self.ttl)
         if self.priority:
             args["priority"] = self.priority
-        for name in ("key", "dedup_id", "headers"):
+        for name in _TEXTS:
             given = getattr(self, name)
             if given is not None:
                 args[name] = given
@@ -61,7 +62,19 @@ def body_arguments(body: Any) -> dict[str, Any]:
     """Of a message that has nothing else. Raises as `NewMessage.arguments`."""
     if isinstance(body, _BYTES):
         return {"body_bytes": bytes(body)}
+    if isinstance(body, NewMessage):
+        raise TypeError("a NewMessage is for send_many([…]); send takes the body, and its options")
     return {"body_json": json_text(body)}
+
+
+def listed(messages: Iterable[NewMessage | Any]) -> list[NewMessage | Any]:
+    """Raises TypeError for one body, which would go as its letters, numbers or keys."""
+    if isinstance(messages, (str, Mapping, *_BYTES)):
+        raise TypeError(
+            f"send_many takes a list of messages, not one {type(messages).__name__}: put it into "
+            "a list, or use send"
+        )
+    return list(messages)
 
 
 def arguments_of(items: Sequence[NewMessage | Any]) -> list[dict[str, Any]]:
@@ -114,7 +127,5 @@ def _size(message: dict[str, Any]) -> int:
     body = len(message.get("body_json", b"")) + 4 * len(message.get("body_bytes", b"")) // 3
     if len(message) == 1:
         return _FRAME_BYTES + body
-    texts = [message.get("key", ""), message.get("dedup_id", "")]
-    for pair in message.get("headers", {}).items():
-        texts += pair
-    return _FRAME_BYTES + body + sum(4 * len(text) for text in texts)
+    texts = (str(message.get(name, "")) for name in _TEXTS)
+    return _FRAME_BYTES + body + 4 * sum(map(len, texts))

@@ -13,7 +13,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from dss.base.errors import DssError, NotFound
-from dss.base.limits import VISIBILITY_MS_DEFAULT, WAIT_MS_MAX
+from dss.base.limits import REASON_CHARS_MAX, VISIBILITY_MS_DEFAULT, WAIT_MS_MAX
 from dss.client import older_nodes
 from dss.client.batches import Result, checked, each, one_batch, slices
 from dss.client.calls import PAUSE_S, Calls
@@ -34,6 +34,7 @@ from dss.client.new_messages import (
     bare_bodies,
     body_arguments,
     in_batches,
+    listed,
 )
 from dss.client.older_nodes import OlderNode
 from dss.client.stream import Answer
@@ -117,10 +118,13 @@ class Queue:
         self, messages: Iterable[NewMessage | Any], *, check: bool = True
     ) -> list[Result]:
         """Send any number, each a body or a `NewMessage`; a result for each, with its id."""
-        items = list(messages)
+        items = listed(messages)
         if (bare := bare_bodies(items)) is not None:
+            results = None
             with suppress(OlderNode):
-                return checked(await each(self._ask, "send", bare[0], items, [bare[1]]), check)
+                results = await each(self._ask, "send", bare[0], items, [bare[1]])
+            if results and not all(isinstance(result.error, OlderNode) for result in results):
+                return checked(results, check)
         batches = in_batches(arguments_of(items))
         return checked(await each(self._ask, "send", "messages", items, batches), check)
 
@@ -173,11 +177,11 @@ class Queue:
         """A try failed: deliver these again after `delay` seconds, unless it was the last.
 
         Args:
-            reason: kept with the dead letter.
+            reason: its first 1,024 characters are kept with the dead letter.
         """
         more: dict[str, Any] = {"delay_ms": check_seconds("delay", delay)} if delay else {}
         if reason:
-            more["reason"] = reason
+            more["reason"] = _sendable(reason)
         try:
             return await self._settle("nack", messages, check, **more)
         except OlderNode:  # it keeps no reasons
@@ -188,9 +192,8 @@ class Queue:
         self, *messages: Message | str, reason: str = "", check: bool = True
     ) -> list[Result]:
         """These are dead letters now, whatever tries they have left."""
-        return await self._settle(
-            "reject", messages, check, **({"reason": reason} if reason else {})
-        )
+        more = {"reason": _sendable(reason)} if reason else {}
+        return await self._settle("reject", messages, check, **more)
 
     async def release(self, *messages: Message | str, check: bool = True) -> list[Result]:
         """Give these back that you have not begun with: others get them at once, and it is no try.
@@ -212,7 +215,7 @@ class Queue:
     async def _settle(
         self, op: str, messages: Sequence[Message | str], check: bool, **more: Any
     ) -> list[Result]:
-        receipts = [one.receipt if isinstance(one, Message) else one for one in messages]
+        receipts = [one.receipt if isinstance(one, Message) else _text(one) for one in messages]
         return await self._each(op, "receipts", receipts, messages, check, **more)
 
     async def _each(
@@ -356,4 +359,18 @@ class Queue:
 
 
 def _id(one: Message | DeadLetter | str) -> str:
-    return one if isinstance(one, str) else one.id
+    return one.id if isinstance(one, Message | PeekedMessage | DeadLetter) else _text(one)
+
+
+def _text(one: object) -> str:
+    """An id or a receipt."""
+    if not isinstance(one, str):
+        raise TypeError(
+            f"{one!r:.60} is neither a message nor its id or receipt; name several as `*messages`"
+        )
+    return one
+
+
+def _sendable(reason: object) -> str:
+    """No text of an exception keeps its message from being settled, be it long or not UTF-8."""
+    return str(reason).encode(errors="backslashreplace").decode()[:REASON_CHARS_MAX]

@@ -10,7 +10,7 @@ from dss.client import queues
 from dss.client.batches import Result
 from dss.client.loop_thread import Wrapper
 from dss.client.messages import DeadLetter, Message, PeekedMessage
-from dss.client.new_messages import NewMessage
+from dss.client.new_messages import NewMessage, listed
 from dss.client.queues import LEASE_S
 from dss.client.sync_worker import Consumer
 
@@ -22,6 +22,11 @@ class Queue(Wrapper[queues.Queue]):
         client.queue("mails").send("hello", key="a")
         client.queue("mails").ack(*client.queue("mails").receive(10, wait=1))
     """
+
+    @property
+    def name(self) -> str:
+        """The queue's."""
+        return self._inner.name
 
     def send(
         self,
@@ -48,7 +53,7 @@ class Queue(Wrapper[queues.Queue]):
         self, messages: Iterable[NewMessage | Any], *, check: bool = True
     ) -> list[Result]:
         """Send any number, each a body or a `NewMessage`; a result for each, with its id."""
-        return self._loop.run(self._inner.send_many(list(messages), check=check))
+        return self._loop.run(self._inner.send_many(listed(messages), check=check))
 
     def withdraw(self, *ids: Message | str, check: bool = True) -> list[Result]:
         """Take back what was sent, unless somebody has it or had it."""

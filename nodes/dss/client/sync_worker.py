@@ -67,6 +67,7 @@ class Consumer:
             raise StopIteration from None
 
     def __enter__(self) -> Consumer:
+        self._loop.run(self._inner.__aenter__())
         return self
 
     def __exit__(
@@ -94,7 +95,7 @@ class Task(TaskBase[P, R]):
     def __init__(
         self, name: str, function: Callable[P, R], rules: Rules, worker: Worker, **options: Any
     ) -> None:
-        super().__init__(name, function, rules)
+        super().__init__(name, function, rules, may_await=False)
         self._worker = worker
         self._options = options
 

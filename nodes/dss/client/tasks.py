@@ -56,12 +56,15 @@ class Rules(NamedTuple):
 class TaskBase(Generic[P, R]):
     """What tasks of both kinds of clients have."""
 
-    def __init__(self, name: str, function: Callable[P, R], rules: Rules) -> None:
+    def __init__(
+        self, name: str, function: Callable[P, R], rules: Rules, *, may_await: bool
+    ) -> None:
         rules.check(name, function)
         self.name = name
         self.function = function
         self.rules = rules
         self.is_async = inspect.iscoroutinefunction(function)
+        self._may_await = may_await
         self._signature = inspect.signature(function)
         self.__doc__ = function.__doc__
 
@@ -78,6 +81,25 @@ class TaskBase(Generic[P, R]):
             self._signature.bind(*args, **kwargs)
         except TypeError as error:
             raise Invalid(f"task {self.name}{self._signature}: {error}") from None
+
+    async def finish(self, result: Any) -> None:
+        """What its function has returned may be the work itself, as under a plain decorator.
+
+        Raises:
+            TypeError: that work cannot be done here.
+        """
+        while self._may_await and inspect.isawaitable(result):
+            result = await result
+        if inspect.iscoroutine(result):
+            result.close()
+            raise TypeError(
+                f"task {self.name!r} is `async def` under its decorator, and this is the client "
+                "for code that blocks: use `def`, or dss.client.Worker"
+            )
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise TypeError(
+                f"task {self.name!r} is a generator, so its code has not run: leave `yield` out"
+            )
 
     def body(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """The message that asks for it. Raises Invalid."""

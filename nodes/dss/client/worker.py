@@ -29,7 +29,7 @@ class Task(TaskBase[P, R]):
     def __init__(
         self, name: str, function: Callable[P, R], rules: Rules, worker: Worker, **options: Any
     ) -> None:
-        super().__init__(name, function, rules)
+        super().__init__(name, function, rules, may_await=True)
         self._worker = worker
         self._options = options
 

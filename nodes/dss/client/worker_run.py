@@ -98,6 +98,7 @@ class Run:
         needed = 1 + max((task.rules.retries for task in self._tasks.values()), default=0)
         if (await self._queue.settings())["max_deliveries"] < needed:
             await self._queue.create(max_deliveries=needed)
+            _log.info("queue %r: max_deliveries is %d now, for retries", self._queue.name, needed)
 
     async def _take(self) -> None:
         await patiently(self._queue, self._prepare)
@@ -194,10 +195,10 @@ class Run:
         return _Call(task, args, kwargs, clock_s())
 
     async def _carry_out(self, call: _Call) -> None:
-        if call.task.is_async:
-            await call.task.function(*call.args, **call.kwargs)
-        else:
-            await self._threads.run(partial(call.task.function, *call.args, **call.kwargs))
+        function = partial(call.task.function, *call.args, **call.kwargs)
+        await call.task.finish(
+            function() if call.task.is_async else await self._threads.run(function)
+        )
 
     async def _fail(self, message: Message, task: AnyTask, error: BaseException) -> None:
         self._failed += 1

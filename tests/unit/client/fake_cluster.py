@@ -54,6 +54,7 @@ class FakeCluster:
             app.router.add_get("/v1/locks:stream", self.stream)
         elif role == "queue":
             app.router.add_route("*", "/v1/queues/{q}/{verb}", self.queue)
+            app.router.add_get("/v1/queues/{q}", self.settings)
         else:
             app.router.add_route("*", "/v1/cache/{key}", self.cache)
         return app
@@ -140,6 +141,9 @@ class FakeCluster:
                 await self.wake()
 
     # --- queues and cache ---
+
+    async def settings(self, request: web.Request) -> web.Response:
+        return web.json_response({"max_deliveries": 20})
 
     async def queue(self, request: web.Request) -> web.Response:
         if request.method == "GET":  # a look at messages, or at dead letters

@@ -85,3 +85,14 @@ def test_mere_bodies__are_sent_as_messages() -> None:
         assert node.asked[1] == ("send", {"queue": "q", "messages": [{"body_json": b"7"}]})
 
     run(scenario)
+
+
+def test_mere_bodies_whose_repeat_meets_an_older_node__are_sent_as_messages() -> None:
+    async def scenario(node: FakeNode, calls: Calls) -> None:
+        away = {"ok": False, "status": 503, "code": "unavailable", "message": "an election"}
+        unknown = {"code": "invalid", "message": "unknown field", "field": "bodies_json"}
+        done = {"ok": True, "id": "1-1"}
+        node.answers = [(200, {"results": [away]}), (422, unknown), (200, {"results": [done]})]
+        assert [one.id for one in await Queue(calls, "q").send_many([7], check=False)] == ["1-1"]
+
+    run(scenario)

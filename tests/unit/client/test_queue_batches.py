@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from uuid import UUID
 
 import dramatiq
 import pytest
@@ -139,5 +140,34 @@ def test_later_part_that_fails__the_rest_is_not_begun() -> None:
         assert (got[1_000].error and got[1_000].error.status) == 403
         assert isinstance(got[-1].error, Unavailable)
         assert len(node.asked) == 2
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("method", "argument", "advice"),
+    [
+        ("send", NewMessage("a", delay=9), "for send_many"),
+        ("send_many", "hello", "not one str"),
+        ("send_many", b"hello", "not one bytes"),
+        ("send_many", {"to": "ann"}, "not one dict"),
+        ("withdraw", ["1-1"], "name several as"),
+        ("ack", ["1-1-1"], "name several as"),
+    ],
+)
+def test_one_for_many_or_many_for_one__refused_before_anything_leaves(method, argument, advice):
+    async def scenario(node: FakeNode, calls: Calls) -> None:
+        with pytest.raises(TypeError, match=advice):
+            await getattr(Queue(calls, "q"), method)(argument)
+        assert node.asked == []
+
+    run(scenario)
+
+
+def test_uuid_as_a_key_among_many__goes_as_text() -> None:
+    async def scenario(node: FakeNode, calls: Calls) -> None:
+        node.answers = [results(sent(1))]
+        await Queue(calls, "q").send_many([NewMessage(1, key=UUID(int=7))])
+        assert node.asked[0][1]["messages"][0]["key"] == str(UUID(int=7))
 
     run(scenario)

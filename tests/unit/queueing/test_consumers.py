@@ -102,6 +102,7 @@ def test_body_raises__a_try_with_its_reason_and_the_others_go_back_untried() -> 
         async def work() -> None:
             async with queue.consume() as messages:
                 async for message in messages:
+                    await queue.create(max_deliveries=1)  # before, none would have waited here
                     raise ValueError(f"cannot do {message.body}")
 
         with pytest.raises(ValueError, match="cannot do 1"):
@@ -112,7 +113,52 @@ def test_body_raises__a_try_with_its_reason_and_the_others_go_back_untried() -> 
         assert letter.reason == "ValueError: cannot do 1"
         assert await tries(queue, 2) == {2: 1, 3: 1}
 
-    with_client(scenario, max_deliveries=1)
+    with_client(scenario)
+
+
+@pytest.mark.parametrize("max_deliveries", [1, 2, 3, 6])
+def test_message_that_kills_its_process__takes_no_other_to_the_dead_letters(
+    max_deliveries: int,
+) -> None:
+    async def scenario(client: Client, queue: Queue) -> None:
+        await queue.send_many(range(12))
+        done: dict[int, int] = {}
+        for _ in range(max_deliveries + 1):
+            messages = queue.consume(idle=0)
+            while (message := await anext(messages, None)) and message.body != 2:
+                done[message.body] = message.tries
+            await counts(queue, acked=len(done))
+            # As when the process dies: all its leases end.
+            await queue.extend(*messages._work._leases._held.values(), visibility=0.001)
+            await counts(queue, leased=0)
+        assert [letter.body async for letter in queue.dead_letters()] == [2]
+        assert sorted(done) == [0, 1, *range(3, 12)]
+        assert max(done.values()) <= consumer.ALONE_FROM_TRY
+
+    with_client(scenario, max_deliveries=max_deliveries)
+
+
+def test_after_a_message_that_came_alone__others_wait_here_again() -> None:
+    async def scenario(client: Client, queue: Queue) -> None:
+        await queue.send_many(range(10))
+        await queue.nack(*await queue.receive())
+        async with queue.consume() as messages:
+            for leased in (1, 1, 8):
+                await anext(messages)
+                await counts(queue, leased=leased)
+
+    with_client(scenario, max_deliveries=2)
+
+
+def test_loop_left_and_its_consumer_kept__what_it_had_goes_back() -> None:
+    async def scenario(client: Client, queue: Queue) -> None:
+        await queue.send_many([1, 2, 3])
+        messages = queue.consume()
+        async for _ in messages:
+            break
+        assert await tries(queue, 3) == {1: 2, 2: 1, 3: 1}
+
+    with_client(scenario)
 
 
 @pytest.mark.parametrize("how", ["raise", "break", "cancel"])
@@ -365,9 +411,17 @@ def test_blocking_loop__the_same_without_an_event_loop() -> None:
                 with ThreadPoolExecutor() as threads, pytest.raises(Invalid, match="one loop"):
                     threads.submit(list, messages).result()
             assert queue.stats()["acked"] == 5
+            other = client.queue("others")
+            other.create()
+            other.send_many([1, 2])
+            messages = other.consume()
+            for _ in messages:
+                break
+            assert other.receive(wait=NEVER_S)
+            assert other.name == "others"
             queue.send("bad")
             with pytest.raises(KeyError), queue.consume() as messages:
-                raise KeyError(next(messages).body)
+                raise KeyError(next(iter(messages)).body)
 
     async def scenario(setting: Setting) -> None:
         await asyncio.to_thread(work, setting.urls)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import functools
 import threading
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -103,6 +104,78 @@ def test_task_that_fails__tried_again_and_in_the_end_a_dead_letter_with_its_reas
             "exits": "SystemExit: 3",
             "slow": "it took longer than its timeout of 0.01 s",
         }
+
+    with_worker(scenario)
+
+
+def decorated(function: Callable[[], Any]) -> Callable[[], Any]:
+    return functools.wraps(function)(lambda: function())
+
+
+def test_function_that_returns_its_work__it_is_done_or_the_try_fails() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        ran = []
+
+        @worker.task("wrapped")
+        @decorated
+        async def wrapped() -> None:
+            ran.append(worker.message.tries)
+
+        @worker.task("yields", retries=0)
+        def yields() -> Any:
+            yield
+
+        @worker.task("streams", retries=0)
+        async def streams() -> Any:
+            yield
+
+        for task in (wrapped, yields, streams):
+            await task.send()
+        working = asyncio.create_task(worker.run())
+        await counts(queue, acked=1, dead=2)
+        worker.stop()
+        await working
+        assert ran == [1]
+        assert all("leave `yield` out" in reason for reason in (await letters(queue)).values())
+
+    with_worker(scenario)
+
+
+def test_blocking_task_that_hides_async_def__its_try_fails() -> None:
+    async def hidden() -> None:
+        raise AssertionError("on the client's own thread")
+
+    task = sync.Worker().task("hidden")(decorated(hidden))
+    with pytest.raises(TypeError, match="`async def` under its decorator"):
+        asyncio.run(task.finish(task()))
+
+
+class Mute(Exception):
+    def __str__(self) -> str:
+        raise AttributeError
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [
+        (OSError("no file \udcff"), "OSError: no file \\udcff"),
+        (OSError("é" * 5_000), "OSError: " + "é" * 1_015),
+        (Mute(), "Mute"),
+    ],
+    ids=["not UTF-8", "long", "without a text"],
+)
+def test_exception_with_an_odd_text__is_the_reason_all_the_same(error, reason) -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        @worker.task("odd", retries=1, pause=0)
+        async def odd() -> None:
+            raise error
+
+        await odd.send()
+        working = asyncio.create_task(worker.run())
+        await counts(queue, nacked=1, dead=1)
+        worker.stop()
+        await working
+        assert await letters(queue) == {"odd": reason}
 
     with_worker(scenario)
 
