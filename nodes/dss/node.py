@@ -309,6 +309,7 @@ class Node:
             snapshot_every_entries=config.snapshot_every_entries,
             split_vote=split_vote,
             feature_level=config.feature_level_max,
+            calls_gather=config.role == "queue",
         )
         self._host = host
         self._seeding = Seeding(host, seed, self._fail) if seed is not None else None

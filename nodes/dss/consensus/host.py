@@ -57,6 +57,8 @@ class Host(GroupViews):
         stop_node: called with a reason when the node must end: an fsync error, or a state that
             cannot be (AssertionError): going on could break what was promised.
         split_vote: TEST_MODE only.
+        calls_gather: the first `call` for a cycle makes it wait GATHER_TURNS, for what belongs
+            with it and takes some turns of the loop to be proposed.
     """
 
     def __init__(
@@ -73,6 +75,7 @@ class Host(GroupViews):
         snapshot_every_entries: int = limits.SNAPSHOT_EVERY_ENTRIES,
         split_vote: SplitVote | None = None,
         feature_level: int = FEATURE_LEVEL,
+        calls_gather: bool = False,
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.node_id = node_id
@@ -87,6 +90,11 @@ class Host(GroupViews):
         """Stopped because a group is at a level that this node does not support."""
         self._wal = wal
         self._scheduled = False
+        self._turns = 0
+        """Of the loop, until the cycle that is scheduled."""
+        self.calls_gather = calls_gather
+        self._called = False
+        """Since the last cycle."""
         self._syncing = False
         self._stopped = False
         self._timer: asyncio.TimerHandle | None = None
@@ -141,8 +149,9 @@ class Host(GroupViews):
         if not self._scheduled and not self._syncing and not self._stopped:
             self._scheduled = True
             # Many clients were just answered: let the loop read what they ask next.
-            turns = GATHER_TURNS if self.engine.applier.proposals_answered >= GATHER_FROM else 0
-            self.loop.call_soon(self._gather, turns)
+            if self.engine.applier.proposals_answered >= GATHER_FROM:
+                self._turns = GATHER_TURNS
+            self.loop.call_soon(self._gather)
 
     def soon(self, step: Callable[[], None]) -> None:
         self.loop.call_soon(self._run_step, step)
@@ -188,14 +197,15 @@ class Host(GroupViews):
 
     # --- cycles and time ----------------------------------------------------------------
 
-    def _gather(self, turns: int) -> None:
-        if turns:
-            self.loop.call_soon(self._gather, turns - 1)
+    def _gather(self) -> None:
+        if self._turns:
+            self._turns -= 1
+            self.loop.call_soon(self._gather)
         else:
             self._cycle()
 
     def _cycle(self) -> None:
-        self._scheduled = False
+        self._scheduled = self._called = False
         if self._stopped or self._syncing:
             return
         try:
@@ -384,6 +394,8 @@ class Host(GroupViews):
     def call(self, group: int, command: msgspec.Struct) -> Awaitable[tuple[int, Any]]:
         if group not in self.engine.groups:
             raise self.no_quorum(group)
+        if self.calls_gather and not self._called:
+            self._called, self._turns = True, GATHER_TURNS
         rid, future = self._calls.open()
         item = self.machine(group).codec.encode_item(rid, command)
         self.submit(group, (rid,), item, (command,), self._calls)

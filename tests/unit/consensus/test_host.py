@@ -27,6 +27,25 @@ def test_propose_through_a_follower__answered_and_applied_everywhere():
     run(scenario)
 
 
+@pytest.mark.parametrize(
+    ("gather", "turns", "entries"), [(False, 2, 2), (True, 2, 1), (True, 9, 2)]
+)
+def test_calls_some_turns_apart__one_entry_where_they_gather(gather, turns, entries):
+    async def scenario(world):
+        host = world.leader.host
+        await host.call(GROUP, Add(1))
+        host.calls_gather = gather
+        raft = host.engine.groups[GROUP].raft
+        before = raft.last_index
+        first = host.call(GROUP, Add(2))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        await asyncio.gather(first, host.call(GROUP, Add(3)))
+        assert raft.last_index - before == entries
+
+    run(scenario)
+
+
 def test_leader_stops__hands_over_and_everything_is_answered_once():
     async def scenario(world):
         sink, old = Sink(), world.leader
