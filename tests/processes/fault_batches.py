@@ -1,9 +1,11 @@
 """Batches of mere bodies under faults: none is lost, changed, or delivered after its ack."""
 
+import asyncio
 import contextlib
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import count, islice
 
 from dss.client import DssError, sync
@@ -37,7 +39,17 @@ class Batches:
             for one in self._queue.send_many(islice(numbers, 40), check=False):
                 if one.ok:
                     self._sent[one.id] = one.item
-            self._take(36)
+            self._client.run(partial(self._send_by_tasks, list(islice(numbers, 10))))
+            self._take(46)
+
+    async def _send_by_tasks(self, bodies, client):
+        """The SDK makes a batch of them."""
+
+        async def send(body):
+            with contextlib.suppress(DssError):
+                self._sent[await client.queue(self._queue.name).send(body)] = body
+
+        await asyncio.gather(*map(send, bodies))
 
     def _take(self, wanted):
         sure_s = time.monotonic() + LEASE_S  # later a repeated ack is answered well in any case

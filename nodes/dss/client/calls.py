@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from dss.base.errors import Indeterminate, Invalid, Unavailable
 from dss.client.affinity import Affinity
+from dss.client.bundles import Bundles
 from dss.client.clock import clock_s
 from dss.client.errors import REPEATABLE, error_of
 from dss.client.http_shapes import JSON, Parts
@@ -49,6 +50,7 @@ class Calls:
         self._role = role
         self._operations = operations
         self._stream = stream
+        self._bundles = Bundles(stream)
         self._requests = requests
         self._affinity = affinity
         self._http_until_s = 0.0
@@ -88,7 +90,9 @@ class Calls:
         to go over HTTP. Raises Closed as `call`.
         """
         self._affinity.check()
-        return None if self._http_until_s else self._stream.request(op, args)
+        if self._http_until_s:
+            return None
+        return self._bundles.send(args) if op == "send" else self._stream.request(op, args)
 
     async def carry_out(
         self,

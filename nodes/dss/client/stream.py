@@ -114,11 +114,18 @@ class Stream:
         self.endpoint: str | None = None
         """Where it is connected, if it is."""
 
-    def request(self, op: str, args: Any) -> asyncio.Future[Answer]:
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """Its own, while it is connected."""
+        return None if self._end is None else self._end.loop
+
+    def request(
+        self, op: str, args: Any, future: asyncio.Future[Answer] | None = None
+    ) -> asyncio.Future[Answer]:
         """Send one request; the future gives `(status, body)`, statuses from 400 on included.
 
         The future fails with Unavailable (never sent: no node could be reached) or Indeterminate
-        (sent, and the connection broke).
+        (sent, and the connection broke). It is a new one unless the caller has one already.
 
         Raises:
             Closed: the client is.
@@ -137,7 +144,8 @@ class Stream:
             raise TooLarge(f"{op}: the request is larger than {limit} bytes", limit=limit)
         end = self._end
         loop = asyncio.get_running_loop() if end is None else end.loop  # asking is a system call
-        future: asyncio.Future[Answer] = loop.create_future()
+        if future is None:
+            future = loop.create_future()
         if self._alone:
             self._alone = False
             if end is not None and end.is_open:
