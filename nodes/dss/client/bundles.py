@@ -28,7 +28,7 @@ _Send = tuple[dict[str, Any], "asyncio.Future[Answer]"]
 
 
 class Bundles:
-    """The sends of one stream. They leave in the order in which they came."""
+    """The sends of one stream. They leave in their order; those of a refused bundle once more."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -44,23 +44,26 @@ class Bundles:
         queue, size = args["queue"], len(args[field])
         loop = self._stream.loop
         if loop is None or len(args) > 2 or size > BYTES_MAX:
-            self._leave()
+            self.leave()
             return self._stream.request("send", args)
         if (
             (queue, field) != (self._queue, self._field)
             or self._bytes + size > BYTES_MAX
             or len(self._sends) == BATCH_ITEMS_MAX
         ):
-            self._leave()
+            self.leave()
             self._queue, self._field = queue, field
         if not self._sends:
-            loop.call_soon(self._leave)
+            loop.call_soon(self.leave)
         future: asyncio.Future[Answer] = loop.create_future()
         self._sends.append((args, future))
         self._bytes += size
         return future
 
-    def _leave(self) -> None:
+    def leave(self) -> None:
+        """Those that have gathered; call it before another request could pass them."""
+        if not self._sends:
+            return
         sends = [send for send in self._sends if not send[1].done()]
         self._sends, self._bytes = [], 0
         if len(sends) < RUN_MESSAGES_MIN or clock_s() < self._paused_until_s:

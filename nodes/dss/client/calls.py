@@ -104,6 +104,7 @@ class Calls:
         first: asyncio.Future[Answer] | None = None,
     ) -> Answer:
         """`call`, for who has asked already whether this is the client's event loop."""
+        self._bundles.leave()
         operation = self._operations[op]
         began_s = clock_s() if operation.again else 0.0
         waits_s = began_s + args.get("wait_ms", 0) / 1_000

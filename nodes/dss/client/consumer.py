@@ -149,9 +149,9 @@ class _Work:
         """Was in hand when its loop was left."""
         self._done: list[Message] = []
         """For the next acknowledgement."""
-        self._acks: set[asyncio.Task[None]] = set()
+        self._settling: set[asyncio.Task[None]] = set()
         self._unanswered = 0
-        """Messages in them."""
+        """Messages in the acknowledgements among them."""
         self._turned_s = 0.0
         """When the event loop last had a turn between two messages."""
         self._alone_from = 0
@@ -184,7 +184,7 @@ class _Work:
         done, self._in_hand = self._in_hand, None
         if done is not None:
             if not self._done:
-                self._begin_ack(self._loop)
+                self._begin_ack()
             self._done.append(done)
             # One that comes again may be what killed its last process.
             if self._waiting and (
@@ -204,7 +204,7 @@ class _Work:
                 self._in_hand = message
                 return message
 
-    def _begin_ack(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _begin_ack(self) -> None:
         """One request for all that is done by the event loop's next turn. Its answer is waited for
         beside the next messages."""
 
@@ -216,9 +216,15 @@ class _Work:
             finally:
                 self._unanswered -= len(done)
 
-        task = loop.create_task(acknowledge())
-        self._acks.add(task)
-        task.add_done_callback(self._acks.discard)
+        self._beside(acknowledge())
+
+    def _beside(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """What settles messages, and the end waits for."""
+        assert self._loop is not None
+        task = self._loop.create_task(work)
+        self._settling.add(task)
+        task.add_done_callback(self._settling.discard)
+        return task
 
     async def _let_acks_leave(self) -> None:
         """Before the next body can block the event loop for long: only what was done within TURN_S
@@ -233,18 +239,22 @@ class _Work:
             await self._begin()
         if self._done:
             await asyncio.sleep(0)
-        if self._idle is not None and self._acks:
+        if self._idle is not None and self._settling:
             # It may end now, and the next message of a key comes only after them.
-            await asyncio.wait(self._acks, timeout=END_S)
+            await asyncio.wait(self._settling, timeout=END_S)
         while self._unanswered > self._prefetch:
-            await asyncio.wait(self._acks, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(self._settling, return_when=asyncio.FIRST_COMPLETED)
         messages = await self._leases.receive(self._wanted, self._idle)
+        kept = len(messages)
         self._wanted = self._prefetch
-        if messages and max(map(_TRIES, messages)) >= self._alone_from:
+        if max(map(_TRIES, messages), default=1) >= self._alone_from:
             self._wanted = 1
-            await self._leases.release(*messages[1:])
-            del messages[1:]
-        self._waiting.extend(messages)
+            if messages and messages[0].token is not None:  # else a release would be a try
+                kept = next(at for at, one in enumerate(messages) if one.tries >= self._alone_from)
+                kept = max(1, kept)
+        self._waiting.extend(messages[:kept])
+        if kept < len(messages):
+            await asyncio.shield(self._beside(self._leases.release(*messages[kept:])))
         self._turned_s = clock_s()
 
     async def _begin(self) -> None:
@@ -254,6 +264,7 @@ class _Work:
         ask = self._queue.settings
         settings = await (patiently(self._queue, ask) if self._idle is None else ask())
         self._alone_from = min(ALONE_FROM_TRY, settings["max_deliveries"])
+        self._wanted = 1 if self._alone_from == 1 else self._prefetch
 
     def leave(self) -> None:
         """A loop ends, or another one begins: what is in hand was not done."""
@@ -281,7 +292,7 @@ class _Work:
             raise
 
     async def _settle(self, reason: str) -> None:
-        settling = {asyncio.create_task(self._fail(reason)), *self._acks}
+        settling = {asyncio.create_task(self._fail(reason)), *self._settling}
         _, unsettled = await asyncio.wait(settling, timeout=END_S)
         for task in unsettled:  # no node answers: others get these when their leases are over
             task.cancel()

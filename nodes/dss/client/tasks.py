@@ -98,7 +98,7 @@ class TaskBase(Generic[P, R]):
             )
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise TypeError(
-                f"task {self.name!r} is a generator, so its code has not run: leave `yield` out"
+                f"task {self.name!r} has returned a generator, which nobody runs: leave `yield` out"
             )
 
     def body(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:

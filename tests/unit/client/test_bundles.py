@@ -50,16 +50,17 @@ def test_ten_tasks__one_request_and_each_has_its_id(answer, bodies, field) -> No
 
 def test_others_in_between__all_leave_in_their_order() -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
-        node.answers = [BRIEF, *ALONE[:4]]
+        node.answers = [BRIEF, *ALONE[:4], BRIEF]
         other = Queue(queue._calls, "other")
         last = [queue.send(b"a", key="k"), queue.send(b"b"), queue.send(1), other.send(2)]
-        await asyncio.gather(*map(queue.send, TEN), *last)
+        await asyncio.gather(*map(queue.send, TEN), *last, queue.send_many(TEN))
         assert [args for _, args in node.asked] == [
             {"queue": "q", "bodies_bytes": TEN},
             {"queue": "q", "body_bytes": b"a", "key": "k"},
             {"queue": "q", "body_bytes": b"b"},
             {"queue": "q", "body_json": b"1"},
             {"queue": "other", "body_json": b"2"},
+            {"queue": "q", "bodies_bytes": TEN},
         ]
 
     connected(scenario)

@@ -96,3 +96,25 @@ def test_mere_bodies_whose_repeat_meets_an_older_node__are_sent_as_messages() ->
         assert [one.id for one in await Queue(calls, "q").send_many([7], check=False)] == ["1-1"]
 
     run(scenario)
+
+
+@pytest.mark.parametrize(("max_deliveries", "tries", "wanted"), [(1, [1], 1), (2, [2, 2], 32)])
+def test_loop_with_last_tries__releases_none_for_that_would_bury_them(
+    max_deliveries: int, tries: list[int], wanted: int
+) -> None:
+    async def scenario(node: FakeNode, calls: Calls) -> None:
+        messages = [
+            {"id": f"1-{at}", "receipt": f"1-{at}-{each}", "deliveries": each}
+            for at, each in enumerate(tries)
+        ]
+        node.answers = [
+            (200, OLD | {"max_deliveries": max_deliveries}),
+            (200, {"messages": messages}),
+            *[(200, {"done": 1})] * 2,
+        ]
+        async with Queue(calls, "q").consume(idle=0) as consumer:
+            await anext(consumer)
+            assert [op for op, _ in node.asked] == ["queue.get", "receive"]
+            assert node.asked[1][1]["max"] == wanted
+
+    run(scenario)

@@ -150,6 +150,42 @@ def test_after_a_message_that_came_alone__others_wait_here_again() -> None:
     with_client(scenario, max_deliveries=2)
 
 
+def test_last_try_among_others__those_before_it_stay_and_it_comes_alone() -> None:
+    async def scenario(client: Client, queue: Queue) -> None:
+        await queue.send_many(range(10))
+        *before, sixth = await queue.receive(6)
+        await queue.release(*before)
+        await queue.nack(sixth)
+        assert [message.body async for message in queue.consume(idle=0)] == list(range(10))
+        await counts(queue, acked=10, released=5 + 5)
+
+    with_client(scenario, max_deliveries=2)
+
+
+def test_cancelled_while_others_go_back__nothing_stays_leased(monkeypatch) -> None:
+    release = Queue.release
+
+    async def slowly(queue: Queue, *messages: Any, **more: Any) -> Any:
+        releasing.set()
+        await asyncio.sleep(0.05)
+        return await release(queue, *messages, **more)
+
+    async def scenario(client: Client, queue: Queue) -> None:
+        await queue.send_many(range(5))
+        await queue.nack(*await queue.receive(5))
+        async with queue.consume() as messages:
+            asking = asyncio.ensure_future(anext(messages))
+            await releasing.wait()
+            asking.cancel()
+            await asyncio.wait([asking])
+        stats = await queue.stats()
+        assert (stats["leased"], stats["ready"]) == (0, 5)
+
+    releasing = asyncio.Event()
+    monkeypatch.setattr(Queue, "release", slowly)
+    with_client(scenario, max_deliveries=2)
+
+
 def test_loop_left_and_its_consumer_kept__what_it_had_goes_back() -> None:
     async def scenario(client: Client, queue: Queue) -> None:
         await queue.send_many([1, 2, 3])
