@@ -17,7 +17,7 @@ import sys
 import time
 import traceback
 from array import array
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Protocol
@@ -133,25 +133,30 @@ class Producer:
         self._pipe = pipe
         self._took_us = array("I")
         self._count = 0
+        self._queue = ""
+        self._waiting: Counter[str] = Counter()
+        """Sent and not acknowledged, by queue."""
         self._came: Callable[[int], None] = lambda count: None
         os.set_blocking(pipe, False)
         asyncio.get_running_loop().add_reader(pipe, self._read)
 
     async def fill(self, queue: str, count: int) -> None:
-        left = count
+        """Before each round, until `count` messages wait."""
+        self._queue = queue
 
         async def send() -> None:
-            nonlocal left
-            while left > 0:
-                left -= FILL_BATCH
+            while self._waiting[queue] < count:
+                self._waiting[queue] += FILL_BATCH
                 await self._client.send_batch(queue, [new_body() for _ in range(FILL_BATCH)])
 
         await asyncio.gather(*(send() for _ in range(FILL_AT_ONCE)))
 
     async def produce(self, seconds: float, **load: Any) -> dict[str, Any]:
-        """The round, and how many messages there were with those before and after it."""
+        """The round, how many messages there were with those before and after it, and how many
+        wait now."""
         figures = await self._measure(Load(**load), seconds)
-        return {"round": asdict(figures), "messages": self._count}
+        waiting = self._waiting[self._queue]
+        return {"round": asdict(figures), "messages": self._count, "waiting": waiting}
 
     async def _measure(self, load: Load, seconds: float) -> Round:
         slots = load.in_flight // load.batch
@@ -181,6 +186,7 @@ class Producer:
                     await waiting[-1]
                 if time.perf_counter() > until:
                     return
+                self._waiting[load.queue] += load.batch
                 if load.batch == 1:
                     await self._client.send(load.queue, new_body())
                 else:
@@ -212,6 +218,7 @@ class Producer:
         self._took_us.frombytes(data)
         count = len(data) // self._took_us.itemsize
         self._count += count
+        self._waiting[self._queue] -= count
         self._came(count)
 
 

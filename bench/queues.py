@@ -86,12 +86,14 @@ async def run(
                 system = await _start(peer, folder, stack)
                 if system is not None:
                     found.append(system)
-            await _prepare(found, some)
+            for system in found:
+                for load, _ in some.values():
+                    await system.servers.create(load.queue)
             for number in range(arguments.rounds):
-                for key, (load, _) in some.items():
+                for key, (load, backlog) in some.items():
                     for system in found if number % 2 else reversed(found):
                         with console.status(f"round {number + 1}: {key}, {system.title}"):
-                            await system.measure(key, load, arguments.seconds)
+                            await system.measure(key, load, backlog, arguments.seconds)
     finally:  # what was measured before a failure is worth keeping
         shutil.rmtree(folder, ignore_errors=True)
         workloads = [
@@ -101,6 +103,9 @@ async def run(
         goals.show(console, workloads, judged)
         cpu_us = {key: us for system in found for key, us in system.cpu_us().items()}
         console.print(f"CPU of servers and clients, µs a message: {cpu_us}", highlight=False)
+        least = {key: count for system in found for key, count in system.least_waiting.items()}
+        if least:
+            console.print(f"left of the backlog after a round, at least: {least}", highlight=False)
         settings = {
             "seconds": arguments.seconds, "rounds": arguments.rounds,
             "backlog": arguments.backlog, "load_before": load_before,
@@ -143,19 +148,24 @@ class System:
     producer: End
     consumer: End
     workloads: dict[str, Workload] = field(default_factory=dict)
+    least_waiting: dict[str, int] = field(default_factory=dict)
+    """Of a backlog, at the end of a round: a consumer may be quicker than its producer."""
     _cpu_us: dict[str, list[float]] = field(default_factory=dict)
 
-    async def measure(self, key: str, load: Load, seconds: float) -> None:
+    async def measure(self, key: str, load: Load, backlog: int, seconds: float) -> None:
         own = f"{self.name}-{key}"
         if key not in self.workloads:
             self.workloads[key] = Workload(own, f"{self.title}: {key}", "", load.in_flight, _never)
         order = asdict(load)
+        await self.producer.ask("fill", queue=load.queue, count=backlog)
         await self.consumer.ask("consume", **order)
         before_s = self._cpu_s()
         found = await self.producer.ask("produce", seconds=seconds, **order)
         used_s = self._cpu_s() - before_s
         await self.consumer.ask("rest")
         self.workloads[key].rounds.append(Round(**found["round"]))
+        if backlog:
+            self.least_waiting[own] = min(found["waiting"], self.least_waiting.get(own, backlog))
         self._cpu_us.setdefault(own, []).append(1_000_000 * used_s / found["messages"])
 
     def cpu_us(self) -> dict[str, int]:
@@ -211,16 +221,6 @@ async def _end(
     stack.push_async_callback(end.stop)
     await end.answer()
     return end
-
-
-async def _prepare(systems: list[System], some: dict[str, tuple[Load, int]]) -> None:
-    """Queues, and what waits in them."""
-    for system in systems:
-        for load, backlog in some.values():
-            await system.servers.create(load.queue)
-            if backlog:
-                with console.status(f"{system.title}: {backlog} messages to wait"):
-                    await system.producer.ask("fill", queue=load.queue, count=backlog)
 
 
 async def _never(worker: int, n: int) -> int:
