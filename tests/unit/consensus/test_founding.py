@@ -53,7 +53,9 @@ def test_restart_of_all__the_same_groups_without_the_founder(tmp_path):
         await until(lambda: all(map(serves, cluster[1:])))
         assert cluster[1].members() == members
         assert (await cluster[2].host.call(LOCK_GROUP, Add(8)))[0] == 200
-        assert cluster[1].host.machine(LOCK_GROUP).idents[0] == 7
+        machine = cluster[1].host.machine(LOCK_GROUP)
+        await until(lambda: 8 in machine.idents)  # a follower hears of the commit later
+        assert machine.idents == [7, 8]
 
     run(tmp_path, scenario)
 
