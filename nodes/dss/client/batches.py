@@ -16,9 +16,9 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.base.brief import sent_ids
 from dss.base.errors import DssError, Indeterminate, Invalid, Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
-from dss.base.numbering import numbered
 from dss.client.calls import PAUSE_S, PAUSE_S_MAX, RETRY_S
 from dss.client.clock import clock_s
 from dss.client.errors import REPEATABLE, error_of
@@ -117,8 +117,7 @@ def _all_done(items: Sequence[Any], body: dict[str, Any]) -> list[Result]:
     """Of a brief answer."""
     if "first" not in body:
         return list(map(Result, items))
-    ids = numbered(f"{body['partition']}-", body["first"], len(items)).split(" ")
-    return list(map(Result, items, repeat(None), ids))
+    return list(map(Result, items, repeat(None), sent_ids(body, len(items))))
 
 
 async def _complete(

@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
+from dss.base.brief import sent_ids
 from dss.base.errors import DssError, Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, RUN_MESSAGES_MIN
-from dss.base.numbering import numbered
 from dss.client.clock import clock_s
 from dss.client.stream import Answer, Stream
 
@@ -106,8 +106,7 @@ def _answers(status: int, body: Any, count: int) -> Sequence[Answer]:
     if status >= 400:
         return [(status, body)] * count
     if "first" in body:
-        ids = numbered(f"{body['partition']}-", body["first"], count).split(" ")
-        return [(201, {"id": each}) for each in ids]
+        return [(201, {"id": each}) for each in sent_ids(body, count)]
     return [(201 if one["ok"] else one["status"], one) for one in body["results"]]
 
 
