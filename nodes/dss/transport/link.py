@@ -23,6 +23,8 @@ from dss.transport.handshake import (
     Acceptor,
     Dialer,
     HandshakeRefused,
+    Hello,
+    Welcome,
     reject,
 )
 from dss.transport.ports import Peer
@@ -34,6 +36,12 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.transport")
 
 HANDSHAKE_TIMEOUT_S: Final = 3.0
+CROSSING_TURN_S: Final = 0.01
+CROSSING_TURNS_GREATER: Final = 10
+CROSSING_TURNS_LESSER: Final = 50
+"""For how long a dialer waits for a connection that the other node has begun meanwhile. Turns, not
+seconds: a loop that stood still reads what has come before it gives up. Without a bound, a stranger
+who says a node's name could keep that node's link down."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _frames: msgspec.msgpack.Decoder[list[Message]] = msgspec.msgpack.Decoder(list[Message])
@@ -67,8 +75,8 @@ class Link(asyncio.Protocol):
         self.buffer = bytearray()
         self.node_id = dial_to or ""
         """Whom this is to, or who the other end says it is."""
-        self.greeted_at = 0.0
-        """When the hello was said or heard; 0: not yet."""
+        self.welcomed = False
+        """The welcome was said or heard: only the dialer's proof is missing."""
         self.frames = 0
         self.established: asyncio.Future[None] = links.loop.create_future()
         self.closed: asyncio.Future[None] = links.loop.create_future()
@@ -86,11 +94,7 @@ class Link(asyncio.Protocol):
             HANDSHAKE_TIMEOUT_S, self.close, "handshake timed out"
         )
         if self.dialer:
-            wait_s = self.links.crossing_s(self)
-            if wait_s:
-                self.links.loop.call_later(wait_s, self._greet, self.dialer)
-            else:
-                self._greet(self.dialer)
+            self._write_one(self.dialer.hello())
 
     def connection_lost(self, exc: Exception | None) -> None:
         if exc is not None:
@@ -172,47 +176,25 @@ class Link(asyncio.Protocol):
             self.transport = None
             self.links.loop.call_soon(self.connection_lost, ConnectionError(str(error)))
 
-    def _greet(self, dialer: Dialer) -> None:
-        if self.links.peer(self.node_id) is not None:
-            self.close(f"{self.node_id} has dialed this node meanwhile")
-        elif not self.closed.done():
-            self.greeted_at = self.links.loop.time()
-            self._write_one(dialer.hello())
-
     # --- receiving ---
 
     def _handshake(self, body: bytes) -> None:
         try:
             if self.dialer:
+                if self.welcomed:
+                    raise HandshakeRefused(f"{self.node_id} did not wait for the proof")
                 welcome, proof = self.dialer.welcomed(body)
-                self._write_one(proof)
-                peer = Peer(
-                    welcome.node_id,
-                    welcome.incarnation,
-                    welcome.boot_id,
-                    welcome.feature_level,
-                    welcome.role,
-                    welcome.cache_list,
-                )
+                self.welcomed = True
+                greater = self.links.identity.node_id > self.node_id
+                turns = CROSSING_TURNS_GREATER if greater else CROSSING_TURNS_LESSER
+                self._prove(proof, _peer(welcome), turns)
+                return
+            assert self.acceptor is not None
+            if self.welcomed:
+                self._establish(_peer(self.acceptor.proved(body)))
             else:
-                assert self.acceptor is not None
-                if not self.greeted_at:
-                    answer = self.acceptor.greeted(body)
-                    self.node_id, self.greeted_at = self.acceptor.caller, self.links.loop.time()
-                    if self.node_id < self.links.identity.node_id and self.links.crossing_s(self):
-                        self.close("this node has dialed it already")
-                    else:
-                        self._write_one(answer)
-                    return
-                hello = self.acceptor.proved(body)
-                peer = Peer(
-                    hello.node_id,
-                    hello.incarnation,
-                    hello.boot_id,
-                    max(hello.feature_level, BASE_LEVEL),
-                    hello.role,
-                    hello.cache_list,
-                )
+                self._write_one(self.acceptor.greeted(body))
+                self.node_id, self.welcomed = self.acceptor.caller, True
         except HandshakeRefused as error:
             if self.acceptor is not None:
                 self._write_one(reject(str(error)))
@@ -221,7 +203,25 @@ class Link(asyncio.Protocol):
             if self.transport is not None:
                 self.transport.close()
                 self.transport = None
+
+    def _prove(self, proof: bytes, peer: Peer, turns: int) -> None:
+        """Make this the link, unless the other node's connection becomes it.
+
+        Two would replace each other, and what was sent on the first would be lost. Of two nodes
+        that dial each other, at least one has welcomed the other by the time it is welcomed, and
+        waits. Where both do, the greater one goes on first.
+        """
+        if self.transport is None or self.closed.done():
             return
+        if self.links.peer(self.node_id) is not None:
+            self.close(f"{self.node_id} has dialed this node meanwhile")
+        elif turns and self.links.awaits_proof(self.node_id):
+            self.links.loop.call_later(CROSSING_TURN_S, self._prove, proof, peer, turns - 1)
+        else:
+            self._write_one(proof)
+            self._establish(peer)
+
+    def _establish(self, peer: Peer) -> None:
         self.peer = peer
         if self.deadline:
             self.deadline.cancel()
@@ -237,6 +237,11 @@ class Link(asyncio.Protocol):
             self.close(f"undecodable frame: {error}")
             return
         self.links.received(self, messages)
+
+
+def _peer(said: Hello | Welcome) -> Peer:
+    level = max(said.feature_level, BASE_LEVEL)
+    return Peer(said.node_id, said.incarnation, said.boot_id, level, said.role, said.cache_list)
 
 
 def in_words(error: BaseException) -> str:

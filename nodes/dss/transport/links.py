@@ -39,9 +39,6 @@ REDIAL_MAX_S: Final = 0.4
 requests that it holds meanwhile are refused."""
 KNOCK_AFTER_S: Final = 0.5
 """Peers that know this node's address have dialed it by then."""
-CROSSING_S: Final = 0.5
-"""Where two nodes dial each other at the same moment, the later connection waits so long for the
-earlier one. Longer would let a stranger who says a node's name keep that node's link down."""
 REFUSALS_REMEMBERED_MAX: Final = 64
 """Refused handshakes that are logged once only: peers dial again and again."""
 RaftListener = Callable[[Peer, list[RaftMessage]], None]
@@ -287,18 +284,9 @@ class Links:
 
     # --- from the links ---
 
-    def crossing_s(self, link: Link) -> float:
-        """For how long to wait for the connection that the other end has begun, if it has.
-
-        With two, each node may settle on another one first, and what was sent on it is lost.
-        """
-        begun = [
-            other.greeted_at
-            for other in self.connections
-            if other.node_id == link.node_id and other.peer is None and other.greeted_at
-            and (other.dialer is None) != (link.dialer is None)
-        ]  # fmt: skip
-        return max(0.0, max(begun, default=0.0) + CROSSING_S - self.loop.time())
+    def awaits_proof(self, node_id: str) -> bool:
+        """Whether somebody of that name has dialed this node, and was welcomed."""
+        return any(link.node_id == node_id for link in self._strangers)
 
     def link_made(self, link: Link) -> None:
         assert link.peer is not None

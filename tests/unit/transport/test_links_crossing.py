@@ -1,0 +1,107 @@
+"""Two nodes dial each other at once: in whatever order their bytes arrive, there is one link."""
+
+import asyncio
+from itertools import combinations
+
+import pytest
+from raft_world import make_links, specs, until
+
+from dss.transport import link as link_module
+from dss.transport.link import Link
+
+STEPS = 4
+"""Of one connection: it is made, then hello, welcome and proof arrive."""
+ORDERS = [
+    "".join("b" if step in places else "a" for step in range(2 * STEPS))
+    for places in combinations(range(2 * STEPS), STEPS)
+]
+"""Whose connection takes the next step."""
+
+
+class Wire:
+    """A connection whose bytes arrive when the test says so."""
+
+    def __init__(self, dialer, acceptor):
+        self.near, self.far = Link(dialer, acceptor.identity.node_id), acceptor._stranger()
+        self.due = [self.connect]
+
+    def connect(self):
+        self.far.connection_made(End(self, self.far, self.near))
+        self.near.connection_made(End(self, self.near, self.far))
+
+    def step(self):
+        if self.due:
+            self.due.pop(0)()
+
+
+class End:
+    def __init__(self, wire, here, there):
+        self.wire, self.here, self.there = wire, here, there
+
+    def write(self, data):
+        self.wire.due.append(lambda: self.there.data_received(data))
+
+    def abort(self):
+        asyncio.get_running_loop().call_soon(self.here.connection_lost, None)
+        self.wire.due.append(lambda: self.there.connection_lost(None))
+
+    close = abort
+
+    def get_extra_info(self, name):
+        return None
+
+    def set_write_buffer_limits(self, high):
+        pass
+
+
+def two_nodes():
+    nodes = specs("a", "b")
+    return make_links("a", nodes), make_links("b", nodes)
+
+
+async def deliver(wires, done):
+    while any(wire.due for wire in wires) or not done():
+        for wire in wires:
+            wire.step()
+        await asyncio.sleep(0)
+
+
+@pytest.fixture(autouse=True)
+def _a_turn_of_the_loop_is_a_turn(monkeypatch):
+    monkeypatch.setattr(link_module, "CROSSING_TURN_S", 0)
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_both_dial__one_connection_and_no_link_is_replaced(order):
+    async def scenario():
+        a, b = two_nodes()
+        told = []
+        for links in (a, b):
+            links.on_link(lambda node_id, up, reason: told.append((node_id, up)))
+        wires = {"a": Wire(a, b), "b": Wire(b, a)}
+        for dialer in order:
+            wires[dialer].step()
+        await deliver(
+            wires.values(), lambda: all(w.near.established.done() for w in wires.values())
+        )
+        assert sorted(told) == [("a", True), ("b", True)]
+        assert {a._up["b"], b._up["a"]} in [{wire.near, wire.far} for wire in wires.values()]
+        assert len(a.connections) == len(b.connections) == 1
+
+    asyncio.run(asyncio.wait_for(scenario(), 60))
+
+
+@pytest.mark.parametrize("lesser", [True, False])
+def test_stranger_says_the_peers_name_and_no_more__the_link_is_made_all_the_same(lesser):
+    async def scenario():
+        me, other = two_nodes() if lesser else reversed(two_nodes())
+        name = other.identity.node_id
+        stranger = Wire(make_links(name, specs("a", "b"), secret=b"x" * 32), me)
+        stranger.step()
+        stranger.step()
+        assert me.awaits_proof(name)
+        await deliver([Wire(me, other)], lambda: me.peer(name))
+        await until(lambda: other.peer(me.identity.node_id))
+        assert me.awaits_proof(name), "the link did not wait for the stranger's time-out"
+
+    asyncio.run(asyncio.wait_for(scenario(), 60))
