@@ -26,6 +26,7 @@
 * `stop_signals.py`: SIGTERM and Ctrl-C
 * `dramatiq_broker.py`: the broker of `dss.dramatiq`
 * `batches.py`: requests about many messages, a result for each
+* `queue_calls.py`: requests to queue nodes
 * `bundles.py`: single sends of many tasks as one request
 * `caches.py`: `client.cache`
 * `cache_values.py`: how a value is stored, and what it comes back as

@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from dss.base.errors import Indeterminate, Invalid, Unavailable
 from dss.client.affinity import Affinity
-from dss.client.bundles import Bundles
 from dss.client.clock import clock_s
 from dss.client.errors import REPEATABLE, error_of
 from dss.client.http_shapes import JSON, Parts
@@ -50,7 +49,6 @@ class Calls:
         self._role = role
         self._operations = operations
         self._stream = stream
-        self._bundles = Bundles(stream)
         self._requests = requests
         self._affinity = affinity
         self._http_until_s = 0.0
@@ -90,9 +88,7 @@ class Calls:
         to go over HTTP. Raises Closed as `call`.
         """
         self._affinity.check()
-        if self._http_until_s:
-            return None
-        return self._bundles.send(args) if op == "send" else self._stream.request(op, args)
+        return None if self._http_until_s else self._stream.request(op, args)
 
     async def carry_out(
         self,
@@ -104,7 +100,6 @@ class Calls:
         first: asyncio.Future[Answer] | None = None,
     ) -> Answer:
         """`call`, for who has asked already whether this is the client's event loop."""
-        self._bundles.leave()
         operation = self._operations[op]
         began_s = clock_s() if operation.again else 0.0
         waits_s = began_s + args.get("wait_ms", 0) / 1_000

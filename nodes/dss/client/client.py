@@ -40,7 +40,8 @@ from dss.client.lock_wait import LockRequest
 from dss.client.locks import Locks
 from dss.client.near_cache import NearCache, size_of
 from dss.client.nodes import Nodes, endpoints_of
-from dss.client.operations import CACHE, QUEUE, Operation
+from dss.client.operations import CACHE
+from dss.client.queue_calls import QueueCalls
 from dss.client.queues import Queue
 from dss.client.requests import Requests
 from dss.client.sessions import Session
@@ -59,7 +60,9 @@ class Client:
             print(held.token)
     """
 
-    def __init__(self, locks: Locks, queues: Calls, cache: Cache, stack: AsyncExitStack) -> None:
+    def __init__(
+        self, locks: Locks, queues: QueueCalls, cache: Cache, stack: AsyncExitStack
+    ) -> None:
         self._locks = locks
         self._stack = stack
         self._queues = queues
@@ -268,21 +271,15 @@ class Connection:
             calls, events = LockCalls(stream, requests, affinity), partial(LockEvents, http, nodes)
             locks = Locks(calls, events, affinity, self._name)
 
-            def others(
-                role: str, path: str, operations: Mapping[str, Operation], together: int = 0
-            ) -> Calls:
-                stream = Stream(
-                    partial(nodes.newest, role),
-                    http=http,
-                    path=path,
-                    role=role,
-                    message_requests=together,
-                    brief=operations is QUEUE,
+            def stream_of(role: str, path: str, **options: Any) -> Stream:
+                return Stream(
+                    partial(nodes.newest, role), http=http, path=path, role=role, **options
                 )
-                return Calls(role, operations, stream, requests, affinity)
 
-            queues = others("queue", "/v1/queues:stream", QUEUE)
-            caches = others("cache", "/v1/cache:stream", CACHE, TOGETHER)
+            to_queues = stream_of("queue", "/v1/queues:stream", brief=True)
+            to_caches = stream_of("cache", "/v1/cache:stream", message_requests=TOGETHER)
+            queues = QueueCalls(to_queues, requests, affinity)
+            caches = Calls("cache", CACHE, to_caches, requests, affinity)
             near = NearCache(caches, self._near_bytes) if self._near_bytes else None
             kept = AsyncExitStack()
             client = self._client = Client(locks, queues, Cache(caches, self._limits, near), kept)

@@ -16,7 +16,7 @@ from dss.base.errors import DssError, NotFound
 from dss.base.limits import REASON_CHARS_MAX, VISIBILITY_MS_DEFAULT, WAIT_MS_MAX
 from dss.client import older_nodes
 from dss.client.batches import Result, checked, each, one_batch, slices
-from dss.client.calls import PAUSE_S, Calls
+from dss.client.calls import PAUSE_S
 from dss.client.checks import check_seconds, check_wait
 from dss.client.clock import clock_s
 from dss.client.consumer import Consumer
@@ -37,6 +37,7 @@ from dss.client.new_messages import (
     listed,
 )
 from dss.client.older_nodes import OlderNode
+from dss.client.queue_calls import QueueCalls
 from dss.client.stream import Answer
 
 LEASE_S: Final = VISIBILITY_MS_DEFAULT / 1_000
@@ -58,7 +59,7 @@ class Queue:
         await queue.ack(*await queue.receive(10, wait=1))
     """
 
-    def __init__(self, calls: Calls, name: str) -> None:
+    def __init__(self, calls: QueueCalls, name: str) -> None:
         self.name = name
         self._calls = calls
 
@@ -104,7 +105,7 @@ class Queue:
         args["queue"] = self.name
         if more:
             args.update(more)
-        first = self._calls.begin("send", args)
+        first = self._calls.begin_send(args)
         if first is not None:
             try:
                 status, answer = await first

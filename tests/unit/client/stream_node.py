@@ -15,11 +15,10 @@ from aiohttp import WSMsgType, web
 from dss.client.affinity import Affinity
 from dss.client.calls import Calls
 from dss.client.nodes import Nodes
-from dss.client.operations import CACHE, QUEUE
+from dss.client.operations import CACHE
+from dss.client.queue_calls import QueueCalls
 from dss.client.requests import Requests
 from dss.client.stream import Stream
-
-OPERATIONS = {"queue": QUEUE, "cache": CACHE}
 
 
 class FakeNode:
@@ -76,7 +75,8 @@ async def running(node: FakeNode, role: str) -> AsyncIterator[Calls]:
     async with aiohttp.ClientSession() as http:
         nodes = Nodes(http, [f"http://127.0.0.1:{runner.addresses[0][1]}"])
         stream = Stream(partial(nodes.newest, role), http=http, path=path, role=role)
-        calls = Calls(role, OPERATIONS[role], stream, Requests(http, nodes), Affinity("", ""))
+        make = QueueCalls if role == "queue" else partial(Calls, role, CACHE)
+        calls = make(stream, Requests(http, nodes), Affinity("", ""))
         try:
             yield calls
         finally:
