@@ -220,12 +220,17 @@ class Agent:
         """Those of all lines."""
         return self._lines
 
-    def readable(self, key: str, now_ms: int) -> int:
-        """The transaction that a copy came with, if it can be read; else 0."""
+    def peek(self, key: str, now_ms: int) -> Line | None:
+        """As `lookup`, but it is no hit, and does not save the line from eviction."""
         line = self._lines.get(key)
         if line is None or not 0 < line.state <= STABLE_MAX or self._is_dead(line, now_ms):
-            return 0
-        return line.txn
+            return None
+        return line
+
+    def readable(self, key: str, now_ms: int) -> int:
+        """The transaction that a copy came with, if it can be read; else 0."""
+        line = self.peek(key, now_ms)
+        return 0 if line is None else line.txn
 
     def on_tenure(self, until_ms: int, now_ms: int) -> None:
         """Until then no other node serves this node's keys: its copies of them are right."""

@@ -243,9 +243,10 @@ class CacheService(CacheProcess):
 
     def _copies_here(self, prefix: str, after: str) -> dict[str, str]:
         """Key -> content type, of one page. Walks all lines."""
-        keys = self._agent.keys()
+        keys, now_ms = self._agent.keys(), self._clock_ms()
         wanted = (key for key in keys if key > after and key.startswith(prefix))
-        lines = {key: self.lookup(key) for key in heapq.nsmallest(limits.BATCH_ITEMS_MAX, wanted)}
+        page = heapq.nsmallest(limits.BATCH_ITEMS_MAX, wanted)
+        lines = {key: self._agent.peek(key, now_ms) for key in page}
         return {key: line.content_type if line else "" for key, line in lines.items()}
 
     def _home_view(self, key: str) -> HomeView:
