@@ -191,8 +191,8 @@ class Acceptor:
         self._heard = b""
         self._said = b""
         self._hello: Hello | None = None
-        self.caller = ""
-        """Who says hello; nothing is proved yet."""
+        self.caller = ("", "")
+        """Who says hello, as (node_id, boot_id); nothing is proved yet."""
 
     def greeted(self, data: bytes) -> bytes:
         me = self._me
@@ -227,7 +227,7 @@ class Acceptor:
         self._heard = data
         self._said = _with_proof(welcome, proof)
         self._hello = message
-        self.caller = message.node_id
+        self.caller = (message.node_id, message.boot_id)
         return self._said
 
     def proved(self, data: bytes) -> Hello:

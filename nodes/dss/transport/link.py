@@ -37,11 +37,10 @@ log = logging.getLogger("dss.transport")
 
 HANDSHAKE_TIMEOUT_S: Final = 3.0
 CROSSING_TURN_S: Final = 0.01
-CROSSING_TURNS_GREATER: Final = 10
-CROSSING_TURNS_LESSER: Final = 50
-"""For how long a dialer waits for a connection that the other node has begun meanwhile. Turns, not
-seconds: a loop that stood still reads what has come before it gives up. Without a bound, a stranger
-who says a node's name could keep that node's link down."""
+CROSSING_TURNS: Final = 200
+"""For how long the lesser of two nodes that dial each other waits for the greater one's connection.
+Turns, not seconds: a loop that stood still reads what has come before it gives up. Without a bound,
+a stranger who says a node's name could keep that node's link down."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _frames: msgspec.msgpack.Decoder[list[Message]] = msgspec.msgpack.Decoder(list[Message])
@@ -186,15 +185,19 @@ class Link(asyncio.Protocol):
                 welcome, proof = self.dialer.welcomed(body)
                 self.welcomed = True
                 greater = self.links.identity.node_id > self.node_id
-                turns = CROSSING_TURNS_GREATER if greater else CROSSING_TURNS_LESSER
-                self._prove(proof, _peer(welcome), turns)
+                self._prove(proof, _peer(welcome), 0 if greater else CROSSING_TURNS)
                 return
             assert self.acceptor is not None
             if self.welcomed:
                 self._establish(_peer(self.acceptor.proved(body)))
+                return
+            answer = self.acceptor.greeted(body)
+            self.node_id, boot_id = self.acceptor.caller
+            if self.links.has_just_dialed(self.node_id, boot_id):
+                self.close("this node has dialed it already")
             else:
-                self._write_one(self.acceptor.greeted(body))
-                self.node_id, self.welcomed = self.acceptor.caller, True
+                self.welcomed = True
+                self._write_one(answer)
         except HandshakeRefused as error:
             if self.acceptor is not None:
                 self._write_one(reject(str(error)))
@@ -208,8 +211,8 @@ class Link(asyncio.Protocol):
         """Make this the link, unless the other node's connection becomes it.
 
         Two would replace each other, and what was sent on the first would be lost. Of two nodes
-        that dial each other, at least one has welcomed the other by the time it is welcomed, and
-        waits. Where both do, the greater one goes on first.
+        that dial each other, the lesser one decides: it gives no proof while it has welcomed the
+        other, and no welcome when it has given its proof.
         """
         if self.transport is None or self.closed.done():
             return

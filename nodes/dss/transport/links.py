@@ -288,6 +288,13 @@ class Links:
         """Whether somebody of that name has dialed this node, and was welcomed."""
         return any(link.node_id == node_id for link in self._strangers)
 
+    def has_just_dialed(self, node_id: str, boot_id: str) -> bool:
+        """Whether this node's proof may still be on its way to that process."""
+        link = self._up.get(node_id)
+        if link is None or link.peer is None or link.dialer is None:
+            return False
+        return link.peer.boot_id == boot_id and not link.frames
+
     def link_made(self, link: Link) -> None:
         assert link.peer is not None
         self._strangers.pop(link, None)

@@ -47,6 +47,12 @@ class End:
 
     close = abort
 
+    def is_closing(self):
+        return False
+
+    def get_write_buffer_size(self):
+        return 0
+
     def get_extra_info(self, name):
         return None
 
@@ -71,8 +77,9 @@ def _a_turn_of_the_loop_is_a_turn(monkeypatch):
     monkeypatch.setattr(link_module, "CROSSING_TURN_S", 0)
 
 
+@pytest.mark.parametrize("turns", [0, 25], ids=["quick", "slow"])
 @pytest.mark.parametrize("order", ORDERS)
-def test_both_dial__one_connection_and_no_link_is_replaced(order):
+def test_both_dial__one_connection_and_no_link_is_replaced(order, turns):
     async def scenario():
         a, b = two_nodes()
         told = []
@@ -81,11 +88,14 @@ def test_both_dial__one_connection_and_no_link_is_replaced(order):
         wires = {"a": Wire(a, b), "b": Wire(b, a)}
         for dialer in order:
             wires[dialer].step()
+            for _ in range(turns):
+                await asyncio.sleep(0)
         await deliver(
             wires.values(), lambda: all(w.near.established.done() for w in wires.values())
         )
         assert sorted(told) == [("a", True), ("b", True)]
         assert {a._up["b"], b._up["a"]} in [{wire.near, wire.far} for wire in wires.values()]
+        await asyncio.sleep(0)
         assert len(a.connections) == len(b.connections) == 1
 
     asyncio.run(asyncio.wait_for(scenario(), 60))
@@ -103,5 +113,27 @@ def test_stranger_says_the_peers_name_and_no_more__the_link_is_made_all_the_same
         await deliver([Wire(me, other)], lambda: me.peer(name))
         await until(lambda: other.peer(me.identity.node_id))
         assert me.awaits_proof(name), "the link did not wait for the stranger's time-out"
+
+    asyncio.run(asyncio.wait_for(scenario(), 60))
+
+
+@pytest.mark.parametrize("restarted", [True, False])
+def test_peer_has_given_the_link_up_unheard__its_new_one_replaces_it(restarted):
+    """Where it has restarted, or had spoken on the old one: no proof is on its way then."""
+
+    async def scenario():
+        a, b = two_nodes()
+        old = Wire(a, b)
+        await deliver([old], lambda: b.peer("a"))
+        if restarted:
+            b.begin_anew("another boot")
+        else:
+            b.cast("a", "word", b"")
+            await deliver([old], lambda: a.frames_from("b"))
+            old.far.close("broken for a test")
+        await until(lambda: not b.peer("a"))
+        new = Wire(b, a)
+        await deliver([new], new.near.established.done)
+        assert (a._up["b"], b._up["a"]) == (new.far, new.near)
 
     asyncio.run(asyncio.wait_for(scenario(), 60))
