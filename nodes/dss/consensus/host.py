@@ -359,6 +359,11 @@ class Host(GroupViews):
         if not self._stopped:
             await self._planned_stop.run()
 
+    def transfer(self, group: int, target: str | None) -> None:
+        """Not to a node that stops."""
+        if not self._planned_stop.is_leaving(target):
+            super().transfer(group, target)
+
     @property
     def stopped(self) -> bool:
         """Nothing is written, sent or answered any more."""

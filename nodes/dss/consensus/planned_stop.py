@@ -42,32 +42,37 @@ class PlannedStop:
         host = self._host
         for node_id in self._links.known:
             self._links.cast(node_id, LEAVING, b"")
-        led = await self._pass_on()
+        led: dict[int, int] = {}
+        until_ms = host.now_ms() + host.settings.election_max_ms
+        while host.now_ms() < until_ms and not host.stopped and self._leading():
+            self._pass_on(led)
+            await asyncio.sleep(LOOK_S)
         busy_ms = host.now_ms()
         until_ms = busy_ms + DRAIN_MS
         while host.now_ms() < until_ms and not host.stopped:
-            if self._owes():
+            if self._pass_on(led) or self._owes():
                 busy_ms = host.now_ms()
             elif not any(map(self._heirs, led)) or host.now_ms() - busy_ms >= DRAIN_QUIET_MS:
                 break
             await asyncio.sleep(LOOK_S)
 
-    async def _pass_on(self) -> list[int]:
-        """Hand over what this node leads, or comes to lead meanwhile; the groups."""
-        host = self._host
-        asked: dict[int, None] = {}
-        deadline_ms = host.now_ms() + host.settings.election_max_ms
-        while host.now_ms() < deadline_ms and not host.stopped:
-            leading = [gid for gid in host.engine.groups if host.is_leader(gid)]
-            leading = [gid for gid in leading if self._heirs(gid)]
-            if not leading:
-                break
-            for gid in leading:
-                if gid not in asked:
-                    asked[gid] = None
-                    self._host.engine.event(gid, fx.Transfer(self._target(gid)))
-            await asyncio.sleep(LOOK_S)
-        return list(asked)
+    def is_leaving(self, node_id: str | None) -> bool:
+        """Whether that node has said that it goes."""
+        return node_id in self._leaving
+
+    def _leading(self) -> list[int]:
+        """The groups that this node leads, and another one could."""
+        return [gid for gid in self._host.engine.groups
+                if self._host.is_leader(gid) and self._heirs(gid)]  # fmt: skip
+
+    def _pass_on(self, led: dict[int, int]) -> bool:
+        """Hand each over once in a term, which is noted in `led`; whether there was one."""
+        engine = self._host.engine
+        new = [gid for gid in self._leading() if led.get(gid) != engine.groups[gid].raft.term]
+        for gid in new:
+            led[gid] = engine.groups[gid].raft.term
+            engine.event(gid, fx.Transfer(self._target(gid)))
+        return bool(new)
 
     def _voters(self, gid: int) -> list[str]:
         return list(self._host.engine.groups[gid].raft.membership.voters)

@@ -6,6 +6,7 @@ import pytest
 from raft_world import GROUP, Process, Sink, run, specs, until
 
 from dss.consensus import planned_stop
+from dss.core.raft import effects as fx
 from dss.core.raft.messages import Configuration, Member
 
 
@@ -18,6 +19,13 @@ def for_ever(monkeypatch):
 
 async def hand_over(member):
     await member.host.hand_over()
+
+
+async def written(member):
+    sink = Sink()
+    member.submit(sink, 1)
+    await until(lambda: sink.statuses)
+    return sink.statuses[1]
 
 
 @pytest.mark.usefixtures("for_ever")
@@ -53,6 +61,45 @@ def test_leader_and_another_go__the_one_that_stays_leads():
         await hand_over(leader)
         await until(lambda: staying.host.is_leader(GROUP))
         assert not going.host.is_leader(GROUP)
+
+    run(scenario)
+
+
+def test_node_that_goes__is_handed_nothing():
+    async def scenario(world):
+        leader = world.leader
+        going, staying = world.followers
+        await hand_over(going)
+        await until(lambda: leader.host._planned_stop.is_leaving(going.name))
+        leader.host.transfer(GROUP, going.name)
+        assert await written(leader) == 200
+        assert leader.host.is_leader(GROUP)
+        leader.host.transfer(GROUP, staying.name)
+        await until(lambda: staying.host.is_leader(GROUP))
+
+    run(scenario)
+
+
+@pytest.mark.usefixtures("for_ever")
+def test_group_comes_back_to_a_node_that_goes__it_is_handed_over_again():
+    """From a node that has not heard yet that it goes, or from one of an older release."""
+
+    async def scenario(world):
+        going = world.leader
+        raft = going.host.engine.groups[GROUP].raft
+
+        def heirs():
+            return [m for m in world.members.values() if m is not going and m.host.is_leader(GROUP)]
+
+        stopping = asyncio.create_task(hand_over(going))
+        await until(heirs)
+        [heir] = heirs()
+        assert await written(heir) == 200
+        term = heir.host.engine.groups[GROUP].raft.term
+        heir.host.engine.event(GROUP, fx.Transfer(going.name))
+        await until(lambda: raft.term > term + 1 and heirs())
+        stopping.cancel()
+        await asyncio.wait([stopping])
 
     run(scenario)
 
