@@ -27,7 +27,7 @@ help:
 	@echo "make faults        the longer faults of real nodes (a short choice is in make test)"
 	@echo "make e2e-compose   the Docker Compose stack, for real"
 	@echo "make e2e-kube      the operator and its clusters on the Kubernetes of your KUBECONFIG"
-	@echo "make e2e-kube-full the same, with the operator killed at every one of its API calls"
+	@echo "make e2e-kube-full the same and the longer ones; the operator killed at every API call"
 	@echo "make clean         remove the cluster's data (.dss) and caches"
 
 # exec: Ctrl-C and SIGTERM reach dss up itself; it takes the terminal's foreground while it runs,

@@ -27,6 +27,8 @@ import pytest
 from e2e_kubectl import ROOT, say, say_loudly
 
 WRITES: Final = frozenset({"create", "update", "patch", "delete", "deletecollection"})
+FULL: Final = bool(os.environ.get("E2E_FULL"))
+full = pytest.mark.skipif(not FULL, reason="in make e2e-kube-full")
 
 
 def need(variable: str, purpose: str) -> str:

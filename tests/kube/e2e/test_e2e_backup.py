@@ -14,13 +14,12 @@ from typing import Any
 import pytest
 from asking import until
 from e2e_dss import Cluster, Ledger, small
-from e2e_faults import need
+from e2e_faults import full, need
 from e2e_kubectl import KubectlFailed, Object, condition, pod_ready, say
 from e2e_operator import NODE_IMAGE
 
 pytestmark = pytest.mark.kube
 
-FULL = pytest.mark.skipif(not os.environ.get("E2E_FULL"), reason="in make e2e-kube-full")
 CLAIM = {"claimName": "backups"}
 KEYS = {"AWS_ACCESS_KEY_ID": "dss-test", "AWS_SECRET_ACCESS_KEY": "dss-test-secret"}
 
@@ -145,7 +144,7 @@ def test_mistyped_claim_corrected__backed_up_and_restored_under_another_name(
     restore(copy, ledger, CLAIM | {"path": made["path"]})
 
 
-@FULL
+@full
 def test_scheduled_backup_restored_and_gone__the_cluster_restarts_and_heals(
     demo: Cluster, ledger: Ledger, copy: Cluster
 ) -> None:
@@ -204,7 +203,7 @@ def bucket(demo: Cluster, ledger: Ledger) -> Object:
     return {"bucket": "dss", "secretName": "keys", "endpoint": endpoint}
 
 
-@FULL
+@full
 def test_bucket__a_wrong_key_is_told_and_a_backup_is_restored_in_another_namespace(
     demo: Cluster, ledger: Ledger, bucket: Object
 ) -> None:

@@ -8,7 +8,7 @@ import pytest
 from asking import until
 from conftest import NAMESPACE
 from e2e_dss import Cluster, manifest
-from e2e_faults import AuditLog
+from e2e_faults import AuditLog, full
 from e2e_kubectl import Kubectl, KubectlFailed, holds, say
 from e2e_operator import TICK_S, USER
 
@@ -132,6 +132,7 @@ def test_another_managers_edits__reported_and_not_fought_over(
     demo.wait_settled()
 
 
+@full
 def test_a_key_that_somebody_adds_again_and_again__reported_and_not_fought_over(
     demo: Cluster, kubectl: Kubectl, audit: AuditLog
 ) -> None:

@@ -1,7 +1,6 @@
 """A cluster's life, under a quota and with clients at work: upgrades, counts, volumes, tokens."""
 
 import contextlib
-import os
 import secrets
 import subprocess
 
@@ -9,14 +8,13 @@ import pytest
 from asking import until
 from e2e_clients import POD, clients, make_pod
 from e2e_dss import ROLES, Cluster, Ledger, small
-from e2e_faults import need
+from e2e_faults import full, need
 from e2e_kubectl import ROOT, condition, say
 from e2e_operator import DEPLOYMENT, NODE_IMAGE, SYSTEM
 
 from dss.topology.spec import REDIS_IMAGE
 
 pytestmark = pytest.mark.kube
-full = pytest.mark.skipif(not os.environ.get("E2E_FULL"), reason="in make e2e-kube-full")
 
 RELEASED = "5fd9fb0"
 

@@ -22,6 +22,7 @@ import pytest
 import yaml
 from asking import until
 from e2e_dss import LABEL, NOWHERE, Cluster, small
+from e2e_faults import FULL
 from e2e_kubectl import ROOT, Kubectl, Object, say
 from e2e_operator import DEPLOYMENT, SYSTEM, Operator
 from test_e2e_reconcile import KINDS, essence
@@ -37,7 +38,7 @@ NAMESPACE = "dss-e2e-kill"
 
 
 def points() -> tuple[int, ...]:
-    return tuple(range(1, POINTS_MAX + 1)) if os.environ.get("E2E_FULL") else SAMPLE
+    return tuple(range(1, POINTS_MAX + 1)) if FULL else SAMPLE
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Fifty DSSClusters at once: what they cost the API server and the operator."""
+"""Many DSSClusters at once: what they cost the API server and the operator."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from collections.abc import Iterator
 import pytest
 from asking import until
 from e2e_dss import NOWHERE, manifest, small
+from e2e_faults import FULL
 from e2e_kubectl import Kubectl, say
 from e2e_operator import TICK_S, Metrics, Operator
 
 pytestmark = pytest.mark.kube
 
 NAMESPACE = "dss-e2e-many"
-COUNT = int(os.environ.get("E2E_MANY", "50"))
+COUNT = int(os.environ.get("E2E_MANY", "50" if FULL else "15"))
 
 
 @pytest.fixture
@@ -36,7 +37,7 @@ def spent(before: Metrics, after: Metrics, name: str) -> float:
     return after.sum(name) - before.sum(name)
 
 
-def test_fifty_clusters_at_once__all_are_made_and_cost_little_when_quiet(
+def test_many_clusters_at_once__all_are_made_and_cost_little_when_quiet(
     kubectl: Kubectl, operator: Operator, namespace: str
 ) -> None:
     before = operator.metrics()

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 from asking import until
 from e2e_dss import NOWHERE, Cluster, manifest, small
+from e2e_faults import full
 from e2e_kubectl import Kubectl, holds, say
 from e2e_operator import SYSTEM, USER, Operator
 
@@ -25,6 +26,7 @@ def namespaced(
     found.uninstall()
 
 
+@full
 def test_namespaced__serves_its_own_namespace_and_has_no_rights_elsewhere(
     namespaced: Operator, kubectl: Kubectl
 ) -> None:

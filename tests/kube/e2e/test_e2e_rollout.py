@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 from asking import until
 from e2e_dss import READY_S, ROLES, Cluster, Ledger, Traffic, change_all_pods, small
+from e2e_faults import full
 from e2e_kubectl import Kubectl, pod_ready, say
 from e2e_operator import NODE_IMAGE, Operator
 
@@ -65,6 +66,7 @@ def test_two_changes_at_any_distance__one_member_at_a_time_and_service_all_along
     ledger.check()
 
 
+@full
 def test_labels_changed__no_pod_is_restarted(demo: Cluster) -> None:
     before = {name: pod["metadata"]["uid"] for name, pod in demo.pods().items()}
     for labels in ({"team": "a", "tier": "1"}, {"team": "b", "tier": None}):
@@ -92,6 +94,7 @@ def namespace(kubectl: Kubectl, operator: Operator) -> Iterator[str]:
     kubectl.delete_namespace(NAMESPACE, wait_s=0)
 
 
+@full
 def test_mistyped_image_and_missing_storage_class__said_and_corrected_in_place(
     kubectl: Kubectl, namespace: str
 ) -> None:
