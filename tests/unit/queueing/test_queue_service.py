@@ -25,6 +25,7 @@ from dss.services.queues.receiver import RECEIVE
 from dss.services.queues.sender import DRAINED_MESSAGES
 from dss.services.queues.service import QueueService
 from dss.services.queues.taken import Taken
+from dss.services.queues.turns import OWN_EVERY
 from dss.transport.ports import Peer
 from dss.transport.reach import REACH
 
@@ -770,5 +771,33 @@ def test_never_empty_here__messages_of_other_nodes_get_their_turn() -> None:
             if 7 in bodies(await services[0].receive("jobs", 1, 0, None)):
                 return
         raise AssertionError("the other node's message was never received")
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("there", "wanted", "first"), [(10, 20, range(10, 20)), (5, 20, range(3)), (10, 4, range(3))]
+)
+def test_three_here__another_node_comes_first_if_it_gives_far_more(
+    monkeypatch: pytest.MonkeyPatch, there: int, wanted: int, first: range
+) -> None:
+    monkeypatch.setattr("dss.services.queues.turns.random", lambda: 1.0)
+
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        await services[0].send("jobs", body(*range(3)))
+        await services[1].send("jobs", body(*range(10, 10 + there)))
+        assert bodies(await services[0].receive("jobs", wanted, 0, None)) == list(first)
+
+    run(scenario)
+
+
+def test_backlog_at_another_node__the_one_message_here_gets_its_turn() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        await services[0].send("jobs", body(7))
+        await services[1].send("jobs", body(*[1] * 1_000))
+        got = [await services[0].receive("jobs", 10, 0, None) for _ in range(OWN_EVERY)]
+        assert [7] in map(bodies, got)
 
     run(scenario)

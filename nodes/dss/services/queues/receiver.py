@@ -312,7 +312,7 @@ class Receiver:
 
     async def _ask_first(self, ask: Ask) -> list[Taken]:
         """What comes before this node's own messages, if anything does and is soon here."""
-        node = self._turns.elsewhere(ask.queue)
+        node = self._turns.elsewhere(ask.queue) or self._turns.fullest(ask.queue, ask.max)
         if node is None:
             return []
         try:

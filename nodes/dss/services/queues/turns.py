@@ -13,6 +13,10 @@ from dss.services.queues.partitions import Partitions
 OTHERS_EVERY: Final = 64
 """One receive in so many begins at another node that has messages: where more come than are
 handled, a node's own ones would else hold the others' up for ever."""
+FULLER_BY: Final = 2
+"""So many times as much must another node have: asking it costs a way there and back."""
+OWN_EVERY: Final = 8
+"""One receive in so many begins here all the same: a few must not wait for another's backlog."""
 
 
 class Turns:
@@ -21,6 +25,7 @@ class Turns:
     def __init__(self, partitions: Partitions) -> None:
         self._partitions = partitions
         self._turn = 0
+        self._receives = 0
 
     def here(self, queue: str) -> list[int]:
         """The partitions that this node leads: another one first each time, but that with the most
@@ -49,3 +54,27 @@ class Turns:
             best = [partition for partition, one in urgency.items() if one == most]
             return self._partitions.leader(choice(best))  # noqa: S311
         return None
+
+    def fullest(self, queue: str, wanted: int) -> str | None:
+        """The node that has far more for a receive of `wanted` than this one, if there is one.
+
+        A receive costs a write of the log however little it finds. Keys spread their messages over
+        all nodes: who took each few that have come here would leave the others' many waiting.
+        """
+        if wanted < FULLER_BY or queue in self._partitions.prioritized:
+            return None
+        self._receives += 1
+        if self._receives % OWN_EVERY == 0:
+            return None
+        led, here = self._partitions.led, 0
+        others: dict[str | None, int] = {}
+        for partition, machine in self._partitions.machines.items():
+            if ready := machine.ready(queue):
+                if partition in led:
+                    here += ready
+                else:
+                    node = self._partitions.leader(partition)
+                    others[node] = others.get(node, 0) + ready
+        others.pop(None, None)
+        node = max(others, key=others.__getitem__, default=None)
+        return node if here and min(wanted, others.get(node, 0)) >= FULLER_BY * here else None
