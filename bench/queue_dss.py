@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
+from itertools import cycle
 from pathlib import Path
 
 from bench.cluster import Cluster
@@ -13,6 +14,7 @@ from bench.queue_ends import Done, Load
 from dss.client import Indeterminate, Queue, connect
 
 WAIT_S = 10.0
+KEYS = 1_000
 
 
 class Servers:
@@ -42,14 +44,18 @@ class Client:
 
     def __init__(self, address: str) -> None:
         self._connection = connect(address)
+        self._keys = cycle(f"customer-{number}" for number in range(KEYS))
 
     async def open(self) -> None:
         self._queue = cache((await self._connection).queue)
 
-    async def send(self, queue: str, body: bytes) -> None:
+    async def send_with_key(self, queue: str, body: bytes) -> None:
+        await self.send(queue, body, next(self._keys))
+
+    async def send(self, queue: str, body: bytes, key: str | None = None) -> None:
         while True:
             try:
-                await self._queue(queue).send(body)
+                await self._queue(queue).send(body, key=key)
             except Indeterminate:  # a second copy does no harm here
                 continue
             return

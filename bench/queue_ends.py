@@ -45,6 +45,8 @@ class Load:
     queue: str
     in_flight: int
     batch: int = 1
+    keyed: bool = False
+    """Each message has a key. For DSS alone, where that is a slower way."""
 
 
 class Client(Protocol):
@@ -164,6 +166,7 @@ class Producer:
         # Not asyncio's Semaphore, whose every release looks at all that it has woken.
         waiting: deque[asyncio.Future[None]] = deque()
         room = load.in_flight
+        send_one = getattr(self._client, "send_with_key" if load.keyed else "send")
 
         def came(count: int) -> None:
             nonlocal room
@@ -188,7 +191,7 @@ class Producer:
                     return
                 self._waiting[load.queue] += load.batch
                 if load.batch == 1:
-                    await self._client.send(load.queue, new_body())
+                    await send_one(load.queue, new_body())
                 else:
                     await self._client.send_batch(load.queue, [new_body()] * load.batch)
 

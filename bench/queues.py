@@ -49,6 +49,7 @@ def loads(backlog: int) -> dict[str, tuple[Load, int]]:
     return {
         "1": (Load("one", 1), 0),
         "64": (Load("many", 64), 0),
+        "keys": (Load("keys", 64, keyed=True), 0),
         "batches": (Load("batches", 10 * BATCH, BATCH), 0),
         "backlog": (Load("backlog", 64), backlog),
         "backlog-10": (Load("backlog-10", 64), 10 * backlog),
@@ -92,6 +93,8 @@ async def run(
             for number in range(arguments.rounds):
                 for key, (load, backlog) in some.items():
                     for system in found if number % 2 else reversed(found):
+                        if load.keyed and system.name != "dss":
+                            continue
                         with console.status(f"round {number + 1}: {key}, {system.title}"):
                             await system.measure(key, load, backlog, arguments.seconds)
     finally:  # what was measured before a failure is worth keeping
