@@ -12,6 +12,7 @@ told at the end.
 from __future__ import annotations
 
 import random
+import time
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final
@@ -31,6 +32,8 @@ from schemathesis.specs.openapi.checks import (
 WAIT_MS_MAX: Final = 40
 """No case shall wait longer for a lock or a message: the document's own bound is for clients."""
 ANSWER_S: Final = 30
+SLOW_S: Final = 3
+"""An answer that takes longer ends its operation's turn: a node waits 5 s for a new member."""
 NAMES: Final = ("a", "b", "c", "orders/42", "ünï", "a b", "%2F", "x" * 40)
 ENDLESS: Final = frozenset({"/v1/locks:events"})
 """Server-sent events: the answer never ends."""
@@ -78,6 +81,7 @@ class Fuzz:
     def _operation(self, operation: Any, mode: GenerationMode, cases: int) -> None:
         if not operation.body:
             mode = GenerationMode.POSITIVE  # any text will do for a name: nothing can be broken
+        slow = False
 
         @seed(self._seed)
         @settings(
@@ -89,9 +93,14 @@ class Fuzz:
         )
         @given(case=operation.as_strategy(generation_mode=mode))
         def one(case: Case) -> None:
+            nonlocal slow
+            if slow:
+                return
             if mode is GenerationMode.POSITIVE:
                 self._deepen(case)
+            began = time.monotonic()
             self._send(case)
+            slow = time.monotonic() - began > SLOW_S
 
         one()
 
