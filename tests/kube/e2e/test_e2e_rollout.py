@@ -94,7 +94,6 @@ def namespace(kubectl: Kubectl, operator: Operator) -> Iterator[str]:
     kubectl.delete_namespace(NAMESPACE, wait_s=0)
 
 
-@full
 def test_mistyped_image_and_missing_storage_class__said_and_corrected_in_place(
     kubectl: Kubectl, namespace: str
 ) -> None:
