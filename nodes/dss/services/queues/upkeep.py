@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable, Iterable
 from heapq import nlargest
 from itertools import islice
+from operator import itemgetter
 from typing import Final
 
 import msgspec
@@ -148,6 +149,7 @@ class Upkeep:
             min(excess, DROPS_MAX),
             ((dead_ms, partition, at) for partition, (_, some) in deaths.items()
              for dead_ms, at in some),
+            key=itemgetter(0),  # letters of the same millisecond stay in the order of their deaths
         )  # fmt: skip
         log.info("queue %r: %d dead letters are dropped, beyond %d", entry.name, len(old), bound)
         await self._drop(entry.name, old)
