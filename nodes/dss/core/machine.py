@@ -8,6 +8,7 @@ a machine; `args` is a msgpack map decoded into the struct registered for `op`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
 from struct import pack
 from typing import Any, Final, Protocol, runtime_checkable
 
@@ -228,8 +229,13 @@ _Levels = dict[tuple[str, str], tuple[Any, int]]
 level)."""
 
 
+@cache
 def _levels_of(kind: type[msgspec.Struct]) -> tuple[int, _Levels]:
-    """(level of the command, levels of fields)."""
+    """Return the feature level of a command and the levels of its fields.
+
+    The result is cached because evaluating annotations is slow, and a node builds a codec for
+    each partition that it opens or restores.
+    """
     found = _field_levels(kind, "")
     for each in msgspec.structs.fields(kind):
         if isinstance(each.type, type) and issubclass(each.type, msgspec.Struct):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
@@ -396,6 +397,13 @@ def render_dashboard_provider() -> str:
 
 def _dump(document: dict[str, Any]) -> str:
     # Through JSON: PyYAML writes an alias where one object stands twice.
-    plain = json.loads(json.dumps(document))
-    text: str = yaml.safe_dump(plain, sort_keys=False, width=4096, allow_unicode=True)
+    return _json_to_yaml(json.dumps(document))
+
+
+@lru_cache(maxsize=64)
+def _json_to_yaml(document: str) -> str:
+    """Cached, because PyYAML is slow and most clusters of an operator share the same rules."""
+    text: str = yaml.safe_dump(
+        json.loads(document), sort_keys=False, width=4096, allow_unicode=True
+    )
     return text
