@@ -176,7 +176,9 @@ class Cluster:
         if timeout_s <= 0:
             return self._wake.is_set()
         try:
-            await asyncio.wait_for(self._wake.wait(), timeout_s)
+            # Python 3.11's wait_for loses a cancellation that coincides with the wake.
+            async with asyncio.timeout(timeout_s):
+                await self._wake.wait()
         except TimeoutError:
             return False
         return True

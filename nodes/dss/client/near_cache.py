@@ -164,4 +164,5 @@ class NearCache:
             with suppress(DssError, TimeoutError):
                 future = self._calls.begin("near_renew", {"fresh": True})
                 if future is not None:
-                    await asyncio.wait_for(future, GOODBYE_S)
+                    async with asyncio.timeout(GOODBYE_S):
+                        await future

@@ -129,7 +129,8 @@ class Supervisor:
                 f"Last log line: {last or '(none)'}"
             )
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stopping.wait(), delay_s)
+                async with asyncio.timeout(delay_s):
+                    await self._stopping.wait()
 
     async def _run_once(self, node: NodeState) -> int:
         """One life of the node's process; its exit code, negative for a signal."""

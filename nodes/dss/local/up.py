@@ -169,7 +169,8 @@ class _Cluster:
 
     async def _pause(self) -> None:
         try:
-            await asyncio.wait_for(self._stop.wait(), _POLL_S)
+            async with asyncio.timeout(_POLL_S):
+                await self._stop.wait()
         except TimeoutError:
             return
 
