@@ -83,12 +83,12 @@ from dss.api.cache_tags import forget, seen_here
 from dss.api.routes import Route
 from dss.api.stream import StreamConnection, session_handler
 from dss.api.stream_calls import Handle, Op, StreamCalls
+from dss.base.clock import boottime_ms
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.core.machine import Result
 from dss.core.mesi.effects import FOREVER_MS, Answer
 from dss.core.mesi.lines import Line
 from dss.core.mesi.messages import ANY_VERSION, DELETE, TAGS
-from dss.services.cache.process import boottime_ms
 from dss.services.cache.service import CacheService
 
 PATH: Final = "/v1/cache:stream"

@@ -6,6 +6,7 @@
 * `names.py`: which names locks, queues and cache keys may have
 * `session_ids.py`: what is shown in place of a session's id
 * `levels.py`: feature levels, and what each one brings
+* `clock.py`: the clock that measures leases
 * `bearer.py`: a token on its way into a header
 * `brief.py`: how a client asks for brief answers
 * `websocket.py`: one end of an open WebSocket

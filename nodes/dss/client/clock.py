@@ -6,7 +6,7 @@ import time
 from functools import partial
 from typing import Final
 
-_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+from dss.base.clock import LEASE_CLOCK
 
 
 def clock_s() -> float:
@@ -16,8 +16,8 @@ def clock_s() -> float:
         async with client.lock("orders/42") as held:
             assert held.safe_until > clock_s()
     """
-    return time.clock_gettime(_CLOCK)
+    return time.clock_gettime(LEASE_CLOCK)
 
 
-now_s: Final = partial(time.clock_gettime, _CLOCK)
+now_s: Final = partial(time.clock_gettime, LEASE_CLOCK)
 """The same, for what is asked a million times a second."""

@@ -29,6 +29,7 @@ from redis.exceptions import (
 )
 
 from dss.base import limits
+from dss.base.clock import boottime_ms
 from dss.base.errors import DssError, Invalid
 from dss.core.ring.ring import SLOTS
 from dss.memory import batching, listing
@@ -106,7 +107,7 @@ class RedisMemory(OperationQueue):
         self._server.credentials = credentials
 
     def unix_ms(self) -> int:
-        return self._boot_unix_ms + _boottime_ms()
+        return self._boot_unix_ms + boottime_ms()
 
     def _signal(self) -> None:
         self._work.set()
@@ -203,11 +204,11 @@ class RedisMemory(OperationQueue):
     async def _read_clock(self, connection: Connection) -> bool:
         """Of the server; this machine's own if it is not allowed to."""
         self._clock_asked_at = time.monotonic()
-        asked_ms = _boottime_ms()
+        asked_ms = boottime_ms()
         try:
             seconds, micros = await _ask(connection, "TIME")
         except ResponseError:
-            self._boot_unix_ms = unix_ms() - _boottime_ms()
+            self._boot_unix_ms = unix_ms() - boottime_ms()
             return False
         self._boot_unix_ms = int(seconds) * 1000 + int(micros) // 1000 - asked_ms
         return True
@@ -321,11 +322,6 @@ class RedisMemory(OperationQueue):
             )
         else:
             operation.fail(MemoryUnavailable(why))
-
-
-def _boottime_ms() -> int:
-    """It goes on while the machine sleeps, and nobody sets it."""
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
 
 def _no_names(error: ResponseError, why: str) -> DssError:

@@ -12,13 +12,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-import time
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 import msgspec
 
 from dss.base import limits
+from dss.base.clock import boottime_ms
 from dss.base.levels import CACHE_HAND_OVER_LEVEL
 from dss.core.mesi.effects import (
     FOREVER_MS,
@@ -61,11 +61,6 @@ BEGINS_ANEW: Final = Answer(0, 503, "unavailable", "the node begins anew", retry
 
 _encode = msgspec.msgpack.Encoder().encode
 _messages: msgspec.msgpack.Decoder[list[CacheMessage]] = msgspec.msgpack.Decoder(list[CacheMessage])
-
-
-def boottime_ms() -> int:
-    """CLOCK_BOOTTIME: it goes on while the machine is suspended, as leases must."""
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
 
 class CacheProcess:

@@ -1,0 +1,19 @@
+"""The lease clock works where `time` has no CLOCK_BOOTTIME, as on macOS."""
+
+import subprocess
+import sys
+
+PROGRAM = """
+import time
+vars(time).pop("CLOCK_BOOTTIME", None)
+from dss.client.clock import clock_s
+from dss.memory import redis
+from dss.services.cache import process
+print(process.boottime_ms(), redis.boottime_ms(), clock_s() * 1000)
+"""
+
+
+def test_without_clock_boottime__cache_and_client_read_the_same_clock():
+    output = subprocess.check_output([sys.executable, "-c", PROGRAM], text=True)
+    cache_ms, redis_ms, client_ms = map(float, output.split())
+    assert 0 < cache_ms <= redis_ms <= client_ms
