@@ -6,15 +6,24 @@ BIN := $(VENV)/bin
 PYTHON ?= python3
 HELM ?= 1
 ARGS ?=
+JOBS ?= auto
+
+# The tests start hundreds of Python processes. Without cached bytecode, each compiles DSS again.
+PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
+PARALLEL := -n $(JOBS) --dist loadgroup
+OWN_TARGET := sim or fuzz or faults or compose or kube
 
 .DEFAULT_GOAL := help
-.PHONY: help up install test lint generate sim sim-long zoo fuzz faults bench bench-locks bench-queues bench-cache e2e-compose e2e-kube e2e-kube-full clean
+.PHONY: help up install test test-slow test-all lint generate sim sim-long zoo fuzz faults bench bench-locks bench-queues bench-cache e2e-compose e2e-kube e2e-kube-full clean
 
 help:
 	@echo "make up            start a cluster on this machine: 3 lock, 3 queue, 2 cache nodes"
 	@echo "                   (other counts: make up ARGS='--lock 5 --data-dir .dss-5')"
-	@echo "make install       the dss command alone, in $(BIN)"
-	@echo "make test          all tests but the long simulation and the ones for Docker or Kubernetes"
+	@echo "make install       the dss command and Locust, in $(BIN)"
+	@echo "make test          the tests to run after every change; needs only Python"
+	@echo "                   (a part, in one process: make test ARGS=tests/unit/core JOBS=0)"
+	@echo "make test-slow     the tests marked slow: more seeds, restarts, backups, split votes"
+	@echo "make test-all      test, test-slow, sim, faults and fuzz: all without Docker or Kubernetes"
 	@echo "make lint          ruff, mypy, layers, generated files up to date"
 	@echo "make generate      write the generated files (compose, .env.example, Prometheus)"
 	@echo "make sim           many simulated seeds       make bench   speed, beside etcd"
@@ -24,7 +33,7 @@ help:
 	@echo "make sim-long      2,000 seeds each of the queues and of the cache"
 	@echo "make zoo           find every planted bug anew (the simulator's own test)"
 	@echo "make fuzz          20,000 requests from the nodes' own OpenAPI documents"
-	@echo "make faults        the longer faults of real nodes (a short choice is in make test)"
+	@echo "make faults        real nodes under network, process and disk faults"
 	@echo "make e2e-compose   the Docker Compose stack, for real"
 	@echo "make e2e-kube      the operator and its clusters on the Kubernetes of your KUBECONFIG"
 	@echo "make e2e-kube-full the same and the longer ones; the operator killed at every API call"
@@ -35,18 +44,25 @@ help:
 up: $(VENV)/.installed
 	@exec $(BIN)/dss up $(ARGS)
 
-install: $(VENV)/.installed
+install: $(VENV)/.installed-load
 	@echo "the dss command is $(BIN)/dss; for this shell: . $(BIN)/activate"
 
 test: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest -m "not sim and not fuzz and not faults and not compose and not kube" $(ARGS)
+	$(PYTEST) $(PARALLEL) -m "not slow and not ($(OWN_TARGET))" $(ARGS)
+
+test-slow: $(VENV)/.installed-dev
+	$(PYTEST) $(PARALLEL) -m "slow and not ($(OWN_TARGET))" $(ARGS)
+
+# The suites run one after another, because the fault tests measure time. A failure stops none.
+test-all:
+	$(MAKE) -j1 --keep-going test test-slow sim faults fuzz
 
 # FUZZ_CASES (20000) and FUZZ_SEED (1) may be set in the environment.
 fuzz: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest -m fuzz -s tests/fuzz $(ARGS)
+	$(PYTEST) -m fuzz -s tests/fuzz $(ARGS)
 
 faults: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest -m faults -s tests/processes $(ARGS)
+	$(PYTEST) -m faults -s tests/processes $(ARGS)
 
 lint: $(VENV)/.installed-dev
 	$(BIN)/ruff check .
@@ -63,12 +79,12 @@ sim: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation --workload queues --first 201 --seeds 164 --seconds 20 --jobs 2
 	$(BIN)/python -m simulation --moving --seeds 50 --seconds 30 --jobs 2
 	$(BIN)/python -m simulation.cache
-	$(BIN)/python -m pytest -m sim tests
+	$(PYTEST) -m sim tests
 
 # 2,000 seeds each of the queues and of the cache; ARGS='--ledger FILE' keeps the queues' ones.
 sim-long: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation --workload queues --seeds 2000 --seconds 20 --jobs 2 $(ARGS)
-	CACHE_SEEDS=2000 $(BIN)/python -m pytest tests/unit/cache/test_cache_all_faults.py
+	CACHE_SEEDS=2000 $(PYTEST) tests/unit/core/mesi/test_cache_all_faults.py
 
 zoo: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation.zoo $(ARGS)
@@ -89,11 +105,11 @@ bench-cache: $(VENV)/.installed-bench
 	$(BIN)/python -m bench.caches $(ARGS)
 
 e2e-compose: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest -m compose -s tests/compose $(ARGS)
+	$(PYTEST) -m compose -s tests/compose $(ARGS)
 
 # KUBECONFIG and the E2E_* variables: docs/testing.md.
 e2e-kube: $(VENV)/.installed-dev $(VENV)/.installed-kube
-	$(BIN)/python -m pytest -m "kube or helm" -s tests/kube $(ARGS)
+	$(PYTEST) -m "kube or helm" -s tests/kube tests/unit/operator $(ARGS)
 
 e2e-kube-full: export E2E_FULL := 1
 e2e-kube-full: e2e-kube
@@ -121,8 +137,10 @@ if [ -z "$$py" ]; then \
 "$$py" tools/install.py $(VENV)
 endef
 
-.PHONY: $(VENV)/.installed $(VENV)/.installed-dev $(VENV)/.installed-bench $(VENV)/.installed-kube
+.PHONY: $(VENV)/.installed $(VENV)/.installed-load $(VENV)/.installed-dev $(VENV)/.installed-bench $(VENV)/.installed-kube
 $(VENV)/.installed:
+	$(INSTALL)
+$(VENV)/.installed-load:
 	$(INSTALL) load
 $(VENV)/.installed-dev:
 	$(INSTALL) load dev

@@ -1,5 +1,6 @@
 """Locust scenarios for locks, queues and the cache.
 
+    make install
     .venv/bin/locust -f loadtest/load_test_scenarios.py        # UI on http://localhost:8089
 
 `--host http://localhost` (the default) spreads the users over the nodes of DSS_ENDPOINTS, or else

@@ -1,4 +1,4 @@
-"""`python3 tools/install.py VENV EXTRA…`: this checkout and its extra dependencies, into VENV.
+"""`python3 tools/install.py VENV [EXTRA…]`: install this checkout and the named extras into VENV.
 
 The Makefile runs it before everything else, so it returns at once when all is there. Whatever a
 run that was cut off has left behind (kill -9, a full disk, a closed laptop) the next one mends:
@@ -34,6 +34,8 @@ from typing import IO
 ROOT = Path(__file__).resolve().parent.parent
 FORMER_NAME = "dss"
 """The distribution's name up to now: another project has it on the public index."""
+BASE = "base"
+"""The stamp for the package and its required dependencies, which every installation includes."""
 ROOM_BYTES = 50 * 1024 * 1024
 """Half of what an installation needs: some failures on a full disk do not name it."""
 TELL_S = 10
@@ -209,9 +211,10 @@ def install(venv: Venv, extras: list[str], lock: IO[bytes], progress: Progress) 
         run([*pip, "uninstall", "-y", FORMER_NAME], lock, progress)
     with tempfile.TemporaryDirectory() as folder:
         words, where = requirement(Path(folder))
-        run([*pip, "install", *words, f"{where}[{','.join(extras)}]"], lock, progress)
+        target = f"{where}[{','.join(extras)}]" if extras else str(where)
+        run([*pip, "install", *words, target], lock, progress)
     source = venv.source()
-    for extra in had | set(extras):
+    for extra in {*had, BASE, *extras}:
         (venv.path / f".installed-{extra}").write_text(f"{source}\n")
 
 
@@ -245,7 +248,7 @@ def nearest(path: Path) -> Path:
 
 def main(path: Path, extras: list[str]) -> None:
     venv = Venv(path)
-    if set(extras) <= venv.has():
+    if {BASE, *extras} <= venv.has():
         return
     if not os.access(nearest(path), os.W_OK):
         home = Path.home()
@@ -255,7 +258,7 @@ def main(path: Path, extras: list[str]) -> None:
         )
     progress = Progress()
     with locked() as lock:
-        if set(extras) <= venv.has():  # the other one has done it
+        if {BASE, *extras} <= venv.has():  # the other one has done it
             return
         shown = min(str(path), os.path.relpath(path), key=len)
         print(f"installing into {shown} …", flush=True)

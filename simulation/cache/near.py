@@ -2,7 +2,7 @@
 
 It takes the copy in one step. Then it is asked to drop it, and says so: both messages may arrive
 before or after anything else, or when its lease has ended. (How questions and answers cross is in
-tests/unit/cache/cache_near.py.)
+tests/unit/core/mesi/cache_near.py.)
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """What is explored. Each scenario is small, as every order of everything in it is looked at.
 
-`QUICK` is what `make test` runs; `LONG` has more at once. In both, node 0 (`A`) is the home.
+`QUICK` is what pytest runs; `LONG` has more at once. In both, node 0 (`A`) is the home.
 """
 
 from __future__ import annotations

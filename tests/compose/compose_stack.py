@@ -30,7 +30,7 @@ def say(text: str) -> None:
     print(f"compose: {text}", flush=True)
 
 
-def run(*command: str, timeout: float = 120.0) -> subprocess.CompletedProcess[str]:
+def run_command(*command: str, timeout: float = 120.0) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, timeout=timeout, check=False
     )
@@ -45,12 +45,12 @@ def services() -> dict[str, dict[str, Any]]:
 def why_no_docker() -> str | None:
     """None when a Docker Engine with Compose v2 answers, else what is missing and the remedy."""
     try:
-        engine = run("docker", "version", "-f", "{{.Server.Version}}")
+        engine = run_command("docker", "version", "-f", "{{.Server.Version}}")
     except FileNotFoundError:
         return "docker is not installed. Install Docker Engine with the Compose v2 plugin"
     if engine.returncode:
         return f"no Docker Engine answers: {engine.stderr.strip().splitlines()[-1]}. Start it"
-    compose = run("docker", "compose", "version", "--short")
+    compose = run_command("docker", "compose", "version", "--short")
     if compose.returncode or not compose.stdout.strip().lstrip("v").startswith(("2.", "5.")):
         return "docker compose is missing or older than 2. Install the Compose v2 plugin"
     return None
@@ -58,11 +58,11 @@ def why_no_docker() -> str | None:
 
 def can_have(image: str) -> bool:
     """The image is local, or could be pulled just now."""
-    if run("docker", "image", "inspect", image).returncode == 0:
+    if run_command("docker", "image", "inspect", image).returncode == 0:
         return True
     say(f"pulling {image}")
     try:
-        return run("docker", "pull", "-q", image, timeout=300).returncode == 0
+        return run_command("docker", "pull", "-q", image, timeout=300).returncode == 0
     except subprocess.TimeoutExpired:
         return False
 
@@ -73,7 +73,7 @@ def taken_ports(names: list[str]) -> list[str]:
     for name in names:
         for mapping in services()[name].get("ports", []):
             port = int(mapping.split(":")[1])
-            container = run(
+            container = run_command(
                 "docker", "ps", "--filter", f"publish={port}", "--format", "{{.Names}}"
             ).stdout.strip()
             if container:
@@ -108,7 +108,7 @@ class Stack:
         return [name for name in services() if name not in self.leave_out]
 
     def compose(self, *args: str, timeout: float = 120.0) -> subprocess.CompletedProcess[str]:
-        return run(
+        return run_command(
             "docker", "compose", "-p", self.project, "-f", str(COMPOSE_FILE),
             "--env-file", str(self.env_file), *args, timeout=timeout,
         )  # fmt: skip
@@ -146,11 +146,11 @@ class Stack:
         """Containers (`container`), networks or volumes of this project that still exist."""
         label = f"label=com.docker.compose.project={self.project}"
         every = ["-a"] if what == "container" else []
-        listing = run("docker", what, "ls", *every, "--filter", label, "-q")
+        listing = run_command("docker", what, "ls", *every, "--filter", label, "-q")
         return listing.stdout.split()
 
     def container(self, service: str) -> dict[str, Any]:
         """`docker inspect` of a service's container."""
         identity = self.must("ps", "-aq", service).strip()
-        inspected: dict[str, Any] = json.loads(run("docker", "inspect", identity).stdout)[0]
+        inspected: dict[str, Any] = json.loads(run_command("docker", "inspect", identity).stdout)[0]
         return inspected

@@ -16,19 +16,20 @@ from pathlib import Path
 from urllib.parse import quote
 
 import pytest
-from asking import http, until
+from asking import http
 from compose_stack import (
     BUILD_S,
     COMPOSE_FILE,
     Stack,
     can_have,
-    run,
+    run_command,
     say,
     services,
     taken_ports,
     why_no_docker,
 )
 from grafana_schema import check_grafana_files
+from waiting import wait_until
 
 pytestmark = pytest.mark.compose
 
@@ -78,6 +79,7 @@ def stack(built: Stack) -> Iterator[Stack]:
         built.compose("down", "-v", "--remove-orphans")
 
 
+@pytest.mark.smoke
 def test_compose_file__accepted_and_has_eleven_services(built: Stack) -> None:
     assert sorted(built.must("config", "--services").split()) == sorted(services())
     assert len(services()) == 11
@@ -95,7 +97,7 @@ def test_broken_raft_peers__exit_78_and_nothing_but_that_one_line_at_each_try(
             status = broken.must("ps", "-a", "--format", "{{.Status}}", "lock-1")
             return "(78)" in status and broken.container("lock-1")["RestartCount"] >= 2
 
-        until("the node was tried again and ended with 78", refused_again)
+        wait_until("the node was tried again and ended with 78", refused_again)
         logs = broken.compose("logs", "--no-color", "--no-log-prefix", "lock-1").stdout
         lines = {line for line in logs.splitlines() if line.strip()}
         assert lines == {
@@ -107,6 +109,7 @@ def test_broken_raft_peers__exit_78_and_nothing_but_that_one_line_at_each_try(
         broken.compose("down", "-v", "--remove-orphans")
 
 
+@pytest.mark.smoke
 def test_all_services__up_healthy_hardened_and_published_on_loopback_only(stack: Stack) -> None:
     states = stack.states()
     assert states == dict.fromkeys(stack.names, "running (healthy)")
@@ -120,6 +123,7 @@ def test_all_services__up_healthy_hardened_and_published_on_loopback_only(stack:
             assert {binding["HostIp"] for binding in bindings or []} <= {"127.0.0.1"}, name
 
 
+@pytest.mark.smoke
 def test_lock__held_once_across_nodes_and_granted_again_with_a_higher_token(stack: Stack) -> None:
     first, second = (
         http("POST", f"{node}/v1/sessions", {"ttl_ms": 30_000}).json["session"] for node in LOCK[:2]
@@ -153,14 +157,15 @@ def test_lock_leader_killed__lock_still_held_and_the_node_comes_back(stack: Stac
             holder["token"] for holder in answer.json["holders"]
         )
 
-    until("another leader answers for the lock", kept)
+    wait_until("another leader answers for the lock", kept)
     other = http("POST", f"{others[1]}/v1/sessions", {"ttl_ms": 30_000}).json["session"]
     refused = http("POST", f"{others[1]}/v1/locks/e2e-kept/acquire", body | {"session": other})
     assert refused.status == 409, refused.body
     stack.must("start", leader)
-    until(f"{leader} is healthy", lambda: stack.states()[leader] == "running (healthy)")
+    wait_until(f"{leader} is healthy", lambda: stack.states()[leader] == "running (healthy)")
 
 
+@pytest.mark.smoke
 def test_message__sent_on_one_node_received_and_acknowledged_on_others(stack: Stack) -> None:
     made = http("PUT", f"{QUEUE[0]}/v1/queues/e2e", {})
     assert made.status // 100 == 2, made.body
@@ -176,6 +181,7 @@ def test_message__sent_on_one_node_received_and_acknowledged_on_others(stack: St
     assert [result["ok"] for result in acked.json["results"]] == [True]
 
 
+@pytest.mark.smoke
 def test_cached_value__written_on_one_node_read_on_the_other_from_redis(stack: Stack) -> None:
     put = http("PUT", f"{CACHE[0]}/v1/cache/e2e-price", b"42")
     assert put.status // 100 == 2, put.body
@@ -189,12 +195,13 @@ def test_cached_value__written_on_one_node_read_on_the_other_from_redis(stack: S
     assert int(count) > 0
 
 
+@pytest.mark.smoke
 def test_prometheus__eight_targets_up_and_every_metric_we_draw_exists(stack: Stack) -> None:
     def up() -> bool:
         active = http("GET", f"{PROMETHEUS}/api/v1/targets").json["data"]["activeTargets"]
         return len(active) == 8 and all(target["health"] == "up" for target in active)
 
-    until("8 targets up", up)
+    wait_until("8 targets up", up)
     rules = http("GET", f"{PROMETHEUS}/api/v1/rules").json["data"]["groups"]
     assert [group["name"] for group in rules] == ["dss"]
     texts = " ".join([*dashboard_queries(), json.dumps(rules)])
@@ -204,7 +211,7 @@ def test_prometheus__eight_targets_up_and_every_metric_we_draw_exists(stack: Sta
         names = http("GET", f"{PROMETHEUS}/api/v1/label/__name__/values").json["data"]
         return sorted(drawn - set(names))
 
-    until("every metric of the dashboard and the alerts exists", lambda: not missing())
+    wait_until("every metric of the dashboard and the alerts exists", lambda: not missing())
     for expression in dashboard_queries():
         query = quote(expression.replace("$__rate_interval", "1m"))
         answer = http("GET", f"{PROMETHEUS}/api/v1/query?query={query}")
@@ -230,6 +237,7 @@ def test_grafana__provisioned_and_its_files_valid(stack: Stack) -> None:
     assert dashboard.status == 200, dashboard.body
 
 
+@pytest.mark.smoke
 def test_down__leaves_nothing_running_and_up_again_finds_the_data(stack: Stack) -> None:
     sent = http("POST", f"{QUEUE[0]}/v1/queues/e2e/messages", {"body": "kept", "key": "k"})
     assert sent.status == 201, sent.body
@@ -243,5 +251,5 @@ def test_down__leaves_nothing_running_and_up_again_finds_the_data(stack: Stack) 
     stack.down(volumes=True)
     for what in ("container", "network", "volume"):
         assert stack.left_over(what) == [], what
-    running = run("docker", "ps", "--format", "{{.Names}}").stdout.split()
+    running = run_command("docker", "ps", "--format", "{{.Names}}").stdout.split()
     assert not [name for name in running if name.startswith("dss-e2e")]

@@ -17,8 +17,9 @@ from typing import Any
 
 import pytest
 import yaml
-from asking import http, until
-from compose_stack import BUILD_S, COMPOSE_FILE, Stack, run, say, taken_ports, why_no_docker
+from asking import http
+from compose_stack import BUILD_S, COMPOSE_FILE, Stack, run_command, say, taken_ports, why_no_docker
+from waiting import wait_until
 
 pytestmark = pytest.mark.compose
 
@@ -47,7 +48,7 @@ class SplitStack(Stack):
         self.override.write_text(yaml.safe_dump({"services": services}))
 
     def compose(self, *args: str, timeout: float = 120.0) -> subprocess.CompletedProcess[str]:
-        return run(
+        return run_command(
             "docker", "compose", "-p", self.project, "-f", str(COMPOSE_FILE),
             "-f", str(self.override), "--env-file", str(self.env_file), *args, timeout=timeout,
         )  # fmt: skip
@@ -60,7 +61,7 @@ class SplitStack(Stack):
             # A try ends with an election, so each would else begin where the last one did.
             time.sleep((0.3 * attempt * PERIOD_MS - 1_000 * time.time()) % PERIOD_MS / 1_000)
             self.must("up", "-d", "--no-build", *LOCKS)
-            first = until("elections", lambda: [g["term"] for g in self.groups()], 90)
+            first = wait_until("elections", lambda: [g["term"] for g in self.groups()], 90)
             while not any(group["leader"] for group in self.groups()):
                 terms = [group["term"] for group in self.groups()]
                 if len(terms) == len(first) and min(terms) >= max(first) + 3:
@@ -72,7 +73,7 @@ class SplitStack(Stack):
 
     def kill_in_one_term(self) -> None:
         """A leader that is stopped hands over: its heir is a term ahead, and wins next time."""
-        until("all follow", lambda: {bool(g["leader"]) for g in self.groups()} == {True}, 90)
+        wait_until("all follow", lambda: {bool(g["leader"]) for g in self.groups()} == {True}, 90)
         self.must("kill", *LOCKS)
         self.must("stop", *LOCKS)  # waits until they have ended
 

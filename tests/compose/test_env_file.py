@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import json
 import os
-import runpy
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from envfile_cases import SHELL, VALUES
 
 from dss.topology.config import check
 from dss.topology.envfile import read_env_file
@@ -44,12 +44,11 @@ def configured(file: Path, env_file: Path, shell: dict[str, str]) -> dict[str, d
 
 
 def test_values__as_compose_says(tmp_path: Path) -> None:
-    table = runpy.run_path(str(ROOT / "tests/unit/topology/test_envfile.py"))
     compose_file, env_file = tmp_path / "compose.yml", tmp_path / ".env"
     compose_file.write_text('services: {a: {image: x, environment: {A: "${A-}"}}}')
-    for text, value in table["VALUES"]:
+    for text, value in VALUES:
         env_file.write_bytes(f"B=bee\nEMPTY=\n{text}\n".encode())
-        found = configured(compose_file, env_file, table["SHELL"])
+        found = configured(compose_file, env_file, SHELL)
         assert found["a"]["A"] == value, text
 
 

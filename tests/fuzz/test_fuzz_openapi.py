@@ -1,6 +1,6 @@
 """Every answer of every node is one that its `/openapi.json` declares.
 
-A small sample runs with `make test`, FUZZ_CASES (20,000) of them with `make fuzz`.
+`make test-slow` runs a small sample, and `make fuzz` runs FUZZ_CASES (20,000) requests.
 """
 
 from __future__ import annotations
@@ -10,11 +10,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster_process import Cluster, until
+from cluster_process import Cluster
 from fuzzing import Fuzz
+from waiting import wait_until
 
 SAMPLE = 200
-"""Cases for each role with `make test`."""
+"""Cases for each role with `make test-slow`."""
 # The roles' shares of all cases are their shares of the operations.
 SHARES = {"lock": 0.4, "queue": 0.33, "cache": 0.27}
 
@@ -41,9 +42,10 @@ def large(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def judge(cluster: Cluster, role: str, fuzz: Fuzz) -> None:
     print(f"\n{role}: {fuzz.report()}")
     assert not fuzz.failures, "\n".join([*fuzz.failures.values(), cluster.report()])
-    until(cluster.all_ready, "every node is ready afterwards", 60)
+    wait_until("every node is ready afterwards", cluster.all_ready, 60)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("role", SHARES)
 def test_sample__only_declared_answers(small: Cluster, role: str) -> None:

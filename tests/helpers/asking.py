@@ -1,17 +1,13 @@
-"""One HTTP request, and waiting until something is so: for tests of what runs for real."""
+"""One HTTP request with the standard library, for tests of real processes."""
 
 from __future__ import annotations
 
 import base64
 import json
-import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
-
-_T = TypeVar("_T")
+from typing import Any
 
 
 @dataclass
@@ -60,20 +56,3 @@ def http(
     except urllib.error.HTTPError as error:
         with error:
             return Answer(error.code, error.read(), dict(error.headers))
-
-
-def until(
-    what: str, check: Callable[[], _T], timeout_s: float = 180.0, *, every_s: float = 0.5
-) -> _T:
-    """The first truthy result of `check`; an error that names `what` and the last result.
-
-    The bound is for what never happens: what takes seconds may take minutes on a busy machine.
-    """
-    end = time.monotonic() + timeout_s
-    while True:
-        result = check()
-        if result:
-            return result
-        if time.monotonic() >= end:
-            raise AssertionError(f"not within {timeout_s:.0f} s: {what} (last: {result!r})")
-        time.sleep(every_s)

@@ -14,14 +14,19 @@ import socket
 import sqlite3
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 import pytest
 import redis
+from controlled_clock import external_server
 from free_ports import free_port
+from waiting import run
+
+from dss.memory import open_memory
+from dss.memory.ports import Memory
 
 VALKEY: Final = shutil.which("valkey-server")
 
@@ -58,7 +63,8 @@ def redis_server(
             with suppress(OSError), socket.create_connection((host, port), 0.5):
                 break
             time.sleep(0.02)
-        yield port
+        with external_server():
+            yield port
     finally:
         process.terminate()
         process.wait(60)
@@ -76,7 +82,8 @@ def sentinel(folder: Path, master: int, *settings: str) -> Iterator[int]:
         [program, str(file), "--sentinel"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
     )
     try:
-        yield port
+        with external_server():
+            yield port
     finally:
         process.terminate()
         process.wait(60)
@@ -145,3 +152,18 @@ def tampered(url: str) -> Iterator[RedisKeys | SqliteRows]:
         yield found
     finally:
         found.close()
+
+
+def run_with_memory(url: str, *scenarios: Callable[[Memory], Awaitable[None]]) -> None:
+    """Run each scenario with its own connection to the backing store at `url`."""
+
+    async def main() -> None:
+        for scenario in scenarios:
+            memory = open_memory(url, "test")
+            await memory.start()
+            try:
+                await scenario(memory)
+            finally:
+                await memory.stop()
+
+    run(main())

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from itertools import count
 
 from free_ports import free_port
+from waiting import run, until
 
 from dss.base.levels import FEATURE_LEVEL
 from dss.consensus.host import Host
@@ -38,13 +39,6 @@ def identity(
 def make_links(name, nodes, **who):
     me = next(node for node in nodes if node.id == name)
     return Links(identity(name, **who), me, "127.0.0.1", nodes)
-
-
-async def until(condition, timeout_s=60.0):
-    deadline = asyncio.get_running_loop().time() + timeout_s
-    while not condition():
-        assert asyncio.get_running_loop().time() < deadline, "condition not met in time"
-        await asyncio.sleep(0.005)
 
 
 class Sink:
@@ -152,12 +146,12 @@ async def trio(*, start=("n1", "n2", "n3")):
         await asyncio.gather(*(member.stop() for member in world.members.values()))
 
 
-def run(scenario):
+def run_with_hosts(scenario):
     """`scenario(world)` with three settled processes."""
 
     async def within():
-        async with asyncio.timeout(60), trio() as world:
+        async with trio() as world:
             await world.settled()
             await scenario(world)
 
-    asyncio.run(within())
+    run(within())

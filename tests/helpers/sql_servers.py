@@ -17,6 +17,7 @@ from typing import Any
 import psycopg
 import pymysql
 import pytest
+from controlled_clock import external_server
 
 
 def _program(name: str, package: str) -> str:
@@ -59,7 +60,8 @@ def _running(
                 reach()
                 break
             time.sleep(0.05)
-        yield
+        with external_server():
+            yield
     finally:
         process.send_signal(signal.SIGQUIT)  # at once: nobody needs its data
         process.wait(60)

@@ -3,28 +3,20 @@
 from __future__ import annotations
 
 import signal
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-import pytest
-
-sys.path.insert(0, str(Path(__file__).parent))
 import fault_report
+import pytest
 from cache_nodes import CacheNodes
 from cluster_process import Cluster
 from fault_disk import mounted_small_disk
 from memory_servers import redis_server
+from waiting import wait_until
 
 # Whoever runs the tests in the background may have Ctrl-C ignored, and what they start inherits it.
 signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for item in items:
-        if Path(__file__).parent in item.path.parents:
-            item.add_marker(pytest.mark.processes)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
@@ -50,9 +42,7 @@ def cluster(shared_cluster: Cluster) -> Cluster:
     """The shared cluster, with every node ready again after what the last test did."""
     try:
         shared_cluster.wait_ready()
-        from cluster_process import until
-
-        until(shared_cluster.all_ready, "every node is ready", 60)
+        wait_until("every node is ready", shared_cluster.all_ready, 60)
     except AssertionError as error:
         raise AssertionError(f"{error}\n{shared_cluster.report()}") from None
     return shared_cluster

@@ -13,8 +13,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster_process import dss, request, until
+from cluster_process import dss, request
 from fault_cluster import FaultCluster
+from waiting import wait_until
 
 from dss.storage.durable_mark import DurableMark, Position
 from dss.storage.files import OsFiles
@@ -56,7 +57,7 @@ def fill(place: Path) -> Path:
                     pass
             return shutil.disk_usage(place).free < 4096
 
-        until(full, f"{place} is full", 10)
+        wait_until(f"{place} is full", full, 10)
     return filler
 
 

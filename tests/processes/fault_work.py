@@ -13,10 +13,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from cluster_process import environment, until
+from cluster_process import environment
 from fault_batches import Batches
 from fault_cluster import FaultCluster
 from fault_ledger import Ledger, Sent
+from waiting import wait_until
 
 from dss.client import NewMessage, sync
 
@@ -174,7 +175,7 @@ class Work:
             return bool(look())
 
         try:
-            until(found, f"{self.kind}: {what}", SETTLE_S)
+            wait_until(f"{self.kind}: {what}", found, SETTLE_S)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.report()}") from None
 

@@ -15,7 +15,8 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
-from cluster_process import READY_S, Cluster, T, request, until
+from cluster_process import READY_S, Cluster, request
+from waiting import T, wait_until
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -66,7 +67,7 @@ class NodeProcesses(Cluster):
             text=True,
             env=self.env_of(name),
             start_new_session=True,
-            preexec_fn=_die_with_parent,
+            preexec_fn=_die_with_parent if sys.platform == "linux" else None,
         )
         reader = threading.Thread(target=self._read, args=(process, self.logs[name]), daemon=True)
         reader.start()
@@ -88,9 +89,9 @@ class NodeProcesses(Cluster):
         self.until(ready, "every node is ready", READY_S)
 
     def until(self, look: Callable[[], T | None], what: str, timeout_s: float = 30) -> T:
-        """As cluster_process.until; a failure shows what every node says."""
+        """Call `wait_until`, and add every node's log to a failure."""
         try:
-            return until(look, what, timeout_s)
+            return wait_until(what, look, timeout_s)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.report()}") from None
 
@@ -108,9 +109,9 @@ class NodeProcesses(Cluster):
     def ended(self, name: str, timeout_s: float = 30) -> int:
         """Wait until a node has ended by itself; its exit code. `logs` then has its last words."""
         process = self.nodes[name]
-        code = self.until(process.poll, f"{name} ends", timeout_s)
+        self.until(lambda: process.poll() is not None, f"{name} ends", timeout_s)
         self._readers[process].join(5)
-        return code
+        return process.returncode
 
     def running(self) -> list[str]:
         return [name for name in self.all_names() if self.pid(name)]

@@ -79,15 +79,12 @@ def module_of(requirement: str) -> str:
 
 
 def make_index(folder: Path) -> list[str]:
-    """Everything that `make up` installs; the modules that can be imported afterwards."""
+    """Write the wheels that `make install` needs. Return the modules that `make up` installs."""
     folder.mkdir()
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    modules = [
-        module_of(each)
-        for each in [*project["dependencies"], *project["optional-dependencies"]["load"]]
-    ]
+    modules = [module_of(each) for each in project["dependencies"]]
     parts = {f"part_{number}.py": f"{number}\n" * 200 for number in range(FILES)}
-    for module in modules:
+    for module in [*modules, *map(module_of, project["optional-dependencies"]["load"])]:
         imports = "".join(f"from . import part_{number}\n" for number in range(FILES))
         files = {f"{module}/{name}": text for name, text in parts.items()}
         wheel(folder, module, "99.0", [], {f"{module}/__init__.py": imports, **files})

@@ -22,7 +22,8 @@ from dss.topology.config import load_node_config
 from dss.topology.model import cluster_of
 from dss.topology.render_local import render_local
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.slow
+
 
 TOKENS = json.dumps(
     [
@@ -65,9 +66,9 @@ class Nodes(NodeProcesses):
             headers = {"Authorization": "Bearer admin"}
             reply = request(method, self.url(name) + path, body, headers=headers)
             assert reply.status not in range(400, 500), reply
-            return reply.body if reply.status in (200, 201) else None
+            return reply if reply.status in (200, 201) else None
 
-        return self.until(once, f"{method} {path}", 60)
+        return self.until(once, f"{method} {path}", 60).body
 
     def says(self, name: str, words: str) -> None:
         url = f"{self.url(name)}/readyz"

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster_process import Cluster, dss, request, until
+from cluster_process import Cluster, dss, request
+from waiting import wait_until
 
 from dss.base.errors import Unauthenticated
 from dss.client import connect
@@ -110,12 +111,14 @@ def test_new_tokens_file__old_tokens_end_and_new_ones_begin_within_seconds(
     assert request("GET", url, headers=bearer(CLIENT)).status == 200
     write_tokens(path, ops=ADMIN, app=NEW)
     try:
-        until(lambda: request("GET", url, headers=bearer(NEW)).status == 200, "the new token", 6)
+        wait_until(
+            "the new token", lambda: request("GET", url, headers=bearer(NEW)).status == 200, 6
+        )
         assert request("GET", url, headers=bearer(CLIENT)).status == 401
         path.write_text("[{")
-        until(lambda: "line 1, column 3" in guarded.report(), "the fault in the log", 6)
+        wait_until("the fault in the log", lambda: "line 1, column 3" in guarded.report(), 6)
         assert request("GET", url, headers=bearer(NEW)).status == 200
         assert NEW not in guarded.report()
     finally:
         write_tokens(path, ops=ADMIN, app=CLIENT)
-    until(lambda: request("GET", url, headers=bearer(CLIENT)).status == 200, "the old one", 6)
+    wait_until("the old one", lambda: request("GET", url, headers=bearer(CLIENT)).status == 200, 6)

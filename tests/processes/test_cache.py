@@ -7,7 +7,8 @@ import os
 import signal
 from typing import Any
 
-from cluster_process import Cluster, dss, request, until
+from cluster_process import Cluster, dss, request
+from waiting import wait_until
 
 
 def put(url: str, key: str, value: bytes) -> None:
@@ -85,5 +86,7 @@ def test_home_that_does_not_answer__its_keys_are_served_elsewhere(cluster: Clust
             assert (reply.status, reply.body["code"]) == (404, "not_found"), reply
     finally:
         os.kill(stopped, signal.SIGCONT)
-    answered = until(lambda: request("GET", f"{one}/v1/cache/{key}").status == 404, "an answer")
+    answered = wait_until(
+        "an answer", lambda: request("GET", f"{one}/v1/cache/{key}").status == 404
+    )
     assert answered

@@ -9,10 +9,13 @@ import threading
 import time
 from typing import Any
 
+import pytest
 from cache_nodes import CacheNodes
 from cluster_process import dss, request
 
 from dss.core.ring.ring import Ring
+
+pytestmark = pytest.mark.slow
 
 KEYS = 4
 """Of each node."""

@@ -6,8 +6,11 @@ import signal
 import threading
 import time
 
+import pytest
 from cache_nodes import CacheClient, CacheNodes
 from cluster_process import request
+
+pytestmark = pytest.mark.slow
 
 AWAY_S = 3.0
 """Longer than any request may wait: what is answered meanwhile is answered by others."""

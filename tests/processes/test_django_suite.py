@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 from cluster_process import Cluster, environment
 
+pytestmark = pytest.mark.slow
+
 django = pytest.importorskip("django", reason="the extra `django` is not installed")
 
 OURS = sorted((Path(__file__).parent / "django_suite").glob("*.py"))

@@ -14,11 +14,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_process import Cluster, dss, environment, free_base_port, request, until
+from cluster_process import Cluster, dss, environment, request
+from free_ports import free_base_port
+from waiting import wait_until
 
 from dss.local.port_owners import holder_of
 from dss.topology.model import cluster_of
 from dss.topology.render_local import LocalNode, render_local
+
+pytestmark = pytest.mark.slow
 
 WINDOW_S = 10
 """Ten of `dss up`'s longest election timeouts are 9 s."""
@@ -101,13 +105,13 @@ def test_members_that_hang__degraded_then_uncertain_then_healthy(own_cluster: Cl
     others = [name for name in pids if name != leader]
     try:
         os.kill(pids[others[0]], signal.SIGSTOP)
-        until(lambda: doctor(endpoints).returncode == 1, "the doctor misses one", 40)
+        wait_until("the doctor misses one", lambda: doctor(endpoints).returncode == 1, 40)
         done = doctor(endpoints)
         assert done.returncode == 1, done.stdout
         assert done.stdout.splitlines()[-1].startswith("degraded: locks are served, but")
         assert f"{others[0]}: does not answer at {own_cluster.url(others[0])}" in done.stdout
         os.kill(pids[others[1]], signal.SIGSTOP)
-        until(lambda: not _leads(own_cluster, leader), "the leader misses its quorum", 20)
+        wait_until("the leader misses its quorum", lambda: not _leads(own_cluster, leader), 20)
         done = doctor(endpoints, "--fix")
         assert done.returncode == 75, done.stdout
         assert "locks: Uncertain: " in done.stdout
@@ -116,7 +120,7 @@ def test_members_that_hang__degraded_then_uncertain_then_healthy(own_cluster: Cl
     finally:
         for name in others:
             os.kill(pids[name], signal.SIGCONT)
-    until(lambda: doctor(endpoints).returncode == 0, "healthy again", 40)
+    wait_until("healthy again", lambda: doctor(endpoints).returncode == 0, 40)
     assert pids == {name: own_cluster.pid(name) for name in pids}
 
 
@@ -133,7 +137,7 @@ def splitting(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluste
     made = Cluster(tmp_path / "data", SMALL, env=request.param)
     try:
         made.start(wait=False)
-        until(lambda: split_votes_began(lock_endpoints(made)), "split votes", 60)
+        wait_until("split votes", lambda: split_votes_began(lock_endpoints(made)), 60)
         yield made
     finally:
         made.stop()
@@ -142,12 +146,12 @@ def splitting(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluste
 def kill_until_stuck(cluster: Cluster) -> None:
     """Members that die together in the same terms come back together, and split their votes."""
     for attempt in range(10):
-        terms = until(lambda: settled_terms(cluster), "one leader of each group", 60)
+        terms = wait_until("one leader of each group", lambda: settled_terms(cluster), 60)
         time.sleep(0.3 * attempt % 1)  # else each try begins equally long after an election
         pids = [cluster.pid(name) for name in cluster.names("lock")]
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
-        groups = until(lambda: lock_groups(cluster) or None, "lock nodes started again", 60)
+        groups = wait_until("lock nodes started again", lambda: lock_groups(cluster) or None, 60)
         while not any(group["leader"] for group in groups):
             if groups and all(g["term"] >= terms[g["group_id"]] + 3 for g in groups):
                 return
@@ -275,7 +279,7 @@ def test_split_vote_of_nodes_without_a_supervisor__the_restarted_one_is_started_
 ) -> None:
     lone = LoneNodes(tmp_path)
     try:
-        until(lambda: split_votes_began(lone.endpoints), "split votes", 60)
+        wait_until("split votes", lambda: split_votes_began(lone.endpoints), 60)
         fixed = doctor(lone.endpoints, "--fix")
         logs = "\n".join(log.read_text()[-2000:] for log in sorted(tmp_path.glob("*.log")))
         assert fixed.returncode == 0, fixed.stdout + logs

@@ -19,9 +19,10 @@ import pytest
 import redis
 from cache_load import PATIENCE_S, CacheLoad
 from cache_nodes import CacheNodes
-from cluster_process import Reply, request, until
+from cluster_process import Reply, request
 from fault_proxy import DROP, HOLD, PASS, FaultProxy
 from memory_servers import redis_server, sentinel
+from waiting import wait_until
 
 from dss.core.mesi.audit import AUDIT_MS
 from dss.core.ring.ring import SLOTS
@@ -46,7 +47,7 @@ def tell(port: int, *command: object) -> Any:
         with client, suppress(redis.ConnectionError):
             return [client.execute_command(*command)]
 
-    return until(answer, f"an answer to {command}", PATIENCE_S)[0]
+    return wait_until(f"an answer to {command}", answer, PATIENCE_S)[0]
 
 
 def pid_of(port: int) -> int:
@@ -114,6 +115,7 @@ def cut_off_and_heal(caches: CacheNodes, load: CacheLoad, proxy: FaultProxy) -> 
     assert read_resting(caches) == {b"new"}
 
 
+@pytest.mark.smoke
 def test_node_is_cut_off_then_redis_restarts_and_is_flushed__no_read_is_old(
     tmp_path: Path, stack: ExitStack
 ) -> None:
@@ -161,9 +163,9 @@ def test_sentinel_fails_over_to_an_older_copy__no_read_is_old(
     replica = stack.enter_context(
         redis_server(tmp_path / "replica", "--replicaof", "127.0.0.1", str(master))
     )
-    until(lambda: tell(replica, "INFO")["master_link_status"] == "up", "a replica", PATIENCE_S)
+    wait_until("a replica", lambda: tell(replica, "INFO")["master_link_status"] == "up", PATIENCE_S)
     guide = stack.enter_context(sentinel(tmp_path, master, "sentinel failover-timeout main 10000"))
-    until(lambda: bool(tell(guide, "SENTINEL", "REPLICAS", "main")), "it is known", PATIENCE_S)
+    wait_until("it is known", lambda: bool(tell(guide, "SENTINEL", "REPLICAS", "main")), PATIENCE_S)
     caches = CacheNodes(tmp_path / "data", 3, f"redis+sentinel://127.0.0.1:{guide}/main/0")
     stack.callback(caches.stop)
     caches.start()
@@ -173,7 +175,7 @@ def test_sentinel_fails_over_to_an_older_copy__no_read_is_old(
 
     with CacheLoad(caches) as load:
         write_resting(caches, b"old")
-        until(replica_has_them, "the replica has the values", PATIENCE_S)
+        wait_until("the replica has the values", replica_has_them, PATIENCE_S)
         behind = pid_of(replica)
         os.kill(behind, signal.SIGSTOP)
         try:

@@ -5,8 +5,8 @@ import signal
 import pytest
 from cluster_process import request
 from fault_cluster import FaultCluster
+from fault_restarts import levels, restart_in_turn
 from fault_work import at_work
-from test_faults_queues import levels, restart_in_turn
 
 from dss.base.levels import FEATURE_LEVEL
 

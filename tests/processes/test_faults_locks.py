@@ -1,6 +1,6 @@
-"""Lock nodes under faults, with a load whose whole history must be linearizable: the short choice.
+"""Lock nodes under faults, with a load whose whole history must be linearizable.
 
-The others (`make faults`): test_faults_partitions, test_faults_processes, test_faults_disks.
+More faults: test_faults_partitions, test_faults_processes, test_faults_disks.
 """
 
 from __future__ import annotations
@@ -15,12 +15,15 @@ from fault_disk import flip_bit, refuses_to_start, replace, start_empty
 from fault_proxy import HOLD
 from fault_scene import scene, started
 
+pytestmark = pytest.mark.faults
+
 
 @pytest.fixture
 def trio(tmp_path: Path) -> Iterator[FaultCluster]:
     yield from started(tmp_path, 3)
 
 
+@pytest.mark.smoke
 def test_leader_killed_and_leader_stopped__history_is_linearizable_and_nothing_lost(
     trio: FaultCluster,
 ) -> None:

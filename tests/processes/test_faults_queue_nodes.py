@@ -1,7 +1,4 @@
-"""Queue nodes that come, go and lose their disks, while workers and consumers are at work.
-
-In `make test` is the one without the mark, the other in `make faults`.
-"""
+"""Queue nodes that come, go and lose their disks, while workers and consumers are at work."""
 
 from __future__ import annotations
 
@@ -22,6 +19,8 @@ from fault_work import at_work
 
 from dss.base.ids import FIRST_PARTITION_GROUP
 from dss.base.levels import FEATURE_LEVEL
+
+pytestmark = pytest.mark.faults
 
 PARTITIONS = 6
 SNAPSHOT_EVERY = 300
@@ -122,7 +121,6 @@ def _reason(cluster: Growing, name: str) -> str | None:
     return json.dumps(ready.body) if "disk was lost" in json.dumps(ready.body) else None
 
 
-@pytest.mark.faults
 def test_three_four_five_three__a_node_dies_in_the_middle_of_each(
     cluster: Growing, tmp_path: Path
 ) -> None:
@@ -168,7 +166,6 @@ def dir_on_small_disk(dirs: dict[str, Path], small_disk: Path) -> Path:
     return small_disk
 
 
-@pytest.mark.faults
 def test_full_disk_of_the_node_that_takes_copies_in__it_stops_and_the_move_ends_with_room_again(
     dir_on_small_disk: Path, cluster: Growing, tmp_path: Path
 ) -> None:

@@ -1,7 +1,6 @@
 """Queue nodes, workers and consumers under faults: one table, and one kind of work under each.
 
-In `make test` are those without the mark, the others in `make faults`. What must hold is in
-fault_ledger.
+fault_ledger.py has the rules that must hold.
 """
 
 from __future__ import annotations
@@ -31,19 +30,16 @@ from fault_disk import (
     tear_tail,
 )
 from fault_proxy import DROP, HOLD, PASS
+from fault_restarts import levels, restart_in_turn
 from fault_work import Scene, at_work
 
 from dss.base.levels import FEATURE_LEVEL
 from dss.client import sync
 
+pytestmark = pytest.mark.faults
+
 VICTIM = "queue-1"
 """It leads a third of the partitions, as every other one."""
-
-
-def levels(cluster: FaultCluster) -> set[int]:
-    """Of all partitions; ordered queues need the newest."""
-    groups = (group for name in cluster.names("queue") for group in cluster.raft_groups(name))
-    return {int(group["feature_level"]) for group in groups}
 
 
 @pytest.fixture(scope="module")
@@ -117,14 +113,6 @@ def all_restarted_in_turn(scene: Scene) -> None:
         assert not work.read().in_hand(first), "it kept what others could have"
     restart_in_turn(scene.cluster)
     scene.goes_on()
-
-
-def restart_in_turn(cluster: FaultCluster) -> None:
-    for name in cluster.names("queue"):
-        cluster.send([name], signal.SIGTERM)
-        assert cluster.ended(name) == 0, cluster.report()
-        cluster.start_node(name)
-        cluster.wait_ready()
 
 
 def all_nodes_killed(scene: Scene) -> None:
@@ -221,19 +209,18 @@ def refused_and_put_back(scene: Scene, damage: Callable[[Path], int]) -> str:
     return why
 
 
-MORE = pytest.mark.faults
 FAULTS = [
-    pytest.param(node_and_workers_killed),
-    pytest.param(all_restarted_in_turn),
-    pytest.param(node_and_workers_stopped, marks=MORE),
-    pytest.param(all_nodes_killed, marks=MORE),
-    pytest.param(node_cut_off, marks=MORE),
-    pytest.param(node_cut_one_way, marks=MORE),
-    pytest.param(two_cut_from_each_other_and_slow_links, marks=MORE),
-    pytest.param(disk_full, marks=MORE),
-    pytest.param(no_write_succeeds, marks=MORE),
-    pytest.param(damaged_log, marks=MORE),
-    pytest.param(log_cut_below_the_durable_mark, marks=MORE),
+    pytest.param(node_and_workers_killed, marks=pytest.mark.smoke),
+    all_restarted_in_turn,
+    node_and_workers_stopped,
+    all_nodes_killed,
+    node_cut_off,
+    node_cut_one_way,
+    two_cut_from_each_other_and_slow_links,
+    disk_full,
+    no_write_succeeds,
+    damaged_log,
+    log_cut_below_the_durable_mark,
 ]
 
 
@@ -250,7 +237,6 @@ def test_work_under_faults__all_is_done_in_order_and_nothing_after_its_end(
         fault(scene)
 
 
-@pytest.mark.faults
 def test_all_restarted_in_turn__no_request_is_left_without_an_answer(cluster: FaultCluster) -> None:
     """Of clients that repeat nothing. 503 is one: nothing was done."""
     stopped, answered, failures = threading.Event(), Counter[str](), []
@@ -292,7 +278,6 @@ def test_all_restarted_in_turn__no_request_is_left_without_an_answer(cluster: Fa
     print(f"\nrestarted in turn: {dict(answered)}")
 
 
-@pytest.mark.faults
 def test_node_cut_off__its_clients_go_to_another_one(cluster: FaultCluster) -> None:
     """What they ask for is done while the cut lasts, and a receive that waits goes with them."""
     with sync.connect(cluster.url(VICTIM)) as client, ThreadPoolExecutor() as threads:

@@ -36,7 +36,7 @@ MOMENTS = [
     ".venv/bin/dss",
 ]
 QUICK = (6,)
-"""With `make test`; all ten with `make faults`."""
+"""The moment that `make test-slow` runs. `make faults` runs the other nine."""
 ALONE = (3, 8)
 """Here only make is killed: what it has started goes on, and the next one waits for that."""
 
@@ -109,7 +109,7 @@ def checkout(tmp_path: Path) -> Checkout:
 @pytest.mark.parametrize(
     "number",
     [
-        pytest.param(number, marks=() if number in QUICK else pytest.mark.faults)
+        pytest.param(number, marks=pytest.mark.slow if number in QUICK else pytest.mark.faults)
         for number in range(len(MOMENTS))
     ],
 )
@@ -120,6 +120,17 @@ def test_killed_while_installing__the_next_one_mends_it(number: int, checkout: C
     assert "installing" not in checkout.finish()
 
 
+@pytest.mark.slow
+def test_locust__installed_by_make_install_and_not_by_make_up(checkout: Checkout) -> None:
+    locust = checkout.folder / SITE / "locust"
+    checkout.finish()
+    assert not locust.exists()
+    subprocess.run(["make", "install"], cwd=checkout.folder, env=checkout.environ, check=True)
+    assert locust.exists()
+    assert "installing" not in checkout.finish()
+
+
+@pytest.mark.slow
 def test_started_twice__the_second_waits_for_the_first(checkout: Checkout) -> None:
     first = checkout.start()
     while not any(checkout.folder.glob(".venv/bin/python*")):

@@ -10,9 +10,9 @@ from typing import Any
 
 import aiohttp
 import msgspec
-from cluster_process import Cluster, request, until
-from test_locks import session
-from test_locks_everywhere import events, newest
+from cluster_process import Cluster, request
+from lock_requests import events, newest, session
+from waiting import wait_until
 
 Event = dict[str, Any]
 
@@ -98,7 +98,7 @@ def test_subscription_over_a_killed_leader__goes_on_elsewhere_and_misses_and_rep
 
     def kill() -> None:
         cluster.kill(leader)
-        until(lambda: cluster.lock_leader() != leader, "another one leads")
+        wait_until("another one leads", lambda: cluster.lock_leader() != leader)
 
     async def scenario() -> None:
         await follower.at(one, lambda: len(follower.told) >= 20)

@@ -13,13 +13,9 @@ from typing import Any
 
 import aiohttp
 import msgspec
-from cluster_process import Cluster, dss, request, until
-
-
-def session(url: str, ttl_ms: int = 60_000) -> str:
-    reply = request("POST", f"{url}/v1/sessions", {"ttl_ms": ttl_ms})
-    assert reply.status == 201, reply
-    return str(reply.body["session"])
+from cluster_process import Cluster, dss, request
+from lock_requests import session
+from waiting import wait_until
 
 
 def test_any_lock_node__answers_for_the_leader(cluster: Cluster) -> None:
@@ -76,7 +72,9 @@ def test_shared_holders__keep_a_writer_waiting_until_both_have_gone(cluster: Clu
         )
     )
     waiting.start()
-    until(lambda: request("GET", f"{url}/v1/locks/rw").body["waiting"] == 1, "the writer waits")
+    wait_until(
+        "the writer waits", lambda: request("GET", f"{url}/v1/locks/rw").body["waiting"] == 1
+    )
     for reader, token in zip(readers, tokens, strict=True):
         assert not granted
         body = {"session": reader, "token": token}
@@ -135,7 +133,9 @@ def test_lock_run__stops_its_command_when_the_lock_is_taken_away(cluster: Cluste
 
     holder = threading.Thread(target=run)
     holder.start()
-    held = until(lambda: request("GET", f"{url}/v1/locks/lost").body["holders"] or None, "held")
+    held = wait_until(
+        "held", lambda: request("GET", f"{url}/v1/locks/lost").body["holders"] or None
+    )
     handle = held[0]["session"]
     assert len(handle) == 8
     assert request("DELETE", f"{url}/v1/sessions/{handle}").status == 409, "it proves nothing"
@@ -156,7 +156,7 @@ def held_locks(url: str, prefix: str) -> dict[str, int]:
             reply = request("GET", path)
             return reply.body if reply.status == 200 else None
 
-        found = until(page, "the list of locks")
+        found = wait_until("the list of locks", page)
         held |= {item["name"]: item["token"] for item in found["items"]}
         cursor = found["next"]
         if not cursor:
@@ -212,15 +212,15 @@ class Load:
 
 def test_leader_killed_under_load__nothing_acknowledged_is_lost(cluster: Cluster) -> None:
     with Load(cluster.urls("lock")) as load:
-        until(lambda: len(load.acknowledged) > 200, "the load runs")
+        wait_until("the load runs", lambda: len(load.acknowledged) > 200)
         leader = cluster.lock_leader()
         killed_at = time.monotonic()
         killed = cluster.kill(leader)
-        until(
-            lambda: sum(at > killed_at + 0.5 for at, _, _ in list(load.acknowledged)) > 200,
+        wait_until(
             "locks are granted again",
+            lambda: sum(at > killed_at + 0.5 for at, _, _ in list(load.acknowledged)) > 200,
         )
-        until(lambda: cluster.pid(leader) not in (0, killed), "the killed node runs again")
+        wait_until("the killed node runs again", lambda: cluster.pid(leader) not in (0, killed))
         time.sleep(1)
     gap = load.gap_s(killed_at)
     print(
@@ -252,8 +252,8 @@ def test_two_of_three_gone__refused_with_no_quorum_not_a_hang(cluster: Cluster) 
             reply = request("POST", f"{cluster.url(survivor)}/v1/locks/minority/acquire", body)
             return reply if reply.status in (503, 504) else None
 
-        reply = until(refused, "a refusal")
-        until(lambda: (r := refused()) and r.status == 503, "no_quorum")
+        reply = wait_until("a refusal", refused)
+        wait_until("no_quorum", lambda: (r := refused()) and r.status == 503)
         assert reply.body["code"] in ("no_quorum", "indeterminate")
     finally:
         for pid in stopped:

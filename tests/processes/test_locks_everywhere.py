@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import threading
 import time
-import urllib.error
-import urllib.request
 from typing import Any
 
-from cluster_process import Cluster, Reply, request, until
-from test_locks import session
+from cluster_process import Cluster, Reply, request
+from lock_requests import events, newest, session
+from waiting import wait_until
 
 
 class Asking(threading.Thread):
@@ -45,20 +43,20 @@ def test_wait_over_a_killed_leader__goes_on_and_a_repeat_with_its_key_gets_the_s
     assert held.status == 200, held
     ask = {"session": waiter, "wait_ms": 25_000}
     first = Asking("POST", f"{path}/acquire", ask, "over-a-killed-leader")
-    until(lambda: request("GET", path).body.get("waiting") == 1, "the wait is in the log")
+    wait_until("the wait is in the log", lambda: request("GET", path).body.get("waiting") == 1)
     cluster.kill(leader)
-    until(lambda: cluster.lock_leader() != leader, "another one leads")
+    wait_until("another one leads", lambda: cluster.lock_leader() != leader)
 
     def waiting_again() -> Asking | None:
         again = Asking("POST", f"{path}/acquire", ask, "over-a-killed-leader")
         again.join(0.5)
         return None if again.reply is not None and again.reply.status in (503, 504) else again
 
-    second = until(waiting_again, "the repeat is taken")
-    seen = until(lambda: request("GET", path).body if second.is_alive() else None, "a look")
+    second = wait_until("the repeat is taken", waiting_again)
+    seen = wait_until("a look", lambda: request("GET", path).body if second.is_alive() else None)
     assert seen["waiting"] == 1, "the repeat joined its own wait"
     give = {"session": holder, "token": held.body["token"]}
-    until(lambda: request("POST", f"{path}/release", give).status in (200, 409), "released")
+    wait_until("released", lambda: request("POST", f"{path}/release", give).status in (200, 409))
     granted = second.done()
     assert granted.status == 200, granted
     assert granted.body["token"] > held.body["token"]
@@ -84,9 +82,9 @@ def test_waits_at_every_node_over_a_killed_leader__those_of_the_others_notice_no
     for number, name in enumerate((*others, leader, *others)):
         ask = {"session": session(url), "wait_ms": 25_000}
         waits.append((name, Asking("POST", f"{cluster.url(name)}{path}/acquire", ask)))
-        until(lambda n=number: request("GET", url + path).body["waiting"] == n + 1, "it waits")
+        wait_until("it waits", lambda n=number: request("GET", url + path).body["waiting"] == n + 1)
     cluster.kill(leader)
-    until(lambda: cluster.lock_leader() != leader, "another one leads")
+    wait_until("another one leads", lambda: cluster.lock_leader() != leader)
     time.sleep(1.5)  # longer than anybody waits for an answer that got lost
     for name, wait in waits:
         assert wait.is_alive() == (name != leader), (name, wait.reply)
@@ -102,40 +100,6 @@ def test_waits_at_every_node_over_a_killed_leader__those_of_the_others_notice_no
         assert ended.status == 200, ended
         request("DELETE", f"{url}/v1/sessions/{waits[2][1].session}")
     assert tokens == sorted(set(tokens))
-
-
-def event_stream(url: str, query: str = "") -> Any:
-    """Its answer; a node that has just been started may not know the leader yet."""
-
-    def opened() -> Any:
-        try:
-            return urllib.request.urlopen(f"{url}/v1/locks:events?{query}", timeout=20)
-        except urllib.error.HTTPError as error:
-            if error.code != 503:
-                raise
-            return None
-
-    return until(opened, "an event stream opens")
-
-
-def events(url: str, prefix: str, since: int, count: int) -> list[dict[str, Any]]:
-    """The next `count` events after `since`, as this node tells them."""
-    found: list[dict[str, Any]] = []
-    with event_stream(url, f"prefix={prefix}&since={since}") as stream:
-        while len(found) < count:
-            line = stream.readline()
-            assert line, "the stream has ended"
-            if line.startswith(b"data: "):
-                found.append(json.loads(line[6:]))
-    return found
-
-
-def newest(url: str) -> int:
-    """The number from which a new event stream goes on."""
-    with event_stream(url) as stream:
-        while not (line := stream.readline()).startswith(b"id: "):
-            assert line, "the stream has ended"
-        return int(line[4:])
 
 
 def test_events__the_same_numbers_on_every_node_and_no_gap_from_one_to_another(
@@ -170,7 +134,7 @@ def test_deadlock_over_two_nodes__the_later_waiter_is_told_at_once(cluster: Clus
     assert request("POST", f"{first}/v1/locks:acquire", several).status == 200
     assert request("POST", f"{second}/v1/locks/dl-c/acquire", {"session": two}).status == 200
     waits = Asking("POST", f"{first}/v1/locks/dl-c/acquire", {"session": one, "wait_ms": 20_000})
-    until(lambda: request("GET", f"{second}/v1/locks/dl-c").body["waiting"] == 1, "one waits")
+    wait_until("one waits", lambda: request("GET", f"{second}/v1/locks/dl-c").body["waiting"] == 1)
     late = request("POST", f"{second}/v1/locks/dl-b/acquire", {"session": two, "wait_ms": 20_000})
     assert (late.status, late.body["code"]) == (409, "deadlock"), late
     assert [step["name"] for step in late.body["cycle"]] == ["dl-b", "dl-c"]

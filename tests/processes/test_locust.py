@@ -9,7 +9,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster_process import Cluster, environment, until
+from cluster_process import Cluster, environment
+from marks import slow_after
+from waiting import wait_until
 
 SCENARIOS = Path(__file__).parents[2] / "loadtest/load_test_scenarios.py"
 REQUESTS = 3_000
@@ -32,7 +34,7 @@ def counts(table: Path) -> dict[str, tuple[int, int]]:
         }
 
 
-@pytest.mark.parametrize("by", ["DSS_ENDPOINTS", "DSS_BASE_PORT"])
+@pytest.mark.parametrize("by", slow_after(1, ["DSS_ENDPOINTS", "DSS_BASE_PORT"]))
 def test_many_requests_of_every_kind__zero_failures(
     by: str, cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -52,7 +54,7 @@ def test_many_requests_of_every_kind__zero_failures(
         return seen.get("Aggregated", (0, 0))[0] >= enough and all(kind in seen for kind in KINDS)
 
     try:
-        until(done, f"{REQUESTS} requests, some of every kind", 600)
+        wait_until(f"{REQUESTS} requests, some of every kind", done, 600)
     finally:
         locust.send_signal(signal.SIGTERM)
         code = locust.wait(60)

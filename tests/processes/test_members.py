@@ -11,7 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_process import Cluster, dss, request, until
+from cluster_process import Cluster, dss, request
+from waiting import wait_until
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +45,7 @@ def lose_disk(cluster: Cluster, name: str) -> None:
     """Its directory is gone, and the process too: dss up starts it again, empty."""
     shutil.rmtree(cluster.data_dir / name)
     pid = cluster.kill(name)
-    until(lambda: cluster.pid(name) not in (0, pid), f"{name} is started again", 60)
+    wait_until(f"{name} is started again", lambda: cluster.pid(name) not in (0, pid), 60)
 
 
 def write(url: str, name: str) -> int:
@@ -60,29 +63,29 @@ def test_lost_disk__is_replaced_and_counts_again(trio: Cluster) -> None:
     assert [set(group) for group in before] == [{"lock-1", "lock-2", "lock-3"}] * 2
     assert write(trio.url(leader), "before") == 200
     lose_disk(trio, victim)
-    until(
+    wait_until(
+        f"{victim} says what to do",
         lambda: (
             f"dss members replace {victim}"
             in json.dumps(request("GET", f"{trio.url(victim)}/readyz").body)
         ),
-        f"{victim} says what to do",
         60,
     )
     assert members(trio, "add", victim, expect=1)["code"] == "other_incarnation"
-    view = until(lambda: _lost(trio, victim), "the leaders see its new incarnation")
+    view = wait_until("the leaders see its new incarnation", lambda: _lost(trio, victim))
     assert [m["up"] for g in view["groups"] for m in g["members"] if m["lost_disk"]] == [False] * 2
     after = listed(members(trio, "replace", victim))
     for old, new in zip(before, after, strict=True):
         assert new[victim][0] == "voter"
         assert new[victim][1] != old[victim][1]
         assert {n: new[n] for n in new if n != victim} == {n: old[n] for n in old if n != victim}
-    until(trio.all_ready, "every node is ready", 60)
+    wait_until("every node is ready", trio.all_ready, 60)
     # It is one of the quorum now: the third node may go.
     third = next(n for n in trio.names("lock") if n not in (victim, leader))
     pid = trio.pid(third)
     os.kill(pid, signal.SIGSTOP)
     try:
-        until(lambda: write(trio.url(victim), "after") == 200, "a write without the third", 20)
+        wait_until("a write without the third", lambda: write(trio.url(victim), "after") == 200, 20)
     finally:
         os.kill(pid, signal.SIGCONT)
     assert members(trio, "replace", victim, expect=1)["message"].endswith("nothing to replace")
@@ -95,14 +98,14 @@ def _lost(cluster: Cluster, name: str) -> Any:
 
 
 def test_leader_is_removed_and_added_again__it_hands_over_first(trio: Cluster) -> None:
-    until(trio.all_ready, "every node is ready", 60)
+    wait_until("every node is ready", trio.all_ready, 60)
     leader = trio.lock_leader()
     # Asked of the leader itself: it passes the order on to who leads after it.
     reply = request("DELETE", f"{trio.url(leader)}/v1/raft/members/{leader}")
     assert reply.status == 200, reply.body
     assert all(leader not in group for group in listed(reply.body))
     assert all(len(group) == 2 for group in listed(reply.body))
-    ready = until(lambda: request("GET", f"{trio.url(leader)}/readyz"), "it answers")
+    ready = wait_until("it answers", lambda: request("GET", f"{trio.url(leader)}/readyz"))
     assert ready.status == 503
     assert "no member of group" in json.dumps(ready.body)
     other = trio.lock_leader()
@@ -110,12 +113,12 @@ def test_leader_is_removed_and_added_again__it_hands_over_first(trio: Cluster) -
     assert write(trio.url(other), "two-are-left") == 200
     again = listed(members(trio, "add", leader))
     assert [group[leader][0] for group in again] == ["voter", "voter"]
-    until(trio.all_ready, "every node is ready", 60)
+    wait_until("every node is ready", trio.all_ready, 60)
     assert write(trio.url(leader), "three-again") == 200
 
 
 def test_refusals__say_what_to_do(trio: Cluster) -> None:
-    until(trio.all_ready, "every node is ready", 60)
+    wait_until("every node is ready", trio.all_ready, 60)
     assert members(trio, "remove", "lock-9", expect=1)["code"] == "not_found"
     queue = request("GET", f"{trio.url('queue-1')}/v1/raft/members")
     assert (queue.status, queue.body["code"]) == (421, "wrong_role")
@@ -139,7 +142,7 @@ def _until_silent(cluster: Cluster, leader: str, name: str) -> None:
         seen = [m for g in body.get("groups", ()) for m in g["members"] if m["node_id"] == name]
         return bool(seen) and all(m["last_contact_ms"] > 1_500 for m in seen)
 
-    until(look, f"{name} is silent", 20)
+    wait_until(f"{name} is silent", look, 20)
 
 
 def test_table__for_people(trio: Cluster) -> None:

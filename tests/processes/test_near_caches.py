@@ -10,11 +10,14 @@ import threading
 import time
 from pathlib import Path
 
+import pytest
 from cache_nodes import CacheNodes
 from near_reader import board_of
 
 from dss.base.errors import DssError
 from dss.client import sync
+
+pytestmark = pytest.mark.slow
 
 KEYS = 40
 SECONDS = 12

@@ -17,6 +17,8 @@ from dss.client import sync
 from dss.topology.model import cluster_of
 from dss.topology.render_local import render_local
 
+pytestmark = pytest.mark.slow
+
 
 class Changing(NodeProcesses):
     """A lock node, a queue node, and two of three cache nodes."""

@@ -14,6 +14,8 @@ from dss.client import sync
 from dss.topology.model import cluster_of
 from dss.topology.render_local import render_local
 
+pytestmark = pytest.mark.slow
+
 OLD = ("lock-1", "lock-2", "lock-3")
 
 

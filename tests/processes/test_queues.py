@@ -9,7 +9,8 @@ import urllib.request
 from typing import Any
 
 import pytest
-from cluster_process import Cluster, request, until
+from cluster_process import Cluster, request
+from waiting import wait_until
 
 
 def make_queue(cluster: Cluster, name: str, **settings: Any) -> list[str]:
@@ -81,7 +82,7 @@ def test_partitions__every_one_on_three_distinct_nodes(cluster: Cluster) -> None
                     led[group["group_id"]] = name
         return carried if set(led) == set(carried) else None
 
-    carried = until(placed, "every partition has a leader")
+    carried = wait_until("every partition has a leader", placed)
     assert set(carried) == set(range(16, 48))
     assert set(carried.values()) == {3}
 
@@ -110,19 +111,19 @@ def test_queue_node_killed_under_load__no_acknowledged_message_lost(cluster: Clu
     for producer in producers:
         producer.start()
     try:
-        until(lambda: len(acknowledged) > 100, "the load runs")
+        wait_until("the load runs", lambda: len(acknowledged) > 100)
         killed_at = time.monotonic()
         cluster.kill("queue-2")
-        until(
-            lambda: sum(at > killed_at + 1 for at, _ in list(acknowledged)) > 100,
+        wait_until(
             "messages are taken again",
+            lambda: sum(at > killed_at + 1 for at, _ in list(acknowledged)) > 100,
             20,
         )
     finally:
         stop.set()
         for producer in producers:
             producer.join(30)
-    until(cluster.all_ready, "all nodes ready again", 60)
+    wait_until("all nodes ready again", cluster.all_ready, 60)
     gaps = []
     for key in range(64):
         mine = sorted(at for at, value in acknowledged if value % 64 == key and at > killed_at)

@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 import uvicorn
-from cluster_process import Cluster, request, until
+from cluster_process import Cluster, request
 from fastapi import Depends, FastAPI
+from waiting import wait_until
 
 from dss.base.limits import SEQUENCE_WINDOW
 from dss.client import LockLost, connect, sync
@@ -90,7 +91,7 @@ def shop(cluster: Cluster) -> Iterator[str]:
     server = uvicorn.Server(uvicorn.Config(app, port=0, log_level="critical"))
     thread = threading.Thread(target=server.run)
     thread.start()
-    until(lambda: server.started, "the service listens")
+    wait_until("the service listens", lambda: server.started)
     yield f"http://127.0.0.1:{server.servers[0].sockets[0].getsockname()[1]}"
     server.should_exit = True
     thread.join()

@@ -17,8 +17,9 @@ import aiohttp
 import pytest
 import yarl
 from aiohttp import web
-from cluster_process import Cluster, request, until
+from cluster_process import Cluster, request
 from cluster_process import dss as dss_command
+from waiting import wait_until
 
 import dss.client
 from dss.client import DeadlockError, LockLost, clock_s, connect
@@ -83,7 +84,7 @@ def test_lock_run__stops_its_command_when_the_lock_is_broken(cluster: Cluster) -
 
     holder = threading.Thread(target=run)
     holder.start()
-    until(lambda: request("GET", f"{url}/v1/locks/cli-broken").body["holders"] or None, "held")
+    wait_until("held", lambda: request("GET", f"{url}/v1/locks/cli-broken").body["holders"] or None)
     broken = dss_command("lock", "break", "cli-broken", "--reason", "stuck", "--endpoints", url)
     assert broken.returncode == 0, broken.stderr
     holder.join(20)
@@ -116,7 +117,7 @@ def test_leader_killed__the_sdk_loses_no_lock_and_grants_none_twice(cluster: Clu
             async with asyncio.TaskGroup() as tasks:
                 for client in (one, one, two, two):
                     tasks.create_task(work(client))
-                await asyncio.to_thread(until, lambda: len(tokens) > 20, "the load runs")
+                await asyncio.to_thread(wait_until, "the load runs", lambda: len(tokens) > 20)
                 leader = await asyncio.to_thread(cluster.lock_leader)
                 await asyncio.to_thread(cluster.kill, leader)
                 before = len(tokens)
@@ -135,6 +136,7 @@ def node_of(cluster: Cluster, client: dss.client.Client) -> str:
     return next(name for name in cluster.names("lock") if cluster.url(name) == endpoint)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 def test_its_node_is_gone__holder_and_waiters_go_on_at_another(
     cluster: Cluster, number: signal.Signals
@@ -180,6 +182,7 @@ def test_its_node_is_gone__holder_and_waiters_go_on_at_another(
     assert order == sorted(set(order))
 
 
+@pytest.mark.slow
 def test_wait_over_rolling_restarts__keeps_its_place(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -205,7 +208,7 @@ def test_wait_over_rolling_restarts__keeps_its_place(
                     pid = await asyncio.to_thread(cluster.pid, name)
                     os.kill(pid, signal.SIGTERM)
                     await asyncio.sleep(2.5)
-                    await asyncio.to_thread(until, cluster.all_ready, "ready", 60)
+                    await asyncio.to_thread(wait_until, "ready", cluster.all_ready, 60)
                 held.check()
                 assert not order
             await asyncio.wait_for(asyncio.gather(*waiting), 60)
@@ -238,6 +241,7 @@ def test_opposite_order__one_of_two_programs_is_told_the_cycle(cluster: Cluster)
     assert len(done) == 2
 
 
+@pytest.mark.slow
 def test_observers__are_told_each_leader_at_once_also_over_a_killed_node(cluster: Cluster) -> None:
     seen: asyncio.Queue[str | None] = asyncio.Queue()
 
@@ -261,7 +265,7 @@ def test_observers__are_told_each_leader_at_once_also_over_a_killed_node(cluster
                 assert await next_told() is None
             for name in cluster.names("lock")[:2]:
                 await asyncio.to_thread(cluster.kill, name)
-                await asyncio.to_thread(until, cluster.all_ready, "ready", 60)
+                await asyncio.to_thread(wait_until, "ready", cluster.all_ready, 60)
             async with me.election("observed", ttl=60):
                 while await next_told() != "me":
                     pass
@@ -391,7 +395,7 @@ def test_broken_while_its_node_is_gone__known_at_once_over_another(cluster: Clus
                 url = f"{cluster.url(others[0])}/v1/locks/unseen?reason=stuck"
                 return request("DELETE", url).status == 200
 
-            await asyncio.to_thread(until, break_it, "broken", 20)
+            await asyncio.to_thread(wait_until, "broken", break_it, 20)
             await asyncio.wait_for(held.until_lost(), 60)
 
     asyncio.run(scenario())

@@ -16,7 +16,10 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from cluster_process import Cluster, request, until
+from cluster_process import Cluster, request
+from waiting import wait_until
+
+pytestmark = pytest.mark.slow
 
 THREADS_PER_NODE = 4
 
@@ -104,7 +107,7 @@ def trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def test_leader_is_terminated_under_load__no_request_fails(
     trio: Cluster, round_number: int
 ) -> None:
-    until(trio.all_ready, "every node is ready", 60)
+    wait_until("every node is ready", trio.all_ready, 60)
     stop = threading.Event()
     clients = [
         Client(trio, name, f"{round_number}-{number}")
@@ -115,16 +118,16 @@ def test_leader_is_terminated_under_load__no_request_fails(
     for thread in threads:
         thread.start()
     try:
-        until(lambda: min(client.done for client in clients) >= 5, "the load runs", 30)
+        wait_until("the load runs", lambda: min(client.done for client in clients) >= 5, 30)
         leader = trio.lock_leader()
         pid = trio.pid(leader)
         before = [client.done for client in clients]
         os.kill(pid, signal.SIGTERM)
-        until(lambda: trio.lock_leader() != leader, "another one leads")
-        until(lambda: trio.pid(leader) != pid, "it has ended")
-        until(
-            lambda: all(client.done > old + 5 for client, old in zip(clients, before, strict=True)),
+        wait_until("another one leads", lambda: trio.lock_leader() != leader)
+        wait_until("it has ended", lambda: trio.pid(leader) != pid)
+        wait_until(
             "every client goes on",
+            lambda: all(client.done > old + 5 for client, old in zip(clients, before, strict=True)),
             30,
         )
     finally:
@@ -177,7 +180,7 @@ class Waiter(threading.Thread):
 def test_node_is_terminated_while_clients_wait_at_all_nodes__all_are_granted_in_their_order(
     trio: Cluster, who: str
 ) -> None:
-    until(trio.all_ready, "every node is ready", 60)
+    wait_until("every node is ready", trio.all_ready, 60)
     leader = trio.lock_leader()
     follower = next(name for name in trio.names("lock") if name != leader)
     victim, other = (leader, follower) if who == "leader" else (follower, leader)
@@ -191,15 +194,17 @@ def test_node_is_terminated_while_clients_wait_at_all_nodes__all_are_granted_in_
         waiter = Waiter(trio, node, name, number)
         waiter.start()
         waiters.append(waiter)
-        until(lambda n=number: request("GET", url).body["waiting"] == n + 1, "it stands in line")
+        wait_until(
+            "it stands in line", lambda n=number: request("GET", url).body["waiting"] == n + 1
+        )
     pid = trio.pid(victim)
     os.kill(pid, signal.SIGTERM)
-    until(lambda: trio.pid(victim) not in (0, pid), "it runs again", 60)
-    until(lambda: request("GET", url).body.get("waiting") == len(waiters), "all stand in line")
+    wait_until("it runs again", lambda: trio.pid(victim) not in (0, pid), 60)
+    wait_until("all stand in line", lambda: request("GET", url).body.get("waiting") == len(waiters))
     places = [each["session"] for each in request("GET", url).body["waiters"]]
     assert places == [waiter.session[:8] for waiter in waiters], "as they came"
     give = {"session": holder, "token": held.body["token"]}
-    until(lambda: request("POST", f"{url}/release", give).status == 200, "released")
+    wait_until("released", lambda: request("POST", f"{url}/release", give).status == 200)
     for waiter in waiters:
         waiter.join(40)
         assert waiter.token, waiter.failures

@@ -11,10 +11,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_process import dss, environment, free_base_port, request, until
+from cluster_process import dss, environment, request
+from free_ports import free_base_port
+from waiting import wait_until
 
 from dss.topology.model import cluster_of
 from dss.topology.render_local import LocalNode, render_local
+
+pytestmark = pytest.mark.slow
 
 PERIOD_MS = 600
 ROUNDS = 6
@@ -74,7 +78,7 @@ class LockNodes:
 
     def splits_for(self, rounds: int) -> None:
         """Terms rise and nobody leads, `rounds` times over; all three vote for themselves."""
-        first = until(lambda: _campaigning(self.groups()), f"elections\n{self.logs()}", 40)
+        first = wait_until(f"elections\n{self.logs()}", lambda: _campaigning(self.groups()), 40)
         candidates = set()
 
         def risen() -> bool:
@@ -83,7 +87,7 @@ class LockNodes:
             candidates.update(n for n, g in groups.items() if g["voted_for"] == n)
             return max(group["term"] for group in groups.values()) >= first + rounds
 
-        until(risen, "terms rise", 10 * rounds * PERIOD_MS / 1000)
+        wait_until("terms rise", risen, 10 * rounds * PERIOD_MS / 1000)
         assert candidates == set(self.nodes)
 
     def backoff(self, name: str) -> dict[str, Any]:
@@ -128,7 +132,7 @@ def test_split_vote__nobody_wins_until_one_candidate_backs_off(
     nodes = lock_nodes("split-vote")
     nodes.splits_for(ROUNDS)
     term = nodes.backoff("lock-2")["term"]
-    leader = until(nodes.leader, f"a leader\n{nodes.logs()}", 10)
+    leader = wait_until(f"a leader\n{nodes.logs()}", nodes.leader, 10)
     assert leader != "lock-2", "whoever backs off votes for another"
     time.sleep(3 * PERIOD_MS / 1000)
     groups = nodes.groups()
@@ -144,7 +148,7 @@ def test_split_vote_no_backoff__only_a_restart_of_one_ends_it(
     nodes.backoff("lock-2")
     nodes.splits_for(ROUNDS)
     nodes.restart("lock-3")
-    leader = until(nodes.leader, f"a leader\n{nodes.logs()}", 15)
+    leader = wait_until(f"a leader\n{nodes.logs()}", nodes.leader, 15)
     assert leader != "lock-3", "whoever is started again misses a round and votes for another"
 
 

@@ -8,7 +8,10 @@ import socket
 from pathlib import Path
 
 import pytest
-from cluster_process import Cluster, alive, dss, free_base_port, request, until
+from cluster_process import Cluster, alive, dss, request
+from free_ports import free_base_port
+from marks import linux_only
+from waiting import wait_until
 
 
 def test_up__ready_with_a_table_and_things_to_try(cluster: Cluster) -> None:
@@ -62,6 +65,7 @@ def test_second_up_on_the_same_data__refused(cluster: Cluster) -> None:
     assert done.stderr.count("\n") == 1
 
 
+@linux_only
 def test_port_in_use__named_with_its_process_and_a_remedy(tmp_path: Path) -> None:
     base = free_base_port()
     with socket.create_server(("127.0.0.1", base + 12)):
@@ -92,12 +96,13 @@ def test_bad_peer_list__one_line_and_78(value: str, tmp_path: Path) -> None:
 
 def test_node_killed__is_started_again_and_said_so(cluster: Cluster) -> None:
     before = cluster.kill("cache-2")
-    until(lambda: cluster.pid("cache-2") not in (0, before), "cache-2 runs again")
-    until(cluster.all_ready, "all nodes are ready again", 60)
+    wait_until("cache-2 runs again", lambda: cluster.pid("cache-2") not in (0, before))
+    wait_until("all nodes are ready again", cluster.all_ready, 60)
     expected = "cache-2 was ended by SIGKILL; starting it again in 0.5 s"
-    until(lambda: any(expected in line for line in cluster.lines), "dss up says so", 5)
+    wait_until("dss up says so", lambda: any(expected in line for line in cluster.lines), 5)
 
 
+@pytest.mark.slow
 def test_stop_and_start_again__nothing_left_running_and_the_data_found(
     own_cluster: Cluster,
 ) -> None:
@@ -134,6 +139,7 @@ def test_stop_and_start_again__nothing_left_running_and_the_data_found(
     assert own_cluster.stop(signal.SIGTERM) == 0
 
 
+@linux_only
 def test_up_killed__no_node_survives(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "data", counts=(1, 1, 1))
     try:
@@ -141,6 +147,6 @@ def test_up_killed__no_node_survives(tmp_path: Path) -> None:
         pids = cluster.pids()
         assert all(pids.values())
         cluster.stop(signal.SIGKILL)
-        until(lambda: not [pid for pid in pids.values() if alive(pid)], "all nodes ended", 10)
+        wait_until("all nodes ended", lambda: not [pid for pid in pids.values() if alive(pid)], 10)
     finally:
         cluster.stop()

@@ -13,7 +13,8 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from cluster_process import Cluster, environment, until
+from cluster_process import Cluster, environment
+from waiting import wait_until
 
 from dss.client import sync
 
@@ -63,7 +64,7 @@ class Program:
         return [pid for pid, _ in self.begun()]
 
     def says(self, text: str, times: int) -> None:
-        until(lambda: self.log.read_text().count(text) >= times, f"{times} of {text!r}", 60)
+        wait_until(f"{times} of {text!r}", lambda: self.log.read_text().count(text) >= times, 60)
 
     def begun(self) -> list[tuple[int, int]]:
         """By which process, and as which try."""
@@ -76,7 +77,7 @@ class Program:
         return self.parent.returncode
 
     def left(self, **wanted: int) -> None:
-        until(lambda: wanted.items() <= self.queue.stats().items(), f"counts of {wanted}", 60)
+        wait_until(f"counts of {wanted}", lambda: wanted.items() <= self.queue.stats().items(), 60)
 
 
 @pytest.fixture
@@ -91,6 +92,7 @@ def program(cluster: Cluster, tmp_path: Path) -> Iterator[Program]:
         made.ended()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("send", "number"),
     [(os.kill, signal.SIGTERM), (os.killpg, signal.SIGINT)],

@@ -6,7 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from cluster_process import Cluster, environment, until
+from cluster_process import Cluster, environment
+from waiting import wait_until
 
 from dss.client import sync
 
@@ -49,7 +50,7 @@ def test_sigterm__ends_what_it_has_begun_and_the_rest_is_untried(
         env = environment() | {"DSS_ENDPOINTS": cluster.endpoints()}
         worker = subprocess.Popen(command, env=env)
         try:
-            until(lambda: len(numbers(log, "begun")) == 3, "it has three tasks", 60)
+            wait_until("it has three tasks", lambda: len(numbers(log, "begun")) == 3, 60)
             worker.terminate()
             gate.touch()
             assert worker.wait(60) == 0

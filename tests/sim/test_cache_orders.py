@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from marks import slow_after
 
 from dss.core.mesi import agent, directory, takeover
 from dss.core.mesi.agent import Agent
@@ -27,7 +28,7 @@ from simulation.cache.search import search
 SCENARIOS = {scenario.name: scenario for scenario in (*QUICK, *LONG)}
 
 
-@pytest.mark.parametrize("scenario", QUICK, ids=lambda scenario: scenario.name)
+@pytest.mark.parametrize("scenario", slow_after(2, QUICK), ids=lambda scenario: scenario.name)
 def test_every_order__copies_and_answers_are_right_and_all_ends(scenario: Scenario) -> None:
     found = search(scenario)
     assert found.complete
@@ -155,6 +156,7 @@ def node_vouches_while_it_takes_over(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(TakeOvers, "on_vouch", careless)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "scenario"),
     [

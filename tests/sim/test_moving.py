@@ -9,6 +9,8 @@ import pytest
 
 from simulation.moving.world import Moving
 
+pytestmark = pytest.mark.slow
+
 
 def test_seeds__nothing_is_lost_and_all_kinds_of_change_happen(
     caplog: pytest.LogCaptureFixture,

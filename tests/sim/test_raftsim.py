@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from marks import slow_after
 
 from dss.base.levels import FEATURE_LEVEL
 from dss.core.queueing import commands as c
@@ -82,7 +83,7 @@ RECORDED = {
 then the test searches as `make zoo` does, which only takes longer."""
 
 
-@pytest.mark.parametrize("seed", range(1001, 1013))
+@pytest.mark.parametrize("seed", slow_after(3, range(1001, 1013)))
 def test_a_seed__keeps_every_invariant_and_converges(seed: int):
     simulation = Simulation(seed, seconds=SECONDS)
     simulation.run()
@@ -126,11 +127,12 @@ def test_an_upgrade_in_every_story__ends_at_its_level(story: str):
     assert simulation.upgrades.level == (1 if story == "old" else FEATURE_LEVEL)
 
 
-@pytest.mark.parametrize("bug", sorted(RECORDED))
+@pytest.mark.parametrize("bug", slow_after(6, sorted(RECORDED)))
 def test_a_planted_bug__is_found(bug: str):
     assert finds(bug, RECORDED[bug]) or search(bug)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sorted(set(RECORDED.values())))
 def test_the_recorded_seeds__are_clean_without_the_bug(seed: int):
     Simulation(seed, seconds=SECONDS).run()

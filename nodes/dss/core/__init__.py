@@ -1,7 +1,7 @@
 """The pure cores: deterministic state machines fed with events, time passed in as an argument.
 
 No asyncio, time, random, os, socket, logging, iteration over sets, `hash()`
-(tests/unit/test_core_purity.py reads the syntax trees and refuses them).
+(tests/unit/core/test_core_purity.py reads the syntax trees and refuses them).
 
 * `machine.py`: what a replicated state machine is, and the codec of its commands
 * `raft/`: consensus of one group

@@ -1,6 +1,6 @@
 """Carries out what the Raft cores ask for, for all groups of a process; also in the simulator.
 
-Pure but for its log: no asyncio, no clock, no randomness (tests/unit/test_core_purity.py).
+Pure but for its log: no asyncio, no clock, no randomness (tests/unit/core/test_core_purity.py).
 
 * `engine.py`: the cycle: step, write, sync, apply, answer
 * `group.py`: one Raft group as the engine keeps it

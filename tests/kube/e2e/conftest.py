@@ -13,13 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from e2e_dss import Cluster
+from e2e_dss import HOST, NAMESPACE, Cluster
 from e2e_faults import AuditLog, Faults, need
 from e2e_kubectl import ROOT, Kubectl, dump, say, say_loudly
 from e2e_operator import NODE_IMAGE, SYSTEM, TICK_S, Operator
 
-NAMESPACE = "dss-e2e"
-HOST = "demo.dss.test"
 ORDER = (
     "test_e2e_install", "test_e2e_apply", "test_e2e_status", "test_e2e_ingress",
     "test_e2e_backup",

@@ -13,10 +13,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from asking import Answer, http, until
+from asking import Answer, http
 from e2e_faults import ingress_url
 from e2e_kubectl import Kubectl, KubectlFailed, Object, PortForward, condition, pod_ready, say
+from waiting import wait_until
 
+NAMESPACE: Final = "dss-e2e"
+HOST: Final = "demo.dss.test"
+"""The namespace and the ingress host of the demo cluster that most tests share."""
 ROLES: Final = ("lock", "queue", "cache")
 LABEL: Final = "dss.io/cluster"
 HTTP_PORT: Final = 8_000
@@ -171,7 +175,7 @@ class Cluster:
                 and all(pod_ready(pod) for pod in self.pods().values())
             )
 
-        until(f"{self.name} is Ready and quiet", settled, timeout_s)
+        wait_until(f"{self.name} is Ready and quiet", settled, timeout_s)
 
     def pods(self, role: str = "") -> dict[str, Object]:
         selector = f"{LABEL}={self.name}" + (f",app.kubernetes.io/component={role}" if role else "")
@@ -202,7 +206,7 @@ class Cluster:
 
     def leader(self) -> str:
         """The pod that leads the lock service's data group, by the status."""
-        member = until("the status names a leader", lambda: self.status().get("leader"))
+        member = wait_until("the status names a leader", lambda: self.status().get("leader"))
         return f"{self.name}-{member}"
 
     def delete(self, timeout_s: float = 300.0) -> None:
@@ -247,7 +251,7 @@ class Ledger:
         path = f"/v1/queues/{self.queue}"
         until_answer("the queue", lambda: api("PUT", path, {}, role="queue"))
         for number in range(messages):
-            until(f"message {number} is acknowledged", lambda n=number: self.send(n))  # type: ignore[misc]
+            wait_until(f"message {number} is acknowledged", lambda n=number: self.send(n))  # type: ignore[misc]
 
     def send(self, number: int) -> bool:
         """One message; whether it was acknowledged. Keys spread them over the partitions."""
@@ -326,7 +330,7 @@ def until_answer(what: str, ask: Callable[[], Answer], timeout_s: float = 180.0)
         return answer if answer.status // 100 == 2 else None
 
     try:
-        found = until(what, good, timeout_s)
+        found = wait_until(what, good, timeout_s)
     except AssertionError as error:
         raise AssertionError(f"{error}; last: {last}") from None
     assert found is not None

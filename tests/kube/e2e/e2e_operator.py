@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import Any, Final
 
 import yaml
-from asking import http, until
+from asking import http
 from e2e_kubectl import Kubectl, Object, forwarded, pod_ready, say
+from waiting import wait_until
 
 SYSTEM: Final = "dss-system"
 DEPLOYMENT: Final = "dss-operator"
@@ -82,21 +83,21 @@ class Operator:
         def ready() -> list[str]:
             return [p["metadata"]["name"] for p in self.pods() if pod_ready(p)]
 
-        return until("an operator pod is ready", ready)[0]
+        return wait_until("an operator pod is ready", ready)[0]
 
     def scale(self, replicas: int) -> None:
         self.kubectl("-n", SYSTEM, "scale", f"deployment/{DEPLOYMENT}", f"--replicas={replicas}")
         if replicas:
             self.wait()
         else:
-            until("the operator's pods are gone", lambda: not self.pods())
+            wait_until("the operator's pods are gone", lambda: not self.pods())
 
     def set_env(self, **values: str) -> None:
         """Change the Deployment's environment, as a person would, and wait for the new pod."""
         assignments = [f"{name}={value}" if value else f"{name}-" for name, value in values.items()]
         self.kubectl("-n", SYSTEM, "set", "env", f"deployment/{DEPLOYMENT}", *assignments)
         self.wait()
-        until("the old operator pod is gone", lambda: len(self.pods()) == 1)
+        wait_until("the old operator pod is gone", lambda: len(self.pods()) == 1)
         say(f"operator restarted with {' '.join(assignments)}")
 
     def logs(self, *args: str) -> str:

@@ -6,11 +6,11 @@ import json
 
 import pytest
 import yaml
-from asking import http, until
-from conftest import NAMESPACE
-from e2e_dss import HTTP_PORT, ROLES, Cluster
+from asking import http
+from e2e_dss import HTTP_PORT, NAMESPACE, ROLES, Cluster
 from e2e_kubectl import ROOT, Kubectl, forwarded, pod_ready
 from e2e_operator import NODE_IMAGE
+from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
@@ -29,6 +29,7 @@ KINDS = (
 )
 
 
+@pytest.mark.smoke
 def test_demo__every_object_is_there_labelled_and_owned(demo: Cluster) -> None:
     owned = demo.owned(KINDS)
     for kind, names in EXPECTED.items():
@@ -41,6 +42,7 @@ def test_demo__every_object_is_there_labelled_and_owned(demo: Cluster) -> None:
         assert [(o["uid"], o.get("controller")) for o in owners] == [(uid, True)], key
 
 
+@pytest.mark.smoke
 def test_demo__pods_are_ready_restricted_and_of_the_image_that_compose_runs(demo: Cluster) -> None:
     pods = demo.pods()
     wanted = [f"demo-lock-{n}" for n in (1, 2, 3)] + [f"demo-queue-{n}" for n in (1, 2, 3)]
@@ -93,6 +95,7 @@ def test_demo__each_member_has_a_volume_and_lock_nodes_lie_apart(
         assert len(set(places)) == 3, f"one node's loss takes two lock nodes: {places}"
 
 
+@pytest.mark.smoke
 def test_demo__locks_queues_and_cache_work_with_the_client_token(demo: Cluster) -> None:
     api = demo.forwards
     session = api("POST", "/v1/sessions", {"ttl_ms": 30_000}).json["session"]
@@ -131,7 +134,7 @@ def test_demo__prometheus_scrapes_all_eight_nodes(demo: Cluster, kubectl: Kubect
             good = [t for t in found if t["labels"]["job"].startswith("dss-")]
             return len(good) == 8 and all(target["health"] == "up" for target in good)
 
-        until("8 targets up", up)
+        wait_until("8 targets up", up)
         groups = http("GET", f"{url}/api/v1/rules").json["data"]["groups"]
         assert [group["name"] for group in groups] == ["dss"]
         firing = http("GET", f"{url}/api/v1/alerts").json["data"]["alerts"]

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from asking import until
 from e2e_dss import Cluster, Ledger, small
 from e2e_faults import full, need
 from e2e_kubectl import KubectlFailed, Object, condition, pod_ready, say
 from e2e_operator import NODE_IMAGE
+from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
@@ -57,7 +57,7 @@ def reaches(cluster: Cluster, name: str, reason: str, words: str = "") -> Object
         assert has != "Failed" or reason == "Failed", message
         return obj["status"] if has == reason and words in message else {}
 
-    return until(f"{name} is {reason}", found, 300, every_s=1)
+    return wait_until(f"{name} is {reason}", found, 300, every_s=1)
 
 
 def restore(copy: Cluster, ledger: Ledger, place: Object, replicas: int = 1) -> None:
@@ -98,7 +98,7 @@ def copy(demo: Cluster, ledger: Ledger) -> Iterator[Cluster]:
     found = Cluster(demo.kubectl, "copy", demo.namespace)
     yield found
     found.delete()
-    until("the copy is gone", lambda: not found.owned("pods,pvc"))
+    wait_until("the copy is gone", lambda: not found.owned("pods,pvc"))
 
 
 def test_plugin__looks_and_hands_over(demo: Cluster) -> None:
@@ -114,7 +114,7 @@ def test_plugin__looks_and_hands_over(demo: Cluster) -> None:
         rows = said(demo, "hand-over", leader) if leader else []
         return bool(rows) and all(row["leader"] != leader for row in rows)
 
-    until("another lock node leads", handed_over)
+    wait_until("another lock node leads", handed_over)
 
 
 @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ def test_scheduled_backup_restored_and_gone__the_cluster_restarts_and_heals(
         lines = plugin(demo, "logs", "backup").stdout.splitlines()
         return any(first in line.partition('"deleted"')[2] for line in lines)
 
-    until("the next backup has removed the first", removed, every_s=10)
+    wait_until("the next backup has removed the first", removed, every_s=10)
     back_up(demo, "often", to=CLAIM, schedule="* * * * *", suspend=True)
     restore(copy, ledger, CLAIM | {"path": said(demo, "backup")["path"]}, replicas=3)
     remove_backups(demo)
@@ -167,7 +167,7 @@ def test_scheduled_backup_restored_and_gone__the_cluster_restarts_and_heals(
     copy.kubectl(*delete, "pvc", "data-copy-lock-2", "data-copy-queue-2", "--wait=false")
     pods = [*copy.pods("lock"), *copy.pods("queue")]
     copy.kubectl(*delete, "pod", *pods, timeout_s=300)
-    until("all pods are there", lambda: set(pods) <= set(copy.pods()))
+    wait_until("all pods are there", lambda: set(pods) <= set(copy.pods()))
     copy.wait_settled()
     since.check()
 
@@ -196,7 +196,7 @@ def bucket(demo: Cluster, ledger: Ledger) -> Object:
     make(demo, "Pod", "s3", spec=pod | {"containers": [container]})
     make(demo, "Service", "s3", spec={"selector": {"test": "backup"}, "ports": [{"port": 8_333}]})
     at = ("-n", demo.namespace)
-    until("S3 is ready", lambda: pod_ready(demo.kubectl.get(*at, "pod", "s3")))
+    wait_until("S3 is ready", lambda: pod_ready(demo.kubectl.get(*at, "pod", "s3")))
     shell = ("exec", "-i", "s3", "--", "weed", "shell", "-master=127.0.0.1:9333")
     demo.kubectl(*at, *shell, stdin="s3.bucket.create -name dss\n")
     endpoint = f"http://s3.{demo.namespace}.svc:8333"
@@ -220,7 +220,9 @@ def test_bucket__a_wrong_key_is_told_and_a_backup_is_restored_in_another_namespa
         restore(far, ledger, {"s3": bucket, "path": made["path"]})
         remove_backups(far)
         far.kubectl("-n", far.namespace, "delete", "pod", "far-queue-1", timeout_s=300)
-        until("it starts without the keys", lambda: any(map(pod_ready, far.pods("queue").values())))
+        wait_until(
+            "it starts without the keys", lambda: any(map(pod_ready, far.pods("queue").values()))
+        )
     finally:
         far.close()
         far.kubectl.delete_namespace(far.namespace, wait_s=0)

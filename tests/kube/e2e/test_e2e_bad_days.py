@@ -5,12 +5,11 @@ from __future__ import annotations
 import time
 
 import pytest
-from asking import until
-from conftest import NAMESPACE
-from e2e_dss import Cluster, manifest
+from e2e_dss import NAMESPACE, Cluster, manifest
 from e2e_faults import AuditLog, full
 from e2e_kubectl import Kubectl, KubectlFailed, holds, say
 from e2e_operator import TICK_S, USER
+from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
@@ -69,10 +68,12 @@ def test_image_that_is_missing_or_below_the_data__no_node_is_touched_and_the_con
 ) -> None:
     before, spec = running(demo), demo.resource()["spec"]
     demo.patch({"image": "dss-node:9.9.9", "queue": {"replicas": 5}})
-    until("the kubelet's words", lambda: "ImagePull" in demo.condition("Progressing", "message"))
+    wait_until(
+        "the kubelet's words", lambda: "ImagePull" in demo.condition("Progressing", "message")
+    )
     assert "to 5 queue nodes: after the upgrade" in demo.condition("Progressing", "message")
     demo.patch({"image": spec["image"], "queue": spec["queue"], "featureLevelMax": 2})
-    until("NotSupported", lambda: demo.condition("Progressing", "reason") == "NotSupported")
+    wait_until("NotSupported", lambda: demo.condition("Progressing", "reason") == "NotSupported")
     assert "a level never falls" in demo.condition("Progressing", "message")
     assert demo.condition("Progressing") == "False"
     assert demo.condition("Ready") == "True"
@@ -101,7 +102,7 @@ def test_another_managers_edits__reported_and_not_fought_over(
         return found
 
     insist()
-    until("the first edit is put back, as any drift", lambda: value() == 1)
+    wait_until("the first edit is put back, as any drift", lambda: value() == 1)
     insist()
 
     def reported() -> bool:
@@ -114,11 +115,13 @@ def test_another_managers_edits__reported_and_not_fought_over(
         time.sleep(3)
         return False
 
-    until("the conflict is reported", insist_until_reported)
+    wait_until("the conflict is reported", insist_until_reported)
     message = demo.condition("Degraded", "message")
     assert "demo-queue" in message
     assert "gitops" in message
-    until("an Event tells of it", lambda: "FieldConflict" in {e["reason"] for e in demo.events()})
+    wait_until(
+        "an Event tells of it", lambda: "FieldConflict" in {e["reason"] for e in demo.events()}
+    )
     calm = audit.settle()
     holds("the other manager's value stays", lambda: value() == 2, CALM_S, every_s=3)
     no_fight(calm, "demo-queue")
@@ -127,8 +130,8 @@ def test_another_managers_edits__reported_and_not_fought_over(
     # The other manager lets go: the operator's value is back, and the report ends.
     del budget["spec"]
     kubectl.apply(budget, args=("--server-side", "--field-manager=gitops"))
-    until("the operator's value is back", lambda: value() == 1)
-    until("the report ends", lambda: demo.condition("Degraded") == "False")
+    wait_until("the operator's value is back", lambda: value() == 1)
+    wait_until("the report ends", lambda: demo.condition("Degraded") == "False")
     demo.wait_settled()
 
 
@@ -150,12 +153,12 @@ def test_a_key_that_somebody_adds_again_and_again__reported_and_not_fought_over(
         return False
 
     add()
-    until("the first one is taken away", lambda: not added())
-    until("the conflict is reported", add_until_reported)
+    wait_until("the first one is taken away", lambda: not added())
+    wait_until("the conflict is reported", add_until_reported)
     assert "demo-peers" in demo.condition("Degraded", "message")
     calm = audit.settle()
     holds("the key stays", added, CALM_S, every_s=3)
     no_fight(calm, "demo-peers")
     kubectl.patch(NAMESPACE, "configmap", "demo-peers", {"data": {"added": None}})
-    until("the report ends", lambda: demo.condition("Degraded") == "False")
+    wait_until("the report ends", lambda: demo.condition("Degraded") == "False")
     demo.wait_settled()

@@ -5,12 +5,12 @@ import secrets
 import subprocess
 
 import pytest
-from asking import until
 from e2e_clients import POD, clients, make_pod
 from e2e_dss import ROLES, Cluster, Ledger, small
 from e2e_faults import full, need
 from e2e_kubectl import ROOT, condition, say
 from e2e_operator import DEPLOYMENT, NODE_IMAGE, SYSTEM
+from waiting import wait_until
 
 from dss.topology.spec import REDIS_IMAGE
 
@@ -63,7 +63,7 @@ def assert_members(cluster, lock, queue, cache):
         assert [member["role"] for member in group["members"]] == ["voter"] * lock
     assert sum(n["partitions"] > 0 for n in asked(cluster, "/v1/queue-nodes")["nodes"]) == queue
     count = lock + queue + cache
-    until("clients are told", lambda: len(asked(cluster, "/v1/cluster")["nodes"]) == count)
+    wait_until("clients are told", lambda: len(asked(cluster, "/v1/cluster")["nodes"]) == count)
 
 
 @full
@@ -75,12 +75,12 @@ def test_released_cluster__new_operator_restarts_nothing(kubectl, operator):
     kubectl("-n", SYSTEM, "set", "image", f"deployment/{DEPLOYMENT}", f"*={image}")
     try:
         operator.wait()
-        until("only the released operator runs", lambda: len(operator.pods()) == 1)
+        wait_until("only the released operator runs", lambda: len(operator.pods()) == 1)
         with made(kubectl, "taken", "limits.memory=16Gi", **images) as cluster:
             before = uids(cluster)
             with clients(cluster, "a new operator") as failures:
                 operator.install()
-                until("it has looked", lambda: cluster.status().get("featureLevel"))
+                wait_until("it has looked", lambda: cluster.status().get("featureLevel"))
             assert (uids(cluster), failures) == (before, [])
     finally:
         operator.install()
@@ -98,7 +98,7 @@ def test_released_cluster__upgraded_put_back_and_raised_with_its_data(kubectl, o
             assert {member["image"] for member in members(cluster)} == {image}
             assert cluster.status()["featureLevel"] == (level_max or 3)
         cluster.patch({"image": old})
-        until("refused", lambda: "never falls" in cluster.condition("Progressing", "message"))
+        wait_until("refused", lambda: "never falls" in cluster.condition("Progressing", "message"))
 
 
 def test_all_roles_scaled_up_and_down__members_follow_and_nothing_restarts_or_is_lost(life):
@@ -136,7 +136,9 @@ def test_scaling_down_turned_round__unnoticed(life):
     before = uids(life)
     with clients(life, "scaling down, turned round") as failures:
         life.patch(smaller)
-        until("copies move", lambda: not asked(life, "/v1/queue-nodes")["nodes"][3]["partitions"])
+        wait_until(
+            "copies move", lambda: not asked(life, "/v1/queue-nodes")["nodes"][3]["partitions"]
+        )
         life.patch(larger)
     assert_members(life, 5, 4, 2)
     after = uids(life)
@@ -170,11 +172,11 @@ def test_own_token_replaced__both_valid_until_the_overlap_ends(life):
     secret["metadata"] = {"name": "apps", "namespace": life.namespace}
     for count, token in enumerate((old, new), 1):
         life.kubectl.apply(secret | {"stringData": {"shop": f"{token}\n"}})
-        until("the Event", lambda count=count: told() == count)
+        wait_until("the Event", lambda count=count: told() == count)
         assert statuses(old) == statuses(token) == {200}
         say("a new token is valid")
     life.patch({"auth": {"overlapSeconds": 0}})
-    until("revoked", lambda: statuses(old) == {401})
+    wait_until("revoked", lambda: statuses(old) == {401})
     assert statuses(new) == {200}
 
 
@@ -183,7 +185,7 @@ def test_larger_volumes__claims_ask_for_more_and_no_pod_restarts(life):
     kubectl, before = life.kubectl, uids(life)
     with clients(life, "larger volumes") as failures:
         life.patch({"queue": {"storage": {"size": "3Gi"}}})
-        until("progress", lambda: "2Gi of 3Gi" in life.condition("Progressing", "message"))
+        wait_until("progress", lambda: "2Gi of 3Gi" in life.condition("Progressing", "message"))
         grown = {"status": {"capacity": {"storage": "3Gi"}}}
         for pod in life.pods("queue"):  # the driver's word: volumes that are folders have none
             kubectl.patch(life.namespace, "pvc", f"data-{pod}", grown, "--subresource=status")
@@ -212,15 +214,15 @@ def test_machine_lost_for_good__its_members_are_filled_anew_elsewhere(life, kube
         with clients(life, f"a machine lost, with {', '.join(sorted(there))}"):
             faults("kill-node", number)
             kubectl("taint", "node", lost, taint)
-            until("it is missed", lambda: life.condition("Degraded") == "True")
+            wait_until("it is missed", lambda: life.condition("Degraded") == "True")
         told = {e["message"].split()[0] for e in life.events() if e["reason"] == "VolumeGivenUp"}
         assert told == there
         life.close()
         assert_members(life, 3, 3, 2)
         with clients(life, "after it") as failures:
-            until("the cache is back", Ledger(life, "back").cache)
+            wait_until("the cache is back", Ledger(life, "back").cache)
         assert failures == []
     finally:
         kubectl("taint", "node", lost, f"{taint}-")
         faults.start(f"containerd-{number}")
-        until("the machine is back", back)
+        wait_until("the machine is back", back)

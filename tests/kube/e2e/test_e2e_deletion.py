@@ -6,10 +6,10 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from asking import until
 from e2e_dss import LABEL, Cluster, Ledger, small
 from e2e_kubectl import Kubectl, say
 from e2e_operator import Operator
+from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
@@ -50,7 +50,7 @@ def test_deleted__all_objects_go_and_volumes_stay_and_fit_the_next_one(gone: Clu
     assert len(kept) >= 3
     gone.close()
     gone.delete()
-    until("nothing is left", lambda: not left(gone))
+    wait_until("nothing is left", lambda: not left(gone))
     assert volumes(gone) == kept, "spec.reclaim is Retain by default"
     # The new cluster has new tokens and a new cluster secret, and the old one's volumes.
     again = Cluster(gone.kubectl, gone.name, gone.namespace)
@@ -70,7 +70,7 @@ def test_deleted_while_the_operator_is_away__does_not_hang_and_removes_volumes_t
     try:
         began = time.monotonic()
         gone.delete()
-        until("nothing is left", lambda: not left(gone) and not volumes(gone))
+        wait_until("nothing is left", lambda: not left(gone) and not volumes(gone))
         say(f"deleted without an operator in {time.monotonic() - began:.1f} s")
     finally:
         operator.scale(1)

@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from asking import until
 from e2e_dss import NOWHERE, Cluster, small
 from e2e_helm import Release
 from e2e_kubectl import Kubectl, Object, holds, say
 from e2e_operator import OPERATOR_IMAGE, SYSTEM, Operator
 from helm_cli import CHART, HelmFailed
+from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
@@ -65,7 +65,7 @@ def test_what_kustomize_installed__taken_over_upgraded_rolled_back_and_removed(
     kubectl.namespace(KEPT)
     cluster = Cluster(kubectl, "kept", KEPT)
     cluster.apply(small(**NOWHERE))
-    until("it is made", lambda: kubectl.find("-n", KEPT, "statefulset", "kept-cache"))
+    wait_until("it is made", lambda: kubectl.find("-n", KEPT, "statefulset", "kept-cache"))
 
     def short_names() -> list[str]:
         found: list[str] = kubectl.get("crd", CRD)["spec"]["names"]["shortNames"]
@@ -107,7 +107,7 @@ def test_chosen_namespaces__their_clusters_are_kept_and_no_others(
         Cluster(kubectl, "paper", name).apply(small(**NOWHERE))
     release.install({"image": IMAGE, "watchNamespaces": [FIRST, SECOND]})
     for name in (FIRST, SECOND):
-        until(
+        wait_until(
             f"made in {name}", lambda at=name: kubectl.find("-n", at, "statefulset", "paper-lock")
         )
     holds("none is made elsewhere", lambda: not kubectl.items("-n", OTHER, "statefulsets"), 3)

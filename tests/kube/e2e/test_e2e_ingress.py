@@ -18,8 +18,7 @@ import aiohttp
 import msgspec
 import pytest
 from asking import http
-from conftest import HOST, NAMESPACE
-from e2e_dss import Cluster, until_answer
+from e2e_dss import HOST, NAMESPACE, Cluster, until_answer
 from e2e_faults import need
 from e2e_kubectl import ROOT, say
 
@@ -176,6 +175,7 @@ async def _idle_stream(
         return [first, second]
 
 
+@pytest.mark.smoke
 def test_locust__thirty_seconds_through_the_ingress_zero_failures(
     demo: Cluster, ingress: str, tmp_path: Path
 ) -> None:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from contextlib import nullcontext
 
 import pytest
-from asking import http, until
+from asking import http
 from e2e_dss import NOWHERE, Cluster, small
 from e2e_faults import AuditLog
 from e2e_kubectl import Kubectl, Object, condition, forwarded
 from e2e_operator import METRICS_PORT, SYSTEM, TICK_S, USER, Operator
+from waiting import wait_until
 
 from dss.topology.kube.keep import BACKUP_CRD, CRD, LIFT
 
@@ -18,6 +19,7 @@ pytestmark = pytest.mark.kube
 KEPT = "dss-e2e-kept"
 
 
+@pytest.mark.smoke
 def test_crd__established_with_its_names_and_columns(operator: Operator) -> None:
     crd = operator.kubectl.get("crd", CRD)
     assert condition(crd, "Established") == "True"
@@ -30,6 +32,7 @@ def test_crd__established_with_its_names_and_columns(operator: Operator) -> None
     assert set(version["subresources"]) == {"status", "scale"}
 
 
+@pytest.mark.smoke
 def test_operator_pod__restricted_probed_and_limited(operator: Operator) -> None:
     namespace = operator.kubectl.get("namespace", SYSTEM)
     assert namespace["metadata"]["labels"]["pod-security.kubernetes.io/enforce"] == "restricted"
@@ -90,7 +93,7 @@ def test_uninstalled_again_and_again__clusters_stay_until_their_end_is_meant(
     kubectl.namespace(KEPT)
     cluster = Cluster(kubectl, "kept", KEPT)
     cluster.apply(small(**NOWHERE))
-    until("it is made", lambda: kubectl.find("-n", KEPT, "statefulset", "kept-cache"))
+    wait_until("it is made", lambda: kubectl.find("-n", KEPT, "statefulset", "kept-cache"))
 
     def uids() -> list[str]:
         found: list[Object] = [cluster.resource(), *cluster.owned("statefulsets").values()]
@@ -102,14 +105,14 @@ def test_uninstalled_again_and_again__clusters_stay_until_their_end_is_meant(
         for _ in range(3):
             done = kubectl.run("delete", "-k", operator.folder(), timeout_s=300)
             assert "kept: with this definition every DSSCluster" in done.stderr
-            until("the operator is gone", lambda: kubectl.find("namespace", SYSTEM) is None)
+            wait_until("the operator is gone", lambda: kubectl.find("namespace", SYSTEM) is None)
             assert uids() == made
             assert kubectl.find("crd", BACKUP_CRD)
     namespaces = {found["metadata"]["namespace"] for found in kubectl.items("dss", "-A")}
     if all(name.startswith("dss-e2e") for name in namespaces):  # the tests' own
         kubectl(*LIFT.split()[1:])
-        until("the definition goes", lambda: not kubectl.run("delete", "crd", CRD).returncode)
-        until("its objects go", lambda: not cluster.owned("statefulsets"))
+        wait_until("the definition goes", lambda: not kubectl.run("delete", "crd", CRD).returncode)
+        wait_until("its objects go", lambda: not cluster.owned("statefulsets"))
     kubectl.delete_namespace(KEPT, wait_s=0)
     operator.install()
     operator.set_env(TICK_S=f"{TICK_S:.0f}")

@@ -20,12 +20,12 @@ from pathlib import Path
 
 import pytest
 import yaml
-from asking import until
 from e2e_dss import LABEL, NOWHERE, Cluster, small
 from e2e_faults import FULL
 from e2e_kubectl import ROOT, Kubectl, Object, say
+from e2e_objects import KINDS, essence
 from e2e_operator import DEPLOYMENT, SYSTEM, Operator
-from test_e2e_reconcile import KINDS, essence
+from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
@@ -151,12 +151,12 @@ def test_operator_killed_at_each_api_call__the_next_run_completes_what_it_left(
     began = time.monotonic()
     operator.scale(1)
     reference = Cluster(kubectl, "k", undisturbed)
-    until("the undisturbed one is made", lambda: secrets_there(reference))
-    wanted = until("it is stable", lambda: stable(reference))
+    wait_until("the undisturbed one is made", lambda: secrets_there(reference))
+    wanted = wait_until("it is stable", lambda: stable(reference))
     for name in broken:
         cluster = Cluster(kubectl, "k", name)
         try:
-            until(f"{name} is complete", lambda c=cluster: complete(c, wanted) == "")  # type: ignore[misc]
+            wait_until(f"{name} is complete", lambda c=cluster: complete(c, wanted) == "")  # type: ignore[misc]
         except AssertionError as error:
             differs = _difference(outcome(cluster), wanted)
             raise AssertionError(f"{error}: {complete(cluster, wanted)}: {differs}") from None

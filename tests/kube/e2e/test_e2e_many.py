@@ -7,11 +7,11 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from asking import until
 from e2e_dss import NOWHERE, manifest, small
 from e2e_faults import FULL
 from e2e_kubectl import Kubectl, say
 from e2e_operator import TICK_S, Metrics, Operator
+from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
@@ -44,13 +44,13 @@ def test_many_clusters_at_once__all_are_made_and_cost_little_when_quiet(
     spec = small(**NOWHERE)
     began = time.monotonic()
     kubectl.apply(*(manifest(f"c{n}", namespace, spec) for n in range(COUNT)))
-    until("all are reported on", lambda: seen(kubectl) == COUNT, 600, every_s=2)
+    wait_until("all are reported on", lambda: seen(kubectl) == COUNT, 600, every_s=2)
     took = time.monotonic() - began
 
     def complete() -> bool:
         return len(kubectl.items("-n", namespace, "statefulset")) == 4 * COUNT
 
-    until("all StatefulSets are there", complete, 600, every_s=2)
+    wait_until("all StatefulSets are there", complete, 600, every_s=2)
     made = operator.metrics()
     calls = spent(before, made, "dss_operator_api_calls_total")
     say(f"{COUNT} clusters made in {took:.0f} s with {calls:.0f} API calls")
@@ -63,7 +63,7 @@ def test_many_clusters_at_once__all_are_made_and_cost_little_when_quiet(
         now = operator.metrics()
         return now if spent(start, now, "dss_operator_reconcile_seconds_count") >= COUNT else None
 
-    end = until("each is looked at", looked, every_s=5)
+    end = wait_until("each is looked at", looked, every_s=5)
     assert end is not None
     took = time.monotonic() - began
     ticks = spent(start, end, "dss_operator_reconcile_seconds_count")

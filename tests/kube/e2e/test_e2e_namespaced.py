@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from asking import until
 from e2e_dss import NOWHERE, Cluster, manifest, small
 from e2e_faults import full
 from e2e_kubectl import Kubectl, holds, say
 from e2e_operator import SYSTEM, USER, Operator
+from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
@@ -49,4 +49,4 @@ def test_namespaced__serves_its_own_namespace_and_has_no_rights_elsewhere(
         inside.delete()
         kubectl("-n", outside, "delete", "dss", "outside", "--ignore-not-found")
         kubectl.delete_namespace(outside)
-    until("its pods are gone", lambda: not inside.pods())
+    wait_until("its pods are gone", lambda: not inside.pods())

@@ -7,11 +7,11 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from asking import until
 from e2e_dss import ROLES, Cluster, Ledger, Traffic, change_all_pods, until_answer
 from e2e_faults import Faults
 from e2e_kubectl import Kubectl, Object, condition, holds, pod_ready, say
 from e2e_operator import Operator
+from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
@@ -53,7 +53,7 @@ def test_node_drained_and_pods_changed_meanwhile__the_rest_is_guarded_and_nothin
             "drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=300s",
             timeout_s=310,
         )  # fmt: skip
-        until("no pod of ours is on it", lambda: node not in by_node(demo))
+        wait_until("no pod of ours is on it", lambda: node not in by_node(demo))
         assert_quorum(demo)
         say(f"drained; {traffic.line}")
         ready = _ready(demo, "lock")
@@ -85,9 +85,9 @@ def test_node_lost__quorum_holds_status_says_so_and_all_heals(
     with Traffic(ledger) as traffic:
         faults("kill-node", number)
         try:
-            until("Kubernetes has noticed", lambda: not _node_ready(kubectl, node))
+            wait_until("Kubernetes has noticed", lambda: not _node_ready(kubectl, node))
             # The operator itself may have been on the lost node, and has to move first.
-            until("the operator says so", lambda: demo.condition("Degraded") == "True")
+            wait_until("the operator says so", lambda: demo.condition("Degraded") == "True")
             assert demo.condition("Ready") == "True" or _redis_lost(demo, node)
             say(f"node is lost; {traffic.line}")
             assert traffic.longest_gap_s["lock"] < GAP_S
@@ -106,7 +106,7 @@ def test_node_lost__quorum_holds_status_says_so_and_all_heals(
                 faults.start(f"kubelet-{number}")
             return False
 
-        until("the node is back", back)
+        wait_until("the node is back", back)
         operator.wait()
         demo.wait_settled()
         say(f"all well {time.monotonic() - began:.0f} s after the node was started")

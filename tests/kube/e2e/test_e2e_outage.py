@@ -5,12 +5,11 @@ from __future__ import annotations
 import time
 
 import pytest
-from asking import until
-from conftest import NAMESPACE
-from e2e_dss import Cluster, Ledger, Traffic
+from e2e_dss import NAMESPACE, Cluster, Ledger, Traffic
 from e2e_faults import Faults, need
 from e2e_kubectl import Kubectl, say
 from e2e_operator import Operator
+from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
@@ -32,7 +31,7 @@ def test_api_server_and_etcd_stopped_for_a_minute__clients_notice_nothing(
         during = traffic.line
         faults.start("etcd")
         faults.start("kube-apiserver")
-        until(
+        wait_until(
             "the API server is ready",
             lambda: kubectl.run("get", "--raw", "/readyz").returncode == 0,
         )
@@ -41,7 +40,7 @@ def test_api_server_and_etcd_stopped_for_a_minute__clients_notice_nothing(
     assert traffic.longest_gap_s["lock"] < OUTAGE_S / 2
     assert traffic.longest_gap_s["queue"] < OUTAGE_S / 2
     kubectl("-n", NAMESPACE, "delete", "pdb", "demo-lock")
-    until(
+    wait_until(
         "the operator is at work again",
         lambda: kubectl.find("-n", NAMESPACE, "pdb", "demo-lock"),
     )

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from asking import until
 from e2e_dss import LABEL, NOWHERE, Cluster, small
 from e2e_kubectl import Kubectl, Object, say
 from e2e_operator import Operator
+from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
@@ -65,7 +65,7 @@ def paper(kubectl: Kubectl, operator: Operator) -> Iterator[Cluster]:
     kubectl.namespace(NAMESPACE)
     cluster = Cluster(kubectl, "paper", NAMESPACE)
     cluster.apply(small(monitoring=MONITORING, **NOWHERE))
-    until("it is made", lambda: kubectl.find("-n", NAMESPACE, "statefulset", "paper-grafana"))
+    wait_until("it is made", lambda: kubectl.find("-n", NAMESPACE, "statefulset", "paper-grafana"))
     yield cluster
     kubectl.delete_namespace(NAMESPACE, wait_s=0)
 
@@ -84,7 +84,7 @@ def test_monitoring_switched_off__its_objects_and_secret_are_pruned(paper: Clust
     assert ("Secret", "paper-grafana") in monitoring()
     assert len(monitoring()) >= 7
     paper.patch({"monitoring": {name: {"enabled": False} for name in MONITORING}})
-    until("nothing of it is left", lambda: not monitoring())
+    wait_until("nothing of it is left", lambda: not monitoring())
 
 
 def test_strays_with_the_clusters_label_and_owner__are_pruned_and_others_stay(
@@ -102,7 +102,7 @@ def test_strays_with_the_clusters_label_and_owner__are_pruned_and_others_stay(
     kubectl.apply(*(stray("stray", key, [owner]) for key in STRAYS),
                   *(stray("foreign", key, []) for key in STRAYS))  # fmt: skip
     kinds = ",".join(key.rsplit("/", 1)[1] for key in STRAYS)
-    until("the strays are pruned", lambda: "stray" not in names(paper, kinds))
+    wait_until("the strays are pruned", lambda: "stray" not in names(paper, kinds))
     foreign = [kind for kind, name in paper.owned(kinds) if name == "foreign"]
     assert len(foreign) == len(STRAYS), "what is not owned by the cluster is not the operator's"
     say(f"strays of {len(STRAYS)} kinds pruned, the same without an owner left alone")
@@ -115,16 +115,16 @@ def test_service_monitor__made_where_the_type_is_known_and_pruned(
     paper.patch({"monitoring": {"serviceMonitor": True}})
     ours = kubectl.find("crd", name) is None
     if ours:
-        until("the lack is reported", lambda: paper.condition("MonitoringReady", "reason")
+        wait_until("the lack is reported", lambda: paper.condition("MonitoringReady", "reason")
               == "ServiceMonitorMissing")  # fmt: skip
         kubectl.apply(SERVICE_MONITORS)
         kubectl("wait", "--for=condition=Established", f"crd/{name}", "--timeout=30s")
         operator.scale(0)  # it looks for missing types anew every few minutes, and when it starts
         operator.scale(1)
     try:
-        until("it is made", lambda: names(paper, "servicemonitors"))
+        wait_until("it is made", lambda: names(paper, "servicemonitors"))
         paper.patch({"monitoring": {"serviceMonitor": False}})
-        until("it is pruned", lambda: not names(paper, "servicemonitors"))
+        wait_until("it is pruned", lambda: not names(paper, "servicemonitors"))
     finally:
         if ours:
             kubectl("delete", "crd", name)

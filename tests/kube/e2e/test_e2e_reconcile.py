@@ -8,31 +8,20 @@ import time
 from typing import Any
 
 import pytest
-from asking import Answer, until
-from conftest import NAMESPACE
-from e2e_dss import Cluster, Ledger, Traffic, until_answer
+from asking import Answer
+from e2e_dss import NAMESPACE, Cluster, Ledger, Traffic, until_answer
 from e2e_faults import WRITES, AuditLog
 from e2e_kubectl import Kubectl, Object, holds, pod_ready, say
+from e2e_objects import KINDS, essence
 from e2e_operator import TICK_S, USER
+from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
-KINDS = (
-    "service,configmap,secret,serviceaccount,poddisruptionbudget,networkpolicy,ingress,statefulset"
-)
 BACK_S = 180.0
 """It takes a tick, and what the API server takes: how long, is said."""
 GAP_S = 60.0
 """Without an acknowledged write while a leader and others are made anew; it is seconds."""
-
-
-def essence(obj: Object) -> Object:
-    """What the operator is responsible for: all but what the API server adds."""
-    metadata = {key: obj["metadata"].get(key) for key in ("name", "labels", "ownerReferences")}
-    rest = {key: value for key, value in obj.items() if key not in ("metadata", "status")}
-    if obj["kind"] == "Service":  # a Service made again may get another address
-        rest["spec"] = {k: v for k, v in obj["spec"].items() if not k.startswith("clusterIP")}
-    return {"metadata": metadata} | rest
 
 
 def edited(obj: Object) -> Object:
@@ -146,7 +135,7 @@ def test_statefulset_deleted_with_its_pods__locks_come_back_from_their_volumes(
             for name, pod in now.items()
         )
 
-    until("three new lock nodes are ready", all_new)
+    wait_until("three new lock nodes are ready", all_new)
     demo.wait_settled()
     ledger.check()
 
@@ -162,12 +151,12 @@ def test_pods_and_disks_lost__leader_and_others_at_once__let_in_again_and_nothin
         demo.kubectl("-n", NAMESPACE, "delete", "--wait=false", f"pvc/data-{leader}",
                      f"pvc/data-{queue}", f"pod/{leader}", f"pod/{queue}",
                      "pod/demo-cache-1")  # fmt: skip
-        until("the leader's pod is gone or new", lambda: leader not in _ready(demo, "lock"))
+        wait_until("the leader's pod is gone or new", lambda: leader not in _ready(demo, "lock"))
         demo.wait_settled()
         say(f"all members are back after {time.monotonic() - began:.0f} s; {traffic.line}")
     told = " ".join(e["message"] for e in demo.events() if e["reason"] == "Readmission")
     for pod, groups in ((leader, 2), (queue, 32)):  # all that their roles have
-        until(f"{pod} votes in all", lambda p=pod, n=groups: _votes(demo, p) == n)  # type: ignore[misc]
+        wait_until(f"{pod} votes in all", lambda p=pod, n=groups: _votes(demo, p) == n)  # type: ignore[misc]
         assert pod.removeprefix("demo-") in told
     ledger.check()
     assert traffic.longest_gap_s["lock"] < GAP_S
@@ -179,21 +168,25 @@ def test_paused__drift_stays_until_it_is_resumed(demo: Cluster) -> None:
         return demo.kubectl.find("-n", NAMESPACE, "pdb", "demo-cache")
 
     demo.patch({"paused": True})
-    until("the operator has seen it", lambda: demo.condition("Progressing", "reason") == "Paused")
+    wait_until(
+        "the operator has seen it", lambda: demo.condition("Progressing", "reason") == "Paused"
+    )
     demo.kubectl("-n", NAMESPACE, "delete", "pdb", "demo-cache")
     demo.annotate(**{"dss.io/test-poke": "1"})  # the budget's end alone wakes nobody
     holds("the budget stays away", lambda: budget() is None, 8)
     demo.annotate(**{"dss.io/test-poke": None})
     demo.patch({"paused": False})
-    until("the budget is back", budget)
+    wait_until("the budget is back", budget)
     demo.wait_settled()
 
 
 def test_ingress_switched_off__is_pruned_and_comes_back(demo: Cluster, kubectl: Kubectl) -> None:
     demo.patch({"ingress": {"enabled": False}})
-    until("the Ingress is gone", lambda: kubectl.find("-n", NAMESPACE, "ingress", "demo") is None)
+    wait_until(
+        "the Ingress is gone", lambda: kubectl.find("-n", NAMESPACE, "ingress", "demo") is None
+    )
     demo.patch({"ingress": {"enabled": True}})
-    until("the Ingress is back", lambda: kubectl.find("-n", NAMESPACE, "ingress", "demo"))
+    wait_until("the Ingress is back", lambda: kubectl.find("-n", NAMESPACE, "ingress", "demo"))
 
 
 def _ready(cluster: Cluster, role: str) -> set[str]:

@@ -16,10 +16,10 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from asking import until
 from e2e_dss import Cluster, small
 from e2e_kubectl import Kubectl, Object, holds, pod_ready, say
 from e2e_operator import SYSTEM, Operator
+from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
@@ -48,12 +48,15 @@ def spec(mode: str) -> Object:
 
 
 @pytest.fixture(scope="module")
-def clusters(kubectl: Kubectl, operator: Operator) -> Iterator[dict[str, Cluster]]:
-    """All of them, founded, without a leader."""
+def clusters(
+    request: pytest.FixtureRequest, kubectl: Kubectl, operator: Operator
+) -> Iterator[dict[str, Cluster]]:
+    """Bootstrap the clusters that the selected tests use, each without a leader."""
+    used = {name for item in request.session.items for name in item.fixturenames}
     operator.set_env(ALLOW_TEST_MODE="1")
     kubectl.delete_namespace(NAMESPACE)
     kubectl.namespace(NAMESPACE)
-    made = {name: Cluster(kubectl, name, NAMESPACE) for name in BORN}
+    made = {name: Cluster(kubectl, name, NAMESPACE) for name in BORN if name in used}
     bear(list(made.values()))
     yield made
     for cluster in made.values():
@@ -155,11 +158,11 @@ def without_split(clusters: list[Cluster]) -> list[Cluster]:
     for cluster in clusters:
         cluster.delete()
     for cluster in clusters:
-        until("the last one is gone", lambda c=cluster: not c.pods())  # type: ignore[misc]
+        wait_until("the last one is gone", lambda c=cluster: not c.pods())  # type: ignore[misc]
         test_mode, mode = BORN[cluster.name]
         cluster.apply(spec(mode), **{"dss.io/test-mode": test_mode})
     for cluster in clusters:
-        until(f"the lock nodes of {cluster.name} run", lambda c=cluster: rolled(c))  # type: ignore[misc]
+        wait_until(f"the lock nodes of {cluster.name} run", lambda c=cluster: rolled(c))  # type: ignore[misc]
     return [cluster for cluster in clusters if not split_lasts(cluster)]
 
 
@@ -197,14 +200,14 @@ def test_test_mode_without_leave__ignored_with_a_warning_and_a_condition(demo: C
     demo.annotate(**{"dss.io/test-mode": "split-vote"})
     try:
         refused = ("Degraded", "reason")
-        until("it is reported", lambda: demo.condition(*refused) == "TestModeRefused")
+        wait_until("it is reported", lambda: demo.condition(*refused) == "TestModeRefused")
         assert "ALLOW_TEST_MODE" in demo.condition("Degraded", "message")
 
         def warned() -> bool:
             warnings = [e["message"] for e in demo.events() if e["type"] == "Warning"]
             return any("test-mode" in message for message in warnings)
 
-        until("a warning tells of it", warned)
+        wait_until("a warning tells of it", warned)
         for pod in demo.pods().values():
             assert not {"TEST_MODE", "ALLOW_TEST_MODE"} & set(variables(pod))
     finally:
@@ -215,34 +218,35 @@ def test_test_mode_without_leave__ignored_with_a_warning_and_a_condition(demo: C
 
 def test_split_vote_in_dry_run__is_seen_said_and_left_alone(split: Cluster) -> None:
     pods, killed, first = identities(split), restarts(split), terms(split)
-    until("the operator sees it", lambda: stuck(split))
+    wait_until("the operator sees it", lambda: stuck(split))
     assert split.condition("Ready") != "True"
-    until(
+    wait_until(
         "it says what it would do",
         lambda: "backoff" in {row["action"] for row in rows(split, "dry-run")},
     )
-    until("an Event tells of it", lambda: told(split, "dry run"))
+    wait_until("an Event tells of it", lambda: told(split, "dry run"))
 
     def went_on() -> dict[int, int]:
         now = terms(split)
         return now if all(now[group] >= first[group] + 5 for group in first) else {}
 
-    second = until("the elections go on", went_on)
+    second = wait_until("the elections go on", went_on)
     say(f"a real split vote: terms of the groups from {first} to {second}")
     assert (identities(split), restarts(split)) == (pods, killed)
     assert remedy(split)["attempts"] == 0
     assert not split.status()["leader"]
 
 
+@pytest.mark.smoke
 def test_split_vote_in_enforce__ended_by_backoffs_and_nobody_restarted(split: Cluster) -> None:
     pods, killed = identities(split), restarts(split)
     began = time.monotonic()
     split.patch({"remediation": {"mode": "Enforce"}})
-    until("the operator acted", lambda: touched(split), ACTED_S)
+    wait_until("the operator acted", lambda: touched(split), ACTED_S)
     split.wait("ElectionStuck=False", timeout_s=ACTED_S)
     split.wait(timeout_s=ACTED_S)
     say(f"split vote ended {time.monotonic() - began:.0f} s after the operator was allowed to act")
-    until("each episode is closed", lambda: closed(split))
+    wait_until("each episode is closed", lambda: closed(split))
     assert {(row["action"], row["outcome"]) for row in touched(split)} == {("backoff", "done")}
     assert remedy(split)["restarts"] == 0
     assert (identities(split), restarts(split)) == (pods, killed)
@@ -253,18 +257,18 @@ def test_split_vote_in_enforce__ended_by_backoffs_and_nobody_restarted(split: Cl
         leaders = [{seen[at]["leader"] for seen in groups} for at in (0, 1)]
         return all(len(names) == 1 and None not in names for names in leaders)
 
-    until("all members follow one leader", agreed)
+    wait_until("all members follow one leader", agreed)
 
 
 def test_member_unreachable__uncertain_and_no_action(away: Cluster, kubectl: Kubectl) -> None:
-    until("the operator sees it", lambda: stuck(away))
+    wait_until("the operator sees it", lambda: stuck(away))
     nodes = [node["metadata"]["name"] for node in kubectl.items("nodes")]
     kubectl("cordon", *nodes)
     try:
         kubectl("-n", NAMESPACE, "delete", "pod", "away-lock-3", "--wait=true")
         away.patch({"remediation": {"mode": "Enforce"}})
-        until("Uncertain", lambda: away.condition("ElectionStuck") == "Unknown")
-        until("a person is called", lambda: told(away, "nothing is done, for: lock-3"))
+        wait_until("Uncertain", lambda: away.condition("ElectionStuck") == "Unknown")
+        wait_until("a person is called", lambda: told(away, "nothing is done, for: lock-3"))
         holds("no action", lambda: not touched(away), 2 * WINDOW_S, every_s=2)
         assert not away.status()["leader"], "the two others cannot win either"
     finally:
@@ -286,18 +290,18 @@ def test_backoff_without_effect__one_candidate_is_evicted_and_an_operator_restar
 ) -> None:
     pods = identities(stubborn)
     stubborn.patch({"remediation": {"mode": "Enforce"}})
-    until("a backoff was asked for", lambda: touched(stubborn), ACTED_S, every_s=0.3)
-    first = until("its outcome", lambda: [r for r in touched(stubborn) if r["outcome"] == "done"])[
-        0
-    ]
+    wait_until("a backoff was asked for", lambda: touched(stubborn), ACTED_S, every_s=0.3)
+    first = wait_until(
+        "its outcome", lambda: [r for r in touched(stubborn) if r["outcome"] == "done"]
+    )[0]
     assert first["action"] == "backoff"
     kubectl("-n", SYSTEM, "delete", "pod", operator.pod(), "--wait=false")
     say("the operator's pod was deleted between the first and the second rung")
     operator.wait()
     assert first in rows(stubborn), "the history was forgotten"
-    until("a candidate was evicted", lambda: remedy(stubborn)["restarts"] >= 1, ACTED_S)
+    wait_until("a candidate was evicted", lambda: remedy(stubborn)["restarts"] >= 1, ACTED_S)
     stubborn.wait(timeout_s=ACTED_S)
-    until("each episode is closed", lambda: closed(stubborn), ACTED_S)
+    wait_until("each episode is closed", lambda: closed(stubborn), ACTED_S)
     history = touched(stubborn)
     episodes = [(row["groupId"], row.get("recoveredAt")) for row in history]
     for episode in set(episodes):
@@ -330,7 +334,7 @@ def test_candidate_not_ready__deleted_for_its_budget_would_protect_it_from_its_c
     thread.start()
     try:
         wedged.patch({"remediation": {"mode": "Enforce"}})
-        until("a candidate was restarted", lambda: remedy(wedged)["restarts"] >= 1, ACTED_S)
+        wait_until("a candidate was restarted", lambda: remedy(wedged)["restarts"] >= 1, ACTED_S)
     finally:
         over.set()
         thread.join(30)

@@ -7,11 +7,11 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from asking import until
 from e2e_dss import READY_S, ROLES, Cluster, Ledger, Traffic, change_all_pods, small
 from e2e_faults import full
 from e2e_kubectl import Kubectl, pod_ready, say
 from e2e_operator import NODE_IMAGE, Operator
+from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
@@ -33,6 +33,7 @@ def away(cluster: Cluster) -> dict[str, list[str]]:
     return found
 
 
+@pytest.mark.smoke
 def test_two_changes_at_any_distance__one_member_at_a_time_and_service_all_along(
     demo: Cluster,
 ) -> None:
@@ -72,7 +73,7 @@ def test_labels_changed__no_pod_is_restarted(demo: Cluster) -> None:
     for labels in ({"team": "a", "tier": "1"}, {"team": "b", "tier": None}):
         demo.patch({"pod": {"labels": labels, "annotations": {"example.com/note": labels["team"]}}})
         demo.wait()
-    until("every pod has them", lambda: _labels(demo, "team") == {"b"})
+    wait_until("every pod has them", lambda: _labels(demo, "team") == {"b"})
     assert _labels(demo, "tier") == {None}
     demo.wait_settled()
     assert {name: pod["metadata"]["uid"] for name, pod in demo.pods().items()} == before
@@ -103,10 +104,10 @@ def test_mistyped_image_and_missing_storage_class__said_and_corrected_in_place(
     def message(part: str) -> bool:
         return part in cluster.condition("Degraded", "message")
 
-    until("the missing class is named", lambda: message("fast-ssd"))
+    wait_until("the missing class is named", lambda: message("fast-ssd"))
     assert cluster.condition("Ready", "reason") == "Forming"
     cluster.patch({"pod": {"storageClassName": "standard"}})
-    until("the missing image is named", lambda: message("dss-node:0.1.O"))
+    wait_until("the missing image is named", lambda: message("dss-node:0.1.O"))
     cluster.patch({"image": NODE_IMAGE})
     say(f"corrected: Ready after {cluster.wait():.0f} s")
     cluster.close()

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from conftest import NAMESPACE
-from e2e_dss import Cluster
+from e2e_dss import NAMESPACE, Cluster
 
 pytestmark = pytest.mark.kube
 
@@ -21,6 +20,7 @@ def test_get__columns_show_readiness_leader_term_and_counts(demo: Cluster) -> No
     assert [column.split("/")[0] for column in (locks, queues, caches)] == ["3", "3", "2"]
 
 
+@pytest.mark.smoke
 def test_conditions__all_five_usable_with_kubectl_wait(demo: Cluster) -> None:
     resource = demo.resource()
     status = resource["status"]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 from aiohttp import ClientSession, web
+from waiting import run
 from yarl import URL
 
 from dss.api.app import build_app, serve
@@ -115,12 +115,12 @@ async def node(
         await runner.cleanup()
 
 
-def run(scenario: Scenario, readiness: Callable[[], str | None] = lambda: None) -> None:
+def run_with_node(scenario: Scenario, readiness: Callable[[], str | None] = lambda: None) -> None:
     async def main() -> None:
         async with node(readiness) as (http, base):
             await scenario(http, base)
 
-    asyncio.run(main())
+    run(main())
 
 
 async def ask(
@@ -146,7 +146,7 @@ def test_health_and_readiness__tell_apart_alive_and_ready() -> None:
         reason[0] = None
         assert await ask(http, "GET", base + "/readyz") == (200, {"ready": True})
 
-    run(scenario, lambda: reason[0])
+    run_with_node(scenario, lambda: reason[0])
 
 
 @pytest.mark.parametrize(
@@ -171,7 +171,7 @@ def test_unmatched_request__is_a_problem(method: str, path: str, status: int, co
         answered, problem = await ask(http, method, base + path)
         assert (answered, problem["code"]) == (status, code)
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_wrong_role__names_the_right_nodes() -> None:
@@ -181,7 +181,7 @@ def test_wrong_role__names_the_right_nodes() -> None:
         assert problem["urls"] == ["http://[::1]:8021"]
         assert "http://[::1]:8021" in problem["detail"]
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_handler_errors__are_problems_and_a_bug_tells_the_client_nothing() -> None:
@@ -199,7 +199,7 @@ def test_handler_errors__are_problems_and_a_bug_tells_the_client_nothing() -> No
         status, problem = await ask(http, "POST", base + "/v1/locks/x/acquire", {})
         assert (status, problem["field"]) == (422, "session")
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_error_after_the_answer_began__breaks_the_connection() -> None:
@@ -209,7 +209,7 @@ def test_error_after_the_answer_began__breaks_the_connection() -> None:
             with pytest.raises(Exception, match=r"(?i)payload|closed|incomplete"):
                 await response.read()
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_metrics__carry_route_method_and_status() -> None:
@@ -227,7 +227,7 @@ def test_metrics__carry_route_method_and_status() -> None:
         assert f'{name}{{{route},status="409"}} 1.0' in text
         assert f'{name}{{method="any",route="unmatched",status="404"}} 1.0' in text
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_openapi__describes_every_route_with_resolvable_references() -> None:
@@ -247,7 +247,7 @@ def test_openapi__describes_every_route_with_resolvable_references() -> None:
         ids = [op["operationId"] for op in operations]
         assert len(ids) == len(set(ids)) == len(ROUTES) + 6
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def references(node: Any) -> list[str]:
@@ -266,7 +266,7 @@ def test_docs__is_one_page_that_loads_nothing_from_elsewhere() -> None:
         assert "http://" not in page
         assert "https://" not in page
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_cluster__lists_all_nodes_with_role_url_and_link() -> None:
@@ -285,7 +285,7 @@ def test_cluster__lists_all_nodes_with_role_url_and_link() -> None:
             ADMIN.status(),
         )
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_port_taken__raises_and_leaves_nothing_open() -> None:
@@ -293,7 +293,7 @@ def test_port_taken__raises_and_leaves_nothing_open() -> None:
         with pytest.raises(OSError, match=r"(?i)in use"):
             await serve(web.Application(), "127.0.0.1", URL(base).port or 0)
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_raft_backoff_and_transfer__checked_passed_on_and_rendered() -> None:
@@ -311,4 +311,4 @@ def test_raft_backoff_and_transfer__checked_passed_on_and_rendered() -> None:
         assert await ask(http, "POST", url, {"group_id": 0, "to": "lock-3"}) == (200, expected)
         assert (await ask(http, "POST", url, {}))[0] == 422
 
-    run(scenario)
+    run_with_node(scenario)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from hashlib import sha256
@@ -11,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 from aiohttp import ClientSession, WSServerHandshakeError, web
+from waiting import run
 
 from dss.api.app import build_app, serve
 from dss.api.auth import Guard
@@ -62,7 +62,7 @@ async def node(guard: Guard | None) -> AsyncIterator[tuple[ClientSession, str]]:
         await runner.cleanup()
 
 
-def run(
+def run_with_node(
     scenario: Callable[[ClientSession, str], Awaitable[None]],
     guard: Guard | None = None,
     *,
@@ -72,7 +72,7 @@ def run(
         async with node((guard or Guard(TOKENS)) if tokens else None) as (http, base):
             await scenario(http, base)
 
-    asyncio.run(main())
+    run(main())
 
 
 async def ask(
@@ -102,7 +102,7 @@ def test_without_a_good_token__401_on_every_route_below_v1(authorization: str | 
             assert (status, code) == (401, "unauthenticated"), path
             assert headers["WWW-Authenticate"].startswith("Bearer")
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_probes_metrics_and_documentation__need_no_token() -> None:
@@ -111,7 +111,7 @@ def test_probes_metrics_and_documentation__need_no_token() -> None:
             assert (await ask(http, "GET", base + path))[0] == 200, path
         assert (await ask(http, "GET", base + "/elsewhere"))[0] == 404
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_a_clients_token__everything_but_the_administrators_routes() -> None:
@@ -125,7 +125,7 @@ def test_a_clients_token__everything_but_the_administrators_routes() -> None:
         assert "WWW-Authenticate" not in headers
         assert (await ask(http, "POST", url, "Bearer admin-token"))[0] == 200
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_stream__the_handshake_needs_the_token() -> None:
@@ -137,7 +137,7 @@ def test_stream__the_handshake_needs_the_token() -> None:
         async with http.ws_connect(url, headers={"Authorization": "Bearer client-token"}) as ws:
             assert not ws.closed
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_replaced_tokens__the_next_request_feels_it() -> None:
@@ -151,7 +151,7 @@ def test_replaced_tokens__the_next_request_feels_it() -> None:
         assert (await ask(http, "GET", url, "Bearer client-token"))[0] == 401
         assert (await ask(http, "GET", url, "Bearer new-token"))[0] == 200
 
-    run(scenario, guard)
+    run_with_node(scenario, guard)
 
 
 def test_openapi__says_what_needs_which_token() -> None:
@@ -166,7 +166,7 @@ def test_openapi__says_what_needs_which_token() -> None:
         assert "403" in api["paths"]["/v1/raft/backoff"]["post"]["responses"]
         assert "security" not in api["paths"]["/healthz"]["get"]
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_errors__name_the_token_and_never_hold_it() -> None:
@@ -213,4 +213,4 @@ def test_no_tokens__a_page_of_another_origin_cannot_write(
         assert "403" in api["paths"]["/v1/raft/backoff"]["post"]["responses"]
         assert "403" not in api["paths"]["/v1/locks/{name}"]["get"]["responses"]
 
-    run(scenario, tokens=False)
+    run_with_node(scenario, tokens=False)

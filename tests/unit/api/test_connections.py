@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from aiohttp import ClientSession, web
+from waiting import run
 
 from dss.api import connections, problem
 from dss.api.app import build_app, serve
@@ -54,12 +55,12 @@ async def node() -> AsyncIterator[int]:
         await runner.cleanup()
 
 
-def run(scenario: Scenario) -> None:
+def run_with_node(scenario: Scenario) -> None:
     async def main() -> None:
         async with node() as port:
             await scenario(port)
 
-    asyncio.run(main())
+    run(main())
 
 
 async def say(port: int, *pieces: bytes, pause_s: float = 0.0) -> bytes:
@@ -93,7 +94,7 @@ def test_head_that_does_not_come__connection_is_closed(monkeypatch: pytest.Monke
         assert (silent, half) == (b"", b"")
         assert second.count(b"HTTP/1.1 200 OK") == 1
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_long_poll_slow_upload_and_idle_client__outlive_the_deadline_of_a_head(
@@ -121,7 +122,7 @@ def test_long_poll_slow_upload_and_idle_client__outlive_the_deadline_of_a_head(
             assert kept[0].is_connected()
             assert first is None or not first.is_closing()
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_body_that_falls_silent__408(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,7 +134,7 @@ def test_body_that_falls_silent__408(monkeypatch: pytest.MonkeyPatch) -> None:
         assert b'"code":"body_timeout"' in answer
         assert b"1 bytes of the body came" in answer
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_more_connections_than_descriptors__silent_and_idle_ones_leave_a_request_does_not(
@@ -158,7 +159,7 @@ def test_more_connections_than_descriptors__silent_and_idle_ones_leave_a_request
         for _, writer in others:
             writer.close()
 
-    run(scenario)
+    run_with_node(scenario)
 
 
 def test_head_that_is_not_http__one_line_without_its_text(
@@ -186,7 +187,7 @@ def test_head_that_is_not_http__one_line_without_its_text(
         assert answer[8:13] in (b" 422 ", b" 400 ")
         assert secret not in answer
 
-    run(scenario)
+    run_with_node(scenario)
     lines = written.getvalue().splitlines()
     assert 1 <= len(lines) <= 3
     assert [line for line in lines if "malformed_request" not in line] == []

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 from aiohttp import WSMsgType, web
 from aiohttp.test_utils import make_mocked_request
+from waiting import until
 
 from dss.api.stream import (
     REFUSAL,
@@ -104,11 +105,6 @@ async def told(ws: aiohttp.ClientWebSocketResponse) -> Any:
     if message.type is WSMsgType.CLOSE:
         return message.data
     return msgspec.msgpack.decode(message.data)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():  # noqa: ASYNC110 - what is waited for has no event
-        await asyncio.sleep(0.005)
 
 
 @scenario

@@ -11,81 +11,18 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from fake_node import Node, Reply, dss
+from marks import linux_only
 
 from dss.cli.http import Nodes
 from dss.cli.live import LiveOutput
 from dss.cli.main import main
 from dss.cli.output import Output, duration, style_of
-
-Reply = tuple[int, Any]
-
-
-class Node(ThreadingHTTPServer):
-    """Answers from a table of (method, path pattern) -> (status, body) and remembers requests."""
-
-    def __init__(self, replies: dict[str, Reply | Callable[[Any], Reply]]) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
-        self.replies = replies
-        self.requests: list[tuple[str, Any]] = []
-        self.headers: dict[str, str] = {}
-        """Of the last request."""
-        self.daemon_threads = True
-        threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
-
-    @property
-    def url(self) -> str:
-        return f"http://127.0.0.1:{self.server_address[1]}"
-
-
-class _Handler(BaseHTTPRequestHandler):
-    server: Node
-
-    def _answer(self) -> None:
-        size = int(self.headers.get("Content-Length") or 0)
-        raw = self.rfile.read(size)
-        is_json = self.headers.get("Content-Type") == "application/json"
-        body = json.loads(raw) if raw and is_json else raw or None
-        line = f"{self.command} {self.path}"
-        self.server.requests.append((line, body))
-        self.server.headers = dict(self.headers.items())
-        for pattern, reply in self.server.replies.items():
-            if re.fullmatch(pattern, line):
-                status, result = reply(body) if callable(reply) else reply
-                break
-        else:
-            status, result = 421, {"code": "wrong_role", "detail": "not mine"}
-        data = result if isinstance(result, bytes) else json.dumps(result).encode()
-        self.send_response(status)
-        self.send_header("Content-Length", str(len(data)))
-        self.send_header("ETag", '"7"')
-        self.end_headers()
-        self.wfile.write(data)
-
-    do_GET = do_POST = do_PUT = do_PATCH = do_DELETE = _answer
-
-    def log_message(self, *_: object) -> None:
-        return
-
-
-@pytest.fixture
-def serve() -> Iterator[Callable[..., Node]]:
-    nodes: list[Node] = []
-
-    def start(replies: dict[str, Any]) -> Node:
-        nodes.append(Node(replies))
-        return nodes[-1]
-
-    yield start
-    for node in nodes:
-        node.shutdown()
-        node.server_close()
-
 
 LOCKS: dict[str, Any] = {
     "POST /v1/sessions": (201, {"session": "s1", "ttl_ms": 1000}),
@@ -97,12 +34,6 @@ LOCKS: dict[str, Any] = {
     ),
     "POST /v1/locks/a%2Fb/release": (200, {}),
 }
-
-
-def dss(node: Node, *arguments: str) -> int:
-    words = list(arguments)
-    cut = words.index("--") if "--" in words else len(words)
-    return main([*words[:cut], "--endpoints", node.url, *words[cut:]])
 
 
 def test_node_that_hangs__is_given_up_soon_and_asked_last_from_then_on(
@@ -445,6 +376,7 @@ def test_receive_and_ack_with_a_reader_that_has_gone__not_acknowledged(
     assert [line for line, _ in node.requests] == ["POST /v1/queues/jobs/receive"]
 
 
+@linux_only
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 @pytest.mark.parametrize("words", [("ls",), ("ls", "--json"), ("tail", "jobs")])
 def test_full_disk_behind_standard_output__one_line_and_exit_1(

@@ -7,9 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from test_cli import Node, dss, serve
-
-__all__ = ["serve"]
+from fake_node import Node, dss
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from test_cli import Node, dss
+from fake_node import Node, dss
 
 from dss.cli import moves
 

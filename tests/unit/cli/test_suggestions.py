@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_cli import Node
+from fake_node import Node
 
 from dss import __version__
 

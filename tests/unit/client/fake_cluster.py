@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 from aiohttp import WSMsgType, web
+from waiting import run
 
 from dss.client import Client, connect, sync
 from dss.core.locks.machine import LockMachine
@@ -210,20 +211,14 @@ async def running(fake: FakeCluster) -> AsyncIterator[None]:
             await runner.cleanup()
 
 
-def run(scenario: Callable[[FakeCluster, Client], Awaitable[None]]) -> None:
+def run_with_fake_cluster(scenario: Callable[[FakeCluster, Client], Awaitable[None]]) -> None:
     async def main() -> None:
         fake = FakeCluster()
         # Only the cache node is given: the cluster list must lead to the others.
         async with running(fake), connect(fake.urls[2]) as client:
             await scenario(fake, client)
 
-    asyncio.run(asyncio.wait_for(main(), 60))
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110 (what the cluster's machine does sets no event)
-            await asyncio.sleep(0.01)
+    run(main())
 
 
 def in_thread(fake: FakeCluster, scenario: Any) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Any
 import aiohttp
 import msgspec
 from aiohttp import WSMsgType, web
+from waiting import run
 
 from dss.client.affinity import Affinity
 from dss.client.calls import Calls
@@ -84,10 +84,12 @@ async def running(node: FakeNode, role: str) -> AsyncIterator[Calls]:
             await runner.cleanup()
 
 
-def run(scenario: Callable[[FakeNode, Calls], Awaitable[None]], role: str = "queue") -> None:
+def run_with_fake_node(
+    scenario: Callable[[FakeNode, Calls], Awaitable[None]], role: str = "queue"
+) -> None:
     async def main() -> None:
         node = FakeNode()
         async with running(node, role) as calls:
             await scenario(node, calls)
 
-    asyncio.run(asyncio.wait_for(main(), 60))
+    run(main())

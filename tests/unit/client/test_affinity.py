@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster, run
+from fake_cluster import FakeCluster, run_with_fake_cluster
 
 from dss.client import Client, Closed, Invalid, connect
 
@@ -68,7 +68,7 @@ def test_use_in_another_loop__names_the_clients_own_where_it_goes_on(use: str) -
             async with client.lock("a", wait=0):
                 pass
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_lock_given_back_in_another_loop__is_still_held_at_home() -> None:
@@ -81,7 +81,7 @@ def test_lock_given_back_in_another_loop__is_still_held_at_home() -> None:
         await handle.release()
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def program(text: str, *endpoints: str) -> tuple[str, str]:
@@ -152,7 +152,7 @@ def forking(text: str) -> list[str]:
         said.extend(out.splitlines())
         assert complaints == ""
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
     return said
 
 

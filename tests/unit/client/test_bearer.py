@@ -64,7 +64,7 @@ class Server(HTTPServer):
                 """Quiet."""
 
         super().__init__(("127.0.0.1", 0), Handler)
-        Thread(target=self.serve_forever, daemon=True).start()
+        Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
 
 
 def test_redirect__token_stays_behind_and_a_write_is_not_made_a_read() -> None:

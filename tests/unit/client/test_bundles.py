@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from stream_node import FakeNode, run
+from stream_node import FakeNode, run_with_fake_node
 
 from dss.base.errors import Indeterminate, Overloaded
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
@@ -28,7 +28,7 @@ def connected(scenario):
         node.asked.clear()
         await scenario(node, queue)
 
-    run(whole)
+    run_with_fake_node(whole)
 
 
 async def send_all(queue: Queue, bodies=TEN) -> list:

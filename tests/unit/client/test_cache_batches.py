@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from stream_node import FakeNode, run
+from stream_node import FakeNode, run_with_fake_node
 
 from dss.client.caches import READ_TOGETHER, Cache
 from dss.client.calls import Calls
@@ -25,7 +25,7 @@ def test_more_than_one_answer_holds__each_half_is_asked_for_in_turn() -> None:
         asked = ["abcde", "ab", "cde", "c", "de"]
         assert node.asked == [("get_many", {"keys": [*keys]}) for keys in asked]
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_many_are_refused__no_more_are_read_at_once_than_a_client_may_leave_unread() -> None:
@@ -37,4 +37,4 @@ def test_many_are_refused__no_more_are_read_at_once_than_a_client_may_leave_unre
         assert await Cache(calls).get_many(keys) == dict.fromkeys(keys, 1)
         assert max(node.together) == READ_TOGETHER
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")

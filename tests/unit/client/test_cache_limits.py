@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from stream_node import FakeNode, run
+from stream_node import FakeNode, run_with_fake_node
 
 from dss.base.errors import Indeterminate, Invalid, Unavailable
 from dss.client import cache_calls
@@ -41,7 +41,7 @@ def test_home_is_away__the_first_waits_and_later_ones_are_told_at_once(
         node.answers = [FOUND]
         assert await cache.get("a") == 1
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_nobody_was_refused_for_a_while__who_comes_then_waits_again(
@@ -59,7 +59,7 @@ def test_nobody_was_refused_for_a_while__who_comes_then_waits_again(
         node.answers = [AWAY, AWAY, FOUND]
         assert await cache.get("b") == 1
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_connection_breaks_under_a_write__what_may_be_repeated_is() -> None:
@@ -72,7 +72,7 @@ def test_connection_breaks_under_a_write__what_may_be_repeated_is() -> None:
         assert isinstance(put, Indeterminate)
         assert others == [1, 1, 1, True]
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_write_is_lost__nobody_has_waited_in_vain_yet() -> None:
@@ -83,7 +83,7 @@ def test_write_is_lost__nobody_has_waited_in_vain_yet() -> None:
             await cache.put("a", 1)
         assert await cache.get("a") == 1
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_cache_is_away_and_a_connection_breaks__its_reads_are_repeated(
@@ -99,7 +99,7 @@ def test_cache_is_away_and_a_connection_breaks__its_reads_are_repeated(
         node.answers = [None, FOUND]
         assert await cache.get("b") == 1
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_errors_are_misses__for_reads_alone() -> None:
@@ -112,7 +112,7 @@ def test_errors_are_misses__for_reads_alone() -> None:
         with pytest.raises(Unavailable):
             await cache.put("a", 1)
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_node_says_nothing__the_limit_holds_and_a_write_may_have_happened() -> None:
@@ -126,7 +126,7 @@ def test_node_says_nothing__the_limit_holds_and_a_write_may_have_happened() -> N
         assert await Cache(calls, CacheLimits.of(0.1, "miss")).get("a", 5) == 5
         assert await Cache(calls, CacheLimits.of(30, "raise")).get("a") == 1
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_call_by_prefix__takes_the_time_that_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,7 +136,7 @@ def test_call_by_prefix__takes_the_time_that_it_needs(monkeypatch: pytest.Monkey
         node.answers = [*[AWAY] * 10, (200, {"deleted": 3, "next": None})]
         assert await Cache(calls, CacheLimits.of(0.1, "raise")).delete_prefix("a") == 3
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 @pytest.mark.parametrize(("wait", "on_error"), [(0, "raise"), (-1, "miss"), (None, "ignore")])
@@ -153,7 +153,7 @@ def test_ttl_of_zero__gone_at_once() -> None:
         assert [op for op, _ in node.asked] == ["delete", "set"]
         assert node.asked[1][1]["ttl_ms"] == 100
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 @pytest.mark.parametrize("ttl", [0.05, -1, 10**9, float("nan"), "5", True])
@@ -163,4 +163,4 @@ def test_ttl__what_it_may_be_is_said_in_seconds(ttl: Any) -> None:
             await Cache(calls).put("a", 1, ttl=ttl)
         assert not node.asked
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from stream_node import FakeNode, run
+from stream_node import FakeNode, run_with_fake_node
 
 from dss.base.errors import Indeterminate, Unavailable
 from dss.client.cache_calls import CacheLimits
@@ -34,7 +34,7 @@ def test_many_keys__as_few_requests_as_it_takes() -> None:
         assert await Cache(calls).delete_many(keys + keys[:5]) == 2_500
         assert [op for op, _ in node.asked] == ["set_many"] * 3 + ["delete_many"] * 3
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_large_values__so_many_as_fit() -> None:
@@ -44,7 +44,7 @@ def test_large_values__so_many_as_fit() -> None:
         assert len(await Cache(calls).put_many(values)) == 5
         assert [op for op, _ in node.asked] == ["set_many", "set_many", "set"]
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_put__what_was_not_done_is_asked_for_alone_and_what_may_have_been_is_not() -> None:
@@ -57,7 +57,7 @@ def test_put__what_was_not_done_is_asked_for_alone_and_what_may_have_been_is_not
         assert lost.value.extra["failed"] == ["c", "d", "e"]
         assert [args.get("key") for _, args in node.asked] == [None, "b", "d"]
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_delete__what_may_have_been_done_is_repeated_and_never_told_as_not_done() -> None:
@@ -70,7 +70,7 @@ def test_delete__what_may_have_been_done_is_repeated_and_never_told_as_not_done(
             await Cache(calls).delete_many("abc")
         assert lost.value.extra["failed"] == ["c"]
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_nobody_can_do_it__all_fail_with_one_request() -> None:
@@ -80,7 +80,7 @@ def test_nobody_can_do_it__all_fail_with_one_request() -> None:
             await Cache(calls).put_many({"a": 1, "b": 2})
         assert away.value.extra["failed"] == ["a", "b"]
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_node_of_a_release_without_it__asked_key_by_key() -> None:
@@ -89,7 +89,7 @@ def test_node_of_a_release_without_it__asked_key_by_key() -> None:
         node.answers = [unknown, (204, None), (404, MISSING)]
         assert await Cache(calls).delete_many("ab") == 1
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_each_call_has_its_time__each_key_has_a_request() -> None:
@@ -99,4 +99,4 @@ def test_each_call_has_its_time__each_key_has_a_request() -> None:
             await Cache(calls, CacheLimits(wait_s=0.5)).put_many({"a": 1, "b": 2})
         assert late.value.extra["failed"] == ["b"]
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")

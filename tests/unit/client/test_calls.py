@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Any
 
 import msgspec
 import pytest
-from stream_node import FakeNode, run
+from stream_node import FakeNode, run_with_fake_node
+from waiting import until
 
 from dss.base.errors import Forbidden, Indeterminate, NotFound
 from dss.client import calls as calls_module
@@ -16,11 +16,6 @@ from dss.client.calls import Calls
 from dss.client.errors import Closed
 
 MESSAGE = {"queue": "a", "body_json": b'{"n":1}'}
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    while not condition():  # noqa: ASYNC110 - what is waited for has no event
-        await asyncio.sleep(0.005)
 
 
 def test_answers__below_400_and_those_accepted_are_returned_others_raise() -> None:
@@ -32,7 +27,7 @@ def test_answers__below_400_and_those_accepted_are_returned_others_raise() -> No
         with pytest.raises(NotFound, match="no"):
             await calls.call("queue.get", {})
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_nothing_was_done__repeated_after_the_time_that_the_node_says() -> None:
@@ -44,7 +39,7 @@ def test_nothing_was_done__repeated_after_the_time_that_the_node_says() -> None:
         assert asyncio.get_running_loop().time() - started_s >= 0.06
         assert node.asked == [("send", {"n": 1})] * 3
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_connection_breaks__a_read_is_repeated_and_a_write_is_indeterminate() -> None:
@@ -55,7 +50,7 @@ def test_connection_breaks__a_read_is_repeated_and_a_write_is_indeterminate() ->
             await calls.call("send", {})
         assert len(node.asked) == 3
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_repeated_ack__a_receipt_that_is_stale_by_now_is_no_error() -> None:
@@ -68,7 +63,7 @@ def test_repeated_ack__a_receipt_that_is_stale_by_now_is_no_error() -> None:
         _, body = await calls.call("ack", {"receipts": ["1"]})
         assert body["results"] == [stale], "the first try of another one: it says what is true"
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_connection_breaks_during_a_long_poll__the_next_waits_for_the_rest() -> None:
@@ -83,7 +78,7 @@ def test_connection_breaks_during_a_long_poll__the_next_waits_for_the_rest() -> 
         assert first == 3_000
         assert 0 < second <= 2_900
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 @pytest.mark.parametrize("status", [404, 426, 502])
@@ -107,7 +102,7 @@ def test_no_stream_there__http_is_used_and_the_stream_tried_again_later(
         assert await calls.call("send", {}) == (200, {})
         assert node.handshakes == 2
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_refused_token__is_not_hidden_by_http() -> None:
@@ -116,7 +111,7 @@ def test_refused_token__is_not_hidden_by_http() -> None:
         with pytest.raises(Forbidden):
             await calls.call("send", {})
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_cancelled_caller__what_comes_later_is_handed_over_unless_refused() -> None:
@@ -133,7 +128,7 @@ def test_cancelled_caller__what_comes_later_is_handed_over_unless_refused() -> N
             await asyncio.sleep(0.05)
         assert unwanted == [{"messages": [1]}]
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_closed__requests_are_refused_and_told_ones_are_dropped() -> None:
@@ -147,4 +142,4 @@ def test_closed__requests_are_refused_and_told_ones_are_dropped() -> None:
             await calls.call("send", {})
         assert len(node.asked) == 1
 
-    run(scenario)
+    run_with_fake_node(scenario)

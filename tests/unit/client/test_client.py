@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from fake_cluster import FakeCluster, run, running
+from fake_cluster import FakeCluster, run_with_fake_cluster, running
 
 from dss.base.errors import Conflict, DssError, Unavailable
 from dss.client import Client, LockTimeout, connect
@@ -24,7 +24,7 @@ def test_lock__gives_tokens_that_grow_and_is_free_afterwards() -> None:
         assert fake.machine.held == 0
         assert fake.ops.count("session.create") == 1
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_two_tasks_of_one_client__exclude_each_other_in_turn() -> None:
@@ -43,7 +43,7 @@ def test_two_tasks_of_one_client__exclude_each_other_in_turn() -> None:
         assert most == 1
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_busy_lock__is_a_conflict_after_the_wait() -> None:
@@ -58,7 +58,7 @@ def test_busy_lock__is_a_conflict_after_the_wait() -> None:
         assert time.monotonic() - started > 0.15
         await holder.release()
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_cancelled_wait__gives_a_late_grant_back() -> None:
@@ -77,7 +77,7 @@ def test_cancelled_wait__gives_a_late_grant_back() -> None:
         async with client.lock("one", wait=2):
             pass
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_no_quorum_for_a_while__is_waited_out() -> None:
@@ -93,7 +93,7 @@ def test_no_quorum_for_a_while__is_waited_out() -> None:
         assert caught.value.code == "no_quorum"
         fake.refuse = []
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_acquire_of_unknown_outcome__is_asked_for_again_and_granted_once() -> None:
@@ -107,7 +107,7 @@ def test_acquire_of_unknown_outcome__is_asked_for_again_and_granted_once() -> No
             assert other.is_safe
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_release_of_unknown_outcome__is_repeated_and_counts_as_done() -> None:
@@ -117,7 +117,7 @@ def test_release_of_unknown_outcome__is_repeated_and_counts_as_done() -> None:
         assert fake.ops.count("release") == 2
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_keepalive__holds_a_lock_longer_than_its_ttl() -> None:
@@ -127,7 +127,7 @@ def test_keepalive__holds_a_lock_longer_than_its_ttl() -> None:
             assert held.is_safe
             assert fake.machine.held == 1
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_session_that_ended__is_noticed_and_replaced() -> None:
@@ -146,7 +146,7 @@ def test_session_that_ended__is_noticed_and_replaced() -> None:
         async with client.lock("one", ttl=0.3):
             assert fake.machine.held == 1
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_client_closed__ends_its_sessions() -> None:
@@ -171,7 +171,7 @@ def test_own_session__ends_with_its_block() -> None:
             assert held.session is session
         assert fake.ops[-1] == "session.end"
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_queue__sends_receives_and_acknowledges() -> None:
@@ -189,7 +189,7 @@ def test_queue__sends_receives_and_acknowledges() -> None:
             await queue.ack("old")
         assert caught.value.code == "stale_receipt"
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 @pytest.mark.parametrize("value", [{"a": [1, None]}, "text é", b"\x00\x01", 7, None])
@@ -202,7 +202,7 @@ def test_cached_value__comes_back_as_it_was_put(value: Any) -> None:
         assert await client.cache.delete("a/b") is True
         assert await client.cache.delete("a/b") is False
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_unavailable_for_a_while__is_repeated() -> None:
@@ -211,7 +211,7 @@ def test_unavailable_for_a_while__is_repeated() -> None:
         await client.cache.put("k", 1)
         assert await client.cache.get("k") == 1
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_nobody_there__is_unavailable_within_the_wait() -> None:

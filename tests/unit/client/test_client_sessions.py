@@ -6,7 +6,7 @@ import asyncio
 from typing import Any, cast
 
 import pytest
-from fake_cluster import FakeCluster, run
+from fake_cluster import FakeCluster, run_with_fake_cluster
 
 from dss.base.errors import Indeterminate, Invalid
 from dss.client import Client
@@ -30,7 +30,7 @@ def test_command_that_cannot_be_encoded__its_number_is_done_with() -> None:
             assert (args["seq"], args["ack"]) == (4, 3)
         assert fake.ops.count("acquire") == 1
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_acquire_that_cannot_be_sent__holds_nothing_and_its_owner_is_free(
@@ -50,7 +50,7 @@ def test_acquire_that_cannot_be_sent__holds_nothing_and_its_owner_is_free(
         async with client.lock("a", wait=0):
             pass
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_acquire_that_fails_unforeseen__its_session_ends_with_what_it_may_hold(
@@ -67,7 +67,7 @@ def test_acquire_that_fails_unforeseen__its_session_ends_with_what_it_may_hold(
         assert not client._locks._uses
         assert fake.ops.count("session.create") == 2
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 class Calls:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from fake_cluster import FakeCluster, run, until
+from fake_cluster import FakeCluster, run_with_fake_cluster
+from waiting import until
 
 from dss.base.limits import SEQUENCE_WINDOW
 from dss.client import Client, DeadlockError, LockTimeout, connect
@@ -28,7 +29,7 @@ def test_stand_by_of_an_election__other_locks_of_its_session_go_on() -> None:
             assert (await standing_by).is_safe
         assert fake.ops.count("session.create") == 2
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_thousands_at_once__all_are_granted_and_given_back() -> None:
@@ -41,7 +42,7 @@ def test_thousands_at_once__all_are_granted_and_given_back() -> None:
         assert fake.ops.count("acquire") == fake.ops.count("release") == len(handles)
         assert fake.ops.count("session.create") == 1
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_more_waits_than_places__short_locks_go_on_and_all_are_granted() -> None:
@@ -64,7 +65,7 @@ def test_more_waits_than_places__short_locks_go_on_and_all_are_granted() -> None
             await asyncio.gather(*(each.release() for each in mine))
             assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 @pytest.fixture
@@ -88,7 +89,7 @@ def test_no_place_for_another_wait__it_waits_with_another_session(few_places: No
                 await held._locks.release(held)
             await until(lambda: fake.machine.sessions == 1 + 1)  # the others are not needed
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_no_place_for_another_wait__deadlocks_are_seen_all_the_same(few_places: None) -> None:
@@ -113,7 +114,7 @@ def test_no_place_for_another_wait__deadlocks_are_seen_all_the_same(few_places: 
                 each.cancel()
             await asyncio.gather(*waiting, return_exceptions=True)
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_no_place_in_a_session_of_ones_own__tries_again_until_it_is_free(few_places: None) -> None:
@@ -139,4 +140,4 @@ def test_no_place_in_a_session_of_ones_own__tries_again_until_it_is_free(few_pla
                 each.cancel()
             await asyncio.gather(*stand_bys, return_exceptions=True)
 
-    run(scenario)
+    run_with_fake_cluster(scenario)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-import time
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster, in_thread, run, until
+from fake_cluster import FakeCluster, in_thread, run_with_fake_cluster
+from waiting import until, wait_until
 
 from dss.base.errors import Conflict, NoQuorum
 from dss.client import Client, LockLost, connect, sync
@@ -28,7 +28,7 @@ def test_time_out_while_a_lock_is_left__its_task_has_it_again_at_once() -> None:
         assert fake.machine.held == 0
         assert fake.ops.count("session.create") == 1
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_lock_that_its_task_is_still_giving_back__no_deadlock_is_seen_over_it() -> None:
@@ -58,7 +58,7 @@ def test_lock_that_its_task_is_still_giving_back__no_deadlock_is_seen_over_it() 
         assert fake.machine.deadlocks == 0
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_cancelled_while_it_leaves__free_although_its_session_goes_on() -> None:
@@ -77,7 +77,7 @@ def test_cancelled_while_it_leaves__free_although_its_session_goes_on() -> None:
             async with other.locks(["a", "b", "c"]):
                 assert fake.ops.count("session.create") == 2
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_no_quorum_for_longer_than_one_waits__free_as_soon_as_there_is_one(
@@ -96,7 +96,7 @@ def test_no_quorum_for_longer_than_one_waits__free_as_soon_as_there_is_one(
             fake.refuse = []
             await until(lambda: fake.machine.held == 1)
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_one_of_several_was_lost__the_others_are_given_back_all_the_same() -> None:
@@ -110,7 +110,7 @@ def test_one_of_several_was_lost__the_others_are_given_back_all_the_same() -> No
             await work()
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 # --- the end of a block whose lock was lost -------------------------------------------------------
@@ -147,7 +147,7 @@ def test_block_ends_well_and_its_lock_was_lost__told_with_the_code_of_the_refusa
             lose(fake, how, held)
         assert lost.value.code == how
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
     in_thread(fake, blocking)
 
 
@@ -167,7 +167,7 @@ def test_no_node_confirmed_it_in_time__its_block_ends_with_that(
         assert isinstance(lost.value.__cause__, NoQuorum)
         fake.refuse = []
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_callback_for_a_loss_that_fails__is_logged(caplog: pytest.LogCaptureFixture) -> None:
@@ -183,8 +183,7 @@ def test_callback_for_a_loss_that_fails__is_logged(caplog: pytest.LogCaptureFixt
             with client.lock("a", ttl=0.3) as held, held.guard(on_lost=stop_the_work):
                 lose(fake, "session_expired", held)
                 assert called.wait(10)
-                while not caplog.records:
-                    time.sleep(0.01)
+                wait_until("the failure is logged", lambda: caplog.records)
 
         with pytest.raises(LockLost):
             work()

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 from aiohttp import web
+from waiting import run
 
 from dss.client.client import Client, connect
 
@@ -45,7 +46,7 @@ class Node:
         return [(body["seq"], body["ack"]) for path, body in self.seen if path.endswith(op)]
 
 
-def run(test: Callable[[Client, Node], Awaitable[None]], node: Node) -> None:
+def run_with_http_node(test: Callable[[Client, Node], Awaitable[None]], node: Node) -> None:
     async def main() -> None:
         app = web.Application()
         app.router.add_route("*", "/{path:.*}", node.answer)
@@ -54,14 +55,13 @@ def run(test: Callable[[Client, Node], Awaitable[None]], node: Node) -> None:
         await web.TCPSite(runner, "127.0.0.1", 0).start()
         try:
             async with (
-                asyncio.timeout(60),
                 connect(f"http://127.0.0.1:{runner.addresses[0][1]}") as client,
             ):
                 await test(client, node)
         finally:
             await runner.cleanup()
 
-    asyncio.run(main())
+    run(main())
 
 
 async def take_and_give_back(client: Client, node: Node) -> None:
@@ -71,7 +71,7 @@ async def take_and_give_back(client: Client, node: Node) -> None:
 
 def test_proxy_without_websockets__http_carries_the_same_numbers() -> None:
     node = Node()
-    run(take_and_give_back, node)
+    run_with_http_node(take_and_give_back, node)
     assert [path for path, _ in node.seen] == [
         "/v1/sessions", "/v1/locks/a/b/acquire", "/v1/locks/a/b/release", f"/v1/sessions/{SESSION}",
     ]  # fmt: skip
@@ -86,7 +86,7 @@ def test_proxy_without_websockets__http_carries_the_same_numbers() -> None:
 def test_lost_answer__asked_for_again_by_its_number() -> None:
     node = Node()
     node.hangs_up = ["acquire", "release"]
-    run(take_and_give_back, node)
+    run_with_http_node(take_and_give_back, node)
     assert node.sent("acquire") == [(1, 0)] * 2
     assert node.sent("release") == [(2, 1)] * 2
 

@@ -7,7 +7,8 @@ import threading
 
 import msgspec
 import pytest
-from fake_cluster import FakeCluster, in_thread, run
+from fake_cluster import FakeCluster, in_thread, run_with_fake_cluster
+from waiting import until
 
 from dss.base.errors import Conflict, Indeterminate
 from dss.client import Client, DeadlockError, Held, Leader, LockLost, clock_s, connect, sync
@@ -34,7 +35,7 @@ def test_several_locks__all_with_their_tokens_then_none() -> None:
             assert holders(fake, "c") == 0
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_readers__share_and_one_becomes_the_writer_and_back() -> None:
@@ -57,7 +58,7 @@ def test_readers__share_and_one_becomes_the_writer_and_back() -> None:
                 assert holders(fake, "rw") == 2
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_semaphore__no_more_permits_than_its_limit() -> None:
@@ -70,7 +71,7 @@ def test_semaphore__no_more_permits_than_its_limit() -> None:
                 await client.semaphore("pool", limit=4, wait=0).acquire()
             assert mismatch.value.code == "limit_mismatch"
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_election__one_leads_until_it_resigns_and_observers_see_both() -> None:
@@ -93,7 +94,7 @@ def test_election__one_leads_until_it_resigns_and_observers_see_both() -> None:
             await seen.aclose()
             await theirs.resign()
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_confirmed_lock__counts_after_its_confirmation() -> None:
@@ -103,7 +104,7 @@ def test_confirmed_lock__counts_after_its_confirmation() -> None:
             assert holders(fake, "c") == 1
         assert fake.ops.count("confirm") == 1
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_priority__goes_first_among_those_that_wait() -> None:
@@ -118,11 +119,11 @@ def test_priority__goes_first_among_those_that_wait() -> None:
             tasks = []
             for priority in (0, 5):
                 tasks.append(asyncio.create_task(take(priority)))
-                await asyncio.sleep(0.05)
+                await until(lambda: fake.machine.waiting == len(tasks))
         await asyncio.gather(*tasks)
         assert order == [5, 0]
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_same_owner_of_one_session__holds_it_twice() -> None:
@@ -135,7 +136,7 @@ def test_same_owner_of_one_session__holds_it_twice() -> None:
                 assert inner.token == outer.token
             assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_deadlock__names_the_cycle_and_the_handle_keeps_its_place() -> None:
@@ -159,7 +160,7 @@ def test_deadlock__names_the_cycle_and_the_handle_keeps_its_place() -> None:
             await first.release()
             await victim.acquire()
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_deadlock_with_oneself__shows_the_handle_of_the_session_and_not_its_id() -> None:
@@ -175,7 +176,7 @@ def test_deadlock_with_oneself__shows_the_handle_of_the_session_and_not_its_id()
             }  # fmt: skip
             assert held.session.id not in f"{caught.value} {caught.value.extra}"
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_guard__cancels_its_block_when_the_session_ends() -> None:
@@ -198,7 +199,7 @@ def test_guard__cancels_its_block_when_the_session_ends() -> None:
         assert lost.value.code == "lock_lost"
         assert asyncio.current_task().cancelling() == 0  # type: ignore[union-attr]
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_guard__unreachable_nodes_end_the_block_before_the_lease() -> None:
@@ -212,7 +213,7 @@ def test_guard__unreachable_nodes_end_the_block_before_the_lease() -> None:
         assert held.safe_until <= clock_s() < held.safe_until + 0.5 * DRIFT + 0.2
         fake.refuse = []
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_guard__an_outer_cancel_stays_a_cancel() -> None:
@@ -228,7 +229,7 @@ def test_guard__an_outer_cancel_stays_a_cancel() -> None:
             await task
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_pushed_loss__is_known_at_once() -> None:
@@ -246,7 +247,7 @@ def test_pushed_loss__is_known_at_once() -> None:
         assert not held.is_safe
         assert other.is_safe
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 @pytest.mark.parametrize("op", ["acquire", "acquire_many", "upgrade", "downgrade", "release"])
@@ -265,7 +266,7 @@ def test_lost_answer__is_asked_for_again_and_nothing_happens_twice(op: str) -> N
         assert fake.ops.count(op) == (3 if op == "release" and len(held.tokens) == 2 else 2)
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_outcome_that_stays_unknown__is_undone_when_somebody_can_say(
@@ -290,7 +291,7 @@ def test_outcome_that_stays_unknown__is_undone_when_somebody_can_say(
                     pass
             assert not session.lost
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_cancelled_upgrade__leaves_a_reader() -> None:
@@ -307,7 +308,7 @@ def test_cancelled_upgrade__leaves_a_reader() -> None:
             assert mine.is_safe
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_blocking_client__the_same_surface() -> None:

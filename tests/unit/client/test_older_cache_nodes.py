@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 from aiohttp import web
-from stream_node import FakeNode, run
+from stream_node import FakeNode, run_with_fake_node
 
 from dss.base.errors import Conflict
 from dss.client import connect
@@ -23,7 +23,7 @@ def test_load__happens_and_is_not_stored() -> None:
         assert await Cache(calls).get_or_load("k", lambda: 5) == 5
         assert [op for op, _ in node.asked] == ["get", "claim"]
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_tags_while_some_nodes_are_older__the_value_is_loaded_all_the_same() -> None:
@@ -37,7 +37,7 @@ def test_tags_while_some_nodes_are_older__the_value_is_loaded_all_the_same() -> 
         with pytest.raises(Conflict, match="upgrade all nodes first"):
             await cache.put("k", 5, tags=["t"])
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 def test_request_that_it_does_not_know__says_what_to_do() -> None:
@@ -49,7 +49,7 @@ def test_request_that_it_does_not_know__says_what_to_do() -> None:
             with pytest.raises(Conflict, match=r"a cache node of an older release.*upgrade all"):
                 await call
 
-    run(scenario, "cache")
+    run_with_fake_node(scenario, "cache")
 
 
 class OlderNode:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from stream_node import FakeNode, run
+from stream_node import FakeNode, run_with_fake_node
 
 from dss.base.errors import Conflict, Invalid
 from dss.client.calls import Calls
@@ -23,7 +23,7 @@ def test_create__reads_changes_and_writes() -> None:
             ("queue.put", {"queue": "q", "settings": settings}),
         ]
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_create_without_a_change__writes_nothing() -> None:
@@ -32,7 +32,7 @@ def test_create_without_a_change__writes_nothing() -> None:
         await Queue(calls, "q").create(max_length=6)
         assert [op for op, _ in node.asked] == ["queue.change", "queue.get"]
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_create_of_a_new_queue__made_with_what_is_named() -> None:
@@ -42,7 +42,7 @@ def test_create_of_a_new_queue__made_with_what_is_named() -> None:
         await Queue(calls, "q").create(max_length=6)
         assert node.asked[2] == ("queue.put", {"queue": "q", "settings": {"max_length": 6}})
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_wrong_setting__is_the_callers_error() -> None:
@@ -51,7 +51,7 @@ def test_wrong_setting__is_the_callers_error() -> None:
         with pytest.raises(Invalid, match="field 'x'"):
             await Queue(calls, "q").create(x=6)
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_release__is_a_nack() -> None:
@@ -64,7 +64,7 @@ def test_release__is_a_nack() -> None:
             await Queue(calls, "q").release("1-1-1")
         assert len(node.asked) == 3
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_release_over_http__is_a_nack_where_there_is_no_such_route() -> None:
@@ -74,7 +74,7 @@ def test_release_over_http__is_a_nack_where_there_is_no_such_route() -> None:
         await Queue(calls, "q").release("1-1-1")
         assert [path for path, _ in node.posted] == ["/v1/queues/q/release", "/v1/queues/q/nack"]
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_mere_bodies__are_sent_as_messages() -> None:
@@ -84,7 +84,7 @@ def test_mere_bodies__are_sent_as_messages() -> None:
         assert [one.id for one in await Queue(calls, "q").send_many([7])] == ["1-1"]
         assert node.asked[1] == ("send", {"queue": "q", "messages": [{"body_json": b"7"}]})
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_mere_bodies_whose_repeat_meets_an_older_node__are_sent_as_messages() -> None:
@@ -95,7 +95,7 @@ def test_mere_bodies_whose_repeat_meets_an_older_node__are_sent_as_messages() ->
         node.answers = [(200, {"results": [away]}), (422, unknown), (200, {"results": [done]})]
         assert [one.id for one in await Queue(calls, "q").send_many([7], check=False)] == ["1-1"]
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 @pytest.mark.parametrize(("max_deliveries", "tries", "wanted"), [(1, [1], 1), (2, [2, 2], 32)])
@@ -117,4 +117,4 @@ def test_loop_with_last_tries__releases_none_for_that_would_bury_them(
             assert [op for op, _ in node.asked] == ["queue.get", "receive"]
             assert node.asked[1][1]["max"] == wanted
 
-    run(scenario)
+    run_with_fake_node(scenario)

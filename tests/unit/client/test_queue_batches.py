@@ -8,7 +8,7 @@ from uuid import UUID
 
 import dramatiq
 import pytest
-from stream_node import FakeNode, run
+from stream_node import FakeNode, run_with_fake_node
 
 from dss.base.errors import Forbidden, Indeterminate, Unavailable
 from dss.client import NewMessage, batches
@@ -37,7 +37,7 @@ def test_send_with_a_dedup_id__is_repeated_when_its_answer_is_lost() -> None:
         with pytest.raises(Indeterminate):
             await Queue(calls, "q").send("a")
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_dramatiqs_message__sent_once_when_its_answer_is_lost() -> None:
@@ -61,7 +61,7 @@ def test_dramatiqs_message__sent_once_when_its_answer_is_lost() -> None:
         first, again, second = [args["dedup_id"] for _, args in node.asked]
         assert first == again != second
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_delete_whose_answer_is_lost__the_queue_that_is_gone_was_deleted() -> None:
@@ -71,7 +71,7 @@ def test_delete_whose_answer_is_lost__the_queue_that_is_gone_was_deleted() -> No
         assert await Queue(calls, "q").delete()
         assert not await Queue(calls, "q").delete()
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 @pytest.mark.parametrize("how", [Queue.purge, Queue.redrive, Queue.drop_dead])
@@ -81,7 +81,7 @@ def test_count_whose_answer_is_lost__unknown_and_not_what_a_repeat_would_find(ho
         with pytest.raises(Indeterminate):
             await how(Queue(calls, "q"))
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_batch__repeats_what_was_not_done_and_what_may_be_done_twice() -> None:
@@ -94,7 +94,7 @@ def test_batch__repeats_what_was_not_done_and_what_may_be_done_twice() -> None:
         repeated = [message["body_json"] for message in node.asked[1][1]["messages"]]
         assert repeated == [b'"c"', b'"d"']
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_repeat_that_fails_as_a_whole__what_was_sent_before_stays_sent() -> None:
@@ -106,7 +106,7 @@ def test_repeat_that_fails_as_a_whole__what_was_sent_before_stays_sent() -> None
         assert [result.id for result in got] == ["1-1", None, None]
         assert [type(result.error) for result in got] == [type(None), Forbidden, Indeterminate]
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_unknown_outcome_and_then_a_refusal__stays_unknown(
@@ -119,7 +119,7 @@ def test_unknown_outcome_and_then_a_refusal__stays_unknown(
         [got] = await Queue(calls, "q").send_many([NewMessage("a", dedup_id="a")], check=False)
         assert isinstance(got.error, Indeterminate)
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_ack_that_was_done_before_its_answer_came__is_no_error() -> None:
@@ -128,7 +128,7 @@ def test_ack_that_was_done_before_its_answer_came__is_no_error() -> None:
         got = await Queue(calls, "q").ack("1-1-1", "1-2-1")
         assert [result.ok for result in got] == [True, True]
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_later_part_that_fails__the_rest_is_not_begun() -> None:
@@ -141,7 +141,7 @@ def test_later_part_that_fails__the_rest_is_not_begun() -> None:
         assert isinstance(got[-1].error, Unavailable)
         assert len(node.asked) == 2
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 @pytest.mark.parametrize(
@@ -161,7 +161,7 @@ def test_one_for_many_or_many_for_one__refused_before_anything_leaves(method, ar
             await getattr(Queue(calls, "q"), method)(argument)
         assert node.asked == []
 
-    run(scenario)
+    run_with_fake_node(scenario)
 
 
 def test_uuid_as_a_key_among_many__goes_as_text() -> None:
@@ -170,4 +170,4 @@ def test_uuid_as_a_key_among_many__goes_as_text() -> None:
         await Queue(calls, "q").send_many([NewMessage(1, key=UUID(int=7))])
         assert node.asked[0][1]["messages"][0]["key"] == str(UUID(int=7))
 
-    run(scenario)
+    run_with_fake_node(scenario)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 import pytest
-from fake_cluster import FakeCluster, in_thread, run, until
+from fake_cluster import FakeCluster, in_thread, run_with_fake_cluster
+from waiting import until, wait_until
 
 from dss.base.errors import Conflict
 from dss.client import Client, DeadlockError, LockLost, LockTimeout, connect, sync
@@ -37,7 +37,7 @@ def test_handle_entered_by_many_tasks__they_wait_for_each_other() -> None:
         assert "free" in repr(lock)
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_one_task_enters_its_handle_twice__it_would_wait_for_itself() -> None:
@@ -50,7 +50,7 @@ def test_one_task_enters_its_handle_twice__it_would_wait_for_itself() -> None:
             assert fake.machine.held == 1
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_acquire_and_release_of_one_handle__as_of_a_lock_of_the_program() -> None:
@@ -67,7 +67,7 @@ def test_acquire_and_release_of_one_handle__as_of_a_lock_of_the_program() -> Non
         assert free.value.code == "not_holder"
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_semaphore_of_a_module__each_task_gives_its_own_permit_back() -> None:
@@ -84,7 +84,7 @@ def test_semaphore_of_a_module__each_task_gives_its_own_permit_back() -> None:
         await asyncio.gather(*(work(number) for number in range(10)))
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_handle_of_a_given_owner__none_of_its_tasks_ends_the_wait_of_another() -> None:
@@ -102,7 +102,7 @@ def test_handle_of_a_given_owner__none_of_its_tasks_ends_the_wait_of_another() -
             await asyncio.gather(*working)
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 # --- threads --------------------------------------------------------------------------------------
@@ -163,8 +163,10 @@ def test_threads_of_a_pool_that_lends_them_to_requests__no_deadlock_is_seen_betw
             call(two, second.__enter__).result()
             third, fourth = client.lock("b"), client.lock("a")
             asking = [call(one, third.__enter__), call(two, fourth.__enter__)]
-            while fake.machine.waiting < 2 and not any(each.done() for each in asking):
-                time.sleep(0.01)
+            wait_until(
+                "both wait, or one is refused",
+                lambda: fake.machine.waiting >= 2 or any(each.done() for each in asking),
+            )
             with ThreadPoolExecutor(1) as three:
                 call(three, first.__exit__, None, None, None).result()
                 call(three, second.__exit__, None, None, None).result()
@@ -208,7 +210,7 @@ def test_owner_named_like_one_of_the_sdk__is_another_holder() -> None:
                 with pytest.raises(LockTimeout):
                     await client.lock("a", owner=str(number), wait=0).acquire()
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_handle_with_an_owner__its_tasks_are_inside_one_by_one() -> None:
@@ -235,7 +237,7 @@ def test_handle_with_an_owner__its_tasks_are_inside_one_by_one() -> None:
                 await asyncio.create_task(_entered_within(lock, 0.05))
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 async def _entered_within(lock: object, limit_s: float) -> None:
@@ -267,7 +269,7 @@ def test_given_back_inside_the_block__its_end_takes_nobody_elses() -> None:
         leave.set()
         await other
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_given_back_by_somebody_else__who_works_with_it_is_told() -> None:
@@ -278,4 +280,4 @@ def test_given_back_by_somebody_else__who_works_with_it_is_told() -> None:
         with pytest.raises(LockLost, match="given back"):
             held.check()
 
-    run(scenario)
+    run_with_fake_cluster(scenario)

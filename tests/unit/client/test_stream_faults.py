@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from waiting import run
 
 from dss.base.errors import Indeterminate, TooLarge, Unavailable
 from dss.base.limits import STREAM_MESSAGE_BYTES_MAX
@@ -69,14 +70,6 @@ def answers(items: list[list[Any]]) -> bytes:
     return frame(BINARY, pack([[number, 200, args] for number, _, args in items]))
 
 
-def run(scenario: Callable[[], Awaitable[None]]) -> None:
-    async def main() -> None:
-        async with asyncio.timeout(60):
-            await scenario()
-
-    asyncio.run(main())
-
-
 def test_frames_in_one_segment_with_the_handshake__heard() -> None:
     pushed: list[Any] = []
 
@@ -93,7 +86,7 @@ def test_frames_in_one_segment_with_the_handshake__heard() -> None:
             assert await stream.request("x", 1) == (200, 1)
             await stream.close()
 
-    run(scenario)
+    run(scenario())
     assert pushed == ["early", "early"]
 
 
@@ -114,7 +107,7 @@ def test_101_of_something_else__no_websocket(key: bytes) -> None:
             assert stream.no_websockets
             await stream.close()
 
-    run(scenario)
+    run(scenario())
 
 
 @pytest.mark.parametrize(
@@ -147,7 +140,7 @@ def test_node_that_does_not_speak_the_protocol__sent_requests_are_indeterminate(
             assert broken == [True]
             await stream.close()
 
-    run(scenario)
+    run(scenario())
 
 
 def test_push_that_its_listener_cannot_take__ends_the_connection_and_is_told() -> None:
@@ -170,7 +163,7 @@ def test_push_that_its_listener_cannot_take__ends_the_connection_and_is_told() -
                 await stream.request("x", 1)
             await stream.close()
 
-    run(scenario)
+    run(scenario())
     assert told == ["KeyError('strange')"]
 
 
@@ -196,7 +189,7 @@ def test_node_that_falls_silent__given_up_by_drop_if_silent_alone() -> None:
                 await pending
             await stream.close()
 
-    run(scenario)
+    run(scenario())
 
 
 def test_node_that_does_not_read__requests_wait_here_and_go_when_it_does(
@@ -230,7 +223,7 @@ def test_node_that_does_not_read__requests_wait_here_and_go_when_it_does(
             assert sorted(seen) == list(range(1, 61))
             await stream.close()
 
-    run(scenario)
+    run(scenario())
 
 
 async def read_requests_fast(reader: asyncio.StreamReader) -> list[Any]:
@@ -266,4 +259,4 @@ def test_request_larger_than_a_message__refused_before_it_is_sent() -> None:
             stream.request("x", b"x" * STREAM_MESSAGE_BYTES_MAX)
         await stream.close()
 
-    run(scenario)
+    run(scenario())

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster, run
+from fake_cluster import FakeCluster, run_with_fake_cluster
 
 from dss.base.errors import NoQuorum
 from dss.client import Client, DeadlockError, LockTimeout, connect
@@ -43,7 +43,7 @@ def test_wait_beyond_what_servers_wait__keeps_its_place(short_waits: None) -> No
         assert order == [0, 1, 2]
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_long_wait__ends_in_time_and_leaves_nobody_in_line(short_waits: None) -> None:
@@ -58,7 +58,7 @@ def test_long_wait__ends_in_time_and_leaves_nobody_in_line(short_waits: None) ->
         assert fake.machine.waiting == 0
         await holder.release()
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_asked_again_just_as_it_is_granted__counts_once(short_waits: None) -> None:
@@ -80,7 +80,7 @@ def test_asked_again_just_as_it_is_granted__counts_once(short_waits: None) -> No
         await held._locks.release(held)
         assert not fake.machine.describe("a", 0)["holders"]
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_long_upgrade__keeps_its_place_too(short_waits: None) -> None:
@@ -96,7 +96,7 @@ def test_long_upgrade__keeps_its_place_too(short_waits: None) -> None:
             assert mine.mode == "exclusive"
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_cancelled_long_wait__is_undone(short_waits: None) -> None:
@@ -113,7 +113,7 @@ def test_cancelled_long_wait__is_undone(short_waits: None) -> None:
         await holder.release()
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_node_that_stops__its_waiters_ask_again_and_are_granted() -> None:
@@ -127,7 +127,7 @@ def test_node_that_stops__its_waiters_ask_again_and_are_granted() -> None:
         await holder.release()
         assert (await waiting).is_safe
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_wait_over_while_nodes_stop__stands_in_no_line_afterwards() -> None:
@@ -142,7 +142,7 @@ def test_wait_over_while_nodes_stop__stands_in_no_line_afterwards() -> None:
         await holder.release()
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 # --- deadlocks ------------------------------------------------------------------------------------
@@ -171,7 +171,7 @@ def test_two_tasks_in_opposite_order__one_is_told_of_the_deadlock() -> None:
                 assert len(done) == 1
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_victim__enters_the_same_handle_again_after_it_has_given_way() -> None:
@@ -193,7 +193,7 @@ def test_victim__enters_the_same_handle_again_after_it_has_given_way() -> None:
             await asyncio.gather(work("a", "b"), work("b", "c"), work("c", "a"))
         assert sorted(done) == ["a", "b", "c"]
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_task_that_would_wait_for_itself__is_told_at_once() -> None:
@@ -215,7 +215,7 @@ def test_task_that_would_wait_for_itself__is_told_at_once() -> None:
             pass
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_permits_taken_by_one_task_for_others__are_counted_each() -> None:
@@ -240,7 +240,7 @@ def test_permits_taken_by_one_task_for_others__are_counted_each() -> None:
         assert most == 3
         assert fake.machine.held == 0
 
-    run(scenario)
+    run_with_fake_cluster(scenario)
 
 
 def test_lock_lost_inside_its_block__can_be_entered_again() -> None:
@@ -254,4 +254,4 @@ def test_lock_lost_inside_its_block__can_be_entered_again() -> None:
             async with client.lock("a", wait=1) as again:
                 assert again.token > held.token
 
-    run(scenario)
+    run_with_fake_cluster(scenario)

@@ -1,8 +1,7 @@
 """Three lock nodes in one process: real links, real directories, founding and members."""
 
-import asyncio
-
 from raft_world import SETTINGS, make_links, specs
+from waiting import run
 
 from dss.base.ids import LOCK_GROUP, META_GROUP
 from dss.base.levels import FEATURE_LEVEL
@@ -70,7 +69,7 @@ class LockNode:
         return {member.node_id: member.incarnation for member in voters}
 
 
-def run(folder, scenario):
+def run_with_lock_nodes(folder, scenario):
     nodes = specs(*NAMES)
     cluster = [LockNode(name, nodes, folder) for name in NAMES]
     running = {}
@@ -87,13 +86,12 @@ def run(folder, scenario):
 
     async def within():
         try:
-            async with asyncio.timeout(60):
-                await scenario(cluster, start, stop)
+            await scenario(cluster, start, stop)
         finally:
             for node in list(running.values()):
                 await node.stop()
 
-    asyncio.run(within())
+    run(within())
 
 
 def serves(node):

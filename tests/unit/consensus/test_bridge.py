@@ -3,7 +3,8 @@
 import asyncio
 from contextlib import asynccontextmanager
 
-from raft_world import GROUP, Sink, run, until
+from raft_world import GROUP, Sink, run_with_hosts
+from waiting import until
 
 from dss.consensus import bridge
 from dss.consensus.bridge import ROUND_S, ROUNDS, Bridge
@@ -48,7 +49,7 @@ def test_leader_and_one_follower_cut_from_each_other__the_third_leads_and_all_ar
             await asyncio.sleep(3 * ROUNDS * ROUND_S)
             assert third.host.is_leader(GROUP), "it went on to somebody else"
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_a_follower_is_gone__the_leader_stays():
@@ -60,7 +61,7 @@ def test_a_follower_is_gone__the_leader_stays():
             await asyncio.sleep(4 * ROUNDS * ROUND_S)
             assert leader.host.is_leader(GROUP)
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_cut_ends_before_the_others_look__the_leader_stays(monkeypatch):
@@ -85,4 +86,4 @@ def test_cut_ends_before_the_others_look__the_leader_stays(monkeypatch):
             await asyncio.sleep(2 * ROUND_S)
             assert leader.host.is_leader(GROUP)
 
-    run(scenario)
+    run_with_hosts(scenario)

@@ -3,7 +3,8 @@
 import asyncio
 from contextlib import asynccontextmanager
 
-from raft_world import GROUP, SETTINGS, Sink, run, until
+from raft_world import GROUP, SETTINGS, Sink, run_with_hosts
+from waiting import until
 
 from dss.base.errors import Indeterminate
 from dss.consensus.cut_off import CutOff
@@ -62,7 +63,7 @@ def test_no_leader_for_long_and_the_others_are_there__not_cut_off():
             await until(lambda: len(asked) >= 10)
             assert (watch.refusal(), found) == (None, [])
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_hears_nobody__cut_off_once_and_nothing_is_held_until_it_hears_again():
@@ -85,7 +86,7 @@ def test_hears_nobody__cut_off_once_and_nothing_is_held_until_it_hears_again():
                 await until(lambda sink=sink: len(sink.answers) == 2)
                 assert sink.statuses[2] == 200
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_has_just_started_and_not_met_the_others__holds_what_comes(monkeypatch):
@@ -103,7 +104,7 @@ def test_has_just_started_and_not_met_the_others__holds_what_comes(monkeypatch):
         async with watched(member) as (watch, found):
             await until(watch.refusal)
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_request_held_when_the_cut_is_found__503_at_once():
@@ -116,4 +117,4 @@ def test_request_held_when_the_cut_is_found__503_at_once():
         member.host.forwarder.expect_leader(False)
         assert sink.statuses == {1: 503}
 
-    run(scenario)
+    run_with_hosts(scenario)

@@ -4,7 +4,8 @@ import asyncio
 
 import msgspec
 import pytest
-from raft_world import Sink, until
+from raft_world import Sink
+from waiting import run, until
 
 from dss.base import limits
 from dss.base.errors import NoQuorum, RemoteError
@@ -173,12 +174,11 @@ class World:
         )
 
 
-def run(scenario):
+def run_with_world(scenario):
     async def within():
-        async with asyncio.timeout(60):
-            await scenario(World())
+        await scenario(World())
 
-    asyncio.run(within())
+    run(within())
 
 
 def test_leader_is_here__proposed_at_once():
@@ -188,7 +188,7 @@ def test_leader_is_here__proposed_at_once():
         assert world.host.proposed[0][0] == [1, 2]
         assert not world.forwarder.owed_groups()
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_leader_elsewhere__each_id_answered_once_and_nothing_is_kept():
@@ -207,7 +207,7 @@ def test_leader_elsewhere__each_id_answered_once_and_nothing_is_kept():
         assert world.sink.answers == [(2, 200, "b"), (1, 200, "a"), (3, 409, "c")]
         assert not world.forwarder.owed_groups()
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 @pytest.mark.parametrize("how", ["link", "leader", "close"])
@@ -227,7 +227,7 @@ def test_leader_is_lost_after_forwarding__indeterminate_once(how):
         assert len(world.sink.answers) == world.sink.flushed == 2
         assert not world.forwarder.owed_groups()
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_deposed_leader_answers_in_time__nothing_is_lost():
@@ -247,7 +247,7 @@ def test_deposed_leader_answers_in_time__nothing_is_lost():
         assert len(world.sink.answers) == 2
         assert not world.forwarder.owed_groups()
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_the_same_leader_again__no_doubt_remains():
@@ -260,7 +260,7 @@ def test_the_same_leader_again__no_doubt_remains():
         world.answer("l", forward.forward_id, (1, 200, "a"))
         assert world.sink.statuses == {1: 200}
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_leader_never_answers__indeterminate_in_the_end(monkeypatch):
@@ -275,7 +275,7 @@ def test_leader_never_answers__indeterminate_in_the_end(monkeypatch):
         assert world.sink.statuses == {1: 504}
         assert world.forwarder._sweep_timer is None
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_no_leader__held_then_503_after_one_election_timeout():
@@ -289,7 +289,7 @@ def test_no_leader__held_then_503_after_one_election_timeout():
         assert not world.forwarder.owed_groups()
         assert world.forwarder._backlog.items == world.forwarder._backlog.bytes == 0
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_hold_timer_fires_early__the_batch_is_not_forgotten():
@@ -300,7 +300,7 @@ def test_hold_timer_fires_early__the_batch_is_not_forgotten():
         await asyncio.sleep(HOLD_MS / 1000 + 0.08)
         assert world.sink.statuses == {1: 503}
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_leader_found_while_held__forwarded_and_not_answered_503_later():
@@ -314,7 +314,7 @@ def test_leader_found_while_held__forwarded_and_not_answered_503_later():
         world.answer("l", forward.forward_id, (1, 200, "a"))
         assert world.sink.statuses == {1: 200}
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_leader_known_but_no_link__goes_when_the_link_is_up():
@@ -325,7 +325,7 @@ def test_leader_known_but_no_link__goes_when_the_link_is_up():
         world.links.up("l")
         assert len(world.links.forwards()) == 1
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_too_much_is_held__503_at_once(monkeypatch):
@@ -336,7 +336,7 @@ def test_too_much_is_held__503_at_once(monkeypatch):
         world.submit(2, 3, 4, 5)
         assert world.sink.statuses == {2: 503, 3: 503, 4: 503, 5: 503}
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_two_nodes_point_at_each_other__a_batch_rests_before_it_goes_on(monkeypatch):
@@ -355,7 +355,7 @@ def test_two_nodes_point_at_each_other__a_batch_rests_before_it_goes_on(monkeypa
         assert not world.links.answers()
         assert not world.forwarder._backlog.groups()
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_nodes_disagree_and_one_of_them_leads_soon__the_batch_is_served():
@@ -368,7 +368,7 @@ def test_nodes_disagree_and_one_of_them_leads_soon__the_batch_is_served():
         assert [rids for rids, *_ in world.host.proposed] == [[1]]
         assert not world.links.casts
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_forwarded_twice__the_hops_are_counted_and_the_answer_goes_back():
@@ -382,7 +382,7 @@ def test_forwarded_twice__the_hops_are_counted_and_the_answer_goes_back():
         world.answer("l", forward.forward_id, (1, 200, "a"))
         assert world.links.answers()[0][1].answers == [(1, 200, "a")]
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_asker_restarted__its_new_process_gets_no_old_answers():
@@ -396,7 +396,7 @@ def test_asker_restarted__its_new_process_gets_no_old_answers():
         sink.flush()
         assert not world.links.answers()
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_group_is_not_here__the_asker_hears_503():
@@ -405,7 +405,7 @@ def test_group_is_not_here__the_asker_hears_503():
         world.forwarded_here(1, group=77)
         assert world.links.answers()[0][1].answers[0][:2] == (1, 503)
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_huge_answers__cut_into_several_casts(monkeypatch):
@@ -423,7 +423,7 @@ def test_huge_answers__cut_into_several_casts(monkeypatch):
         rids = [rid for _, message in world.links.answers() for rid, _, _ in message.answers]
         assert rids == list(range(1, 9))
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_refused_by_the_engine__overloaded_or_held_or_sent_on():
@@ -447,7 +447,7 @@ def test_refused_by_the_engine__overloaded_or_held_or_sent_on():
         sent = [[r for r, _, _ in CODEC.split(f.payload)] for _, f in world.links.forwards()]
         assert sent == [[3], [4]]
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_node_ends__held_and_later_requests_hear_503():
@@ -459,7 +459,7 @@ def test_node_ends__held_and_later_requests_hear_503():
         await asyncio.sleep(HOLD_MS / 1000 + 0.02)
         assert len(world.sink.answers) == 2
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 # --- a link that carries one way only -------------------------------------------------------
@@ -477,7 +477,7 @@ def test_leader_is_heard_and_brings_no_echo__indeterminate_soon_and_then_503():
         assert world.sink.statuses[2] == 503
         assert not world.forwarder.owed_groups()
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_leader_hears_again__what_is_held_goes_to_it():
@@ -489,7 +489,7 @@ def test_leader_hears_again__what_is_held_goes_to_it():
         world.answer("l", 2, (2, 200, "b"))
         assert world.sink.statuses == {1: 504, 2: 200}
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 @pytest.mark.parametrize("old", [False, True])
@@ -512,7 +512,7 @@ def test_leader_is_slow_and_echoes__the_request_is_not_given_up(old):
         world.answer("l", forward.forward_id, (1, 200, "a"))
         assert world.sink.statuses == {1: 200}
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 @pytest.mark.parametrize("why", ["silent", "unsent"])
@@ -529,7 +529,7 @@ def test_leader_is_silent_or_slow_to_take_bytes__not_this_rules_matter(why):
         assert not world.sink.answers
         world.forwarder.close()
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_request_waits_at_a_leader_that_hears_no_more__it_goes_on_waiting():
@@ -542,7 +542,7 @@ def test_request_waits_at_a_leader_that_hears_no_more__it_goes_on_waiting():
         world.woken(40, 1)
         assert world.sink.statuses == {1: 504, 2: 200}
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_new_link_to_a_leader_that_did_not_hear__requests_go_to_it():
@@ -554,7 +554,7 @@ def test_new_link_to_a_leader_that_did_not_hear__requests_go_to_it():
         assert len(world.links.forwards()) == 2
         world.forwarder.close()
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_everything_is_answered__no_echo_is_asked_for():
@@ -565,7 +565,7 @@ def test_everything_is_answered__no_echo_is_asked_for():
         assert not world.links.echoes
         assert world.forwarder._link_watch._timer is None
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 # --- requests that wait in the machine ------------------------------------------------------
@@ -593,7 +593,7 @@ def test_leader_is_lost_while_a_request_waits__this_node_answers_it_from_the_log
         world.answer("l", forward.forward_id, (2, 200, "late"))
         assert len(world.sink.answers) == world.sink.flushed == 2
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 @pytest.mark.parametrize("first", ["leader", "log"])
@@ -611,7 +611,7 @@ def test_wait_ends_while_the_leader_lives__answered_once_by_whoever_is_first(fir
         assert not world.forwarder._outgoing
         assert not world.host.waits
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_wait_ended_before_the_leader_told_where_it_stands__answered_when_it_does():
@@ -625,7 +625,7 @@ def test_wait_ended_before_the_leader_told_where_it_stands__answered_when_it_doe
         world.woken(40, 0)
         assert len(world.sink.answers) == world.sink.flushed == 1
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_wait_forwarded_twice__the_asker_is_told_where_it_stands():
@@ -641,7 +641,7 @@ def test_wait_forwarded_twice__the_asker_is_told_where_it_stands():
         assert message.placed == [(1, 40, 2)]
         assert world.host.waits.here() == [], "the asker's wait, not ours"
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_wait_never_ends__indeterminate_in_the_end(monkeypatch):
@@ -658,7 +658,7 @@ def test_wait_never_ends__indeterminate_in_the_end(monkeypatch):
         assert len(world.sink.answers) == world.sink.flushed == 1
         assert not world.forwarder._outgoing
 
-    run(scenario)
+    run_with_world(scenario)
 
 
 def test_node_without_that_field__its_answers_are_read():
@@ -669,4 +669,4 @@ def test_node_without_that_field__its_answers_are_read():
         world.links.cast_handlers["raft.answers"](peer, old)
         assert world.sink.statuses == {1: 200}
 
-    run(scenario)
+    run_with_world(scenario)

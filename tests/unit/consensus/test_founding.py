@@ -6,8 +6,8 @@ import shutil
 
 import msgspec
 import pytest
-from lock_world import run, serves
-from raft_world import until
+from lock_world import run_with_lock_nodes, serves
+from waiting import until
 
 from dss.base.errors import NoQuorum
 from dss.base.ids import LOCK_GROUP
@@ -37,7 +37,7 @@ def test_one_node_is_missing__nobody_founds_until_it_comes(tmp_path):
         assert all(node.founding.readiness() is None for node in cluster)
         assert (await second.host.call(LOCK_GROUP, Add(1)))[0] == 200
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)
 
 
 def test_restart_of_all__the_same_groups_without_the_founder(tmp_path):
@@ -57,7 +57,7 @@ def test_restart_of_all__the_same_groups_without_the_founder(tmp_path):
         await until(lambda: 8 in machine.idents)  # a follower hears of the commit later
         assert machine.idents == [7, 8]
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)
 
 
 def test_wiped_member__not_readmitted_and_says_so(tmp_path, caplog):
@@ -80,7 +80,7 @@ def test_wiped_member__not_readmitted_and_says_so(tmp_path, caplog):
             await third.host.call(LOCK_GROUP, Add(1))
         assert (await first.host.call(LOCK_GROUP, Add(1)))[0] == 200
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)
 
 
 def test_wiped_founder__founds_nothing_beside_the_living_cluster(tmp_path):
@@ -96,7 +96,7 @@ def test_wiped_founder__founds_nothing_beside_the_living_cluster(tmp_path):
         await until(lambda: serves(second))
         assert (await third.host.call(LOCK_GROUP, Add(1)))[0] == 200
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)
 
 
 def test_record_with_another_incarnation__not_adopted(tmp_path):
@@ -112,7 +112,7 @@ def test_record_with_another_incarnation__not_adopted(tmp_path):
         _, recovered = _disk_of(second)
         assert sorted(recovered) == sorted(GROUPS)
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)
 
 
 def test_offer_of_a_node_that_is_not_the_founder__not_adopted(tmp_path):
@@ -124,7 +124,7 @@ def test_offer_of_a_node_that_is_not_the_founder__not_adopted(tmp_path):
         await _offer(third, "lock-2", Configuration(voters))
         assert not second.founded
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)
 
 
 async def _offer(node, to, configuration):
@@ -164,4 +164,4 @@ def test_power_fails_within_the_founding_write__finished_at_the_next_start(tmp_p
         await start(second)
         assert second.founded
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)

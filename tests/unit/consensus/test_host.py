@@ -5,7 +5,8 @@ import errno
 import threading
 
 import pytest
-from raft_world import GROUP, Sink, run, until
+from raft_world import GROUP, Sink, run_with_hosts
+from waiting import until
 
 from dss.base.errors import DssError, NoQuorum
 from dss.core.raft.messages import Configuration, Member, SnapshotChunk
@@ -24,7 +25,7 @@ def test_propose_through_a_follower__answered_and_applied_everywhere():
         await until(lambda: all(m.machine.idents == [1, 2, 3] for m in world.members.values()))
         assert not world.followers[0].host.forwarder.owed_groups()
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 @pytest.mark.parametrize(
@@ -43,7 +44,7 @@ def test_calls_some_turns_apart__one_entry_where_they_gather(gather, turns, entr
         await asyncio.gather(first, host.call(GROUP, Add(3)))
         assert raft.last_index - before == entries
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_leader_stops__hands_over_and_everything_is_answered_once():
@@ -64,7 +65,7 @@ def test_leader_stops__hands_over_and_everything_is_answered_once():
         assert set(acknowledged) <= set(world.leader.machine.idents)
         assert set(sink.statuses.values()) <= {200, 503, 504}
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_leader_dies_with_forwarded_requests__indeterminate_then_served_by_the_next():
@@ -82,7 +83,7 @@ def test_leader_dies_with_forwarded_requests__indeterminate_then_served_by_the_n
         await asyncio.sleep(0.05)
         assert len(sink.answers) == 2
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_no_quorum__503():
@@ -97,7 +98,7 @@ def test_no_quorum__503():
         with pytest.raises(NoQuorum):
             await survivor.host.read(GROUP)
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_deposed_leader_without_its_peers__its_proposals_and_reads_end():
@@ -113,7 +114,7 @@ def test_deposed_leader_without_its_peers__its_proposals_and_reads_end():
         assert sink.statuses == {1: 504}
         assert not leader.host.is_leader(GROUP)
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_fsync_error__the_node_stops_and_nobody_waits():
@@ -132,7 +133,7 @@ def test_fsync_error__the_node_stops_and_nobody_waits():
         others = [m for m in world.members.values() if m is not leader]
         await until(lambda: any(m.host.is_leader(GROUP) for m in others))
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_no_room_for_a_snapshot_that_begins_to_arrive__the_node_stops():
@@ -151,7 +152,7 @@ def test_no_room_for_a_snapshot_that_begins_to_arrive__the_node_stops():
         await until(lambda: follower.reasons)
         assert "No space left on device" in follower.reasons[0]
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_fsync_error_in_the_thread__the_node_stops():
@@ -165,7 +166,7 @@ def test_fsync_error_in_the_thread__the_node_stops():
         await until(lambda: leader.reasons)
         assert sink.statuses[2] == 504
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 @pytest.mark.parametrize("threaded", [False, True])
@@ -185,7 +186,7 @@ def test_broken_invariant_in_a_cycle__the_node_stops_loudly(caplog, threaded):
         assert "Traceback" in caplog.text
         assert len(leader.reasons) == 1
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_broken_invariant_in_a_tick__the_node_stops():
@@ -199,7 +200,7 @@ def test_broken_invariant_in_a_tick__the_node_stops():
         await until(lambda: follower.reasons)
         assert "no such deadline" in follower.reasons[0]
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_waiting_requests_when_the_node_stops__answered():
@@ -216,7 +217,7 @@ def test_waiting_requests_when_the_node_stops__answered():
         with pytest.raises(NoQuorum):
             await reading
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_threaded_sync__a_group_founded_beside_it_is_durable_when_said():
@@ -244,7 +245,7 @@ def test_threaded_sync__a_group_founded_beside_it_is_durable_when_said():
         _, recovered = Wal.open(_durable(leader.disk), segment_bytes=65_536)
         assert 9 in recovered
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def _durable(disk):
@@ -265,7 +266,7 @@ def test_reads_on_the_leader__see_what_was_acknowledged_before():
         with pytest.raises(NoQuorum):
             await world.followers[0].host.read(GROUP)
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_log_grows_quickly__the_next_segment_is_made_before_the_timer_says_so(monkeypatch):
@@ -278,4 +279,4 @@ def test_log_grows_quickly__the_next_segment_is_made_before_the_timer_says_so(mo
         leader.submit(Sink(), *range(1, 500))
         await until(lambda: leader.host.engine.wal.prepared)
 
-    run(scenario)
+    run_with_hosts(scenario)

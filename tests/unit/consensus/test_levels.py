@@ -6,8 +6,9 @@ from typing import ClassVar
 
 import msgspec
 import pytest
-from lock_world import run, serves
-from raft_world import GROUP, Process, Sink, Trio, specs, until
+from lock_world import run_with_lock_nodes, serves
+from raft_world import GROUP, Process, Sink, Trio, specs
+from waiting import until
 
 from dss.base.errors import ConfigProblem, DssError
 from dss.base.ids import LOCK_GROUP
@@ -385,4 +386,4 @@ def test_joiner_that_supports_less_than_the_group__is_refused_with_both_levels(t
         await service.add(gone.name)
         await until(lambda: gone.host.machine(LOCK_GROUP).level == FEATURE_LEVEL)
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)

@@ -3,7 +3,8 @@
 import asyncio
 
 import pytest
-from raft_world import GROUP, Process, Sink, run, specs, until
+from raft_world import GROUP, Process, Sink, run_with_hosts, specs
+from waiting import until
 
 from dss.consensus import planned_stop
 from dss.core.raft import effects as fx
@@ -33,7 +34,7 @@ def test_all_stop_at_once__nobody_waits_for_anybody():
     async def scenario(world):
         await asyncio.gather(*map(hand_over, world.members.values()))
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 @pytest.mark.usefixtures("for_ever")
@@ -62,7 +63,7 @@ def test_leader_and_another_go__the_one_that_stays_leads():
         await until(lambda: staying.host.is_leader(GROUP))
         assert not going.host.is_leader(GROUP)
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_node_that_goes__is_handed_nothing():
@@ -77,7 +78,7 @@ def test_node_that_goes__is_handed_nothing():
         leader.host.transfer(GROUP, staying.name)
         await until(lambda: staying.host.is_leader(GROUP))
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 @pytest.mark.usefixtures("for_ever")
@@ -101,7 +102,7 @@ def test_group_comes_back_to_a_node_that_goes__it_is_handed_over_again():
         stopping.cancel()
         await asyncio.wait([stopping])
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_one_goes_and_comes_back__it_may_lead_again():
@@ -114,7 +115,7 @@ def test_one_goes_and_comes_back__it_may_lead_again():
             listener(one.name, True, "")  # its new process
         assert set(leader.host._planned_stop._heirs(GROUP)) == {one.name, two.name}
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 @pytest.mark.usefixtures("for_ever")
@@ -131,7 +132,7 @@ def test_nothing_can_be_committed_any_more__the_drain_ends():
         del world.members[leader.name]
         assert sink.statuses[1] in (503, 504)
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 @pytest.mark.parametrize("all_go", [False, True])
@@ -154,4 +155,4 @@ def test_answers_are_owed_and_a_quorum_is_there__they_are_waited_for(all_go):
         await asyncio.gather(*map(hand_over, going))
         assert [sink.statuses for sink in sinks] == [{1: 200}] * 3
 
-    run(scenario)
+    run_with_hosts(scenario)

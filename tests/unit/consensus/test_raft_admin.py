@@ -3,7 +3,8 @@
 import asyncio
 
 import pytest
-from raft_world import GROUP, SETTINGS, run, until
+from raft_world import GROUP, SETTINGS, run_with_hosts
+from waiting import until
 
 from dss.base.errors import Conflict, Invalid, NotFound
 from dss.consensus.admin import RaftAdmin
@@ -40,7 +41,7 @@ def test_status__names_the_process_its_links_and_each_group():
         assert group["last_log_term"] == group["term"]
         assert set(group["elections"]) == {"started", "won", "lost", "split", "pre_votes"}
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_transfer_to_a_named_voter__it_leads_when_the_answer_comes():
@@ -51,7 +52,7 @@ def test_transfer_to_a_named_voter__it_leads_when_the_answer_comes():
         assert target.host.is_leader(GROUP)
         assert answer["term"] == target.host.engine.groups[GROUP].raft.term
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_transfer_refusals__say_why():
@@ -68,7 +69,7 @@ def test_transfer_refusals__say_why():
             await admin_of(leader).transfer(99, None)
         assert leader.host.is_leader(GROUP)
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_backoff_without_a_leader__does_not_campaign_meanwhile():
@@ -89,7 +90,7 @@ def test_backoff_without_a_leader__does_not_campaign_meanwhile():
         waited_ms = (asyncio.get_running_loop().time() - started) * 1000
         assert waited_ms > 1.8 * SETTINGS.election_max_ms
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_backoff_refusals__wrong_process_and_no_candidate():
@@ -105,7 +106,7 @@ def test_backoff_refusals__wrong_process_and_no_candidate():
         with pytest.raises(NotFound):
             admin_of(world.leader).backoff(99, 100, None)
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_backoff_ignored_for_tests__answers_and_does_nothing():
@@ -115,7 +116,7 @@ def test_backoff_ignored_for_tests__answers_and_does_nothing():
         assert answer["group_id"] == GROUP
         assert leader.host.is_leader(GROUP)
 
-    run(scenario)
+    run_with_hosts(scenario)
 
 
 def test_node_without_groups__has_none():
@@ -126,4 +127,4 @@ def test_node_without_groups__has_none():
         with pytest.raises(NotFound):
             admin.backoff(1, 100, None)
 
-    run(scenario)
+    run_with_hosts(scenario)

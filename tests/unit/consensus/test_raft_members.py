@@ -5,8 +5,9 @@ import shutil
 
 import msgspec
 import pytest
-from lock_world import LockNode, run, serves
-from raft_world import specs, until
+from lock_world import LockNode, run_with_lock_nodes, serves
+from raft_world import specs
+from waiting import until
 
 from dss.base.errors import Conflict, DssError, Invalid, NotFound, Unavailable
 from dss.base.ids import LOCK_GROUP
@@ -55,7 +56,7 @@ def test_view__the_same_of_every_node(tmp_path):
             assert [m["up"] for m in group["members"]] == [True] * 3
             assert [m["leader"] for m in group["members"]].count(True) == 1
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)
 
 
 def test_lost_disk__old_incarnation_removed_new_one_added_and_it_catches_up(tmp_path):
@@ -91,7 +92,7 @@ def test_lost_disk__old_incarnation_removed_new_one_added_and_it_catches_up(tmp_
         await start(wiped)
         assert wiped.name in voters(wiped)
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)
 
 
 def test_add_and_remove_again__nothing_changes(tmp_path):
@@ -110,7 +111,7 @@ def test_add_and_remove_again__nothing_changes(tmp_path):
         await voter_everywhere(gone)
         assert gone.founding.readiness() is None
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)
 
 
 def test_leader_removes_itself__another_leads_and_does_it(tmp_path):
@@ -122,7 +123,7 @@ def test_leader_removes_itself__another_leads_and_does_it(tmp_path):
         assert not leader.host.is_leader(LOCK_GROUP)
         await until(lambda: "no member" in (leader.founding.readiness() or ""))
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)
 
 
 def test_refusals__name_the_rule(tmp_path):
@@ -159,7 +160,7 @@ def test_refusals__name_the_rule(tmp_path):
         assert refused.value.code == "breaks_quorum"
         assert list(raft.membership.voters) == before
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)
 
 
 def test_joined_node_without_its_log__takes_no_snapshot_and_is_not_ready(tmp_path):
@@ -176,7 +177,7 @@ def test_joined_node_without_its_log__takes_no_snapshot_and_is_not_ready(tmp_pat
         await asyncio.sleep(0.5)
         assert first.host.engine.groups[LOCK_GROUP].raft.role == "learner"
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)
 
 
 def test_join_of_another_incarnation_or_from_no_lock_node__is_not_obeyed(tmp_path):
@@ -188,7 +189,7 @@ def test_join_of_another_incarnation_or_from_no_lock_node__is_not_obeyed(tmp_pat
         assert answer == msgspec.msgpack.encode((second.incarnation, True, ""))
         assert not second.founded
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)
 
 
 def test_new_id__joins_although_no_other_node_lists_it(tmp_path):
@@ -215,7 +216,7 @@ def test_new_id__joins_although_no_other_node_lists_it(tmp_path):
             == [dict.fromkeys(voters(fourth), "voter")] * 2
         )
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)
 
 
 def test_even_number__is_not_founded(tmp_path):
@@ -226,4 +227,4 @@ def test_even_number__is_not_founded(tmp_path):
         await start(*cluster[:2])
         await until(lambda: "an odd number" in cluster[0].founding.readiness())
 
-    run(tmp_path, scenario)
+    run_with_lock_nodes(tmp_path, scenario)

@@ -3,7 +3,8 @@
 import asyncio
 import random
 
-from raft_world import GROUP, trio, until
+from raft_world import GROUP, trio
+from waiting import until
 
 from dss.consensus.split_vote import FOUNDING_PHASE, SplitVote, settings_of
 from dss.core.raft.messages import Heartbeat, VoteRequest

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from test_snapshotter import GROUP, Loop
+from snapshotter_loop import GROUP, Loop
 
 from dss.core.raft.messages import (
     NOOP,

@@ -1,8 +1,8 @@
 """A node that has left a group gives its data up, answers what waits there, and may come again."""
 
 import pytest
+from engine_world import GROUP, WaitingTally, World
 from raft_world import Sink
-from test_engine import GROUP, WaitingTally, World
 
 from dss.core.raft.messages import Configuration, Member
 

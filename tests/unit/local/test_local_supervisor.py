@@ -7,43 +7,24 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from cluster_process import alive
+from local_nodes import SLEEPS, node
+from marks import linux_only
+from waiting import until
 
 from dss.base import limits
 from dss.local import supervisor
 from dss.local.supervisor import NodeCommand, Supervisor, backoff_s, describe_exit, last_line
 
-SLEEPS = "import time; print('up', flush=True); time.sleep(60)"
 IGNORES_TERM = (
     "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); "
     "print('up', flush=True); time.sleep(60)"
 )
 REFUSES = "import sys; print('starting'); print('RAFT_PEERS is empty'); sys.exit(78)"
 CRASHES = "import sys; print('the disk is on fire'); sys.exit(3)"
-
-
-def node(tmp_path: Path, code: str, name: str = "lock-1") -> NodeCommand:
-    argv = [sys.executable, "-S", "-c", code]
-    return NodeCommand(name, argv, dict(os.environ), tmp_path / f"{name}.log")
-
-
-async def until(condition: Callable[[], bool], timeout_s: float = 60.0) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, "the condition did not come true"
-        await asyncio.sleep(0.02)
-
-
-def alive(pid: int) -> bool:
-    try:
-        with open(f"/proc/{pid}/stat") as stat:
-            return stat.read().rsplit(")", 1)[1].split()[0] != "Z"
-    except FileNotFoundError:
-        return False
 
 
 def test_node_killed__is_started_again_and_said_so(tmp_path: Path) -> None:
@@ -157,12 +138,14 @@ def test_program_missing__is_reported_like_a_death(tmp_path: Path) -> None:
     assert said[0].endswith("Last log line: /nonexistent/python: No such file or directory")
 
 
+@linux_only
 def test_supervisor_killed__its_nodes_end_too(tmp_path: Path) -> None:
     """kill -9 of the parent: the kernel must end the children."""
     parent = f"""
 import asyncio, pathlib, sys
-sys.path.insert(0, {str(Path(__file__).parent)!r})
-from test_local_supervisor import SLEEPS, node, until
+sys.path[:0] = {sys.path!r}
+from local_nodes import SLEEPS, node
+from waiting import until
 from dss.local.supervisor import Supervisor, last_line
 
 async def main():

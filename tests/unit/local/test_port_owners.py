@@ -6,9 +6,12 @@ import os
 import socket
 from pathlib import Path
 
+from marks import linux_only
+
 from dss.local.port_owners import Holder, first_taken, holder_of
 
 
+@linux_only
 def test_port_in_use__is_named_with_its_process() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
@@ -25,6 +28,7 @@ def test_free_ports__nothing_taken() -> None:
     assert first_taken("127.0.0.1", [port]) is None
 
 
+@linux_only
 def test_port_on_every_address__is_found_too() -> None:
     with socket.create_server(("::", 0), family=socket.AF_INET6, dualstack_ipv6=True) as server:
         taken = first_taken("127.0.0.1", [server.getsockname()[1]])

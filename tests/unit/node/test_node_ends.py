@@ -4,14 +4,15 @@ import asyncio
 
 import aiohttp
 import pytest
-from raft_world import specs, until
+from raft_world import specs
+from waiting import run, until
 
 from dss.base.ids import LOCK_GROUP
 from dss.node import Node
 from dss.topology.nodes import NodeConfig
 
 
-def run(folder, scenario):
+def run_with_node(folder, scenario):
     """`scenario(node, http)` against a lone lock node; the node's exit code."""
 
     async def within():
@@ -37,12 +38,11 @@ def run(folder, scenario):
             async with aiohttp.ClientSession(f"http://127.0.0.1:{me.port}") as http:
                 await until(lambda: node.readiness() is None)
                 await scenario(node, hosts[0], http)
-                async with asyncio.timeout(60):
-                    return await ending
+                return await ending
         finally:
             node._stop.set()
 
-    return asyncio.run(within())
+    return run(within())
 
 
 async def _acquire(http, wait_ms):
@@ -61,7 +61,7 @@ def test_stop_while_a_client_waits__it_is_told_to_ask_elsewhere_and_the_exit_is_
         node._stop.set()
         assert await waiting == 503
 
-    assert run(tmp_path, scenario) == 0
+    assert run_with_node(tmp_path, scenario) == 0
 
 
 @pytest.mark.parametrize("where", ["apply", "callback"])
@@ -77,4 +77,4 @@ def test_broken_invariant__exit_1_and_the_client_is_not_left_waiting(tmp_path, w
         async with http.post("/v1/sessions", json={"ttl_ms": 10_000}) as answer:
             assert answer.status in (500, 503, 504)
 
-    assert run(tmp_path, scenario) == 1
+    assert run_with_node(tmp_path, scenario) == 1

@@ -5,7 +5,8 @@ import json
 
 import aiohttp
 import pytest
-from raft_world import specs, until
+from raft_world import specs
+from waiting import until
 
 from dss.node import Node
 from dss.services import watched_file

@@ -6,26 +6,22 @@ from typing import Any
 
 import msgspec
 import pytest
+from diagnose_cases import NOT_STUCK, STILL_STUCK
 from scenes import (
     NOW_MS,
     POLICY,
     TIMES_MS,
     VOTERS,
     Change,
-    all_of,
     groups_of,
-    led,
     look,
     only,
-    same,
     samples_of,
-    silent,
     split_vote,
     with_group,
-    without,
 )
 
-from dss.remediation import Policy, Sample, SampleWindow, diagnose
+from dss.remediation import Sample, SampleWindow, diagnose
 
 FIVE = tuple(f"lock-{n}" for n in range(1, 6))
 
@@ -37,110 +33,6 @@ def test_split_vote__stuck_and_the_highest_ordinal_of_equal_logs_is_chosen() -> 
     assert found.leaderless_ms == 30_000
     assert "lock-1, lock-2 and lock-3 stood against each other" in found.message
     assert "the term rose by 6 in 30 s" in found.message
-
-
-NOT_STUCK: list[tuple[str, Change, dict[str, Any], str, str]] = [
-    # every voter answers
-    ("silent now", silent("lock-2"), {}, "Uncertain", "Unreachable"),
-    ("silent in the middle", silent("lock-2", 3), {}, "Uncertain", "Unreachable"),
-    ("silent at the start", all_of(silent("lock-2", 0), silent("lock-2", 1)), {},
-     "Electing", "Watching"),  # the run of its process begins at its first answer
-    ("never asked", without(only("lock-1")), {}, "Uncertain", "Unreachable"),
-    ("two silent", all_of(silent("lock-2"), silent("lock-3")), {}, "Uncertain", "Unreachable"),
-    ("all silent", all_of(*(silent(v, at) for v in VOTERS for at in range(7))), {},
-     "Uncertain", "Unreachable"),
-    ("no samples at all", without(only()), {}, "Uncertain", "Unreachable"),
-    ("one silent, its voters known of others", silent("lock-3", -1), {"members": VOTERS},
-     "Uncertain", "Unreachable"),
-    ("asking has stopped", same, {"now_ms": NOW_MS + 20_001}, "Uncertain", "Unreachable"),
-    # every voter sees a quorum of peers
-    ("no links now", samples_of(only("lock-1", -1), links_up=()), {}, "Uncertain", "LinksDown"),
-    ("no links a while ago", samples_of(only("lock-1", 2), links_up=()), {},
-     "Uncertain", "LinksDown"),
-    ("links to others than voters", samples_of(only("lock-2"), links_up=("queue-1", "lock-9")), {},
-     "Uncertain", "LinksDown"),
-    ("nobody has links", samples_of(only(), links_up=()), {}, "Uncertain", "LinksDown"),
-    # the members are settled
-    ("not founded", groups_of(only(), voters=()), {}, "Uncertain", "NotFounded"),
-    ("no groups yet", samples_of(only(), groups=()), {}, "Uncertain", "NotFounded"),
-    ("one sees another voter", groups_of(only("lock-1"), voters=(*VOTERS, "lock-4")),
-     {"members": (*VOTERS, "lock-4")}, "Uncertain", "Unreachable"),
-    ("one has not learned of a removal", groups_of(only("lock-1", 0), voters=VOTERS[:2]), {},
-     "Uncertain", "MembershipChanging"),
-    ("one sees itself as no voter", groups_of(only("lock-3"), voters=VOTERS[:2]), {},
-     "Uncertain", "MembershipChanging"),
-    ("one knows no voters", groups_of(only("lock-2"), voters=()), {},
-     "Uncertain", "MembershipChanging"),
-    ("a voter that is not configured", same, {"members": VOTERS[:2]}, "Uncertain", "UnknownVoter"),
-    ("one does not carry the group", samples_of(only("lock-2"), groups=()), {},
-     "Uncertain", "GroupMissing"),
-    ("one did not carry the group at first", samples_of(only("lock-2", 0), groups=()), {},
-     "Uncertain", "GroupMissing"),
-    # nobody follows a live leader
-    ("a leader now, followed by nobody", lambda s: led(s, "lock-1"), {}, "Electing", "LeaderSeen"),
-    ("one that leads without saying whom it follows", groups_of(only("lock-1", 3), role="leader"),
-     {}, "Electing", "LeaderSeen"),
-    ("two follow one that says it follows another",
-     all_of(lambda s: led(s, "lock-1", "lock-2", "lock-3"),
-            groups_of(only("lock-1", -1), role="follower", leader="lock-2")), {},
-     "Electing", "LeaderSeen"),
-    ("a leader in the middle", groups_of(only("lock-1", 3), role="leader", leader="lock-1"), {},
-     "Electing", "LeaderSeen"),
-    ("one follows a leader of an old term", groups_of(only("lock-2", -1), leader="lock-1"), {},
-     "Electing", "LeaderSeen"),
-    ("one followed a leader at the start", groups_of(only("lock-2", 0), leader="lock-1"), {},
-     "Electing", "LeaderSeen"),
-    ("a leader whose follower is in an older term",
-     lambda s: groups_of(only("lock-2", -1), term=15)(led(s, "lock-1", "lock-2")), {},
-     "Electing", "LeaderSeen"),
-    # the whole window, and enough samples of each
-    ("the window has not passed", same, {"now_ms": NOW_MS - 5_000}, "Electing", "Watching"),
-    ("one was watched from later on", without(only("lock-2", 0)), {}, "Electing", "Watching"),
-    ("two samples of one", without(lambda s: s.member == "lock-2" and s.at_ms in TIMES_MS[1:6]),
-     {}, "Electing", "Watching"),
-    ("two samples of each, evenly", without(lambda s: s.at_ms not in TIMES_MS[:4:3]), {},
-     "Electing", "Watching"),
-    ("a gap in the middle", without(lambda s: s.at_ms in TIMES_MS[1:5]), {},
-     "Electing", "Watching"),
-    ("a longer window is asked for", same, {"policy": Policy(window_ms=31_000)},
-     "Electing", "Watching"),
-    ("more samples are asked for", same, {"policy": Policy(min_samples=8)},
-     "Electing", "Watching"),
-    ("one was restarted in the window",
-     samples_of(lambda s: s.member == "lock-2" and s.at_ms >= TIMES_MS[2], boot_id="boot-new"),
-     {}, "Electing", "Watching"),
-    ("one was restarted just now", samples_of(only("lock-3", -1), boot_id="boot-new"), {},
-     "Electing", "Watching"),
-    # the term rises
-    ("the term stands still", groups_of(only(), term=12), {}, "Electing", "TermsNotRising"),
-    ("the term rose by four", same, {"policy": Policy(min_term_rise=7)},
-     "Electing", "TermsNotRising"),
-    ("one lagged, the highest term stood still",
-     all_of(groups_of(only(), term=16), groups_of(only("lock-1", 0), term=3)), {},
-     "Electing", "TermsNotRising"),
-    # at least two stand
-    ("one stands, others refuse it",
-     all_of(groups_of(only("lock-1"), role="follower", voted_for=None),
-            groups_of(only("lock-2"), role="follower", voted_for=None)), {},
-     "Electing", "OneCandidate"),
-    ("nobody stands", groups_of(only(), role="follower", voted_for=None), {},
-     "Electing", "OneCandidate"),
-    ("others stood in the first term only",
-     groups_of(lambda s: s.member != "lock-3" and s.at_ms > TIMES_MS[0], role="follower",
-               voted_for="lock-3"), {}, "Electing", "OneCandidate"),
-    ("pre-candidates in one term", groups_of(only(), role="pre_candidate", voted_for=None, term=16),
-     {}, "Electing", "TermsNotRising"),
-    # a leader
-    ("all follow", lambda s: led(s, "lock-1", "lock-2", "lock-3"), {}, "Healthy", "HasLeader"),
-    ("a quorum follows", lambda s: led(s, "lock-2", "lock-1"), {}, "Healthy", "HasLeader"),
-    ("a quorum follows, one is away", lambda s: silent("lock-3")(led(s, "lock-2", "lock-1")), {},
-     "Healthy", "HasLeader"),
-    ("a quorum follows, one was away before",
-     lambda s: silent("lock-3", 3)(led(s, "lock-2", "lock-1")), {}, "Healthy", "HasLeader"),
-    ("a quorum follows, links are down",
-     lambda s: samples_of(only("lock-3"), links_up=())(led(s, "lock-2", "lock-1")), {},
-     "Healthy", "HasLeader"),
-]  # fmt: skip
 
 
 @pytest.mark.parametrize(
@@ -156,46 +48,6 @@ def test_one_change_to_a_split_vote__is_not_acted_upon(
     assert found.candidate is None
     assert not found.boot_id
     assert found.message
-
-
-STILL_STUCK: list[tuple[str, Change, dict[str, Any], str | None]] = [
-    ("a non-voter is silent", same, {"members": (*VOTERS, "lock-4")}, "lock-3"),
-    ("two stand, the third votes for none",
-     groups_of(only("lock-3"), role="follower", voted_for=None), {}, "lock-2"),
-    ("one link of each is down",
-     all_of(samples_of(only("lock-1"), links_up=("lock-2",)),
-            samples_of(only("lock-2"), links_up=("lock-1",)),
-            samples_of(only("lock-3"), links_up=("lock-1",))), {}, "lock-3"),
-    ("samples that come a little late",
-     all_of(without(lambda s: s.at_ms not in TIMES_MS[::3]),
-            samples_of(only(at=3), at_ms=TIMES_MS[3] + 900)), {"now_ms": NOW_MS + 700}, "lock-3"),
-    ("three samples of each", without(lambda s: s.at_ms not in TIMES_MS[::3]), {}, "lock-3"),
-    ("restarted before the window",
-     samples_of(only("lock-2", 0), at_ms=TIMES_MS[0] - 1), {}, "lock-3"),
-    ("candidates are seen by their vote only", groups_of(only(), role="follower"), {}, "lock-3"),
-    ("a rise of exactly five", groups_of(only(at=-1), term=15), {}, "lock-3"),
-    # whom to act upon
-    ("the shorter log", groups_of(only("lock-1"), last_log_index=99), {}, "lock-1"),
-    ("the older log, though longer",
-     groups_of(only("lock-2"), last_log_term=8, last_log_index=500), {}, "lock-2"),
-    ("of two shorter logs the higher ordinal",
-     all_of(groups_of(only("lock-1"), last_log_index=99),
-            groups_of(only("lock-2"), last_log_index=99)), {}, "lock-2"),
-    ("never who does not stand, though its log is the shortest",
-     groups_of(only("lock-1"), last_log_index=9, role="follower", voted_for=None), {}, "lock-3"),
-    ("never a volatile one", same, {"volatile": frozenset({"lock-3"})}, "lock-2"),
-    ("never a volatile one, though its log is the shortest",
-     groups_of(only("lock-1"), last_log_index=9), {"volatile": frozenset({"lock-1"})}, "lock-3"),
-    ("all volatile: nobody", same, {"volatile": frozenset(VOTERS)}, None),
-    ("strictly ahead of all others: nobody",
-     groups_of(only("lock-3"), last_log_index=101),
-     {"volatile": frozenset({"lock-1", "lock-2"})}, None),
-    ("ahead, but not strictly", same, {"volatile": frozenset({"lock-1", "lock-2"})}, "lock-3"),
-    ("a learner by its own word: nobody else is left",
-     groups_of(only("lock-3", -1), role="learner"),
-     {"volatile": frozenset({"lock-1", "lock-2"})}, None),
-    ("the newest log counts", groups_of(only("lock-1", 0), last_log_index=1), {}, "lock-3"),
-]  # fmt: skip
 
 
 @pytest.mark.parametrize(

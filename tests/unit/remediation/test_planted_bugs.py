@@ -10,9 +10,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import decide_cases
+import diagnose_cases
 import pytest
-import test_decide
-import test_diagnose
 from scenes import NOW_MS, POLICY, VOTERS, split_vote
 
 import dss.remediation
@@ -95,10 +95,10 @@ def changed(name: str, old: str, new: str) -> ModuleType:
 
 def diagnose_cases_pass(module: ModuleType) -> bool:
     expected: list[tuple[Any, dict[str, Any], tuple[Any, ...]]] = [
-        *((case[1], case[2], (case[3], case[4], None)) for case in test_diagnose.NOT_STUCK),
+        *((case[1], case[2], (case[3], case[4], None)) for case in diagnose_cases.NOT_STUCK),
         *(
             (change, options, ("ElectionStuck", None, candidate))
-            for _, change, options, candidate in test_diagnose.STILL_STUCK
+            for _, change, options, candidate in diagnose_cases.STILL_STUCK
         ),
     ]
     for change, options, (state, reason, candidate) in expected:
@@ -115,9 +115,9 @@ def diagnose_cases_pass(module: ModuleType) -> bool:
 
 
 def decide_cases_pass(module: ModuleType) -> bool:
-    for _, diagnoses, policy, history, busy, kind, reason in test_decide.CASES:
+    for _, diagnoses, policy, history, busy, kind, reason in decide_cases.CASES:
         try:
-            action = module.decide(diagnoses, policy, history, busy, test_decide.NOW)
+            action = module.decide(diagnoses, policy, history, busy, decide_cases.NOW)
         except AssertionError:
             return False
         if (action.kind, action.reason) != (kind, reason):

@@ -6,14 +6,10 @@ And what makes it safe: whatever is done to the chosen candidate, no committed e
 from __future__ import annotations
 
 import random
-import sys
-from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "raft"))
 from raft_cluster import GROUP, Cluster
 
 from dss.core.raft import effects as fx

@@ -12,6 +12,7 @@ import random
 from collections import deque
 
 import pytest
+from marks import slow_after
 
 from dss.remediation import (
     TOUCHING,
@@ -219,7 +220,7 @@ class Walk:
         assert len(recent) < policy.max_per_hour, "over the cap"
 
 
-@pytest.mark.parametrize("first", range(0, 60, 15))
+@pytest.mark.parametrize("first", slow_after(1, range(0, 60, 15)))
 def test_random_walks__never_acts_where_it_must_not(first: int) -> None:
     kinds: dict[str, int] = {}
     for seed in range(first, first + 15):
@@ -232,6 +233,7 @@ def test_random_walks__never_acts_where_it_must_not(first: int) -> None:
     assert min(kinds[kind] for kind in ("backoff", "restart", "alert", "recovered")) >= 3, kinds
 
 
+@pytest.mark.slow
 def test_a_split_vote_that_nothing_ends__ends_with_an_alert_and_silence() -> None:
     for seed in range(5):
         walk = Walk(seed)

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 
 import pytest
+from marks import linux_only
 
 from dss.cli import remedies
 from dss.cli.http import Nodes, Problem
@@ -128,6 +129,7 @@ def test_restart_on_another_machine__refused() -> None:
     )
 
 
+@linux_only
 def test_restart_of_a_process_that_is_another_node__not_touched(
     stub: Callable[..., Stub], no_docker: list[tuple[str, ...]]
 ) -> None:
@@ -141,12 +143,14 @@ def test_restart_of_a_process_that_is_another_node__not_touched(
     assert f"publish={node.url.rsplit(':', 1)[1]}" in words
 
 
+@linux_only
 def test_restart_of_a_process_restarted_since__not_touched(stub: Callable[..., Stub]) -> None:
     node = stub("lock-1", "b2")
     assert carry_out("restart", node.url) == "lock-1 has been restarted since it was diagnosed"
     assert node.process.poll() is None
 
 
+@linux_only
 def test_restart_of_a_hung_process__not_touched(stub: Callable[..., Stub]) -> None:
     node = stub()
     os.kill(node.process.pid, signal.SIGSTOP)
@@ -156,6 +160,7 @@ def test_restart_of_a_hung_process__not_touched(stub: Callable[..., Stub]) -> No
     assert node.process.poll() is None
 
 
+@linux_only
 def test_restart_of_the_node__ended_and_started_as_before(
     stub: Callable[..., Stub], monkeypatch: pytest.MonkeyPatch
 ) -> None:

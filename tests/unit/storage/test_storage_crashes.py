@@ -7,7 +7,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from wal_model import SEGMENT_BYTES, Writer, plain, run
+from wal_model import SEGMENT_BYTES, Writer, plain, simulate
 
 from dss.base.errors import CorruptData, StorageFailed
 from dss.core.raft.messages import Entry
@@ -25,7 +25,7 @@ IMAGES_MIN = 2_000
 def test_random_crashes__recover_a_prefix_that_holds_all_that_was_synced() -> None:
     images = [0]
     for seed in range(SEEDS):
-        run(seed, 60, images)
+        simulate(seed, 60, images)
     assert images[0] >= IMAGES_MIN
 
 
@@ -33,7 +33,7 @@ def test_random_crashes__recover_a_prefix_that_holds_all_that_was_synced() -> No
 def test_random_crashes__in_large_numbers() -> None:
     images = [0]
     for seed in range(1_000, 3_500):
-        run(seed, 60, images)
+        simulate(seed, 60, images)
     assert images[0] >= 100_000
 
 
@@ -118,7 +118,7 @@ def test_restart_that_trusts_the_page_cache__is_found() -> None:
 
 def run_seeds(seeds: int) -> None:
     for seed in range(seeds):
-        run(seed, 60, [0])
+        simulate(seed, 60, [0])
 
 
 def lying_sync(wal: Wal) -> None:

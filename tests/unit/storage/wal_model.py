@@ -170,7 +170,7 @@ class Writer:
         return (names, max(old[1], 0), old[2], index, term, index * 10, kept)
 
 
-def run(seed: int, steps: int, images: list[int]) -> None:
+def simulate(seed: int, steps: int, images: list[int]) -> None:
     """One seed: random calls, crash images along the way, then deaths inside operations.
 
     Every crash image that was recovered and compared adds one to `images[0]`.

@@ -6,38 +6,14 @@ import json
 from pathlib import Path
 
 import pytest
+from config_examples import RAFT_EXAMPLE, good, peers
 
 from dss.base.errors import ConfigProblem
 from dss.base.levels import FEATURE_LEVEL
 from dss.topology.config import check, load_node_config, report
 from dss.topology.variables import VARIABLES
 
-
-def peers(role: str, count: int, base: int = 8000) -> list[dict[str, object]]:
-    return [
-        {"id": f"{role}-{i}", "host": f"{role}-{i}", "port": base, "peer_port": base + 1000}
-        for i in range(1, count + 1)
-    ]
-
-
-def good(**changes: str | None) -> dict[str, str]:
-    environ: dict[str, str | None] = {
-        "NODE_ID": "lock-1",
-        "NODE_ROLE": "lock",
-        "DATA_DIR": "/tmp/dss-none",
-        "RAFT_PEERS": json.dumps(peers("lock", 3)),
-        "QUEUE_NODES": json.dumps(peers("queue", 3)),
-        "CACHE_PEERS": json.dumps(peers("cache", 2)),
-        "CLUSTER_SECRET": "0123456789abcdef",
-    }
-    environ.update(changes)
-    return {name: value for name, value in environ.items() if value is not None}
-
-
 PEERS_SHAPE = "a JSON array of 1 to 9 {id, host, port, peer_port}"
-RAFT_EXAMPLE = (
-    'Example: RAFT_PEERS=[{"id": "lock-1", "host": "lock-1", "port": 8000, "peer_port": 9000}]'
-)
 ONE = '{"id": "lock-1", "host": "h1", "port": 8000, "peer_port": 9000}'
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from test_config import RAFT_EXAMPLE, peers
+from config_examples import RAFT_EXAMPLE, peers
 
 from dss.topology.envfile import parse_env
 from dss.topology.stack import check_env_file, env_file_warnings

@@ -7,7 +7,7 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from test_config import good
+from config_examples import good
 
 from dss.base.errors import ConfigProblem
 from dss.topology.config import check, load_node_config, parse_watched

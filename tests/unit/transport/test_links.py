@@ -10,7 +10,8 @@ import msgspec
 import pytest
 import uvloop
 from free_ports import free_port
-from raft_world import identity, make_links, specs, until
+from raft_world import identity, make_links, specs
+from waiting import run, until
 
 from dss.base import limits
 from dss.base.errors import Indeterminate, Invalid, RemoteError, Unavailable
@@ -23,11 +24,6 @@ from dss.transport.wire import Cast
 
 LOOPS = pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 """What a node runs on, and what others may: they differ in what a closed transport does."""
-
-
-def run(scenario, loop=None):
-    with asyncio.Runner(loop_factory=loop) as runner:
-        runner.run(asyncio.wait_for(scenario(), 60))
 
 
 async def pair(**who_b):
@@ -65,7 +61,7 @@ def test_stranger_dials__refused_with_the_reason_and_no_link(who, said):
         assert b.peer("a") is None
         await stop(a, b)
 
-    run(scenario)
+    run(scenario())
 
 
 @pytest.mark.parametrize("first", [0, 1])
@@ -86,7 +82,7 @@ def test_new_secret_at_one_node_after_the_other__links_stay_and_new_ones_are_mad
         assert {links.identity.previous_secret for links in both} == {b"s" * 32}
         await stop(a, b)
 
-    run(scenario)
+    run(scenario())
 
 
 def test_secret_before_the_previous_one__refused():
@@ -99,7 +95,7 @@ def test_secret_before_the_previous_one__refused():
         await until(lambda: "CLUSTER_SECRET" in b.links()["a"]["reason"])
         await stop(a, b)
 
-    run(scenario)
+    run(scenario())
 
 
 def test_unknown_node_dials__refused():
@@ -113,7 +109,7 @@ def test_unknown_node_dials__refused():
         assert z.peer("a") is None
         await stop(a, z)
 
-    run(scenario)
+    run(scenario())
 
 
 def test_dialed_address_is_another_node__refused():
@@ -128,7 +124,7 @@ def test_dialed_address_is_another_node__refused():
         assert c.peer("b") is None
         await stop(a, c)
 
-    run(scenario)
+    run(scenario())
 
 
 def test_oversized_frame__that_connection_ends():
@@ -140,7 +136,7 @@ def test_oversized_frame__that_connection_ends():
         await until(lambda: b.peer("a") is not None)
         await stop(a, b)
 
-    run(scenario)
+    run(scenario())
 
 
 def test_oversized_first_message__closed_before_it_is_read():
@@ -154,7 +150,7 @@ def test_oversized_first_message__closed_before_it_is_read():
         writer.close()
         await stop(a)
 
-    run(scenario)
+    run(scenario())
 
 
 async def _rest(reader):
@@ -190,7 +186,7 @@ def test_call_is_answered__result_or_the_handlers_own_error():
         assert unknown.value.status == 503
         await stop(a, b)
 
-    run(scenario)
+    run(scenario())
 
 
 def test_call_without_an_answer__indeterminate_after_its_time():
@@ -202,7 +198,7 @@ def test_call_without_an_answer__indeterminate_after_its_time():
         assert not b._calls
         await stop(a, b)
 
-    run(scenario)
+    run(scenario())
 
 
 def test_link_breaks_during_a_call__indeterminate_then_it_reconnects():
@@ -217,7 +213,7 @@ def test_link_breaks_during_a_call__indeterminate_then_it_reconnects():
         await until(lambda: changes == [False, True])
         await stop(a, b)
 
-    run(scenario)
+    run(scenario())
 
 
 def test_call_without_a_link__unavailable_at_once():
@@ -226,7 +222,7 @@ def test_call_without_a_link__unavailable_at_once():
         with pytest.raises(Unavailable, match="cannot be reached"):
             await b.call("a", "echo", b"", 1_000)
 
-    run(scenario)
+    run(scenario())
 
 
 def test_late_reply_after_the_asker_restarted__not_given_to_its_new_life():
@@ -254,7 +250,7 @@ def test_late_reply_after_the_asker_restarted__not_given_to_its_new_life():
         assert await second == b"for the living one"
         await stop(a, again)
 
-    run(scenario)
+    run(scenario())
 
 
 def test_peer_that_does_not_read__the_link_is_given_up_and_calls_fail(monkeypatch):
@@ -271,7 +267,7 @@ def test_peer_that_does_not_read__the_link_is_given_up_and_calls_fail(monkeypatc
         assert b.dropped > 0
         await stop(a, b)
 
-    run(scenario)
+    run(scenario())
 
 
 def test_undecodable_frame__the_link_ends():
@@ -283,7 +279,7 @@ def test_undecodable_frame__the_link_ends():
         await until(lambda: b._up.get("a") is not link)
         await stop(a, b)
 
-    run(scenario)
+    run(scenario())
 
 
 def test_bad_host_name__the_dialer_goes_on_trying():
@@ -295,7 +291,7 @@ def test_bad_host_name__the_dialer_goes_on_trying():
         assert not b._dialers["a"].done()
         await stop(b)
 
-    run(scenario)
+    run(scenario())
 
 
 def test_batch_beyond_the_frame_limit__cut_into_frames(monkeypatch):
@@ -353,7 +349,7 @@ def test_names_that_fail_hang_and_then_resolve__dialed_each_time_and_quietly(mon
         await stop(a, b)
 
     with caplog.at_level(logging.INFO):
-        run(scenario)
+        run(scenario())
     assert {record.levelname for record in caplog.records} == {"INFO"}
 
 
@@ -388,7 +384,7 @@ def test_address_that_does_not_answer__given_up_and_the_next_one_is_tried(monkey
         await until(lambda: b.peer("a"))
         await stop(a, b)
 
-    run(scenario)
+    run(scenario())
 
 
 @LOOPS
@@ -413,7 +409,7 @@ def test_loop_stands_still_while_a_link_is_made__the_dials_limit_does_not_strike
         assert links_made == [b._up["a"]]
         await stop(a, b)
 
-    run(scenario, loop)
+    run(scenario(), loop_factory=loop)
 
 
 @LOOPS
@@ -448,7 +444,7 @@ def test_connection_given_up_without_a_word__the_link_ends_and_its_sender_goes_o
         assert b.peer("a"), "the other link has nothing to do with it"
         await stop(a, b)
 
-    run(scenario, loop)
+    run(scenario(), loop_factory=loop)
 
 
 @LOOPS
@@ -471,7 +467,7 @@ def test_peer_resets_the_connection_under_a_pending_write__the_sender_goes_on(lo
         await until(lambda: a.peer("b") and b.peer("a"))
         await stop(a, b)
 
-    run(scenario, loop)
+    run(scenario(), loop_factory=loop)
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="Linux only")
@@ -488,4 +484,4 @@ def test_established_links__the_kernel_finds_a_vanished_peer_within_five_seconds
             assert idle + every * count <= 5
         await stop(a, b)
 
-    run(scenario)
+    run(scenario())

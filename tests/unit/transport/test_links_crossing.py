@@ -4,7 +4,8 @@ import asyncio
 from itertools import combinations
 
 import pytest
-from raft_world import make_links, specs, until
+from raft_world import make_links, specs
+from waiting import until
 
 from dss.transport import link as link_module
 from dss.transport.link import Link

@@ -4,14 +4,11 @@ import asyncio
 
 import msgspec
 from free_ports import free_port
-from raft_world import make_links, specs, until
+from raft_world import make_links, specs
+from waiting import run, until
 
 from dss.transport import links as links_module
 from dss.transport.wire import Cast
-
-
-def run(scenario):
-    asyncio.run(asyncio.wait_for(scenario(), 20))
 
 
 async def stop(*every):
@@ -47,7 +44,7 @@ def test_peer_that_dials_the_old_address__is_dialed_and_the_link_stays():
         assert b.links()["a"]["up"]
         await stop(a, b)
 
-    run(scenario)
+    run(scenario(), 20)
 
 
 def test_peer_that_does_not_list_this_node__is_dialed_whenever_it_has_restarted(monkeypatch):
@@ -65,7 +62,7 @@ def test_peer_that_does_not_list_this_node__is_dialed_whenever_it_has_restarted(
             await until(lambda: not a.peer("b"))
         await stop(a)
 
-    run(scenario)
+    run(scenario(), 20)
 
 
 def test_peer_that_knows_the_address__is_left_to_dial():
@@ -80,7 +77,7 @@ def test_peer_that_knows_the_address__is_left_to_dial():
         assert len(b.connections) == 1
         await stop(a, b)
 
-    run(scenario)
+    run(scenario(), 20)
 
 
 def test_node_that_was_learned_and_has_gone__is_dialed_no_more(monkeypatch):
@@ -98,7 +95,7 @@ def test_node_that_was_learned_and_has_gone__is_dialed_no_more(monkeypatch):
             await until(lambda: not b._dialers)
         await stop(b)
 
-    run(scenario)
+    run(scenario(), 20)
 
 
 def test_both_dial_at_the_same_moment__one_connection_and_no_call_is_lost(monkeypatch):
@@ -124,4 +121,4 @@ def test_both_dial_at_the_same_moment__one_connection_and_no_call_is_lost(monkey
             assert lost == []
             await stop(a, b)
 
-    run(scenario)
+    run(scenario(), 20)

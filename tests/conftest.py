@@ -1,0 +1,50 @@
+"""How the tests are distributed over pytest-xdist's worker processes."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Generator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+PROCESSES = Path(__file__).parent / "processes"
+WORKERS_MAX = 8
+"""Each worker collects all tests and reserves a block of ports, so more workers gain nothing."""
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers() -> int:
+    """Use one more worker than there are cores, because many tests wait for timers."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    return min((cores or 1) + 1, WORKERS_MAX)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Give all tests of real processes to one worker.
+
+    They then share one cluster, and two clusters never compete for the cores.
+    """
+    for item in items:
+        if PROCESSES in item.path.parents:
+            item.add_marker(pytest.mark.processes)
+        if item.get_closest_marker("processes"):
+            item.add_marker(pytest.mark.xdist_group("processes"))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_report_to_serializable() -> Generator[None, Any, Any]:
+    """Escape lone surrogates: a worker crashes when it sends a report that contains one."""
+
+    def escaped(value: Any) -> Any:
+        if isinstance(value, str):
+            return value.encode(errors="backslashreplace").decode()
+        if isinstance(value, dict):
+            return {key: escaped(item) for key, item in value.items()}
+        if type(value) in (list, tuple):
+            return type(value)(map(escaped, value))
+        return value
+
+    return escaped((yield))

@@ -1,0 +1,48 @@
+"""HTTP servers for the in-process cache nodes of cache_cluster.py."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+
+from aiohttp import ClientSession
+from cache_cluster import Cluster
+from declared import declared
+from yarl import URL
+
+from dss.api import cache as cache_api
+from dss.api.app import build_app, serve
+from dss.observe.metrics import Registry
+from dss.services.cache import metrics
+
+Call = Callable[[str], URL]
+
+
+@asynccontextmanager
+async def http(made: Cluster) -> AsyncIterator[tuple[ClientSession, Call, Call]]:
+    runners, urls = [], []
+    for name, node in made.nodes.items():
+        registry = Registry()
+        metrics.register(registry, node.service)
+        app = build_app(
+            config=made.configs[name],
+            routes=cache_api.routes(node.service),
+            readiness=node.service.readiness,
+            registry=registry,
+            cluster=dict,
+        )
+        runner = await serve(app, "127.0.0.1", 0)
+        runners.append(runner)
+        host, port = runner.addresses[0][:2]
+        urls.append(f"http://{host}:{port}")
+    try:
+        trace = declared(cache_api.routes(next(iter(made.nodes.values())).service))
+        async with ClientSession(trace_configs=[trace]) as client:
+            yield (
+                client,
+                lambda path: URL(urls[0] + path, encoded=True),
+                lambda path: URL(urls[1] + path, encoded=True),
+            )
+    finally:
+        for runner in runners:
+            await runner.cleanup()

@@ -1,0 +1,174 @@
+"""A monotonic clock for tests that run clients and servers in one process.
+
+These tests use leases and timeouts of a few milliseconds, which a busy machine would let expire at
+random. The clock replaces `time.monotonic` and its relatives, and it has two modes:
+
+* Virtual, while one event loop does all the work. Time advances only when the loop is idle, and
+  then up to ten times faster than real time. So `await asyncio.sleep(0.2)` means "finish all
+  pending work and advance the clock by 0.2 s", however loaded the machine is.
+* Real, while another thread or a server process takes part, because the loop cannot tell whether
+  they are idle. Time then follows the real clock, but omits periods in which the operating system
+  did not schedule this process.
+
+The wall clock (`time.time`) is never changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import selectors
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+import pytest
+
+TICK_S: Final = 0.01
+"""The interval at which a thread records that the process is being scheduled."""
+GAP_MAX_NS: Final = 30_000_000
+"""In real mode, a longer gap between two ticks counts as only this long."""
+IDLE_S: Final = 0.001
+IDLE_STEP_S: Final = 0.01
+"""The loop is idle after IDLE_S without I/O, and virtual time then advances by at most IDLE_STEP_S.
+A jump to the next timer could overtake bytes that the kernel has not delivered yet."""
+ITERATION_S: Final = 0.000_02
+"""The virtual duration of a loop iteration, so that timers also fire on a loop that never idles."""
+
+_real_ns = time.clock_gettime_ns
+_real_sleep = time.sleep
+_external_servers = 0
+_lock = threading.RLock()  # reentrant, because a finalizer may read the clock at any point
+os.register_at_fork(
+    before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release
+)
+
+
+@contextmanager
+def external_server() -> Iterator[None]:
+    """Keep the clock in real mode while a server runs in another process."""
+    global _external_servers
+    _external_servers += 1
+    try:
+        yield
+    finally:
+        _external_servers -= 1
+
+
+class Clock:
+    def __init__(self) -> None:
+        start_ns = _real_ns(time.CLOCK_MONOTONIC)
+        clocks = (time.CLOCK_MONOTONIC, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+        self._offsets_ns = {clock: _real_ns(clock) - start_ns for clock in clocks}
+        self._real_ns = self._now_ns = start_ns
+        self._virtual = False
+        self.gap_max_ns = GAP_MAX_NS
+        self.executor_jobs = 0
+        self.idle_threads = set(threading.enumerate())
+        """Threads that do no work for the test, unless `executor_jobs` counts it."""
+
+    def loop_is_alone(self) -> bool:
+        others_work = _external_servers or self.executor_jobs
+        return not others_work and self.idle_threads.issuperset(threading.enumerate())
+
+    def advance(self, seconds: float = 0, *, virtual: bool | None = None) -> int:
+        """Add `seconds` and the real time that counts, set the mode, and return the time."""
+        with _lock:
+            real_ns = _real_ns(time.CLOCK_MONOTONIC)
+            # Like a real clock, the virtual one never returns the same value twice.
+            passed_ns = 1 if self._virtual else min(real_ns - self._real_ns, self.gap_max_ns)
+            self._real_ns = real_ns
+            self._now_ns += passed_ns + round(seconds * 1e9)
+            if virtual is not None:
+                self._virtual = virtual
+            return self._now_ns
+
+    def clock_gettime_ns(self, clock: int) -> int:
+        offset_ns = self._offsets_ns.get(clock)
+        return _real_ns(clock) if offset_ns is None else offset_ns + self.advance()
+
+    def clock_gettime(self, clock: int) -> float:
+        return self.clock_gettime_ns(clock) / 1e9
+
+    def monotonic_ns(self) -> int:
+        return self.advance()
+
+    def monotonic(self) -> float:
+        return self.advance() / 1e9
+
+    def sleep(self, seconds: float) -> None:
+        self.advance(virtual=False)
+        _real_sleep(seconds)
+
+
+def _selector_class(clock: Clock) -> type[selectors.BaseSelector]:
+    class Selector(selectors.DefaultSelector):
+        """Advances the clock when the event loop waits for I/O."""
+
+        def select(self, timeout: float | None = None) -> Any:
+            virtual = clock.loop_is_alone()
+            clock.advance(ITERATION_S * virtual, virtual=virtual)
+            if not virtual or timeout == 0:
+                return super().select(timeout)
+            events = super().select(IDLE_S)
+            if not events:
+                clock.advance(min(timeout or IDLE_STEP_S, IDLE_STEP_S))
+            return events
+
+        def close(self) -> None:
+            clock.advance(virtual=False)
+            super().close()
+
+    return Selector
+
+
+def _counting_run_in_executor(clock: Clock) -> Callable[..., asyncio.Future[Any]]:
+    run_in_executor = asyncio.BaseEventLoop.run_in_executor
+
+    def counted(loop: Any, executor: Any, function: Any, *args: Any) -> asyncio.Future[Any]:
+        def job() -> Any:
+            clock.idle_threads.add(threading.current_thread())
+            return function(*args)
+
+        def done(_: object) -> None:
+            clock.executor_jobs -= 1
+
+        future = run_in_executor(loop, executor, job)
+        clock.executor_jobs += 1
+        future.add_done_callback(done)
+        return future
+
+    return counted
+
+
+@contextmanager
+def controlled_clock() -> Iterator[None]:
+    """Install the clock for all code that calls `time`, and so for asyncio's event loops."""
+    clock, ended = Clock(), threading.Event()
+
+    def tick() -> None:
+        # The loop may start a thread and block on it, so this thread ends virtual mode, too.
+        while not ended.wait(TICK_S):
+            clock.advance(virtual=None if clock.loop_is_alone() else False)
+
+    ticker = threading.Thread(target=tick, name="controlled-clock", daemon=True)
+    clock.idle_threads.add(ticker)
+    ticker.start()
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            for name in ("clock_gettime", "clock_gettime_ns", "monotonic", "monotonic_ns", "sleep"):
+                patch.setattr(time, name, getattr(clock, name))
+            patch.setattr(selectors, "DefaultSelector", _selector_class(clock))
+            patch.setattr(
+                asyncio.BaseEventLoop, "run_in_executor", _counting_run_in_executor(clock)
+            )
+            yield
+    finally:
+        ended.set()
+        ticker.join()
+        # A module that was imported during the test may have kept one of the clock's functions.
+        clock.advance(virtual=False)
+        clock.gap_max_ns = sys.maxsize

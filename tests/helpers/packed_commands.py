@@ -1,0 +1,14 @@
+"""Lock commands, encoded and submitted as the stream does it."""
+
+import msgspec
+from machine_world import sid
+
+pack = msgspec.msgpack.encode
+
+
+def create(rid, number):
+    return [rid, "session.create", {"session": sid(number)}]
+
+
+def acquire(rid, number, name="a", **more):
+    return [rid, "acquire", {"session": sid(number), "name": name, **more}]

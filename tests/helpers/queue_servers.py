@@ -1,0 +1,96 @@
+"""Three queue nodes over fakes (queue_world.py), each with its real HTTP server."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Any
+
+import aiohttp
+from aiohttp import web
+from queue_world import World
+from raw_stream import Answer, RawStream
+from waiting import run
+
+from dss.api.app import build_app, serve
+from dss.api.auth import Guard
+from dss.api.queue_stream import PATH
+from dss.api.queues import routes
+from dss.api.stream import close_streams
+from dss.observe.metrics import Registry
+from dss.services.queues.service import QueueService
+
+LONG_MS = 20_000
+"""A visibility, or a wait, that outlasts every test."""
+
+
+class Setting:
+    """A world of three queue nodes, each with its HTTP server."""
+
+    def __init__(
+        self,
+        world: World,
+        services: list[QueueService],
+        runners: list[web.AppRunner],
+        registries: list[Registry],
+    ) -> None:
+        self.world = world
+        self.services = services
+        self.runners = runners
+        self.registries = registries
+        self.urls = [f"http://127.0.0.1:{runner.addresses[0][1]}" for runner in runners]
+        self.http = aiohttp.ClientSession()
+
+    async def stream(self, node: int = 1) -> RawStream:
+        return RawStream(await self.http.ws_connect(self.urls[node - 1] + PATH))
+
+    async def post(self, path: str, json: Any, node: int = 1) -> Answer:
+        url = f"{self.urls[node - 1]}/v1/queues/{path}"
+        async with self.http.post(url, json=json) as answer:
+            return answer.status, await answer.json()
+
+    async def get(self, path: str, node: int = 1) -> Answer:
+        async with self.http.get(f"{self.urls[node - 1]}/v1/queues/{path}") as answer:
+            return answer.status, await answer.json()
+
+    def routes_used(self) -> bool:
+        """Whether any route was written to over HTTP; a stream's handshake is a GET."""
+        seen = b"".join(registry.render() for registry in self.registries)
+        return b'method="POST"' in seen or b'method="PUT"' in seen
+
+    def entries(self) -> int:
+        """Log entries of all partitions so far."""
+        return sum(self.world.groups[number].index for number in self.world.queue_groups())
+
+
+def run_with_queue_servers(
+    scenario: Callable[[Setting], Awaitable[None]],
+    guard: Guard | None = None,
+    **settings: Any,
+) -> None:
+    async def whole() -> None:
+        async with AsyncExitStack() as stack:
+            world = World(**settings)
+            stack.push_async_callback(world.stop)
+            services = await world.start()
+            runners = []
+            registries = [Registry() for _ in services]
+            numbered = zip(services, registries, strict=True)
+            for number, (service, registry) in enumerate(numbered, 1):
+                app = build_app(
+                    config=world.configs[f"queue-{number}"],
+                    routes=routes(service),
+                    readiness=service.readiness,
+                    registry=registry,
+                    cluster=dict,
+                    guard=guard,
+                )
+                app.on_shutdown.append(close_streams)
+                runner = await serve(app, "127.0.0.1", 0)
+                stack.push_async_callback(runner.cleanup)
+                runners.append(runner)
+            setting = Setting(world, services, runners, registries)
+            stack.push_async_callback(setting.http.close)
+            await scenario(setting)
+
+    run(whole())

@@ -1,0 +1,18 @@
+"""The objects of a DSSCluster, reduced to the fields that a reconcile must restore."""
+
+from __future__ import annotations
+
+from e2e_kubectl import Object
+
+KINDS = (
+    "service,configmap,secret,serviceaccount,poddisruptionbudget,networkpolicy,ingress,statefulset"
+)
+
+
+def essence(obj: Object) -> Object:
+    """What the operator is responsible for: all but what the API server adds."""
+    metadata = {key: obj["metadata"].get(key) for key in ("name", "labels", "ownerReferences")}
+    rest = {key: value for key, value in obj.items() if key not in ("metadata", "status")}
+    if obj["kind"] == "Service":  # a Service made again may get another address
+        rest["spec"] = {k: v for k, v in obj["spec"].items() if not k.startswith("clusterIP")}
+    return {"metadata": metadata} | rest

@@ -1,0 +1,21 @@
+"""A rolling restart of queue nodes under load, for the fault tests."""
+
+from __future__ import annotations
+
+import signal
+
+from fault_cluster import FaultCluster
+
+
+def levels(cluster: FaultCluster) -> set[int]:
+    """Of all partitions; ordered queues need the newest."""
+    groups = (group for name in cluster.names("queue") for group in cluster.raft_groups(name))
+    return {int(group["feature_level"]) for group in groups}
+
+
+def restart_in_turn(cluster: FaultCluster) -> None:
+    for name in cluster.names("queue"):
+        cluster.send([name], signal.SIGTERM)
+        assert cluster.ended(name) == 0, cluster.report()
+        cluster.start_node(name)
+        cluster.wait_ready()

@@ -1,0 +1,51 @@
+"""HTTP requests that several lock tests send to a real cluster."""
+
+from __future__ import annotations
+
+import json
+import urllib.error
+import urllib.request
+from typing import Any
+
+from cluster_process import request
+from waiting import wait_until
+
+
+def session(url: str, ttl_ms: int = 60_000) -> str:
+    reply = request("POST", f"{url}/v1/sessions", {"ttl_ms": ttl_ms})
+    assert reply.status == 201, reply
+    return str(reply.body["session"])
+
+
+def event_stream(url: str, query: str = "") -> Any:
+    """Its answer; a node that has just been started may not know the leader yet."""
+
+    def opened() -> Any:
+        try:
+            return urllib.request.urlopen(f"{url}/v1/locks:events?{query}", timeout=20)
+        except urllib.error.HTTPError as error:
+            if error.code != 503:
+                raise
+            return None
+
+    return wait_until("an event stream opens", opened)
+
+
+def events(url: str, prefix: str, since: int, count: int) -> list[dict[str, Any]]:
+    """The next `count` events after `since`, as this node tells them."""
+    found: list[dict[str, Any]] = []
+    with event_stream(url, f"prefix={prefix}&since={since}") as stream:
+        while len(found) < count:
+            line = stream.readline()
+            assert line, "the stream has ended"
+            if line.startswith(b"data: "):
+                found.append(json.loads(line[6:]))
+    return found
+
+
+def newest(url: str) -> int:
+    """The number from which a new event stream goes on."""
+    with event_stream(url) as stream:
+        while not (line := stream.readline()).startswith(b"id: "):
+            assert line, "the stream has ended"
+        return int(line[4:])

@@ -1,0 +1,54 @@
+"""The rules that keep a module's tests and helpers easy to find."""
+
+from __future__ import annotations
+
+import ast
+from collections import defaultdict
+from functools import cache
+from pathlib import Path
+
+TESTS = Path(__file__).parent
+ROOT = TESTS.parent
+HELPERS = TESTS / "helpers"
+OUTSIDE_DSS = {"operator": ROOT / "operator/dss_operator", "docs": ROOT / "docs"}
+
+
+@cache
+def modules() -> dict[Path, ast.Module]:
+    return {path: ast.parse(path.read_text()) for path in sorted(TESTS.rglob("*.py"))}
+
+
+def imported_names(module: ast.Module) -> set[str]:
+    names = set()
+    for node in ast.walk(module):
+        if isinstance(node, ast.Import):
+            names |= {alias.name for alias in node.names}
+        elif isinstance(node, ast.ImportFrom) and node.module:
+            names.add(node.module)
+    return names
+
+
+def test_unit_folders__mirror_the_packages():
+    unit = TESTS / "unit"
+    for folder in {path.parent.relative_to(unit) for path in unit.rglob("test_*.py")}:
+        source = OUTSIDE_DSS.get(str(folder), ROOT / "nodes/dss" / folder)
+        assert source.is_dir() or source.with_suffix(".py").exists(), f"no package {folder}"
+
+
+def test_imports__only_helpers_of_the_same_folder_or_shared_ones():
+    """Any other import works only if pytest happens to collect that folder first."""
+    paths = {path.stem: path for path in modules()}
+    for path, module in modules().items():
+        for name in imported_names(module) & paths.keys():
+            assert not name.startswith(("test_", "conftest")), f"{path} imports {name}"
+            assert paths[name].parent in (path.parent, HELPERS), f"move {name} to {HELPERS}"
+
+
+def test_run_and_until__are_defined_once():
+    defined = defaultdict(list)
+    for path, module in modules().items():
+        for node in module.body:
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+                defined[node.name.lstrip("_")].append(path)
+    for name in ("run", "until", "wait_until"):
+        assert defined[name] == [HELPERS / "waiting.py"]

@@ -1,0 +1,69 @@
+"""Two real cache nodes in this process, each with an open WebSocket stream."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from hashlib import sha256
+from pathlib import Path
+
+import aiohttp
+from cache_cluster import Cluster, cluster
+from raw_stream import RawStream
+from waiting import run
+
+from dss.api import cache as cache_api
+from dss.api.app import build_app, serve
+from dss.api.auth import Guard
+from dss.api.cache_stream import PATH
+from dss.observe.metrics import Registry
+from dss.topology.nodes import TokenSpec
+
+GUARD = Guard([TokenSpec("app", sha256(b"secret").hexdigest(), "client")])
+TOKEN = {"Authorization": "Bearer secret"}
+
+
+class Setting:
+    """Two cache nodes with HTTP servers, and a stream to each."""
+
+    def __init__(
+        self,
+        made: Cluster,
+        http: aiohttp.ClientSession,
+        urls: list[str],
+        registries: list[Registry],
+    ) -> None:
+        self.made = made
+        self.registries = registries
+        self.http = http
+        self.urls = urls
+
+    async def stream(self, node: int) -> RawStream:
+        return RawStream(await self.http.ws_connect(self.urls[node - 1] + PATH))
+
+
+def run_with_cache_streams(
+    folder: Path, scenario: Callable[[Setting, RawStream, RawStream], Awaitable[None]]
+) -> None:
+    async def main() -> None:
+        async with cluster(folder) as made, AsyncExitStack() as stack:
+            urls = []
+            registries = [Registry() for _ in made.nodes]
+            for registry, (name, node) in zip(registries, made.nodes.items(), strict=True):
+                app = build_app(
+                    config=made.configs[name],
+                    routes=cache_api.routes(node.service),
+                    readiness=node.service.readiness,
+                    registry=registry,
+                    cluster=dict,
+                    guard=GUARD,
+                )
+                runner = await serve(app, "127.0.0.1", 0)
+                stack.push_async_callback(runner.cleanup)
+                urls.append(f"http://127.0.0.1:{runner.addresses[0][1]}")
+            http = await stack.enter_async_context(aiohttp.ClientSession(headers=TOKEN))
+            setting = Setting(made, http, urls, registries)
+            one, two = await setting.stream(1), await setting.stream(2)
+            await scenario(setting, one, two)
+
+    run(main())

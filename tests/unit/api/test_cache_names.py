@@ -1,0 +1,110 @@
+"""Many keys at once: listed by prefix, deleted by name or by prefix; over the stream and HTTP."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cache_streams import Setting, run_with_cache_streams
+from raw_stream import RawStream
+
+
+async def put(stream: RawStream, *keys: str, **more: Any) -> None:
+    answers = await stream.ask(*[("set", {"key": key, "value": b"1", **more}) for key in keys])
+    assert {status for status, _ in answers} == {201}
+
+
+async def pages(stream: RawStream, op: str, **args: Any) -> list[dict[str, Any]]:
+    found, after = [], ""
+    while True:
+        status, page = await stream.one(op, after=after, **args)
+        assert status == 200, page
+        found.append(page)
+        if page["next"] is None:
+            return found
+        after = page["next"]
+
+
+def test_keys__page_by_page_as_every_node_and_http_see_them(tmp_path: Path) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        wanted = [f"price/ü {n}" for n in range(7)]
+        await put(one, *wanted, "prices", "x")
+        await put(one, "price/short", ttl_ms=100)
+        while (await two.one("get", key="price/short"))[0] == 200:
+            pass
+        for stream in (one, two):
+            found = await pages(stream, "keys", prefix="price/", limit=3)
+            assert sorted(key for page in found for key in page["keys"]) == wanted
+            assert len(found) >= 3
+        _, everything = await one.one("keys")
+        assert sorted(everything["keys"]) == [*wanted, "prices", "x"]
+        url = f"{setting.urls[1]}/v1/cache:keys"
+        query = {"prefix": "price/ü", "limit": "1000"}
+        async with setting.http.get(url, params=query) as got:
+            page = await got.json()
+            assert (sorted(page["keys"]), page["next"]) == (wanted, None)
+        for wrong in ({"limit": "0"}, {"limit": "x"}, {"prefix": "x" * 257}):
+            async with setting.http.get(url, params=wrong) as got:
+                assert got.status == 422, wrong
+                assert next(iter(wrong)) in (await got.json())["detail"]
+
+    run_with_cache_streams(tmp_path, scenario)
+
+
+def test_delete_many__each_key_s_own_answer(tmp_path: Path) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        await put(one, "a", "b", "c")
+        await two.one("get", key="b")
+        status, answer = await one.one("delete_many", keys=["a", "none", "b"])
+        assert status == 200
+        assert [result["ok"] for result in answer["results"]] == [True, False, True]
+        assert answer["results"][1]["code"] == "not_found"
+        assert [status for status, _ in await two.ask(*[("get", {"key": k}) for k in "abc"])] == [
+            404, 404, 200,
+        ]  # fmt: skip
+        url = f"{setting.urls[1]}/v1/cache:delete"
+        async with setting.http.post(url, json={"keys": ["c", "a"]}) as got:
+            results = (await got.json())["results"]
+            assert [result["ok"] for result in results] == [True, False]
+
+    run_with_cache_streams(tmp_path, scenario)
+
+
+def test_delete_prefix__all_of_them_and_no_other(tmp_path: Path) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        await put(one, *(f"many/{n}" for n in range(1_100)))
+        await put(one, "other", "many")
+        await put(one, "forgotten", tags=["t"])
+        await one.one("forget", tags=["t"])
+        found = await pages(two, "delete_prefix", prefix="many/")
+        assert sum(page["deleted"] for page in found) == 1_100
+        assert len(found) > 1, "a page is bounded"
+        assert (await two.one("keys", prefix="many/"))[1] == {"keys": [], "next": None}
+        url = f"{setting.urls[1]}/v1/cache:delete-prefix"
+        async with setting.http.post(url, json={}) as got:
+            assert got.status == 422, "all is said by an empty prefix, not by none"
+        async with setting.http.post(url, json={"prefix": ""}) as got:
+            assert await got.json() == {"deleted": 2, "next": None}
+
+    run_with_cache_streams(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(
+    ("op", "args", "field"),
+    [
+        ("keys", {"limit": 1_001}, "limit"),
+        ("keys", {"after": "x" * 257}, "after"),
+        ("delete_prefix", {}, "prefix"),
+        ("delete_many", {"keys": []}, "keys"),
+        ("delete_many", {"keys": ["a", ""]}, "keys[1]"),
+    ],
+)
+def test_wrong_request__names_the_field(
+    tmp_path: Path, op: str, args: dict[str, Any], field: str
+) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        status, problem = await one.one(op, **args)
+        assert (status, problem["code"], problem["field"]) == (422, "invalid", field)
+
+    run_with_cache_streams(tmp_path, scenario)

@@ -1,0 +1,191 @@
+"""Tags: what was forgotten is gone for everybody and every operation, and never comes back."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from cache_streams import Setting, run_with_cache_streams
+from raw_stream import RawStream
+from waiting import until
+
+from dss.api.cache_tags import PREFIX
+from dss.core.mesi.messages import TAGS
+
+
+async def statuses(stream: RawStream, *keys: str) -> list[int]:
+    return [status for status, _ in await stream.ask(*[("get", {"key": key}) for key in keys])]
+
+
+def test_forget__all_values_of_the_tag_on_every_node_and_no_others(tmp_path: Path) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        await one.one("set", key="a", value=b"1", tags=["shop/1", "ü, ;="], content_type="x/y")
+        await two.one("set", key="b", value=b"1", tags=["shop/2"])
+        items = [{"key": "c", "value": b"1", "tags": ["shop/1"]}, {"key": "d", "value": b"1"}]
+        status, many = await one.one("set_many", items=items)
+        assert [result["ok"] for result in many["results"]] == [True, True]
+        for stream in (one, two, two):
+            status, found = await stream.one("get", key="a")
+            assert (status, found["value"], found["content_type"]) == (200, b"1", "x/y")
+            assert await statuses(stream, "a", "b", "c", "d") == [200] * 4
+        assert await one.one("forget", tags=["shop/1", "never used"]) == (200, {})
+        for stream in (one, two):
+            assert await statuses(stream, "a", "b", "c", "d") == [404, 200, 404, 200]
+            _, many = await stream.one("get_many", keys=["a", "b", "c", "d"])
+            assert [result["ok"] for result in many["results"]] == [False, True, False, True]
+            _, listed = await stream.one("keys")
+            assert sorted(listed["keys"]) == ["b", "d"], "neither forgotten keys nor tags"
+        await two.one("set", key="a", value=b"2", tags=["shop/1"])
+        assert await statuses(one, "a") == [200], "the tag goes on"
+        await two.one("forget", tags=["ü, ;="])
+        assert await statuses(one, "a") == [200], "it has another tag now"
+
+    run_with_cache_streams(tmp_path, scenario)
+
+
+def test_forgotten_value__counts_as_missing_for_every_operation(tmp_path: Path) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        async def forgotten(key: str) -> int:
+            _, made = await one.one("set", key=key, value=b"5", tags=["t"])
+            await two.one("get", key=key)
+            await two.one("forget", tags=["t"])
+            return int(made["version"])
+
+        for stream in (one, two):
+            version = await forgotten("k")
+            assert (await stream.one("get", key="k", if_none_match=[version]))[0] == 404
+            assert (await stream.one("touch", key="k", ttl_ms=60_000))[0] == 404
+            assert await statuses(one, "k") == [404], "touch does not revive it"
+            assert (await stream.one("set", key="k", value=b"6", if_match=[version]))[0] == 412
+            await forgotten("k")
+            assert (await stream.one("set", key="k", value=b"6", if_match="*"))[0] == 412
+            await forgotten("k")
+            assert (await stream.one("set", key="k", value=b"6", if_none_match="*"))[0] == 201
+            refused = await stream.one("set", key="k", value=b"7", if_none_match="*")
+            assert refused[0] == 412, "and that one is there"
+            await forgotten("k")
+            assert (await stream.one("incr", key="k", delta=2))[1]["value"] == 2
+            assert await statuses(one, "k") == [200]
+            await forgotten("k")
+            assert (await stream.one("set", key="k", value=b"8"))[0] < 300
+            assert await statuses(two, "k") == [200]
+
+    run_with_cache_streams(tmp_path, scenario)
+
+
+def test_counter_with_tags__keeps_them(tmp_path: Path) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        await one.one("set", key="n", value=b"5", tags=["t"])
+        assert (await two.one("incr", key="n"))[1]["value"] == 6
+        assert (await two.one("get", key="n"))[1]["content_type"] == "text/plain; charset=utf-8"
+        assert (await one.one("touch", key="n"))[0] == 200
+        await one.one("forget", tags=["t"])
+        counted = await asyncio.gather(*(stream.one("incr", key="n") for stream in [one, two]))
+        assert sorted(body["value"] for _, body in counted) == [1, 2], "begun anew, once"
+
+    run_with_cache_streams(tmp_path, scenario)
+
+
+def test_many_count_at_once_after_a_forget__none_is_lost(tmp_path: Path) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        for _ in range(5):
+            await one.one("set", key="n", value=b"100", tags=["t"])
+            await one.one("forget", tags=["t"])
+            incr = ("incr", {"key": "n"})
+            await asyncio.gather(one.ask(*[incr] * 10), two.ask(*[incr] * 10))
+            assert (await one.one("get", key="n"))[1]["value"] == b"20"
+            await one.one("delete", key="n")
+
+    run_with_cache_streams(tmp_path, scenario)
+
+
+def test_tags_over_http__and_the_mark_is_never_seen(tmp_path: Path) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        url, http = setting.urls[0], setting.http
+        tags = {"tag": "a"}
+        kind = {"Content-Type": "text/x"}
+        async with http.put(f"{url}/v1/cache/k?tag=b", params=tags, data=b"1", headers=kind) as put:
+            assert put.status == 201
+        async with http.get(f"{url}/v1/cache/k") as got:
+            assert (got.headers["Content-Type"], await got.read()) == ("text/x", b"1")
+        body = {"items": [{"key": "l", "value": "1", "tags": ["b"]}]}
+        async with http.post(f"{url}/v1/cache:set", json=body) as put:
+            assert put.status == 200
+        async with http.post(f"{url}/v1/cache:get", json={"keys": ["k", "l"]}) as got:
+            text = await got.text()
+            assert '"text/x"' in text
+            assert "dss-tags" not in text
+        async with http.post(f"{url}/v1/cache:forget", json={"tags": ["b"]}) as done:
+            assert (done.status, await done.json()) == (200, {})
+        for path in ("k", "l"):
+            async with http.head(f"{url}/v1/cache/{path}") as gone:
+                assert gone.status == 404
+
+    run_with_cache_streams(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(
+    ("op", "args", "field"),
+    [
+        ("set", {"key": "k", "value": b"", "tags": ["t"] * 9}, "tags"),
+        ("set", {"key": "k", "value": b"", "tags": [""]}, "tags[0]"),
+        ("set", {"key": "k", "value": b"", "tags": ["ü" * 101]}, None),
+        ("set", {"key": "k", "value": b"", "content_type": "x" + TAGS}, None),
+        ("forget", {"tags": []}, "tags"),
+    ],
+)
+def test_wrong_tags__refused(
+    tmp_path: Path, op: str, args: dict[str, Any], field: str | None
+) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        status, problem = await one.one(op, **args)
+        assert (status, problem["code"], problem.get("field")) == (422, "invalid", field)
+
+    run_with_cache_streams(tmp_path, scenario)
+
+
+def test_node_of_an_older_release__no_tags_until_it_is_upgraded(tmp_path: Path) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        made = setting.made
+        await made.stop("cache-2")
+        older = msgspec.structs.replace(made.configs["cache-2"], feature_level_max=2)
+        made.configs["cache-2"] = older
+        await made.start("cache-2")
+        await made.ready()
+        service = made.nodes["cache-1"].service
+        await until(lambda: not service.knows_claims)
+        for op, args in (
+            ("set", {"key": "k", "value": b"1", "tags": ["t"]}),
+            ("forget", {"tags": ["t"]}),
+        ):
+            status, problem = await one.one(op, **args)
+            assert (status, problem["code"]) == (409, "feature_level")
+            assert "upgrade all nodes first" in problem["message"]
+        assert await statuses(one, "k") == [404]
+
+    run_with_cache_streams(tmp_path, scenario)
+
+
+def test_home_of_a_tag_that_is_gone__the_value_is_refused_and_the_tag_named(tmp_path: Path) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        made = setting.made
+        ring = made.ring
+        tag = next(t for t in map(str, range(99)) if ring.home(PREFIX + t) == "cache-2")
+        near = made.key_at("cache-1")
+        assert (await one.one("set", key=near, value=b"1", tags=[tag]))[0] == 201
+        assert (await one.one("set", key=near + "x", value=b"1"))[0] == 201
+        service = made.nodes["cache-1"].service
+        assert service.core.takeovers is not None
+        service.core.takeovers.stop()
+        await made.stop("cache-2")
+        await until(lambda: service.lookup(PREFIX + tag) is None)
+        status, problem = await one.one("get", key=near)
+        assert status == 503
+        assert f"tag '{tag}'" in problem["message"]
+        _, many = await one.one("get_many", keys=[near])
+        assert many["results"][0]["code"] == problem["code"]
+
+    run_with_cache_streams(tmp_path, scenario)

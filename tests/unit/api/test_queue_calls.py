@@ -1,0 +1,282 @@
+"""Dead letters, withdrawing, purging, looking, settings: over HTTP and over the stream."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import pytest
+from queue_servers import LONG_MS, Setting, run_with_queue_servers
+from waiting import until
+
+from dss.base.limits import DELAY_MS_MAX
+from dss.core.queueing.commands import QueueSettings
+from dss.services.queues import upkeep
+
+
+async def made(setting: Setting, **settings: Any) -> Any:
+    """A stream, and the queue `jobs`."""
+    stream = await setting.stream()
+    status, _ = await stream.one("queue.put", queue="jobs", settings=settings)
+    assert status == 201
+    return stream
+
+
+async def send(stream: Any, *bodies: int, **fields: Any) -> list[str]:
+    messages = [{"body_json": b"%d" % body, **fields} for body in bodies]
+    status, answer = await stream.one("send", queue="jobs", messages=messages)
+    assert status == 200
+    return [result["id"] for result in answer["results"]]
+
+
+async def take(stream: Any, count: int = 10, queue: str = "jobs") -> list[dict[str, Any]]:
+    taken: list[dict[str, Any]] = []
+    while len(taken) < count:
+        status, answer = await stream.one("receive", queue=queue, max=count, wait_ms=LONG_MS)
+        assert status == 200
+        taken += answer["messages"]
+    return taken
+
+
+async def kill(stream: Any, *bodies: int) -> list[str]:
+    """Messages that are dead letters now; their ids."""
+    ids = await send(stream, *bodies)
+    taken = await take(stream, len(bodies))
+    receipts = [message["receipt"] for message in taken]
+    answer = await stream.one("reject", queue="jobs", receipts=receipts, reason="no such mailbox")
+    assert answer[1]["results"] == [{"ok": True}] * len(bodies)
+    return ids
+
+
+def test_dead_letters__read_sent_again_and_dropped() -> None:
+    async def scenario(setting: Setting) -> None:
+        stream = await made(setting)
+        ids = await kill(stream, *range(5))
+        status, page = await setting.get("jobs/dead?limit=3", node=2)
+        assert (status, len(page["items"])) == (200, 3)
+        status, rest = await stream.one("dead.list", queue="jobs", cursor=page["next"])
+        assert (status, rest["next"], len(rest["items"])) == (200, None, 2)
+        seen = [item["id"] for item in page["items"] + rest["items"]]
+        assert sorted(seen) == sorted(ids)
+        letter = page["items"][0]
+        assert (letter["cause"], letter["reason"]) == ("rejected", "no such mailbox")
+        assert (letter["tries"], letter["body"]) == (1, ids.index(letter["id"]))
+        assert "body_json" in rest["items"][0]
+        some = {"ids": ids[:2]}
+        assert await setting.post("jobs/dead/redrive", some, node=3) == (200, {"count": 2})
+        again = await take(stream, 2)
+        assert sorted(message["id"] for message in again) == sorted(ids[:2])
+        assert await stream.one("dead.drop", queue="jobs", ids=[ids[2]]) == (200, {"count": 1})
+        await stream.one("queue.put", queue="other")
+        answer = await stream.one("dead.redrive", queue="jobs", all=True, to="other")
+        assert answer == (200, {"count": 2})
+        assert len(await take(stream, 2, "other")) == 2
+        status, stats = await stream.one("queue.stats", queue="jobs")
+        assert (stats["dead"], stats["redriven"], stats["dropped"]) == (0, 4, 1)
+
+    run_with_queue_servers(scenario)
+
+
+@pytest.mark.parametrize("at_once", [1, 6], ids=["one by one", "in one millisecond"])
+def test_dead_letters_beyond_the_bound__the_longest_dead_go(
+    at_once: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(upkeep, "EVERY_S", 0.02)
+
+    async def scenario(setting: Setting) -> None:
+        stream = await made(setting, max_dead_letters=2)
+        ids = []
+        for first in range(0, 6, at_once):
+            ids += await kill(stream, *range(first, first + at_once))
+
+        async def left() -> list[str]:
+            return [one["id"] for one in (await setting.get("jobs/dead"))[1]["items"]]
+
+        while len(await left()) > 2:
+            pass
+        assert await left() == ids[-2:]
+        assert (await send(stream, 7)) != []
+
+    run_with_queue_servers(scenario)
+
+
+def a_minute_later(setting: Setting) -> None:
+    """For all that looks whether a queue is used."""
+    for service in setting.services:
+        looks = service._upkeep
+        looks._started_s -= 61.0
+        looks._used = {name: (version, at - 61.0) for name, (version, at) in looks._used.items()}
+
+
+def test_queue_made_a_moment_ago__does_not_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upkeep, "EVERY_S", 0.02)
+    monkeypatch.setattr(upkeep, "EXPIRY_EVERY_S", 0.02)
+
+    async def scenario(setting: Setting) -> None:
+        await made(setting, expires_ms=60_000)
+        a_minute_later(setting)
+        # Committed, while the node that was asked for it has not come to its answer.
+        registry = setting.services[0]._registry
+        await registry.put("fresh", QueueSettings(expires_ms=60_000))
+        await until(lambda: "jobs" not in setting.services[2]._view.queues)
+        assert "fresh" in setting.services[2]._view.queues
+
+    run_with_queue_servers(scenario)
+
+
+def test_unused_queue__is_deleted_and_a_used_one_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upkeep, "EVERY_S", 0.02)
+    monkeypatch.setattr(upkeep, "EXPIRY_EVERY_S", 3_600.0)
+
+    async def scenario(setting: Setting) -> None:
+        stream = await made(setting, expires_ms=60_000)
+        await stream.one("queue.put", queue="used", settings={"expires_ms": 60_000})
+        await stream.one("queue.put", queue="lasts")
+        a_minute_later(setting)
+        assert (await stream.one("send", queue="used", body_json=b"1"))[0] == 201
+        monkeypatch.setattr(upkeep, "EXPIRY_EVERY_S", 0.02)
+        await until(lambda: "jobs" not in setting.services[2]._view.queues)
+        queues = (await stream.one("queue.list"))[1]["items"]
+        assert [queue["name"] for queue in queues] == ["lasts", "used"]
+
+    run_with_queue_servers(scenario)
+
+
+def test_repeated_send__answered_with_the_first_id() -> None:
+    async def scenario(setting: Setting) -> None:
+        stream = await made(setting)
+        message = {"body": 1, "dedup_id": "order-7"}
+        status, first = await setting.post("jobs/messages", message)
+        assert status == 201
+        for node in (1, 2, 3):
+            again = await setting.post("jobs/messages", message, node=node)
+            assert again == (201, {"id": first["id"], "duplicate": True})
+        batch = {"messages": [message, {"body": 2}]}
+        status, answer = await setting.post("jobs/messages", batch)
+        assert answer["results"][0] == {"ok": True, "id": first["id"], "duplicate": True}
+        assert len(await take(stream, 2)) == 2
+        assert setting.services[0].counts["jobs"].sent == 2
+
+    run_with_queue_servers(scenario)
+
+
+def test_withdrawn_purged_peeked__each_item_is_told() -> None:
+    async def scenario(setting: Setting) -> None:
+        stream = await made(setting)
+        ids = await send(stream, 1, 2, 3, 4)
+        [first] = await take(stream, 1)
+        _, seen = await setting.get("jobs/messages?limit=2", node=2)
+        assert [(one["id"], one["state"], one["body"]) for one in seen["items"]] == [
+            (ids[0], "leased", 1),
+            (ids[1], "ready", 2),
+        ]
+        assert 0 < seen["items"][0]["due_ms"] <= 30_000
+        _, seen = await stream.one("peek", queue="jobs", limit=1, newest=True)
+        assert seen["items"][0]["body_json"] == b"4"
+        _, answer = await stream.one("withdraw", queue="jobs", ids=[ids[0], ids[1], "0-999", "x"])
+        codes = [result.get("code") for result in answer["results"]]
+        assert codes == ["leased", None, "unknown_message", "invalid"]
+        assert (await setting.post("jobs/withdraw", {"id": ids[0]}))[1]["code"] == "leased"
+        assert await setting.post("jobs/purge", {}) == (200, {"count": 2})
+        assert await stream.one("ack", queue="jobs", receipt=first["receipt"]) == (200, {})
+        assert (await stream.one("queue.stats", queue="jobs"))[1]["withdrawn"] == 3
+
+    run_with_queue_servers(scenario)
+
+
+def test_settings__ordered_and_paused_outlast_a_put() -> None:
+    async def scenario(setting: Setting) -> None:
+        stream = await made(setting, ordered=True, paused=True, dedup_window_ms=9_000)
+        status, queue = await stream.one("queue.put", queue="jobs", settings={"visibility_ms": 7})
+        assert (status, queue["ordered"], queue["paused"]) == (200, True, True)
+        assert (queue["visibility_ms"], queue["dedup_window_ms"]) == (7, 300_000)
+        await send(stream, 1, 2, key="a")
+        assert (await stream.one("receive", queue="jobs"))[1] == {"messages": []}
+        assert (await stream.one("queue.change", queue="jobs", settings={"paused": False}))[
+            0
+        ] == 200
+        assert [message["body_json"] for message in await take(stream, 1)] == [b"1"]
+        status, body = await stream.one("queue.change", queue="jobs", settings={"ordered": False})
+        assert (status, body["code"]) == (409, "ordered_fixed")
+        status, body = await setting.post("jobs/messages", {"body": 1, "priority": 5})
+        assert (status, body["field"]) == (422, "priority")
+
+    run_with_queue_servers(scenario)
+
+
+@pytest.mark.parametrize(
+    ("target", "status", "code"),
+    [("jobs", 422, "invalid"), ("gone", 404, "unknown_queue"), ("lined", 409, "ordered_target")],
+)
+def test_dead_letter_queue__must_be_another_one_that_takes_them(
+    target: str, status: int, code: str
+) -> None:
+    async def scenario(setting: Setting) -> None:
+        stream = await made(setting)
+        await stream.one("queue.put", queue="lined", settings={"ordered": True})
+        answer = await stream.one(
+            "queue.change", queue="jobs", settings={"dead_letter_queue": target}
+        )
+        assert (answer[0], answer[1]["code"]) == (status, code)
+
+    run_with_queue_servers(scenario)
+
+
+def test_full_queue__says_what_fills_it_and_what_makes_room() -> None:
+    async def scenario(setting: Setting) -> None:
+        stream = await made(setting, max_length=3)
+        await kill(stream, 1, 2, 3)
+        await send(stream, 1, 2, 3)
+        status, problem = await setting.post("jobs/messages", {"body": 4})
+        assert (status, problem["code"]) == (429, "queue_full")
+        assert (problem["ready"], problem["dead"]) == (3, 3)
+        assert "3 ready, 3 dead letters" in problem["detail"]
+        assert "dss queue purge jobs" in problem["detail"]
+
+    run_with_queue_servers(scenario)
+
+
+def test_times_and_lives__checked_with_their_field() -> None:
+    async def scenario(setting: Setting) -> None:
+        stream = await made(setting)
+        now_ms = round(time.time() * 1_000)
+        for message, field in (
+            ({"at_ms": now_ms + 2 * DELAY_MS_MAX}, "at_ms"),
+            ({"at_ms": now_ms, "delay_ms": 5}, "at_ms"),
+            ({"ttl_ms": 5, "delay_ms": 5}, "ttl_ms"),
+            ({"dedup_id": ""}, "dedup_id"),
+            ({"delay_ms": DELAY_MS_MAX + 1}, "delay_ms"),
+        ):
+            status, problem = await setting.post("jobs/messages", {"body": 1, **message})
+            assert (status, problem["field"]) == (422, field)
+        await send(stream, 1, at_ms=now_ms + 3_600_000)
+        await send(stream, 2, at_ms=now_ms - 1)
+        assert [message["body_json"] for message in await take(stream, 1)] == [b"2"]
+        _, seen = await stream.one("peek", queue="jobs")
+        assert 3_500_000 < seen["items"][0]["due_ms"] <= 3_600_000
+
+    run_with_queue_servers(scenario)
+
+
+def test_below_the_feature_level__the_old_rules_or_a_refusal() -> None:
+    async def scenario(setting: Setting) -> None:
+        stream = await made(setting, max_deliveries=1)
+        await send(stream, 1)
+        [message] = await take(stream, 1)
+        assert "token" not in message
+        one = {"queue": "jobs", "receipt": message["receipt"]}
+        status, body = await stream.one("reject", **one)
+        assert (status, body["code"]) == (409, "feature_level")
+        assert await stream.one("nack", reason="why", **one) == (200, {})
+        _, page = await stream.one("dead.list", queue="jobs")
+        assert [(one["tries"], one.get("cause")) for one in page["items"]] == [(1, None)]
+        for op, args in (
+            ("purge", {}),
+            ("dead.redrive", {"all": True}),
+            ("queue.change", {"settings": {"paused": True}}),
+            ("send", {"body_json": b"1", "dedup_id": "x"}),
+        ):
+            status, body = await stream.one(op, queue="jobs", **args)
+            assert (status, body["code"]) == (409, "feature_level"), op
+
+    run_with_queue_servers(scenario, level=2)

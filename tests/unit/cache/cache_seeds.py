@@ -1,8 +1,0 @@
-"""How many random worlds test_cache_all_faults.py runs."""
-
-import os
-
-
-def seeds(usual):
-    """CACHE_SEEDS, or what fits into `make test`."""
-    return int(os.environ.get("CACHE_SEEDS", usual))

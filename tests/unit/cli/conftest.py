@@ -1,0 +1,23 @@
+"""Fixtures for the tests of the `dss` command."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from fake_node import Node
+
+
+@pytest.fixture
+def serve() -> Iterator[Callable[..., Node]]:
+    nodes: list[Node] = []
+
+    def start(replies: dict[str, Any]) -> Node:
+        nodes.append(Node(replies))
+        return nodes[-1]
+
+    yield start
+    for node in nodes:
+        node.shutdown()
+        node.server_close()

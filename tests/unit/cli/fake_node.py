@@ -1,0 +1,67 @@
+"""A fake node with scripted HTTP responses, and a runner for the `dss` command."""
+
+from __future__ import annotations
+
+import json
+import re
+import threading
+from collections.abc import Callable
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+from dss.cli.main import main
+
+Reply = tuple[int, Any]
+
+
+class Node(ThreadingHTTPServer):
+    """Answers from a table of (method, path pattern) -> (status, body) and remembers requests."""
+
+    def __init__(self, replies: dict[str, Reply | Callable[[Any], Reply]]) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.replies = replies
+        self.requests: list[tuple[str, Any]] = []
+        self.headers: dict[str, str] = {}
+        """Of the last request."""
+        self.daemon_threads = True
+        threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
+
+    @property
+    def url(self) -> str:
+        return f"http://127.0.0.1:{self.server_address[1]}"
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: Node
+
+    def _answer(self) -> None:
+        size = int(self.headers.get("Content-Length") or 0)
+        raw = self.rfile.read(size)
+        is_json = self.headers.get("Content-Type") == "application/json"
+        body = json.loads(raw) if raw and is_json else raw or None
+        line = f"{self.command} {self.path}"
+        self.server.requests.append((line, body))
+        self.server.headers = dict(self.headers.items())
+        for pattern, reply in self.server.replies.items():
+            if re.fullmatch(pattern, line):
+                status, result = reply(body) if callable(reply) else reply
+                break
+        else:
+            status, result = 421, {"code": "wrong_role", "detail": "not mine"}
+        data = result if isinstance(result, bytes) else json.dumps(result).encode()
+        self.send_response(status)
+        self.send_header("Content-Length", str(len(data)))
+        self.send_header("ETag", '"7"')
+        self.end_headers()
+        self.wfile.write(data)
+
+    do_GET = do_POST = do_PUT = do_PATCH = do_DELETE = _answer
+
+    def log_message(self, *_: object) -> None:
+        return
+
+
+def dss(node: Node, *arguments: str) -> int:
+    words = list(arguments)
+    cut = words.index("--") if "--" in words else len(words)
+    return main([*words[:cut], "--endpoints", node.url, *words[cut:]])

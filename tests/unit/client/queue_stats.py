@@ -1,0 +1,20 @@
+"""Wait for the counters of a queue, as the SDK reports them."""
+
+from __future__ import annotations
+
+from waiting import until
+
+from dss.client import Queue
+
+
+async def counter(queue: Queue, name: str) -> int:
+    return (await queue.stats())[name]
+
+
+async def counts(queue: Queue, **wanted: int) -> None:
+    """Wait until the queue's counters have the wanted values."""
+
+    async def reached() -> bool:
+        return wanted.items() <= (await queue.stats()).items()
+
+    await until(reached)

@@ -1,0 +1,241 @@
+"""`dss.django`, beyond what Django's own tests say (tests/processes/test_django_suite.py)."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cache_client import run_blocking
+from free_ports import free_port
+
+pytest.importorskip("django", reason="the extra `django` is not installed")
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.test import override_settings
+
+from dss import django as dss_django
+from dss.base.errors import Unavailable
+from dss.client import sync
+from dss.django import DssCache
+
+if not settings.configured:
+    settings.configure(SECRET_KEY="first")
+
+
+def run_with_backend(folder: Path, scenario: Callable[[DssCache, sync.Cache], None]) -> None:
+    """With a backend, and with what else writes to its cluster."""
+
+    def with_backend(client: sync.Client) -> None:
+        url = client.run(_any_url)
+        try:
+            scenario(DssCache(url, {}), client.cache)
+        finally:
+            for used in dss_django._clients.values():
+                used.close()
+            dss_django._clients.clear()
+
+    run_blocking(folder, with_backend)
+
+
+async def _any_url(client: Any) -> str:
+    await client.cache.get("k")
+    return str(client.cache._calls.calls._stream.endpoint)
+
+
+def test_near__read_in_the_process_and_never_old(tmp_path: Path) -> None:
+    def blocking(client: sync.Client) -> None:
+        url = client.run(_any_url)
+        cache = DssCache(url, {"OPTIONS": {"near": "1 MB"}})
+        other = DssCache(url, {})
+        try:
+            near = cache._cache._inner.near
+            assert near is not None
+            other.set("k", [1])
+            until_s = time.monotonic() + 30
+            while near.find(cache._key("k", None)) is None:
+                assert cache.get("k") == [1]
+                assert time.monotonic() < until_s
+            cache.get("k").append(2)
+            assert cache.get("k") == [1]
+            other.set("k", [3])
+            assert cache.get("k") == [3]
+        finally:
+            for used in dss_django._clients.values():
+                used.close()
+            dss_django._clients.clear()
+
+    run_blocking(tmp_path, blocking)
+
+
+def test_whole_numbers__are_counted_where_they_are(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        cache.set("n", 5)
+        assert others.incr(cache._key("n", None)) == 6
+        assert (cache.get("n"), cache.incr("n", 2), cache.decr("n")) == (6, 8, 7)
+        cache.set("large", 2**70)
+        assert cache.incr("large") == 2**70 + 1
+        cache.set("half", 0.5)
+        assert cache.incr("half") == 1.5
+
+    run_with_backend(tmp_path, scenario)
+
+
+@pytest.mark.filterwarnings("ignore:Cache key")
+@pytest.mark.parametrize("prefix", ["", "shop", "a/b: %"])
+def test_clear__forgets_its_own_prefix_and_nothing_else(tmp_path: Path, prefix: str) -> None:
+    def scenario(default: DssCache, others: sync.Cache) -> None:
+        def made(prefix: str, **more: Any) -> DssCache:
+            return DssCache(default._connect["endpoints"], {"KEY_PREFIX": prefix, **more})
+
+        mine = [
+            made(prefix),
+            made(prefix, VERSION=2),
+            made(prefix, KEY_FUNCTION=lambda key, *_: f"own/{key}"),
+        ]
+        theirs = [made(f"{prefix}{more}") for more in ("s", ":1", ":1:", "/", "%")]
+        long = "x" * 300
+        for each in (*mine, *theirs):
+            each.set_many({"n": 1, "text": "a", long: "b"})
+            each.incr("n")
+        plain = ["not/of/django", f"{prefix}:1:n", "django"]
+        others.put_many(dict.fromkeys(plain, 1))
+        mine[0].clear()
+        for each in mine:
+            assert each.get_many(["n", "text", long]) == {}
+        assert mine[0].add("n", 5)
+        for each in theirs:
+            assert each.get_many(["n", "text", long]) == {"n": 2, "text": "a", long: "b"}
+        assert others.get_many(plain) == dict.fromkeys(plain, 1)
+
+    run_with_backend(tmp_path, scenario)
+
+
+class Harmful:
+    """Its pickle calls `harm` when it is read."""
+
+    harmed = 0
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return harm, ()
+
+
+def harm() -> int:
+    Harmful.harmed += 1
+    return 0
+
+
+def test_pickle_that_this_project_has_not_signed__is_not_read(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        data = pickle.dumps(Harmful())
+        for forged in (data, bytes(32) + data, b"", b"short"):
+            others.put(cache._key("k", None), forged)
+            assert cache.get("k", "none") == "none"
+            assert cache.get_many(["k"]) == {}
+        assert cache.get_or_set("k", lambda: "mine") == "mine"
+        assert cache.get("k") == "mine"
+        # What was signed for one key is not good for another one.
+        cache.set("a", "of a")
+        others.put(cache._key("b", None), others.get(cache._key("a", None)))
+        assert cache.get("b") is None
+        assert Harmful.harmed == 0
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_what_nobody_has_signed__is_missing_unless_it_is_a_number(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        made_up = ({"_auth_user_id": "1"}, [1], "text", "9" * 5_000, "\u0663", 2**70, 0.5, True)
+        for value in made_up:
+            others.put(cache._key("k", None), value)
+            assert cache.get("k", "none") == "none"
+            assert cache.get_many(["k"]) == {}
+        for number in (7, "-7"):
+            others.put(cache._key("k", None), number)
+            assert cache.get("k") == int(number)
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_secret_key_changes__the_fallbacks_are_still_good(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        cache.set("k", "v")
+        with override_settings(SECRET_KEY="second", SECRET_KEY_FALLBACKS=[settings.SECRET_KEY]):
+            assert cache.get("k") == "v"
+        with override_settings(SECRET_KEY="second"):
+            assert cache.get("k") is None
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_value_is_too_large__the_old_one_goes(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        cache.set("k", "old")
+        assert cache.set_many({"k": "x" * 2_000_000, "l": 1}) == ["k"]
+        assert cache.get_many(["k", "l"]) == {"l": 1}
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_asynchronous_calls__do_the_same(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        async def main() -> None:
+            assert await cache.aset_many({"n": 1, "t": "a"}) == []
+            assert await cache.aincr("n", 2) == 3
+            assert await cache.aget_many(["n", "t"]) == {"n": 3, "t": "a"}
+            await cache.adelete_many(["n"])
+            assert await cache.aget("n") is None
+            await cache.aclear()
+            assert not await cache.ahas_key("t")
+
+        asyncio.run(main())
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_cache_is_away__reads_are_misses_and_a_page_goes_on() -> None:
+    url = f"http://127.0.0.1:{free_port()}"
+    options = {"wait": 0.2, "on_error": "miss"}
+    try:
+        cache = DssCache(url, {"OPTIONS": options})
+        assert cache.get("k", 5) == 5
+        assert cache.get_many(["k"]) == {}
+        assert cache.get_or_set("k", lambda: "v") == "v"
+        cache.set("k", 1)
+        assert cache.set_many({"k": 1}) == ["k"]
+        for must_be_known in (lambda: cache.delete("k"), lambda: cache.add("k", 1), cache.clear):
+            with pytest.raises(Unavailable):
+                must_be_known()
+        with pytest.raises(Unavailable):
+            DssCache(url, {"OPTIONS": {"wait": 0.2}}).set("k", 1)
+    finally:
+        for used in dss_django._clients.values():
+            used.close()
+        dss_django._clients.clear()
+
+
+def test_values__hang_on_nothing_but_their_key(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        cache.set("a", 1)
+        cache.add("b", 2)
+        cache.get_or_set("c", 3)
+        others.forget("django:")
+        assert cache.get_many("abc") == {"a": 1, "b": 2, "c": 3}
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_key_prefix_is_too_long__is_said() -> None:
+    with pytest.raises(ImproperlyConfigured, match=r"KEY_PREFIX is too long.*may have 120"):
+        DssCache("", {"KEY_PREFIX": "x" * 121})
+    assert DssCache("", {"KEY_PREFIX": "x" * 120}).key_prefix
+
+
+def test_option_that_it_does_not_have__is_named() -> None:
+    with pytest.raises(ImproperlyConfigured, match="no option 'time'; it has: token"):
+        DssCache("", {"OPTIONS": {"time": 5, "MAX_ENTRIES": 30}})

@@ -1,0 +1,221 @@
+"""The SDK's cache against real nodes, over the stream and over HTTP."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cache_client import run_blocking, run_with_cache_clients
+
+from dss.base.errors import Conflict, Invalid
+from dss.client import Client, sync
+
+KEYS = [
+    "plain",
+    "a/b c",
+    "https://example.org/a?b=1&c=%2F#d",
+    "/index.html",
+    "a//b",
+    "..",
+    "tag:",
+    "ü+",
+]
+both_ways = pytest.mark.parametrize("over_http", [False, True])
+
+
+@dataclass
+class Price:
+    eur: int
+    since: datetime
+
+
+async def listed(keys: AsyncIterator[str]) -> list[str]:
+    return sorted([key async for key in keys])
+
+
+@both_ways
+def test_key__any_text_and_its_value_comes_back(tmp_path: Path, over_http: bool) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        for number, key in enumerate(KEYS):
+            await one.cache.put(key, {"n": number}, ttl=60)
+        assert [await two.cache.get(key) for key in KEYS] == [{"n": n} for n in range(len(KEYS))]
+        assert all([await one.cache.delete(key) for key in KEYS])
+        assert [await two.cache.get(key) for key in KEYS] == [None] * len(KEYS)
+
+    run_with_cache_clients(tmp_path, scenario, over_http=over_http)
+
+
+@both_ways
+def test_value__comes_back_as_the_type_that_is_named(tmp_path: Path, over_http: bool) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        price = Price(7, datetime(2026, 1, 2, tzinfo=UTC))
+        await one.cache.put("price", price)
+        assert await two.cache.get("price") == {"eur": 7, "since": "2026-01-02T00:00:00Z"}
+        assert await two.cache.get("price", type=Price) == price
+        assert await two.cache.get("price", "none", type=list[int]) == "none"
+        for value in (b"\xff\0", "text", 5, None, [1, "a"]):
+            await one.cache.put("k", value)
+            assert await two.cache.get("k", "none") == value
+        await one.cache.incr("n", 5)
+        assert await two.cache.get("n", type=int) == 5
+
+    run_with_cache_clients(tmp_path, scenario, over_http=over_http)
+
+
+@both_ways
+def test_version__a_put_names_the_one_that_it_replaces(tmp_path: Path, over_http: bool) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        version = await one.cache.put("cart", ["tea"], ttl=60)
+        entry = await two.cache.entry("cart")
+        assert entry is not None
+        assert (entry.value, entry.version) == (["tea"], version)
+        assert entry.ttl is not None
+        assert 0 < entry.ttl <= 60
+        newer = await two.cache.put("cart", ["milk"], if_version=entry.version)
+        with pytest.raises(Conflict, match="its version is") as refused:
+            await one.cache.put("cart", ["bread"], if_version=entry.version)
+        assert refused.value.code == "precondition_failed"
+        with pytest.raises(Conflict):
+            await one.cache.put("cart", ["bread"], if_version=version, ttl=0)
+        stayed = await one.cache.entry("cart")
+        assert stayed is not None
+        assert (stayed.value, stayed.ttl) == (["milk"], None)
+        await one.cache.put("cart", ["bread"], if_version=int(newer.strip('"')))
+        assert await two.cache.get("cart") == ["bread"]
+        assert await one.cache.entry("none") is None
+        with pytest.raises(Conflict):
+            await one.cache.put("none", 1, if_version=newer)
+
+    run_with_cache_clients(tmp_path, scenario, over_http=over_http)
+
+
+@both_ways
+def test_add__only_the_first_one(tmp_path: Path, over_http: bool) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        assert await one.cache.add("k", 1, ttl=60)
+        assert not await two.cache.add("k", 2)
+        assert await two.cache.get("k") == 1
+
+    run_with_cache_clients(tmp_path, scenario, over_http=over_http)
+
+
+@both_ways
+def test_ends__touch_gives_another_one_and_a_window_keeps_its_own(
+    tmp_path: Path, over_http: bool
+) -> None:
+    async def ttl(client: Client, key: str) -> float | None:
+        entry = await client.cache.entry(key)
+        assert entry is not None
+        return entry.ttl
+
+    async def scenario(one: Client, two: Client) -> None:
+        assert not await one.cache.touch("k", 60)
+        await one.cache.put("k", "v", ttl=60)
+        assert await two.cache.touch("k", 3_600)
+        assert (await ttl(one, "k") or 0) > 60
+        assert await two.cache.touch("k", None)
+        assert await ttl(one, "k") is None
+        assert await one.cache.get("k") == "v"
+        assert await two.cache.touch("k", 0)
+        assert await one.cache.get("k") is None
+
+        assert await one.cache.incr("window", ttl=60, ttl_from="created") == 1
+        assert await two.cache.incr("window", 2, ttl=3_600, ttl_from="created") == 3
+        assert (await ttl(one, "window") or 0) <= 60
+        assert await two.cache.incr("window", -1, ttl=3_600) == 2
+        assert (await ttl(one, "window") or 0) > 60
+
+    run_with_cache_clients(tmp_path, scenario, over_http=over_http)
+
+
+@both_ways
+def test_many__in_one_call(tmp_path: Path, over_http: bool) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        values: dict[str, Any] = {f"k/{n}": [n] for n in range(30)} | {"b": b"\xff", "t": "text"}
+        versions = await one.cache.put_many(values, ttl=60)
+        assert versions.keys() == values.keys()
+        assert await two.cache.get_many([*values, "none"]) == values
+        entry = await two.cache.entry("b")
+        assert entry is not None
+        assert entry.version == versions["b"]
+        assert await two.cache.delete_many(["b", "t", "none"]) == 2
+        assert await one.cache.get_many(["b", "t", "k/1"]) == {"k/1": [1]}
+        assert await one.cache.get_many([]) == {}
+
+    run_with_cache_clients(tmp_path, scenario, over_http=over_http)
+
+
+def test_many_large_values__more_than_one_answer_holds(tmp_path: Path) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        values = {f"k/{n}": bytes([n]) * 1_000_000 for n in range(6)}
+        await one.cache.put_many(values)
+        assert await two.cache.get_many(values) == values
+
+    run_with_cache_clients(tmp_path, scenario)
+
+
+def test_many_of_which_one_cannot_be_stored__the_others_are_and_it_is_named(tmp_path: Path) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        with pytest.raises(Invalid) as refused:
+            await one.cache.put_many({"a": 1, "": 2, "c": 3})
+        assert refused.value.extra["failed"] == [""]
+        assert await two.cache.get_many(["a", "c"]) == {"a": 1, "c": 3}
+
+    run_with_cache_clients(tmp_path, scenario)
+
+
+@both_ways
+def test_prefix__its_keys_are_listed_and_deleted_and_no_others(
+    tmp_path: Path, over_http: bool
+) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        keys = [f"customer/7/{n}" for n in range(30 if over_http else 1_100)]
+        await one.cache.put_many(dict.fromkeys([*keys, "customer/70/1", "x"], 1), ttl=60)
+        assert await listed(two.cache.keys("customer/7/")) == sorted(keys)
+        assert await two.cache.delete_prefix("customer/7/") == len(keys)
+        assert await listed(one.cache.keys()) == ["customer/70/1", "x"]
+        assert await one.cache.clear() == 2
+        assert await listed(one.cache.keys()) == []
+
+    run_with_cache_clients(tmp_path, scenario, over_http=over_http)
+
+
+@both_ways
+def test_tag__forgets_what_has_it(tmp_path: Path, over_http: bool) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        await one.cache.put("a", 1, ttl=60, tags=["shop/1", "red & blue"])
+        await two.cache.put_many({"b": 2, "c": 3}, tags=["shop/2"])
+        await one.cache.add("d", 4, tags=["shop/2"])
+        assert await two.cache.get_many("abcd") == {"a": 1, "b": 2, "c": 3, "d": 4}
+        await two.cache.forget("red & blue")
+        assert await one.cache.get_many("abcd") == {"b": 2, "c": 3, "d": 4}
+        await two.cache.forget("shop/2", "shop/1")
+        assert await one.cache.get_many("abcd") == {}
+        assert await one.cache.add("d", 5)
+
+    run_with_cache_clients(tmp_path, scenario, over_http=over_http)
+
+
+def test_blocking_client__has_all_of_it(tmp_path: Path) -> None:
+    def scenario(client: sync.Client) -> None:
+        cache = client.cache
+        cache.put_many({"a": 1, "b": 2}, ttl=60)
+        entry = cache.entry("a")
+        assert entry is not None
+        assert cache.put("a", 3, if_version=entry.version)
+        assert not cache.add("a", 4)
+        assert cache.touch("a", 50)
+        assert cache.incr("a", 2) == 5
+        assert sorted(cache.keys()) == ["a", "b"]
+        assert cache.get_many("ab") == {"a": "5", "b": 2}
+        cache.put("t", 1, tags=["x"])
+        cache.forget("x")
+        assert cache.get("t") is None
+        assert cache.delete_many(["a"]) == 1
+        assert cache.delete_prefix("b") == 1
+
+    run_blocking(tmp_path, scenario)

@@ -1,0 +1,239 @@
+"""Clients with a near cache in the simulated world: the SDK's copies (client/near_copies.py)
+against the nodes' core (core/mesi/near.py), with everything between them slow and faulty.
+
+Each client has a clock of its own within the bound, and one stream to a random node. Messages keep
+their order there, and are delayed. Streams break, and each end hears of it when it does. Clients
+are paused, and look at their copies first of all when they go on.
+
+After every step: what a client would read is what main memory has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from dss.client.near_copies import NearCopies
+from dss.core.mesi import effects as fx
+
+if TYPE_CHECKING:
+    from cache_world import SimNode, World
+
+NEAR_MS = 133
+"""A third of the nodes' lease."""
+COUNT = 3
+
+
+class NearReader:
+    """One client."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.rate = 1 + world.random.uniform(-0.0005, 0.0005)
+        self.offset = world.random.randrange(10**6)
+        self.paused_until = 0
+        self.copies = NearCopies(world.random.choice([1_300, 100_000]), self.clock)
+        self.delay_max = world.random.choice([1, 5, 40])
+        self.streams = 0
+        self.hits = 0
+        self.asks = False
+        self.connect()
+
+    def clock(self) -> float:
+        return self.offset + self.world.now * self.rate / 1_000
+
+    # --- the stream -------------------------------------------------------------------------
+
+    def connect(self) -> None:
+        world = self.world
+        self.streams += 1
+        world.near_streams += 1
+        self.ref = world.near_streams
+        self.node: SimNode = world.random.choice(list(world.nodes.values()))
+        self.boots = self.node.boots if self.node.core is not None else -1
+        self.last = [0, 0]
+        self.woken = 0
+        self.node_hears = True
+        world.near_refs[self.ref] = self
+
+    def travel(self, way: int, arrive: Callable[[], None]) -> None:
+        """0: to the node; 1: to the client. In order, as long as the stream is there."""
+        world, stream = self.world, self.streams
+        when = self.last[way] = max(
+            self.last[way], world.now + world.random.randint(0, self.delay_max)
+        )
+
+        def come() -> None:
+            if self.streams != stream or self.node.boots != self.boots or self.node.core is None:
+                return
+            if not self.node_hears:
+                return
+            paused_until = (self.node, self)[way].paused_until
+            if world.now < paused_until:
+                world.at(paused_until, come)
+            else:
+                arrive()
+
+        world.at(when, come)
+
+    def wakes(self, answered: Callable[[], None]) -> None:
+        """Who asked wakes a little after the answer, in order. What is told does not wait."""
+        stream = self.streams
+        self.woken = max(self.woken, self.world.now + self.world.random.choice([0, 0, 1]))
+        self.world.at(self.woken, lambda: answered() if self.streams == stream else None)
+
+    def breaks(self) -> None:
+        """Nothing travels any more; the client hears of it later."""
+        self.node_hears = False
+        stream = self.streams
+
+        def heard() -> None:
+            if self.streams != stream:
+                return
+            if self.world.now < self.paused_until:
+                self.world.at(self.paused_until, heard)
+                return
+            self.copies.clear()
+            self.asks = False
+            self.connect()
+
+        self.world.after(self.world.random.choice([0, 20, 1_000]), heard)
+
+    # --- what it does -----------------------------------------------------------------------
+
+    def pause(self) -> None:
+        self.paused_until = self.world.now + self.world.random.randint(1, 700)
+        self.world.at(self.paused_until, self.look)
+
+    def look(self) -> None:
+        """Nothing that it would read is old."""
+        world = self.world
+        if world.now < self.paused_until:
+            return
+        for key in world.keys if len(self.copies) else ():
+            copy = self.copies.find(key)
+            if copy is None:
+                continue
+            assert world.may_be_read(key, copy.version, copy.data), (
+                f"{world.now}: a client reads version {copy.version} of {key!r}, and the last "
+                f"write was {world.memory.newest[key]}"
+            )
+            if not world.forgetful:
+                served = not world.has_stand_in(key)
+                assert served, f"{world.now}: a client reads {key!r} while a stand-in serves it"
+
+    def operate(self) -> None:
+        """Read something."""
+        from cache_world import Operation
+
+        world = self.world
+        if world.now < self.paused_until:
+            return
+        if self.node.core is None or self.node.boots != self.boots:
+            if self.node_hears:
+                self.breaks()
+            return
+        if not self.copies.lives:
+            self.renew()
+        key = world.random.choice(["a", "b", "n"])
+        copy = self.copies.find(key)
+        if copy is not None:
+            self.hits += 1
+            world.history.append(
+                Operation(key, "get", start=world.now, end=world.now, status=200, value=copy.data)
+            )
+            return
+        if not self.copies.is_asked(key):
+            number, asked_s = self.copies.ask(key), self.clock()
+            self.travel(0, lambda: self.asked(key, number, asked_s))
+
+    def renew(self) -> None:
+        if self.asks:
+            return
+        self.asks = True
+        renewal, ref = self.copies.renewal(), self.ref
+
+        def arrived() -> None:
+            core = self.node.core
+            assert core is not None
+            args = renewal.args
+            length_ms = core.near.renew(
+                ref, self.node.clock(), fresh="fresh" in args, gone=args.get("gone", ())
+            )
+            self.travel(1, lambda: self.wakes(lambda: answered(length_ms)))
+            self.node.step([])
+
+        def answered(length_ms: int) -> None:
+            self.asks = False
+            if self.copies.renewed(renewal, length_ms):
+                self.world.after(length_ms // 3 or 20, self.again)
+
+        self.travel(0, arrived)
+
+    def again(self) -> None:
+        if self.world.now < self.paused_until:
+            self.world.at(self.paused_until, self.again)
+        elif self.node.boots == self.boots and self.copies.lives:
+            self.renew()
+
+    # --- what its node does -----------------------------------------------------------------
+
+    def asked(self, key: str, number: int, asked_s: float) -> None:
+        core = self.node.core
+        assert core is not None
+        line = core.agent.lookup(key, self.node.clock())
+        body: dict[str, Any] = {}
+        if line is None:
+            self.world.asked += 1
+            ref = -self.world.asked
+            self.node.asked[ref] = lambda answer: None
+            self.node.feed(fx.Read(ref, key))
+        elif core.near.grant(self.ref, line, self.node.clock()):
+            body = {"value": line.value, "version": line.version, "content_type": "", "near": True}
+        came = partial(self.copies.came, key, number, asked_s, body)
+        self.travel(1, lambda: self.wakes(came))
+
+    def told(self, effect: fx.AskBack) -> None:
+        def arrived() -> None:
+            core = self.node.core
+            assert core is not None
+            core.near.dropped(self.ref, effect.number)
+            self.node.step([])
+
+        def heard() -> None:
+            self.copies.drop(effect.key)
+            self.travel(0, arrived)
+
+        self.travel(1, heard)
+
+
+def simulate_near_caches(
+    seed: int, faults: float = 0.006, stops: float = 0.0, *, takes_over: bool = False
+) -> World:
+    """Mostly reads, then quiet.
+
+    Args:
+        faults, stops: the chance before each deed that something fails, or that a node is stopped
+            as planned.
+        takes_over: nodes stand in for those that are gone without a word.
+    """
+    from cache_world import World
+
+    world = World(seed, near=True, takes_over=takes_over)
+    chance = world.random.random
+    world.run_until(world.now + 500)
+    for _ in range(1_000):
+        reader = world.random.choice(world.readers)
+        if chance() < 0.07:
+            world.operate(world.random.choice(list(world.nodes.values())))
+        elif chance() < faults:
+            world.random.choice([world.disturb, reader.breaks, reader.pause])()
+        elif chance() < stops:
+            world.stop_one()
+        else:
+            reader.operate()
+        world.run_until(world.now + world.random.choice([0, 1, 3, 10]))
+    world.memory_faults = 0
+    world.run_until(world.now + 12_000)
+    return world

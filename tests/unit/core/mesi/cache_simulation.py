@@ -1,0 +1,77 @@
+"""Random runs of the simulated cache (cache_world.py), and the checks of their histories."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from cache_world import SimNode, World, linearizable
+
+from dss.core.mesi import effects as fx
+
+
+def simulate(seed: int, forgets: float = 0, stops: float = 0, loads: bool = False) -> World:
+    """150 operations and some faults, then quiet; checks the history.
+
+    Args:
+        forgets: the chance before each operation that main memory forgets something.
+        stops: the chance before each operation that a node is stopped as planned.
+        loads: half of all operations are those of cache_loaders.py.
+    """
+    older = 0.1 if stops and seed % 4 == 0 else 0
+    world = World(seed, older, mixed_leases=stops > 0 and seed % 4 == 1, loads=loads)
+    world.run_until(world.now + 500)
+    faulty = world.random.random() < 0.7
+    for _ in range(150):
+        world.operate(world.random.choice(list(world.nodes.values())))
+        if faulty and world.random.random() < 0.03:
+            world.disturb()
+        if stops and world.random.random() < stops:
+            world.stop_one()
+        if forgets and world.random.random() < 0.1:
+            world.copies.append(world.memory.copy())
+        if world.random.random() < forgets:
+            world.forget()
+        world.run_until(world.now + world.random.choice([0, 1, 3, 10, 40]))
+    world.memory_faults = 0
+    world.run_until(world.now + 12_000)
+    return world
+
+
+def judge(world: World) -> None:
+    for key in world.keys:
+        history = [op for op in world.history if op.key == key]
+        assert linearizable(history), f"{key}: not linearizable"
+    if world.loaders is not None:
+        world.loaders.judge()
+    for node in world.nodes.values():
+        assert not node.answers, "an operation never ended"
+        assert not node.asked, "a loader never got an answer"
+        assert node.core is None or not node.core.directory.withdrawn, "a home has withdrawn"
+
+
+def settle(world: World) -> None:
+    """No new faults: the old ones end, all are answered, and each node reads each key."""
+    world.memory_faults = 0
+    nodes = world.nodes.values()
+    unread = {(node.name, key): "not answered" for node in nodes for key in world.keys}
+
+    def done(name: str, key: str, answer: fx.Answer) -> None:
+        if answer.status in (200, 404):
+            del unread[name, key]
+        else:
+            unread[name, key] = answer.message
+
+    for _ in range(60):
+        world.run_until(world.now + 500)
+        if world.cut or not all(map(rests, nodes)):
+            continue
+        if not unread:
+            return
+        for name, key in list(unread):
+            if world.nodes[name].takes_requests():
+                world.nodes[name].ask(partial(fx.Read, key=key), partial(done, name, key))
+    raise AssertionError(f"refused for good: {unread}")
+
+
+def rests(node: SimNode) -> bool:
+    return node.takes_requests() and not (node.is_severed() or node.asked or node.answers)

@@ -1,0 +1,48 @@
+"""Cache cores that a test steps by hand through a failover."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dss.core.mesi import effects as fx
+from dss.core.mesi.node import CacheNode
+
+
+def node(name: str, *peers: str) -> CacheNode:
+    """Every key's home is a."""
+    made = CacheNode(
+        name,
+        f"{name}1",
+        home_of=lambda key: "a",
+        slot_of=lambda key: 0,
+        lease_ms=1_000,
+        capacity_bytes=10_000,
+        started_ms=0,
+        peers=peers,
+        takes_over=True,
+    )
+    made.step([fx.Claimed({0: 41} if name == "a" else {})], 2_000)
+    made.step([fx.LinkUp(peer, f"{peer}1", True) for peer in peers], 2_000)
+    return made
+
+
+def sent(effects: list[fx.Effect], kind: type) -> list[Any]:
+    messages = [effect.message for effect in effects if isinstance(effect, fx.Send)]
+    return [message for message in messages if type(message) is kind]
+
+
+def said(peer: str, message: Any) -> fx.Receive:
+    return fx.Receive(peer, f"{peer}1", message)
+
+
+def take_over(heir: CacheNode, numbers: list[int]) -> tuple[int, list[fx.Effect]]:
+    """The home is gone at 5,000 ms; `numbers`: what main memory has, one answer after the other."""
+    now_ms = 5_000
+    heir.step([fx.LinkDown("a")], now_ms)
+    for number in numbers:
+        while fx.Look("a", "a1", now_ms) not in heir.step([fx.Tick()], now_ms):
+            now_ms += 10
+        claims = heir.step([fx.Looked("a", "a1", 0, number)], now_ms)
+        if fx.ClaimAfter("a", "a1") in claims:
+            return now_ms, claims
+    return 0, []

@@ -1,0 +1,80 @@
+"""All that the simulated world has (cache_world.py), in the same runs."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+from cache_seeds import seeds
+from cache_simulation import judge, settle
+from cache_world import World
+from marks import slow_after
+
+from dss.core.mesi.tenure import Tenure
+
+SEEDS = seeds(200)
+BATCH = 20
+
+
+def simulate_all_faults(seed: int) -> Counter[str]:
+    """Faults, then quiet, then the checks. Returns how often what has happened."""
+    world = World(seed, loads=True, near=True, takes_over=True, audit_ms=400)
+    chance, choice = world.random.random, world.random.choice
+    nodes = list(world.nodes.values())
+    forgets, stops = choice([0.005, 0.02]), choice([0, 0, 0.01])
+    seen: Counter[str] = Counter()
+    world.run_until(world.now + 500)
+    for _ in range(130):
+        world.operate(choice(nodes))
+        reader = choice(world.readers)
+        for _ in range(3):
+            reader.operate()
+            world.run_until(world.now + choice([0, 1, 3, 10, 50]))
+        if chance() < 0.035:
+            world.disturb()
+        if chance() < 0.02:
+            choice([reader.breaks, reader.pause])()
+        if chance() < stops:
+            world.stop_one()
+        if chance() < 0.1:
+            world.copies.append(world.memory.copy())
+        replaced = bool(world.taken)
+        if chance() < forgets + 0.02 * replaced:
+            world.forget()
+            seen["losses under a stand-in"] += replaced
+    settle(world)
+    judge(world)
+    assert world.loaders is not None
+    seen["near reads"] = sum(reader.hits for reader in world.readers)
+    seen["loads stored"] = len(world.loaders.stored)
+    seen["loads refused"] = world.loaders.refused
+    return seen
+
+
+@pytest.mark.parametrize("first", slow_after(1, range(0, SEEDS, BATCH)))
+def test_all_faults_together__nothing_old_is_read_and_all_keys_come_back(first: int) -> None:
+    seen: Counter[str] = Counter()
+    for seed in range(first, first + BATCH):
+        try:
+            seen.update(simulate_all_faults(seed))
+        except Exception as error:
+            raise AssertionError(f"seed {seed}: {error}") from error
+    assert all(seen.values()), seen
+
+
+@pytest.mark.parametrize("seed", [1346, 1744])
+def test_link_breaks_and_heals_during_two_pauses__it_is_up_afterwards(seed: int) -> None:
+    assert simulate_all_faults(seed)["near reads"]
+
+
+def test_planted_bug__a_replaced_home_that_goes_on_is_found(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Tenure, "on_replaced", Tenure._beat)
+
+    def search() -> None:
+        for seed in range(37, 200):  # the first one finds it, until the code changes
+            simulate_all_faults(seed)
+
+    with pytest.raises(AssertionError, match="refused for good"):
+        search()

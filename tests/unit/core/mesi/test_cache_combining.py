@@ -1,0 +1,212 @@
+"""Many requests for one key at once: what can be done together goes to the home as one request."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cache_cluster import cluster
+from cache_simulation import judge, simulate
+from msgspec.structs import replace
+
+from dss.base import limits
+from dss.core.mesi import effects as fx
+from dss.core.mesi import messages as ms
+from dss.core.mesi.agent import Agent
+from dss.core.mesi.combining import Asking
+from dss.core.mesi.conditions import INTEGER_MAX
+from dss.core.mesi.directory import Directory
+from dss.core.mesi.effects import Answer
+from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT
+from dss.core.mesi.states import State
+
+
+def waiting_agent(level_3: bool = True) -> Agent:
+    """Node `b`, whose first write of `k` is open at home `a`."""
+    agent = Agent(
+        "b",
+        "b1",
+        home_of=lambda key: "a",
+        lease_ms=1_000,
+        capacity_bytes=10_000,
+        epoch=1,
+        story=deque(),
+    )
+    agent.on_link_up(fx.LinkUp("a", "a1", level_3), 0)
+    agent.on_operation(fx.Write(1, "k", PUT, b"first"), 100)
+    agent.take_effects()
+    return agent
+
+
+def granted(agent: Agent, request: int, version: int, value: bytes = b"") -> list[fx.Effect]:
+    """What the agent does when that request is done."""
+    grant = ms.Grant("k", 1, "a1", request, request, State.M, version, value, boot="b1")
+    agent.on_message(fx.Receive("a", "a1", grant), 110)
+    return agent.take_effects()
+
+
+def writes(effects: list[fx.Effect]) -> list[ms.GetExclusive]:
+    messages = [e.message for e in effects if isinstance(e, fx.Send)]
+    return [message for message in messages if isinstance(message, ms.GetExclusive)]
+
+
+def answers(effects: list[fx.Effect]) -> list[tuple[int, int, int, bytes]]:
+    return [(e.ref, e.status, e.version, e.value) for e in effects if isinstance(e, Answer)]
+
+
+def test_waiting_puts__only_the_last_value_is_kept_and_each_has_its_version() -> None:
+    agent = waiting_agent()
+    for ref in (2, 3, 4):
+        agent.on_operation(fx.Write(ref, "k", PUT, b"%d" % ref), 101)
+    (write,) = writes(granted(agent, 1, 7))
+    assert (write.value, write.count) == (b"4", 3)
+    assert answers(granted(agent, 2, 10)) == [(2, 200, 8, b""), (3, 200, 9, b""), (4, 200, 10, b"")]
+    line = agent.lookup("k", 111)
+    assert line is not None
+    assert (line.value, line.version) == (b"4", 10)
+
+
+def test_waiting_additions__each_hears_its_own_sum() -> None:
+    agent = waiting_agent()
+    for ref, delta in ((2, 5), (3, 1), (4, 10)):
+        agent.on_operation(fx.Write(ref, "k", INCR, delta=delta), 101)
+    (write,) = writes(granted(agent, 1, 7))
+    assert (write.delta, write.count) == (16, 3)
+    sums = [(2, 200, 8, b"105"), (3, 200, 9, b"106"), (4, 200, 10, b"116")]
+    assert answers(granted(agent, 2, 10, b"116")) == sums
+
+
+@pytest.mark.parametrize(
+    "second",
+    [
+        fx.Write(3, "k", PUT, b"x"),
+        fx.Write(3, "k", DELETE),
+        fx.Write(3, "k", INCR, delta=-1),
+        fx.Write(3, "k", INCR, delta=INTEGER_MAX),
+        fx.Write(3, "k", INCR, delta=1, ttl_ms=5_000),
+        fx.Write(3, "k", INCR, delta=1, keep_end=True),
+        fx.Write(3, "k", INCR, delta=1, if_match=(ANY_VERSION,)),
+        fx.Write(3, "k", INCR, delta=1, claim=5),
+        fx.Read(3, "k"),
+    ],
+)
+def test_what_differs__waits_for_its_own_turn(second: fx.Write | fx.Read) -> None:
+    agent = waiting_agent()
+    agent.on_operation(fx.Write(2, "k", INCR, delta=1), 101)
+    agent.on_operation(second, 101)
+    agent.on_operation(fx.Write(4, "k", INCR, delta=1), 101)
+    (write,) = writes(granted(agent, 1, 7))
+    assert (write.delta, write.count) == (1, 1)
+
+
+def test_home_of_an_older_release__asked_one_by_one() -> None:
+    agent = waiting_agent(level_3=False)
+    for ref in (2, 3):
+        agent.on_operation(fx.Write(ref, "k", INCR, delta=1), 101)
+    (write,) = writes(granted(agent, 1, 7))
+    assert (write.delta, write.count) == (1, 1)
+
+
+def test_home_gets_an_older_release_meanwhile__nothing_is_done_and_that_is_said() -> None:
+    agent = waiting_agent()
+    for ref in (2, 3):
+        agent.on_operation(fx.Write(ref, "k", PUT, b"%d" % ref), 101)
+    agent.on_link_up(fx.LinkUp("a", "a2", False), 102)
+    effects = agent.take_effects()
+    assert [(ref, status) for ref, status, *_ in answers(effects)] == [(1, 504), (2, 503), (3, 503)]
+    assert writes(effects) == []
+
+
+def test_additions_that_do_not_fit_together__as_if_they_had_come_one_by_one(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with cluster(tmp_path) as made:
+            for key in map(made.key_at, made.configs):
+                two = made.nodes["cache-2"].service
+                start = two.write(key, PUT, b"%d" % (INTEGER_MAX - 10))
+                done = await asyncio.gather(
+                    start, *(two.write(key, INCR, delta=delta) for delta in (4, 4, 4, 1))
+                )
+                assert [answer.status for answer in done] == [201, 200, 200, 422, 200]
+                assert int(done[-1].value) == INTEGER_MAX - 1
+                text = [two.write(key, PUT, b"text"), *(two.write(key, INCR) for _ in range(3))]
+                statuses = [answer.status for answer in await asyncio.gather(*text)]
+                assert statuses == [200, 422, 422, 422]
+
+    asyncio.run(main())
+
+
+def test_thousands_at_once__all_succeed(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with cluster(tmp_path) as made:
+            two = made.nodes["cache-2"].service
+            for key in map(made.key_at, made.configs):
+                reads = await asyncio.gather(*(two.read(key) for _ in range(3_000)))
+                assert {answer.status for answer in reads} == {404}
+                put = [two.write(key, PUT, b"%d" % n) for n in range(3_000)]
+                done = await asyncio.gather(*put)
+                assert [answer.status for answer in done] == [201] + [200] * 2_999
+                versions = [answer.version for answer in done]
+                assert versions == sorted(set(versions))
+                assert (await two.read(key)).value == b"2999"
+                await two.write(key, DELETE)
+                added = await asyncio.gather(*(two.write(key, INCR, delta=1) for _ in range(3_000)))
+                assert [int(answer.value) for answer in added] == list(range(1, 3_001))
+
+    asyncio.run(main())
+
+
+def test_too_many_that_cannot_join__refused_and_told_what_to_do(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "CACHE_LINE_QUEUE_MAX", 2)
+    agent = waiting_agent()
+    for ref in (2, 3, 4):
+        agent.on_operation(fx.Write(ref, "k", PUT, b"x", if_match=(1,)), 101)
+    (refusal,) = agent.take_effects()
+    assert isinstance(refusal, Answer)
+    assert (refusal.ref, refusal.status) == (4, 429)
+    assert "spread them over several keys" in refusal.message
+
+
+def all_hear_the_last_sum(patch: pytest.MonkeyPatch) -> None:
+    answers = Asking.answers
+
+    def careless(self: Asking, grant: ms.Grant, ttl_left_ms: int) -> list[Answer]:
+        return [replace(answer, value=grant.value) for answer in answers(self, grant, ttl_left_ms)]
+
+    patch.setattr(Asking, "answers", careless)
+
+
+def one_sum_is_left_out(patch: pytest.MonkeyPatch) -> None:
+    join = Asking.join
+
+    def careless(self: Asking, op: Any, now_ms: int) -> bool:
+        before = self.op
+        joined = join(self, op, now_ms)
+        if joined and isinstance(before, fx.Write) and len(self.refs) > 2:
+            self.op = before
+        return joined
+
+    patch.setattr(Asking, "join", careless)
+
+
+def versions_are_used_twice(patch: pytest.MonkeyPatch) -> None:
+    next_version = Directory._next_version
+    patch.setattr(Directory, "_next_version", lambda self, key, count=1: next_version(self, key))
+
+
+@pytest.mark.parametrize(
+    "bug", [all_hear_the_last_sum, one_sum_is_left_out, versions_are_used_twice]
+)
+def test_planted_bug__found_by_the_simulation(bug: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    bug(monkeypatch)
+
+    def search() -> None:
+        for seed in range(400):
+            judge(simulate(seed, loads=True))
+
+    with pytest.raises(AssertionError):
+        search()

@@ -1,0 +1,307 @@
+"""Near caches: the node's side (core/mesi/near.py), the client's, and both in a faulty world."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from cache_near import simulate_near_caches
+from cache_simulation import judge
+from marks import slow_after
+
+from dss.base import limits
+from dss.base.errors import Invalid
+from dss.client import connect
+from dss.client.near_cache import size_of
+from dss.client.near_copies import ANEW, NearCopies
+from dss.core.mesi import effects as fx
+from dss.core.mesi import messages as ms
+from dss.core.mesi.lines import Lease, Line
+from dss.core.mesi.near import Near
+from dss.core.mesi.node import CacheNode
+
+LEASE_MS = 3_000
+ONE, TWO = 1, 2
+FOUR = 4 * (limits.CACHE_LINE_OVERHEAD_BYTES + 10)
+"""Room for so many copies."""
+SEEDS = 10
+BATCH = 10
+
+# --- the node's side ----------------------------------------------------------------------------
+
+
+def node(capacity_bytes: int = 10_000, home: str = "a") -> CacheNode:
+    """`a`, linked to `b`."""
+    made = CacheNode(
+        "a",
+        "a1",
+        home_of=lambda key: home,
+        slot_of=lambda key: 0,
+        lease_ms=LEASE_MS,
+        capacity_bytes=capacity_bytes,
+        started_ms=-10_000,
+        peers=["b"],
+    )
+    made.step([fx.Claimed({0: 0}), fx.LinkUp("b", "b1", True)], 0)
+    return made
+
+
+def write(made: CacheNode, key: str, now_ms: int) -> list[Any]:
+    """By a client of the home itself; what is left to do."""
+    return made.step([fx.Write(1, key, ms.PUT, b"v")], now_ms)
+
+
+def carry_out(made: CacheNode, effects: list[Any], now_ms: int) -> list[Any]:
+    """Main memory does what it is asked."""
+    done = []
+    for effect in effects:
+        if isinstance(effect, fx.ReadMemory):
+            effects += made.step([fx.MemoryRead(effect.key, effect.txn, None)], now_ms)
+        elif isinstance(effect, fx.WriteMemory):
+            effects += made.step([fx.MemoryWritten(effect.key, effect.txn)], now_ms)
+        else:
+            done.append(effect)
+    return done
+
+
+def with_copies(made: CacheNode, *keys: str) -> CacheNode:
+    """Client ONE has a copy of each."""
+    for key in keys:
+        carry_out(made, write(made, key, 0), 0)
+    assert made.near.renew(ONE, 0, fresh=True) == limits.CACHE_NEAR_MS
+    for key in keys:
+        line = made.agent.lookup(key, 0)
+        assert line is not None
+        assert made.near.grant(ONE, line, 0)
+    return made
+
+
+def test_write_of_a_kept_key__waits_for_the_clients_word() -> None:
+    made = with_copies(node(), "k")
+    (asked,) = write(made, "k", 10)
+    assert asked == fx.AskBack(ONE, asked.number, "k")
+    line = made.agent.lookup("k", 11)
+    assert line is not None, "the write has not happened: the copy counts"
+    assert not made.near.grant(ONE, line, 11)
+    made.near.renew(TWO, 11, fresh=True)
+    assert not made.near.grant(TWO, line, 11)
+    made.near.dropped(ONE, asked.number)
+    (answer,) = carry_out(made, list(made.step([], 12)), 12)
+    assert (answer.ref, answer.status) == (1, 201)
+
+
+def test_client_that_says_nothing__the_write_waits_for_the_end_of_its_lease() -> None:
+    made = with_copies(node(), "k")
+    write(made, "k", 10)
+    assert made.near.renew(ONE, 100, fresh=False) == 0
+    made.step([fx.Tick()], 100)
+    due_ms = made.next_deadline_ms()
+    assert limits.CACHE_NEAR_MS < due_ms < limits.CACHE_NEAR_MS + 10
+    assert made.step([fx.Tick()], due_ms - 1) == []
+    (answer,) = carry_out(made, list(made.step([fx.Tick()], due_ms)), due_ms)
+    assert made.agent.counters.near_silent == 1
+    assert answer.status == 201
+
+
+def test_key_that_was_written__is_kept_by_nobody_for_a_while() -> None:
+    made = with_copies(node(), "k")
+    (asked,) = write(made, "k", 10)
+    made.near.dropped(ONE, asked.number)
+    carry_out(made, list(made.step([], 20)), 20)
+    for now_ms, kept in ((30, False), (10 + limits.CACHE_NEAR_QUIET_MS, True)):
+        line = made.agent.lookup("k", now_ms)
+        assert line is not None
+        made.near.renew(ONE, now_ms, fresh=True)
+        assert made.near.grant(ONE, line, now_ms) is kept
+
+
+def test_home_restarts__nothing_from_it_is_heard_until_its_copies_are_dropped() -> None:
+    made = node(home="b")
+    (question,) = made.step([fx.Read(1, "k")], 0)
+    grant = ms.Grant("k", 1, "b1", 1, question.message.request, 1, 7, b"v", boot="a1")
+    made.step([fx.Receive("b", "b1", grant)], 1)
+    line = made.agent.lookup("k", 1)
+    assert line is not None
+    assert made.near.renew(ONE, 1, fresh=True)
+    assert made.near.grant(ONE, line, 1)
+    link = fx.LinkUp("b", "b2", True)
+    serves = fx.Receive("b", "b2", ms.Serves(1, "b2"))
+    (asked,) = made.step([fx.LinkDown("b"), link, serves], 2)
+    assert isinstance(asked, fx.AskBack)
+    made.near.dropped(ONE, asked.number)
+    told = [effect.message for effect in made.step([], 3)]
+    assert any(type(message) is ms.Forgot for message in told), told
+    assert made.agent.lookup("k", 3) is None
+
+
+def test_client_has_nothing_of_a_home_any_more__the_lease_from_there_may_end() -> None:
+    """Else it would lose all its other copies with that lease."""
+    made = with_copies(node(), "k")
+    made.near._home_of = lambda key: "b" if key == "m" else "a"
+    line = Line("m")
+    line.lease = Lease()
+    line.lease.end_ms = limits.CACHE_NEAR_MS
+    assert made.near.grant(ONE, line, 0)
+    assert made.near.renew(ONE, 200, fresh=False, gone=["m"]) == limits.CACHE_NEAR_MS
+
+
+@pytest.mark.parametrize("kept", [True, False])
+def test_no_room__the_copy_that_a_client_has_stays(kept: bool) -> None:
+    """Else its home would ask for its end no more."""
+    made = with_copies(node(capacity_bytes=FOUR), "k")
+    line = made.agent.lookup("k", 0)
+    assert line is not None
+    line.visited = False
+    if not kept:
+        made.near.renew(ONE, 1, fresh=False, gone=["k"])
+    for key in "lmnop":
+        carry_out(made, write(made, key, 2), 2)
+    assert (made.agent.lookup("k", 3) is not None) is kept
+
+
+def test_room_for_kept_copies_is_full__no_more_are_granted() -> None:
+    made = with_copies(node(capacity_bytes=FOUR), "k", "l")
+    carry_out(made, write(made, "m", 1), 1)
+    line = made.agent.lookup("m", 1)
+    assert line is not None
+    assert not made.near.grant(ONE, line, 1)
+
+
+def test_many_clients_keep_a_key__what_it_takes_to_know_them_is_bounded() -> None:
+    made = with_copies(node(capacity_bytes=FOUR), "k")
+    line = made.agent.lookup("k", 1)
+    assert line is not None
+    clients = range(TWO, 100)
+    for client in clients:
+        made.near.renew(client, 1, fresh=True)
+    granted = [client for client in clients if made.near.grant(client, line, 1)]
+    assert 2 < len(granted) < 10
+    assert made.near.grant(granted[0], line, 1), "it has it already"
+
+
+# --- the client's side --------------------------------------------------------------------------
+
+
+class Clock:
+    now_s = 100.0
+
+    def __call__(self) -> float:
+        return self.now_s
+
+
+def value(data: bytes, content_type: str = "text/plain", **more: Any) -> dict[str, Any]:
+    return {"value": data, "version": 1, "content_type": content_type, "near": True, **more}
+
+
+def copies(clock: Clock, capacity_bytes: int = 100_000) -> NearCopies:
+    """With a lease of 300 ms."""
+    made = NearCopies(capacity_bytes, clock)
+    renewal = made.renewal()
+    assert renewal.args == {"fresh": True}
+    assert made.renewed(renewal, 300)
+    return made
+
+
+def test_copy__read_until_the_lease_counted_from_its_question() -> None:
+    clock = Clock()
+    made = copies(clock)
+    made.came("k", made.ask("k"), clock(), value(b"v"))
+    renewal = made.renewal()
+    clock.now_s += 0.2
+    assert made.renewed(renewal, 300)
+    clock.now_s += 0.09
+    found = made.find("k")
+    assert found is not None
+    assert found.value == "v"
+    clock.now_s += 0.01
+    assert made.find("k") is None
+    assert made.renewal().args == {"fresh": True}, "a lease that has ended does not come back"
+    assert len(made) == 0
+
+
+def test_copy_asked_back_while_its_answer_is_under_way__not_kept() -> None:
+    clock = Clock()
+    made = copies(clock)
+    number = made.ask("k")
+    made.drop("k")
+    again = made.ask("k")
+    made.came("k", number, clock(), value(b"old"))
+    assert made.find("k") is None
+    made.came("k", again, clock(), value(b"new"))
+    found = made.find("k")
+    assert found is not None
+    assert found.value == "new"
+
+
+def test_value_that_ends__ends_here_counted_from_the_question() -> None:
+    clock = Clock()
+    made = copies(clock)
+    number, asked_s = made.ask("k"), clock()
+    clock.now_s += 0.05
+    made.came("k", number, asked_s, value(b"v", ttl_ms=100))
+    assert made.find("k") is not None
+    clock.now_s += 0.05
+    assert made.find("k") is None
+
+
+def test_value_that_readers_may_change__each_gets_its_own() -> None:
+    clock = Clock()
+    made = copies(clock)
+    made.came("k", made.ask("k"), clock(), value(b'{"a":[1]}', "application/json"))
+    found = made.find("k")
+    assert found is not None
+    assert found.value is ANEW
+    found.read(None)["a"].append(2)
+    assert found.read(None) == {"a": [1]}
+
+
+def test_no_room__the_oldest_copy_goes_and_the_node_is_told() -> None:
+    clock = Clock()
+    made = copies(clock, 2_500)
+    for key in ("a", "b", "c", "d", "e"):
+        made.came(key, made.ask(key), clock(), value(b"v" * 100))
+    assert [made.find(key) is not None for key in "abcde"] == [False, False, True, True, True]
+    made.ask("b")
+    assert made.renewal().args == {"gone": ["a"]}, "b may be on its way here"
+
+
+@pytest.mark.parametrize(
+    ("given", "size"),
+    [("16 MB", 16_000_000), ("1.5MiB", 1_572_864), (20_000, 20_000), (None, 0), ("0", 0)],
+)
+def test_size(given: Any, size: int) -> None:
+    assert size_of(given) == size
+
+
+@pytest.mark.parametrize("given", ["", "much", "16 TB", "-1 MB", -5, 1, True, 1.5, [1]])
+def test_no_size__invalid_with_an_example(given: Any) -> None:
+    with pytest.raises(Invalid, match="16 MB"):
+        connect("http://127.0.0.1:9", near_cache=given)
+
+
+# --- both, in the simulated world -----------------------------------------------------------------
+
+
+@pytest.mark.parametrize("first", slow_after(1, range(0, SEEDS, BATCH)))
+@pytest.mark.parametrize("stops", [0, 0.004])
+def test_random_faults__no_client_reads_what_is_old(first: int, stops: float) -> None:
+    hits = 0
+    for seed in range(first, first + BATCH):
+        try:
+            world = simulate_near_caches(seed, stops=stops)
+            judge(world)
+        except Exception as error:
+            raise AssertionError(f"seed {seed}: {error}") from error
+        hits += sum(reader.hits for reader in world.readers)
+    assert hits > 50 * BATCH
+
+
+def test_planted_bug__a_write_that_does_not_wait_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Near, "keeps_back", lambda self, event, now_ms: False)
+
+    def some() -> None:
+        for seed in range(BATCH):
+            simulate_near_caches(seed)
+
+    with pytest.raises(AssertionError, match="a client reads version"):
+        some()

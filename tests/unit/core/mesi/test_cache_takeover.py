@@ -1,0 +1,400 @@
+"""A cache node is gone without a word: another one serves its keys. Step by step and simulated."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from cache_cluster import cluster
+from cache_near import simulate_near_caches
+from cache_simulation import judge
+from cache_world import World
+from takeover_steps import node, said, sent, take_over
+from waiting import until
+
+from dss.base import limits
+from dss.core.mesi import effects as fx
+from dss.core.mesi import messages as ms
+from dss.core.mesi import takeover
+from dss.core.mesi.messages import PUT
+from dss.core.mesi.node import CacheNode
+from dss.core.mesi.takeover import TakeOvers
+from dss.core.mesi.tenure import Tenure
+from dss.core.ring.ring import Ring
+from dss.memory.ports import MemoryUnavailable
+from dss.services.cache import memory_work
+from dss.services.cache.memory_work import MemoryWork
+
+SEEDS = 20
+BATCH = 20
+
+
+def write(home: CacheNode, now_ms: int) -> bool:
+    """Whether the home then reads its own copy without asking anybody."""
+    effects = home.step([fx.Write(now_ms, "k", PUT, b"v")], now_ms)
+    (operation,) = [effect for effect in effects if isinstance(effect, fx.WriteMemory)]
+    home.step([fx.MemoryWritten("k", operation.txn)], now_ms)
+    return home.agent.lookup("k", now_ms) is not None
+
+
+def test_home__trusts_its_copies_while_all_others_vouch() -> None:
+    home = node("a", "b", "c")
+    assert not write(home, 2_001), "nobody has vouched yet"
+    home.step([said("b", ms.Vouched(1, "a1", 2_000))], 2_010)
+    assert not write(home, 2_011)
+    home.step([said("c", ms.Vouched(1, "a1", 2_000))], 2_012)
+    assert write(home, 2_013)
+    assert home.agent.lookup("k", 2_990) is not None
+    assert home.agent.lookup("k", 3_000) is None, "a lease after it has asked"
+    assert not write(home, 3_001)
+
+
+def test_home_was_in_doubt_when_it_was_asked__knows_of_the_copy_all_the_same() -> None:
+    home = node("a", "b")
+    home.step([said("b", ms.GetShared("k", 1, "a1", 1, 1, 5_000))], 4_000)
+    home.step([said("b", ms.Vouched(1, "a1", 3_990))], 4_001)
+    (grant,) = sent(home.step([fx.MemoryRead("k", 1, ms.Record(b"v", 40))], 4_002), ms.Grant)
+    assert grant.state == 2
+    assert home.directory.view("k", 4_900)[2] == ["b"]
+
+
+def test_node_does_not_vouch__main_memory_does() -> None:
+    home = node("a", "b", "c")
+    home.step([said("b", ms.Vouched(1, "a1", 2_000)), fx.LinkDown("c")], 2_010)
+    (beat,) = [e for e in home.step([fx.Tick()], 3_000) if isinstance(e, fx.Beat)]
+    assert (beat.slot, beat.version) == (0, 42)
+    home.step([fx.Beaten(beat.asked_ms)], 3_020)
+    assert write(home, 3_021)
+    home.step([fx.Beaten(3_100, lost=True)], 3_100)
+    assert home.agent.lookup("k", 3_101) is None
+    assert home.directory.withdrawn
+
+
+def test_tenure_has_ended__trusts_what_it_knows_only_after_main_memory_has_spoken() -> None:
+    """The node that served the keys meanwhile has restarted: it vouches, and has forgotten."""
+    home = node("a", "b")
+    home.step([said("b", ms.Vouched(1, "a1", 2_000))], 2_001)
+    assert write(home, 2_002)
+    (beat,) = [e for e in home.step([fx.Tick()], 9_000) if isinstance(e, fx.Beat)]
+    home.step([fx.LinkUp("b", "b2", True)], 9_001)
+    home.step([fx.Receive("b", "b2", ms.Vouched(1, "a1", 9_001))], 9_002)
+    effects = home.step([fx.Write(1, "k", PUT, b"w", if_match=(77,))], 9_003)
+    (read,) = [e for e in effects if isinstance(e, fx.ReadMemory)]
+    home.step([fx.MemoryRead("k", read.txn, None), fx.Beaten(beat.asked_ms)], 9_004)
+    assert write(home, 9_005)
+
+
+def test_link_to_a_node_is_lost__beats_before_that_node_may_claim() -> None:
+    home = node("a", "b", "c")
+    home.step([said(peer, ms.Vouched(1, "a1", 2_000)) for peer in ("b", "c")], 2_001)
+    home.step([fx.LinkDown("b")], 2_002)
+    now_ms = 2_002
+    while not any(isinstance(e, fx.Beat) for e in home.step([fx.Tick()], now_ms)):
+        now_ms = home.next_deadline_ms()
+    assert now_ms <= 2_002 + 1_000 // 3
+
+
+@pytest.mark.parametrize(
+    ("peers", "noted", "leases"),
+    [(("a",), False, 1), (("a", "c"), False, 2), (("a", "c"), True, 1)],
+)
+def test_home_is_gone__served_here_once_it_must_know_and_no_copy_is_left(
+    peers: tuple[str, ...], noted: bool, leases: int
+) -> None:
+    heir = node("b", *peers)
+    claimed_ms, claims = take_over(heir, [50] * 9)
+    assert 5_600 < claimed_ms < 6_000
+    assert sent(heir.step([said("a", ms.Vouch(1, "a1", 9))], claimed_ms), ms.Vouched) == []
+    assert sent(claims, ms.Gone) == [], "main memory may leave the home its keys"
+    claimed = heir.step([fx.ClaimedAfter("a", "a1", {0: 60})], claimed_ms)
+    assert len(sent(claimed, ms.Gone)) == len(peers) - 1
+    if noted:
+        heir.step([said("c", ms.GoneNoted(1, "a", "a1"))], claimed_ms + 5)
+    from_ms = claimed_ms + leases * 1_003
+    heir.step([fx.Read(1, "k"), fx.Tick()], from_ms - 1)
+    assert fx.Look("a", "a1", from_ms) in heir.step([fx.Tick()], from_ms)
+    heir.step([fx.Looked("a", "a1", 0, 0, from_ms - 1, own_sequence=60)], from_ms)
+    assert heir.handover.stands_in_for == [], "a look from before proves nothing"
+    effects = heir.step([fx.Looked("a", "a1", 0, 0, from_ms, own_sequence=60)], from_ms)
+    assert heir.handover.stands_in_for == ["a"]
+    assert [e for e in effects if isinstance(e, fx.ReadMemory)], "who waited is answered"
+
+
+def test_home_is_back_before_main_memory_answers__not_served_here() -> None:
+    """Others may still read copies from the process before."""
+    heir = node("b", "a", "c")
+    claimed_ms, _ = take_over(heir, [50] * 9)
+    heir.step([fx.LinkUp("a", "a2", True)], claimed_ms + 1)
+    heir.step([fx.ClaimedAfter("a", "a1", {0: 60})], claimed_ms + 2)
+    heir.step([fx.Tick()], claimed_ms + 5_000)
+    assert heir.handover.stands_in_for == []
+    assert not heir.agent.routes.has_left("a")
+
+
+def test_others_hear_of_it__end_their_copies_and_keep_none() -> None:
+    reader = node("c", "a", "b")
+    (ask,) = sent(reader.step([fx.Read(1, "k")], 5_000), ms.GetShared)
+    grant = ms.Grant("k", 1, "a1", 1, ask.request, 1, 40, b"v", boot="c1")
+    reader.step([said("a", grant)], 5_001)
+    assert reader.agent.lookup("k", 5_002) is not None
+    gone = ms.Gone(1, "a", "a1")
+    assert sent(reader.step([said("b", gone)], 5_003), ms.GoneNoted) == [ms.GoneNoted(1, "a", "a1")]
+    assert reader.agent.lookup("k", 5_004) is None
+
+
+def test_home_beats_or_has_a_successor__keeps_its_keys() -> None:
+    assert take_over(node("b", "a"), list(range(50, 70))) == (0, [])
+    heir = node("b", "a")
+    heir.step([fx.LinkDown("a")], 5_000)
+    heir.step([fx.Tick()], 5_000)
+    heir.step([fx.Looked("a", "a1", 0, 0)], 5_001)
+    assert heir.takeovers is not None
+    assert heir.takeovers.next_deadline_ms() == fx.FOREVER_MS
+
+
+def test_main_memory_was_away__the_home_has_time_to_beat_again() -> None:
+    heir = node("b", "a")
+    heir.step([fx.LinkDown("a")], 5_000)
+    heir.step([fx.Looked("a", "a1", 0, 50)], 5_001)
+    assert heir.step([fx.Looked("a", "a1", 0, 50)], 9_000) == []
+    heir.step([fx.Looked("a", "a1", 0, 50)], 9_333)
+    assert fx.ClaimAfter("a", "a1") in heir.step([fx.Looked("a", "a1", 0, 50)], 9_667)
+
+
+def test_link_to_the_home_breaks_again_and_again__a_read_ends() -> None:
+    reader = node("c", "a", "b")
+    effects = reader.step([fx.Read(1, "k")], 5_000)
+    for now_ms in range(5_500, 15_000, 500):
+        effects += reader.step([fx.LinkDown("a"), fx.Tick()], now_ms)
+        effects += reader.step([fx.LinkUp("a", "a1", True)], now_ms + 100)
+    (answer,) = [effect for effect in effects if isinstance(effect, fx.Answer)]
+    assert (answer.status, answer.code) == (503, "home_unavailable")
+
+
+def test_many_wait_for_who_takes_over__other_homes_are_asked_all_the_same(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "CACHE_PENDING_MAX", 10)
+    reader = node("c", "a", "b")
+    reader.agent._home_of = lambda key: "b" if key == "other" else "a"
+    reader.step([fx.LinkDown("a")], 5_000)
+    effects = reader.step([fx.Read(number, f"k{number}") for number in range(12)], 5_001)
+    refused = [effect for effect in effects if isinstance(effect, fx.Answer)]
+    assert {answer.code for answer in refused} == {"home_unavailable"}
+    assert len(sent(reader.step([fx.Read(99, "other")], 5_002), ms.GetShared)) == 1
+
+
+def silent_home(*, newer: bool) -> tuple[CacheNode, list[fx.Effect]]:
+    """A node whose read has waited for a lease, and what it has said since."""
+    reader = node("c", "a", "b")
+    reader.step([fx.LinkUp("a", "a1", newer)], 5_000)
+    reader.step([fx.Read(1, "k")], 5_000)
+    effects: list[fx.Effect] = []
+    for now_ms in range(5_100, 6_200, 100):
+        effects += reader.step([fx.Tick()], now_ms)
+    return reader, effects
+
+
+def test_home_is_silent__a_write_waits_for_who_takes_over() -> None:
+    """Sent to the home, its outcome would be unknown."""
+    reader, _ = silent_home(newer=True)
+    assert sent(reader.step([fx.Write(2, "l", PUT, b"v")], 6_200), ms.GetExclusive) == []
+    news = reader.step([said("b", ms.StandsIn(1, "a", "a1"))], 7_500)
+    asked = [e.peer for e in news if isinstance(e, fx.Send) and type(e.message) is ms.GetExclusive]
+    assert asked == ["b"]
+
+
+def test_silent_home_is_of_an_older_release__nobody_is_waited_for() -> None:
+    _, effects = silent_home(newer=False)
+    assert [effect.status for effect in effects if isinstance(effect, fx.Answer)] == [503]
+
+
+def test_two_who_could__the_next_by_name_is_first() -> None:
+    first, _ = take_over(node("b", "a", "c"), [50] * 20)
+    second, _ = take_over(node("c", "a", "b"), [50] * 20)
+    assert first < 6_000 < 6_600 < second
+
+
+def simulate_failovers(seed: int, **kinds: Any) -> World:
+    """As the other simulated runs, but faults last long enough for a take-over."""
+    stops = kinds.pop("stops", 0)
+    world = World(seed, takes_over=True, **kinds)
+    world.run_until(world.now + 500)
+    for _ in range(150):
+        world.operate(world.random.choice(list(world.nodes.values())))
+        if world.random.random() < 0.03:
+            world.disturb()
+        if stops and world.random.random() < stops:
+            world.stop_one()
+        world.run_until(world.now + world.random.choice([0, 1, 3, 10, 40, 200]))
+    world.memory_faults = 0
+    world.run_until(world.now + 20_000)
+    return world
+
+
+def home_keeps_one_reader(seed: int) -> World:
+    """A home and one other node are cut off from main memory and from the rest, and go on."""
+    world = World(seed, takes_over=True)
+    world.memory_faults, world.delay_max, world.capacity_bytes = 0, 3, 10_000
+    world.run_until(world.now + 1_000)
+    home = world.nodes[world.home_of("a")]
+    names = sorted((name for name in world.names if name != home.name), key=lambda n: n < home.name)
+    for number in range(250):
+        world.operate(world.random.choice(list(world.nodes.values())))
+        if number == 50:
+            reader = world.nodes[names[-1]]
+            for alone in (home, reader):
+                alone.severed_until = world.now + 3_000
+                for name in names[:-1]:
+                    world.cut_link(alone, world.nodes[name], 3_000)
+        world.run_until(world.now + world.random.choice([1, 10, 20]))
+    world.run_until(world.now + 12_000)
+    judge(world)
+    return world
+
+
+def test_home_is_cut_off_with_one_reader__coherent() -> None:
+    assert sum(taken_over(home_keeps_one_reader(seed)) for seed in range(12)) > 0
+
+
+def taken_over(world: World) -> int:
+    cores = [node.core for node in world.nodes.values() if node.core is not None]
+    return sum("stands in for" in line for core in cores for line in core.story)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
+def test_nodes_are_gone_for_long__coherent_at_every_step_and_linearizable(first: int) -> None:
+    count = 0
+    for seed in range(first, first + BATCH):
+        kinds = ({}, {"older": 0.1, "stops": 0.03}, {"loads": True})[seed % 3]
+        try:
+            world = simulate_failovers(seed, **kinds)
+            judge(world)
+        except Exception as error:
+            raise AssertionError(f"seed {seed}: {error}") from error
+        count += taken_over(world)
+    assert count > 0
+
+
+@pytest.mark.slow
+def test_clients_have_copies_too__coherent() -> None:
+    count = 0
+    for seed in range(16):
+        try:
+            world = simulate_near_caches(seed, takes_over=True)
+            judge(world)
+        except Exception as error:
+            raise AssertionError(f"seed {seed}: {error}") from error
+        count += taken_over(world)
+    assert count > 0
+
+
+def trusts_for_ever(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Tenure, "look", lambda self, now_ms: None)
+
+
+def own_copies_need_no_tenure(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("dss.core.mesi.agent.Agent.on_tenure", lambda self, until_ms, now_ms: None)
+
+
+def heir_does_not_wait(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(takeover, "there_ms", lambda lease_ms: 0)
+
+
+def vouches_while_it_takes_over(patch: pytest.MonkeyPatch) -> None:
+    def careless(self: TakeOvers, peer: str, boot: str, message: ms.Vouch, now_ms: int) -> None:
+        self._out.append(fx.Send(peer, ms.Vouched(self._epoch, boot, message.asked_ms)))
+
+    patch.setattr(TakeOvers, "on_vouch", careless)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "bug",
+    [
+        trusts_for_ever,
+        own_copies_need_no_tenure,
+        heir_does_not_wait,
+        vouches_while_it_takes_over,
+    ],
+)
+def test_planted_bug__found_by_the_simulation(bug: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    bug(monkeypatch)
+
+    def search() -> None:
+        for seed in range(40):
+            home_keeps_one_reader(seed)
+        for seed in range(40):
+            judge(simulate_failovers(seed))
+
+    with pytest.raises(AssertionError):
+        search()
+
+
+def test_node_dies__its_keys_are_read_and_written_elsewhere_and_go_home_again(
+    tmp_path: Path,
+) -> None:
+    async def main() -> None:
+        async with cluster(tmp_path) as made:
+            two = made.nodes["cache-2"].service
+            key = made.key_at("cache-1")
+            version = (await two.write(key, PUT, b"v")).version
+            await made.stop("cache-1")
+            assert (await two.read(key)).value == b"v"
+            answer = await two.write(key, PUT, b"w")
+            assert (answer.status, answer.version > version) == (200, True)
+            assert two.stats().stands_in_for == ["cache-1"]
+            one = (await made.start("cache-1")).service
+            await until(lambda: two.stats().stands_in_for == [])
+            assert (await one.read(key)).value == b"w"
+
+    asyncio.run(main())
+
+
+def test_node_begins_anew__its_open_claims_are_not_tried_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The new core would take the home for one that has agreed, and not wait."""
+    monkeypatch.setattr(memory_work, "CLAIM_PAUSE_S", 0.01)
+
+    async def main() -> None:
+        claim: asyncio.Future[dict[int, int]] = asyncio.get_running_loop().create_future()
+        memory: Any = SimpleNamespace(claim=lambda *_: claim)
+        events: list[fx.Event] = []
+        work = MemoryWork(memory, Ring(["a", "b"]), "b", "b1", 1, events.append, lambda: 0)
+        work.carry_out(fx.ClaimAfter("a", "a1"), 0)
+        claim.set_exception(MemoryUnavailable("it is away"))
+        await asyncio.sleep(0)
+        work.retire()
+        await asyncio.sleep(0.05)
+        assert events == []
+
+    asyncio.run(main())
+
+
+def test_node_was_silent__begins_anew_and_has_its_keys_again(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with cluster(tmp_path) as made:
+            one, two = (made.nodes[name].service for name in ("cache-1", "cache-2"))
+            key = made.key_at("cache-1")
+            await one.write(key, PUT, b"v")
+            core, writes = one.core, one.stats().writes
+            with pytest.MonkeyPatch.context() as paused:
+                paused.setattr(one, "_schedule", lambda: None)
+                assert (await two.write(key, PUT, b"w")).status in (200, 504)
+                await until(lambda: two.stats().stands_in_for == ["cache-1"])
+                assert (await two.write(key, PUT, b"x")).status == 200
+                assert one.lookup(key) is None
+            one._schedule()
+            await until(lambda: one.core is not core and one.readiness() is None)
+            await until(lambda: two.stats().stands_in_for == [])
+            assert one.stats().writes == writes
+            assert (await one.read(key)).value == b"x"
+            assert (await two.write(key, PUT, b"y")).status == 200
+            assert (await one.read(key)).value == b"y"
+
+    asyncio.run(main())

@@ -1,0 +1,210 @@
+"""Main memory that forgets, over the real thing: what is lost is missing, nothing old is read."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
+
+import pytest
+from cache_cluster import Cluster
+from memory_servers import RedisKeys, SqliteRows, redis_server, tampered
+from waiting import run
+
+from dss.core.mesi.messages import PUT
+from dss.core.ring.ring import slot_of
+from dss.memory import open_memory
+from dss.memory.ports import Memory, MemoryLost, Stored
+
+
+@pytest.fixture(params=["sqlite", "redis"])
+def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
+    if request.param == "sqlite":
+        yield f"sqlite://{tmp_path}/memory.db"
+    else:
+        with redis_server(tmp_path) as port:
+            yield f"redis://127.0.0.1:{port}/0"
+
+
+def stored(version: int, value: bytes) -> Stored:
+    return Stored(value, version, "text/plain", 0)
+
+
+Scenario = Callable[[Memory, RedisKeys | SqliteRows], Awaitable[None]]
+
+
+def run_with_tampering(url: str, scenario: Scenario) -> None:
+    async def main() -> None:
+        memory = open_memory(url, "test")
+        await memory.start()
+        try:
+            await memory.claim("me", 1, [0, 1])
+            with tampered(url) as outside:
+                await scenario(memory, outside)
+        finally:
+            await memory.stop()
+
+    run(main())
+
+
+def test_flushed__empty_and_writable_at_once(url: str) -> None:
+    async def scenario(memory: Memory, outside: RedisKeys | SqliteRows) -> None:
+        begin = (await memory.claim("me", 1, [0, 1]))[0]
+        await memory.write(0, "k", stored(begin + 1, b"v"))
+        outside.flush()
+        assert await memory.read(0, "k") is None
+        assert await memory.write(0, "k", stored(begin + 2, b"w")) is False
+        assert await memory.read(0, "k") == stored(begin + 2, b"w")
+        assert memory.forgotten == 1
+        assert await memory.delete(1, "other", begin + 1_000) is False
+        assert memory.forgotten == 2
+
+    run_with_tampering(url, scenario)
+
+
+def test_bookkeeping_of_a_slot_evicted__its_values_are_missing_and_others_stay(url: str) -> None:
+    async def scenario(memory: Memory, outside: RedisKeys | SqliteRows) -> None:
+        numbers = await memory.claim("me", 1, [0, 1])
+        for slot in (0, 1):
+            await memory.write(slot, f"k{slot}", stored(numbers[slot] + 1, b"v"))
+        outside.forget_slot(0)
+        assert await memory.read(0, "k0") is None, "it may be old: who could tell?"
+        assert await memory.read(1, "k1") is not None
+        assert await memory.write(0, "k0", stored(numbers[0] + 2, b"w")) is False
+        assert await memory.read(0, "k0") == stored(numbers[0] + 2, b"w")
+
+    run_with_tampering(url, scenario)
+
+
+def test_older_copy__what_it_lacks_is_missing_and_never_the_value_before(url: str) -> None:
+    async def scenario(memory: Memory, outside: RedisKeys | SqliteRows) -> None:
+        begin = (await memory.claim("me", 1, [0, 1]))[0]
+        await memory.write(0, "k", stored(begin + 1, b"old"))
+        copy = outside.copy()
+        assert await memory.read(0, "k") == stored(begin + 1, b"old")
+        outside.restore(copy)
+        assert await memory.read(0, "k") == stored(begin + 1, b"old"), "it lacks nothing"
+        await memory.write(0, "k", stored(begin + 2, b"new"))
+        outside.restore(copy)
+        assert await memory.read(0, "k") is None
+        assert memory.forgotten == 1
+
+    run_with_tampering(url, scenario)
+
+
+def test_copy_from_before_this_process__taken_back_not_left(url: str) -> None:
+    async def scenario(memory: Memory, outside: RedisKeys | SqliteRows) -> None:
+        begin = (await memory.claim("me", 1, [0]))[0]
+        await memory.write(0, "k", stored(begin + 1, b"v"))
+        copy = outside.copy()
+        after = open_memory(url, "test")
+        await after.start()
+        begin = (await after.claim("my next process", 1, [0]))[0]
+        outside.restore(copy)
+        assert await after.read(0, "k") is None
+        assert await after.write(0, "k", stored(begin + 1, b"w")) is False
+        assert after.forgotten == 1
+        await after.stop()
+
+    run_with_tampering(url, scenario)
+
+
+def test_slot_forgotten_under_a_stand_in__not_taken_back(url: str) -> None:
+    """The home may have come back and claimed it before it was forgotten."""
+
+    async def scenario(home: Memory, outside: RedisKeys | SqliteRows) -> None:
+        begin = (await home.claim("home/1", 1, [0, 1]))[0]
+        home.renounce()
+        stand_in = open_memory(url, "test")
+        await stand_in.start()
+        assert sorted(await stand_in.claim("other/1", 1, [0, 1], after="home/1")) == [0, 1]
+        outside.flush()
+        for lost in (
+            stand_in.read(0, "k"),
+            stand_in.write(1, "l", stored(begin * 2, b"v")),
+            home.read(0, "k"),
+            home.fence(1, "l", begin * 2),
+        ):
+            with pytest.raises(MemoryLost):
+                await lost
+        assert await stand_in.claim("other/1", 1, [0, 1], after="home/1") == {}
+        await stand_in.stop()
+
+    run_with_tampering(url, scenario)
+
+
+def test_flushed_while_no_home_runs__versions_go_on_rising(url: str) -> None:
+    async def main() -> None:
+        begun = []
+        for owner in ("first", "second"):
+            memory = open_memory(url, "test")
+            await memory.start()
+            begun.append((await memory.claim(owner, 1, [0]))[0])
+            for n in range(1, 101):
+                await memory.write(0, "k", stored(begun[-1] + n, b"v"))
+            await memory.stop()
+            with tampered(url) as outside:
+                outside.flush()
+        assert begun[1] > begun[0] + 100
+
+    asyncio.run(main())
+
+
+def test_flushed_under_two_nodes__empty_and_going_on_with_one_line_in_the_log(
+    url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def main() -> None:
+        made = Cluster(2, url)
+        for name in made.configs:
+            await made.start(name)
+        await made.ready()
+        one, two = (node.service for node in made.nodes.values())
+        keys = [made.key_at(name) for name in made.configs]
+        before = {}
+        for key in keys:
+            before[key] = (await one.write(key, PUT, b"v")).version
+            assert (await two.read(key)).value == b"v"
+        with tampered(url) as outside:
+            outside.flush()
+        for key in keys:
+            # Both have copies: main memory's loss is not theirs.
+            assert one.lookup(key) is not None
+            assert two.lookup(key) is not None
+            missing = await two.read(f"{key}/never written")
+            assert missing.status == 404
+            refused = await two.write(key, PUT, b"x", if_match=(1,))
+            assert refused.status == 412
+            answer = await two.write(key, PUT, b"w")
+            assert answer.status in (200, 201)
+            assert answer.version > before[key]
+            assert (await one.read(key)).value == b"w"
+        assert one.memory.forgotten + two.memory.forgotten >= 2
+        for name in list(made.nodes):
+            await made.stop(name)
+
+    with caplog.at_level(logging.WARNING, "dss.cache"):
+        asyncio.run(main())
+    lines = [r.message for r in caplog.records if "forgotten" in r.message]
+    assert len(lines) == 2, "one for each node"
+
+
+def test_slot_forgotten_before_a_planned_stop__the_stand_in_serves_it_all_the_same(
+    url: str,
+) -> None:
+    async def main() -> None:
+        made = Cluster(2, url)
+        for name in made.configs:
+            await made.start(name)
+        await made.ready()
+        home, other = (node.service for node in made.nodes.values())
+        key = made.key_at(home.node_id)
+        with tampered(url) as outside:
+            outside.forget_slot(slot_of(key))
+        await home.hand_over()
+        assert home.core.handover.heir == other.node_id
+        assert (await other.write(key, PUT, b"v")).status == 201
+        for name in list(made.nodes):
+            await made.stop(name)
+
+    asyncio.run(main())

@@ -1,0 +1,194 @@
+"""Main memory behind TLS and behind Sentinels, with real servers."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import redis
+from free_ports import free_port
+from memory_servers import redis_server, run_with_memory, sentinel
+from waiting import until
+
+from dss.memory import AnotherMemory, follow_url, open_memory
+from dss.memory.ports import Memory, MemoryUnavailable, Stored
+from dss.topology.memory_url import Credentials, RedisPlace, parse_memory_url
+
+NAME = "redis.example"
+
+
+def stored(version: int) -> Stored:
+    return Stored(b"x", version, "text/plain", 0)
+
+
+async def claimed(memory: Memory) -> int:
+    """The number that the slot begins at. On a busy machine one try may be too short."""
+    for _ in range(50):
+        try:
+            return (await memory.claim("me", 1, [0]))[0]
+        except MemoryUnavailable as error:
+            if "no answer in time" not in error.message:
+                raise
+    raise AssertionError("no answer at all")
+
+
+async def works(memory: Memory) -> None:
+    assert await claimed(memory) > 0
+    assert await memory.read(0, "k") is None
+
+
+@pytest.fixture
+def named(monkeypatch: pytest.MonkeyPatch) -> None:
+    """NAME leads to this machine."""
+    real = asyncio.BaseEventLoop.getaddrinfo
+
+    async def look_up(loop: asyncio.BaseEventLoop, host: str, port: int, **more: int) -> object:
+        return await real(loop, "127.0.0.1" if host == NAME else host, port, **more)
+
+    monkeypatch.setattr(asyncio.BaseEventLoop, "getaddrinfo", look_up)
+
+
+@pytest.fixture
+def certificate(tmp_path: Path) -> Path:
+    """A self-made one for NAME; its key is beside it, in `key.pem`."""
+    if shutil.which("openssl") is None:
+        pytest.skip("openssl is not installed (apt-get install openssl)")
+    made = tmp_path / "cert.pem"
+    subprocess.run(
+        ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2",
+         "-subj", f"/CN={NAME}", "-addext", f"subjectAltName=DNS:{NAME}",
+         "-keyout", tmp_path / "key.pem", "-out", made],
+        check=True, capture_output=True,
+    )  # fmt: skip
+    return made
+
+
+def test_tls__the_server_must_be_who_its_name_says(
+    tmp_path: Path, certificate: Path, named: None
+) -> None:
+    port = free_port()
+    options = ("--port", "0", "--tls-port", str(port), "--tls-auth-clients", "no",
+               "--tls-cert-file", str(certificate),
+               "--tls-key-file", str(tmp_path / "key.pem"))  # fmt: skip
+    with redis_server(tmp_path, *options, port=port):
+        run_with_memory(f"rediss://{NAME}:{port}/0?ssl_ca_certs={certificate}", works)
+        run_with_memory(f"rediss://127.0.0.1:{port}/0?ssl_cert_reqs=none", works)
+
+        async def refused(memory: Memory) -> None:
+            with pytest.raises(MemoryUnavailable, match=r"(?i)certificate"):
+                await claimed(memory)
+
+        run_with_memory(f"rediss://{NAME}:{port}/0", refused)
+        run_with_memory(f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={certificate}", refused)
+
+
+@pytest.mark.slow
+def test_sentinel__the_master_is_found_before_and_after_a_failover(tmp_path: Path) -> None:
+    for name in ("one", "two"):
+        (tmp_path / name).mkdir()
+    with ExitStack() as stack:  # each server ends, whichever does not begin
+        first = stack.enter_context(redis_server(tmp_path / "one", "--requirepass", "secret"))
+        options = ("--requirepass", "secret", "--masterauth", "secret")
+        second = stack.enter_context(redis_server(tmp_path / "two", *options))
+        old, replica = (redis.Redis(port=port, password="secret") for port in (first, second))
+        stack.enter_context(old)
+        stack.enter_context(replica)
+        replica.replicaof("127.0.0.1", first)
+        settings = ("sentinel auth-pass main secret",)
+        port = stack.enter_context(sentinel(tmp_path, first, *settings))
+        guide = stack.enter_context(redis.Redis(port=port))
+
+        def knows_the_replica() -> bool:
+            try:
+                return guide.execute_command("SENTINEL", "REPLICAS", "main") != []
+            except redis.ConnectionError:
+                return False
+
+        async def scenario(memory: Memory) -> None:
+            await until(lambda: replica.info("replication")["master_link_status"] == "up")
+            await until(knows_the_replica)
+            begin = await claimed(memory)
+            await memory.write(0, "k", stored(begin + 1))
+            assert old.wait(1, 60_000) == 1
+            await until(lambda: failed_over(guide))
+            await until(lambda: old.info("replication")["role"] == "slave")
+            version = begin + 1
+            for _ in range(600):
+                version += 1
+                try:
+                    await memory.write(0, "k", stored(version))
+                    break
+                except MemoryUnavailable:  # the Sentinels still lead to the old one
+                    await asyncio.sleep(0.1)
+            assert replica.hget("dss:{test}:line:k", "n") == b"%d" % version
+
+        unused = free_port()
+        run_with_memory(
+            f"redis+sentinel://:secret@127.0.0.1:{unused},127.0.0.1:{port}/main/0", scenario
+        )
+
+        async def unknown(memory: Memory) -> None:
+            with pytest.raises(MemoryUnavailable, match="knows no 'other'"):
+                await claimed(memory)
+
+        run_with_memory(f"redis+sentinel://127.0.0.1:{port}/other", unknown)
+
+
+def failed_over(guide: redis.Redis) -> bool:
+    try:
+        guide.execute_command("SENTINEL", "FAILOVER", "main")
+    except redis.ResponseError:  # it knows no good replica yet
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("url", "place", "credentials"),
+    [
+        ("redis://h", RedisPlace((("h", 6379),), "", 0, None), Credentials()),
+        ("redis://:a%2Fb@h:1/3", RedisPlace((("h", 1),), "", 3, None), Credentials(None, "a/b")),
+        ("rediss://u:p@[::1]:1", RedisPlace((("::1", 1),), "", 0, {}), Credentials("u", "p")),
+        (
+            "redis+sentinel://a,b:1/main/2",
+            RedisPlace((("a", 26379), ("b", 1)), "main", 2, None),
+            Credentials(),
+        ),
+        (
+            "rediss+sentinel://a/main?ssl_check_hostname=false",
+            RedisPlace((("a", 26379),), "main", 0, {"ssl_check_hostname": "false"}),
+            Credentials(),
+        ),
+    ],
+)
+def test_urls(url: str, place: RedisPlace, credentials: Credentials) -> None:
+    assert parse_memory_url(url) == (place, credentials)
+
+
+@pytest.mark.parametrize(
+    ("url", "found"),
+    [
+        ("redis://a,b/0", "several hosts"),
+        ("redis+sentinel://a", "without the NAME"),
+        ("redis+sentinel://a/main/x", "not a number"),
+        ("redis+sentinel://a,/main", "without a host"),
+        ("rediss://:hunter2@a?ssl_cert_reqs=maybe", "ssl_cert_reqs: required or none"),
+        ("rediss://:hunter2@a?timeout=1", "ssl_ca_certs, "),
+    ],
+)
+def test_wrong_urls__say_what_is_wrong_and_no_password(url: str, found: str) -> None:
+    with pytest.raises(ValueError, match=found) as caught:
+        parse_memory_url(url)
+    assert "hunter2" not in str(caught.value)
+
+
+def test_another_option_or_name__is_another_place() -> None:
+    old = "rediss+sentinel://:p@a/main"
+    memory = open_memory(old, "test")
+    for new in ("rediss+sentinel://:p@a/other", "redis+sentinel://:p@a/main"):
+        with pytest.raises(AnotherMemory):
+            follow_url(memory, old, new)
+    assert follow_url(memory, old, "rediss+sentinel://:new@a/main")

@@ -1,0 +1,400 @@
+"""Upgrades, scaling, larger volumes, lost machines and tokens, also when operators die in them."""
+
+import functools
+import json
+import subprocess
+import sys
+
+import pytest
+from changes_lab import BROKEN, NEW, OLD, serving
+from operator_lab import NS
+from waiting import run
+
+import dss
+from dss.base.levels import FEATURE_LEVEL
+from dss.topology.kube.redis import given_maxmemory
+from dss.topology.kube.trial import PROGRAM
+from dss.topology.tokens import parse_tokens
+from dss_operator.plan import decoded_secret, encoded_secret
+
+CLAIMS = "persistentvolumeclaims"
+killed = pytest.mark.parametrize("writes", [0, 1, 2], ids=["alive", "dies-at-1", "dies-at-2"])
+
+
+def scenario(test):
+    return functools.wraps(test)(lambda **given: run(test(**given)))
+
+
+async def mortal(writes, **spec):
+    lab = await serving(**spec)
+    if writes:
+        lab.die_after(writes)
+    return lab
+
+
+def members(lab):
+    return [member for role in ("lock", "queue", "cache") for member in lab.status[role]["members"]]
+
+
+def restarted(lab):
+    return [pod.removeprefix("demo-") for pod, _ in lab.api.evictions]
+
+
+# --- upgrades ---
+
+
+@killed
+@scenario
+async def test_upgrade__locks_then_queues_then_cache_and_leaders_last(writes):
+    lab = await mortal(writes)
+    lab.want(image=NEW, featureLevelMax=3)
+    await lab.carried_out()
+    assert (
+        " ".join(restarted(lab)) == "lock-3 lock-2 lock-1 queue-3 queue-2 queue-1 cache-2 cache-1"
+    )
+    assert {(m["image"], m["version"]) for m in members(lab)} == {(NEW, "0.2.0")}
+    env = lab.api.get("pods", "demo-cache-1")["spec"]["containers"][0]["env"]
+    assert {"name": "FEATURE_LEVEL_MAX", "value": "3"} in env
+    assert not lab.api.has("pods", "demo-trial")
+    assert (lab.kills > 8) == bool(writes)
+
+
+@scenario
+async def test_upgrade__halts_at_the_first_pod_and_goes_back():
+    lab = await serving()
+    lab.want(image=BROKEN)
+    await lab.looks(12, every_s=100)
+    lab.api.remove("pods", "demo-queue-1")
+    await lab.looks(2)
+    assert [m["id"] for m in members(lab) if m["image"] != OLD] == ["lock-3"]
+    assert "demo-lock-3: cannot read its log" in lab.message("Progressing")
+    assert lab.status["observedGeneration"] == 1
+    lab.want(image=OLD)
+    await lab.carried_out()
+    assert restarted(lab) == ["lock-3", "lock-3"]
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        ({"image": "dss-node:0.3.0"}, "leave no minor release out"),
+        ({"image": "dss-node:first"}, "a level never falls"),
+        ({"featureLevelMax": 2}, "a level never falls"),
+        ({"featureLevelMax": 4}, "less than spec.featureLevelMax"),
+        ({"image": "nginx"}, "no image of DSS nodes (StartError"),
+    ],
+)
+@scenario
+async def test_upgrade__refused_before_a_pod_is_touched(change, said):
+    lab = await serving()
+    before = lab.state(), lab.uids("pods")
+    lab.want(**change)
+    await lab.looks(4)
+    assert lab.condition("Progressing") == ("False", "NotSupported")
+    assert said in lab.message("Progressing")
+    assert (lab.state(), lab.status["observedGeneration"]) == (before[0], 1)
+    lab.want(image=OLD, featureLevelMax=0)
+    await lab.carried_out()
+    assert (lab.state(), lab.uids("pods")) == before
+
+
+@scenario
+async def test_upgrade_of_five__stays_halted_under_the_next_operator():
+    lab = await serving(lock={"replicas": 5})
+    lab.want(image=BROKEN)
+    await lab.looks(5)
+    lab.process()
+    await lab.looks(4, every_s=400)
+    assert restarted(lab) == ["lock-5"]
+
+
+async def upgraded_until(member):
+    lab = await serving()
+    lab.want(image=NEW)
+    for _ in range(40):
+        await lab.looks(1)
+        if member in restarted(lab):
+            return lab
+    raise AssertionError(lab.said)
+
+
+@scenario
+async def test_image_put_back_in_the_middle__no_further_pod_gets_the_new_one():
+    lab = await upgraded_until("queue-3")
+    lab.want(image=OLD)
+    await lab.carried_out()
+    assert restarted(lab)[4:] == ["lock-3", "lock-2", "lock-1", "queue-3"]
+
+
+@scenario
+async def test_last_pod_does_not_come_up__the_upgrade_is_not_carried_out():
+    lab = await upgraded_until("cache-1")
+    lab.nodes.silent = {"cache-1"}
+    lab.process()
+    await lab.looks(4, every_s=100)
+    assert lab.status["observedGeneration"] == 1
+
+
+@scenario
+async def test_all_nodes_down__an_image_below_the_data_is_refused_still():
+    lab = await serving()
+    lab.nodes.silent = {member["id"] for member in members(lab)}
+    lab.want(image="dss-node:first")
+    await lab.looks(4)
+    assert "a level never falls" in lab.message("Progressing")
+
+
+def test_trial__tells_this_release(tmp_path):
+    subprocess.run([sys.executable, "-c", PROGRAM, tmp_path / "said"], check=True)
+    said = json.loads((tmp_path / "said").read_text())
+    assert said == {"version": dss.__version__, "level": FEATURE_LEVEL}
+
+
+@scenario
+async def test_redis_image__followed_and_an_empty_one_stays_what_it_was():
+    lab = await serving()
+    for image in ("redis:9", ""):
+        lab.want(redis={"image": image})
+        await lab.carried_out()
+        assert (restarted(lab), lab.nodes.image("redis-1")) == (["redis-1"], "redis:9")
+
+
+@scenario
+async def test_paused__nothing_begins():
+    lab = await serving()
+    lab.api.forget_calls()
+    lab.want(paused=True, image=NEW, queue={"replicas": 4, "storage": {"size": "9Gi"}})
+    await lab.looks(3)
+    assert {call.sub for call in lab.api.writes} == {"status"}
+    assert lab.status["observedGeneration"] == 1
+
+
+# --- scaling ---
+
+
+@killed
+@scenario
+async def test_scale__up_and_down_and_no_node_restarts(writes):
+    lab = await mortal(writes)
+    before = lab.uids("pods")
+    lab.want(lock={"replicas": 5}, queue={"replicas": 4}, cache={"replicas": 3})
+    await lab.carried_out()
+    assert sorted(lab.nodes.changes) == ["+lock-4", "+lock-5", "+queue-4"]
+    assert lab.nodes.copies == lab.nodes.table
+    assert [member["caughtUp"] for member in members(lab)] == [True] * 12
+    lab.want(lock={"replicas": 3}, queue={"replicas": 3}, cache={"replicas": 2})
+    await lab.carried_out()
+    assert sorted(lab.nodes.changes[3:]) == ["-lock-4", "-lock-5", "-queue-4"]
+    assert lab.uids("pods") == before
+    assert any("kept: data-demo-queue-4" in message for message in lab.told("Scaled"))
+    assert lab.told("MembersNotReady") == lab.told("DiskLost") == []
+    assert (lab.kills > 8) == bool(writes)
+
+
+@scenario
+async def test_scale__one_lock_node_to_three_and_back_is_ready_all_along():
+    lab = await serving(lock={"replicas": 1})
+    for count in (3, 1):
+        lab.want(lock={"replicas": count})
+        await lab.carried_out()
+        assert len(lab.nodes.locks) == count
+    assert restarted(lab) == lab.told("LockQuorumLost") == []
+
+
+@pytest.mark.parametrize("looks", [1, 2, 3])
+@scenario
+async def test_scale_down__turned_round(looks):
+    lab = await serving()
+    larger = {"lock": {"replicas": 5}, "queue": {"replicas": 4}}
+    lab.want(**larger)
+    await lab.carried_out()
+    assert any("10 of 12 copies are in place" in message for message in lab.said)
+    before = lab.uids("pods"), dict(lab.nodes.locks), list(lab.nodes.copies)
+    lab.want(lock={"replicas": 3}, queue={"replicas": 3})
+    await lab.looks(looks)
+    lab.want(**larger)
+    await lab.carried_out()
+    assert (lab.uids("pods"), lab.nodes.locks, lab.nodes.copies) == before
+
+
+@scenario
+async def test_scale_down__waits_for_who_stays_but_not_for_who_goes():
+    lab = await serving(lock={"replicas": 5})
+    lab.nodes.silent = {"lock-2", "lock-4"}
+    lab.want(lock={"replicas": 3})
+    await lab.looks(4)
+    assert lab.nodes.changes == []
+    assert "lock-2 is not ready" in lab.message("Progressing")
+    lab.nodes.silent = {"lock-4"}
+    await lab.carried_out()
+    assert lab.nodes.changes == ["-lock-4", "-lock-5"]
+
+
+@scenario
+async def test_image_and_count_in_one_change__the_upgrade_comes_first():
+    lab = await serving(image="dss-node:first")
+    lab.want(image=OLD, queue={"replicas": 4})
+    await lab.carried_out()
+    assert (len(restarted(lab)), lab.nodes.changes) == (8, ["+queue-4"])
+    assert lab.told("NotSupported") == []
+
+
+@scenario
+async def test_scaling_held_up_by_a_member__an_upgrade_passes_and_the_count_goes_back():
+    lab = await serving()
+    lab.nodes.silent = {"queue-2"}
+    lab.want(queue={"replicas": 4})
+    await lab.looks(3)
+    lab.want(image=NEW)
+    await lab.looks(18)
+    assert lab.nodes.image("queue-2") == NEW
+    lab.want(queue={"replicas": 3})
+    await lab.looks(3)
+    assert not lab.api.has("pods", "demo-queue-4")
+
+
+# --- volumes ---
+
+
+@pytest.mark.parametrize(("reclaim", "template"), [("Retain", "8Gi"), ("Delete", "2Gi")])
+@scenario
+async def test_larger_volumes__claims_grow_and_only_then_redis_holds_more(reclaim, template):
+    lab = await mortal(2, reclaim=reclaim, redis={"storage": {"size": "256Mi"}})
+    before = lab.uids(CLAIMS)
+    lab.want(queue={"storage": {"size": "8Gi"}}, redis={"storage": {"size": "1Gi"}})
+    await lab.looks(5)
+    assert "data-demo-queue-3 has 2Gi of 8Gi" in lab.message("Progressing")
+    assert (lab.status["observedGeneration"], restarted(lab)) == (1, [])
+    for name in before:
+        claim = lab.api.get(CLAIMS, name)
+        claim["status"]["capacity"] = claim["spec"]["resources"]["requests"]
+    await lab.carried_out()
+    assert (lab.uids(CLAIMS), restarted(lab)) == (before, ["redis-1"])
+    assert given_maxmemory(lab.api.get("pods", "demo-redis-1")["spec"]) == 256
+    (made,) = lab.api.get("statefulsets", "demo-queue")["spec"]["volumeClaimTemplates"]
+    assert made["spec"]["resources"]["requests"] == {"storage": template}
+
+
+@scenario
+async def test_class_that_cannot_grow__said_and_the_old_size_goes_back():
+    lab = await serving()
+    no = {"code": 403, "reason": "Forbidden", "message": "the storageclass must support resize"}
+    lab.api.fault_by = lambda call: no if (call.verb, call.plural) == ("patch", CLAIMS) else None
+    lab.want(lock={"storage": {"size": "2Gi"}})
+    await lab.looks(2)
+    assert lab.condition("Degraded") == ("True", "ApplyRefused")
+    assert "must support resize" in lab.message("Degraded")
+    lab.want(lock={"storage": {"size": "1Gi"}})
+    await lab.carried_out()
+
+
+# --- lost machines ---
+
+ELSEWHERE = "2 node(s) didn't match PersistentVolume's node affinity"
+
+
+def strand(lab, member, scheduler=""):
+    """Its pod cannot end, or the scheduler finds no place for it."""
+    since = lab.api.now().strftime("%Y-%m-%dT%H:%M:%SZ")
+    refusal = {"type": "PodScheduled", "status": "False", "lastTransitionTime": since}
+
+    def keep(pod):
+        if scheduler:
+            pod["status"] = {"phase": "Pending", "conditions": [refusal | {"message": scheduler}]}
+        else:
+            pod["metadata"]["deletionTimestamp"] = since
+
+    lab.stranded[lab.uids("pods")[f"demo-{member}"]] = keep
+
+
+@pytest.mark.parametrize(
+    ("member", "scheduler"),
+    [("lock-2", ""), ("queue-2", ELSEWHERE), ("cache-1", ""), ("redis-1", ELSEWHERE)],
+)
+@scenario
+async def test_lost_machine__claim_and_pod_are_made_anew_when_the_time_is_over(member, scheduler):
+    lab = await serving()
+    before = lab.uids(CLAIMS) | lab.uids("pods")
+    lab.nodes.silent = {member}
+    strand(lab, member, scheduler)
+    await lab.looks(2, every_s=890)
+    assert lab.condition("Degraded") == ("True", "MachineLost")
+    assert lab.uids(CLAIMS) | lab.uids("pods") == before
+    await lab.looks(4)
+    anew = (lab.uids(CLAIMS) | lab.uids("pods")).items() - before.items()
+    assert {name for name, _ in anew} == {f"data-demo-{member}", f"demo-{member}"}
+    assert len(lab.told("VolumeGivenUp")) == 1
+
+
+@pytest.mark.parametrize(
+    ("member", "silent", "scheduler", "spec", "why"),
+    [
+        ("lock-2", {"lock-2", "lock-3"}, "", {}, "lock-3 is not ready"),
+        ("lock-2", set(), "", {}, "the node still runs"),
+        ("lock-2", {"lock-2"}, f"1 node(s) were unschedulable, {ELSEWHERE}", {}, "cordoned"),
+        ("lock-2", {"lock-2"}, "", {"healing": {"afterSeconds": 0}}, "afterSeconds is 0"),
+        ("lock-1", {"lock-1"}, "", {"lock": {"replicas": 1}}, "the only copy"),
+        ("queue-2", {"queue-2"}, "", {"queue": {"replicationFactor": 1}}, "the only copy"),
+        ("queue-2", {"queue-2"}, "", {"image": "dss-node:first"}, "below feature level 3"),
+        ("redis-1", {"redis-1"}, f"1 Insufficient memory, {ELSEWHERE}", {}, "is full"),
+        ("redis-1", {"redis-1"}, "", {}, "it may still run"),
+    ],
+)
+@scenario
+async def test_lost_machine__a_person_decides(member, silent, scheduler, spec, why):
+    lab = await serving(**spec)
+    before = lab.uids(CLAIMS)
+    lab.nodes.silent = silent
+    strand(lab, member, scheduler)
+    await lab.looks(3, every_s=2_000)
+    assert lab.uids(CLAIMS) == before
+    assert why in lab.message("Degraded")
+    assert f"pvc/data-demo-{member}" in lab.message("Degraded")
+
+
+# --- tokens ---
+
+FIRST, SECOND = "first-token-of-the-shop", "second-token-of-the-shop"
+
+
+def put_secret(lab, **values):
+    meta = {"name": "apps", "namespace": NS}
+    lab.api.add("secrets", encoded_secret({"metadata": meta, "stringData": values}))
+
+
+@scenario
+async def test_token_replaced__both_valid_for_the_overlap_whoever_looks():
+    lab = await serving()
+    put_secret(lab, shop=f"\ufeff{FIRST}\r\n")
+    lab.want(auth={"tokenSecrets": [{"name": "apps"}]})
+    await lab.looks(1)
+    assert (lab.status["observedGeneration"], lab.told("TokensValid")) == (1, [])
+    await lab.carried_out()
+    put_secret(lab, shop=SECOND)
+    await lab.looks(2)
+    assert len(lab.told("TokensValid")) == 2
+    lab.process()
+    await lab.looks(2, every_s=290)
+    assert (lab.nodes.accepts(FIRST), lab.nodes.accepts(SECOND)) == (True, True)
+    await lab.looks(2)
+    assert (lab.nodes.accepts(FIRST), lab.nodes.accepts(SECOND)) == (False, True)
+    lab.want(auth={"overlapSeconds": 0})
+    await lab.carried_out()
+    assert not lab.nodes.accepts(SECOND)
+    assert restarted(lab) == []
+    assert "token-of" not in json.dumps([lab.api.events, lab.status, lab.nodes.mounted])
+
+
+@scenario
+async def test_values_that_are_no_tokens__named_and_nodes_can_read_the_rest():
+    lab = await serving()
+    own = decoded_secret(lab.api.get("secrets", "demo-tokens"))["client"]
+    many = {f"z{at}{'_' * 80}": f"{FIRST}{at}" for at in range(120)}
+    put_secret(lab, a=FIRST, b=FIRST, c=own, short="abc", lines=f"{SECOND}\n{SECOND}", **many)
+    lab.want(auth={"tokenSecrets": [{"name": "typo"}, {"name": "apps", "role": "admin"}]})
+    await lab.carried_out()
+    tokens, faults = parse_tokens(lab.nodes.mounted)
+    assert (faults, tokens[1].role, tokens[3].role) == ([], "client", "admin")
+    for part in ("Secret typo", "short of Secret apps", "lines of Secret apps", "at most 48"):
+        assert part in lab.message("Degraded")
+    assert "token-of" not in lab.message("Degraded")

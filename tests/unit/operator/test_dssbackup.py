@@ -1,0 +1,197 @@
+"""DSSBackups over the fake API: Jobs, CronJobs, and what the status says of them."""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Any
+
+import pytest
+from backup_lab import BackupLab
+from fake_api import Killed
+from operator_lab import NS, Lab
+from waiting import run
+
+FIRST, SECOND = "b-backup-1", "b-backup-2"
+
+
+async def _backup(**spec: Any) -> BackupLab:
+    lab = Lab()
+    await lab.formed()
+    return BackupLab(lab, **spec)
+
+
+def test_single_backup__is_made_once_whatever_changes_later() -> None:
+    async def scenario() -> None:
+        backup = await _backup()
+        assert (await backup.tick()).reason == "Running"
+        backup.succeed(FIRST)
+        assert await backup.tick(1) == ("Succeeded", "backed up to ns/b/made")
+        assert backup.status["lastSuccessfulBackup"]["bytes"] == 12
+        assert backup.metric("due") is None
+        backup.api.remove("jobs", FIRST)
+        backup.api.remove("dssclusters", "demo")
+        assert (await backup.change(keep=1)).reason == "Succeeded"
+        assert backup.api.names("jobs") == []
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("said", ['{"code": "x", "message": "no room"}', "Traceback\nno room\n"])
+def test_single_backup_fails__says_why_and_is_repeated_only_when_changed(said: str) -> None:
+    async def scenario() -> None:
+        backup = await _backup()
+        await backup.tick()
+        backup.fail(FIRST, said)
+        failed = ("Failed", "BackoffLimitExceeded: no room (exit code 1, Error)")
+        assert await backup.tick() == failed
+        backup.api.remove("jobs", FIRST)
+        assert await backup.tick() == failed
+        assert backup.api.reasons().count("Failed") == 1
+        assert (await backup.change(to={"claimName": "larger"})).reason == "Running"
+        assert backup.api.names("jobs") == [SECOND]
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("phase", "left"), [("Pending", SECOND), ("Running", FIRST)])
+def test_changed_meanwhile__a_job_that_waits_goes_one_at_work_stays(phase: str, left: str) -> None:
+    async def scenario() -> None:
+        backup = await _backup()
+        await backup.tick()
+        backup.pod(FIRST, phase)
+        await backup.change(to={"claimName": "other"})
+        assert backup.api.names("jobs") == [left]
+
+    run(scenario())
+
+
+def test_quota_refuses_the_pod__the_reason_outlives_the_job() -> None:
+    async def scenario() -> None:
+        backup = await _backup(schedule="@daily")
+        await backup.tick()
+        event = {
+            "metadata": {"name": "e", "namespace": NS}, "type": "Warning", "reason": "FailedCreate",
+            "message": "quota", "involvedObject": backup.fire("night")["metadata"],
+        }  # fmt: skip
+        backup.api.add("events", event)
+        assert await backup.tick() == ("Stalled", "FailedCreate: quota")
+        backup.end("night", "Failed", "DeadlineExceeded")
+        for _ in range(2):
+            assert await backup.tick() == ("Failed", "DeadlineExceeded: FailedCreate: quota")
+
+    run(scenario())
+
+
+def test_schedule__is_overdue_fails_recovers_and_its_series_end_with_it() -> None:
+    async def scenario() -> None:
+        backup = await _backup(schedule="@hourly", maxAgeHours=2)
+        assert (await backup.tick()).reason == "Scheduled"
+        assert (await backup.tick(7_200)).reason == "Overdue"
+        backup.fire("one")
+        backup.fail("one", "no room")
+        assert (await backup.tick()).reason == "Failed"
+        backup.fire("two")
+        backup.succeed("two")
+        at = backup.lab.clock.wall()
+        assert (await backup.tick()).reason == "Succeeded"
+        backup.api.remove("jobs", "two")
+        backup.lab.process()
+        backup.restart()
+        backup.api.forget_calls()
+        await backup.tick()
+        assert backup.api.writes == []
+        assert (backup.metric("last_success"), backup.metric("due")) == (at, at + 7_200)
+        assert (await backup.change(suspend=True)).reason == "Suspended"
+        assert backup.metric("due") is None
+        backup.api.remove("dssbackups", "b")
+        await backup.tick()
+        assert backup.metric("last_success") is None
+        assert backup.api.names("cronjobs") == []
+
+    run(scenario())
+
+
+def test_cluster_goes_and_comes_back__the_schedule_rests_meanwhile() -> None:
+    async def scenario() -> None:
+        backup = await _backup(schedule="@daily")
+        await backup.tick()
+        backup.api.remove("dssclusters", "demo")
+        assert (await backup.tick()).reason == "NoCluster"
+        assert backup.api.get("cronjobs", "b-backup")["spec"]["suspend"]
+        backup.lab.make()
+        await backup.lab.formed()
+        assert (await backup.tick()).reason == "Scheduled"
+        assert not backup.api.get("cronjobs", "b-backup")["spec"]["suspend"]
+
+    run(scenario())
+
+
+def test_image_that_no_node_runs__is_not_the_backups() -> None:
+    async def scenario() -> None:
+        backup = await _backup()
+        backup.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(image="typo:1"))
+        await backup.tick()
+        (container,) = backup.api.get("jobs", FIRST)["spec"]["template"]["spec"]["containers"]
+        assert container["image"].startswith("dss-node:")
+
+    run(scenario())
+
+
+def test_cron_job_or_cluster_of_another__is_left_alone() -> None:
+    async def scenario() -> None:
+        backup = await _backup(schedule="@daily")
+        backup.api.add("cronjobs", {"metadata": {"name": "b-backup", "namespace": NS}, "spec": {}})
+        assert (await backup.tick()).reason == "Refused"
+        assert backup.api.get("cronjobs", "b-backup")["spec"] == {}
+        backup.api.remove("cronjobs", "b-backup")
+        backup.lab.status["operator"] = "other/dss-operator"
+        backup.api.forget_calls()
+        await backup.tick()
+        assert backup.api.writes == []
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("plural", "code", "reason"),
+    [("dssbackups", 404, ""), ("dssbackups", 403, ""), ("jobs", 403, "Refused"), ("jobs", 500, "")],
+)
+def test_definition_or_right_is_missing__taken_up_when_it_comes(
+    plural: str, code: int, reason: str
+) -> None:
+    async def scenario() -> None:
+        backup = await _backup()
+        backup.api.fault_by = lambda call: code if call.plural == plural else None
+        assert (await backup.tick()).reason == reason
+        backup.api.fault_by = lambda call: None
+        assert (await backup.tick()).reason == "Running"
+
+    run(scenario())
+
+
+def test_operator_killed_at_each_call__one_job_and_its_result() -> None:
+    async def life(backup: BackupLab) -> None:
+        await backup.tick()
+        backup.succeed(FIRST)
+        await backup.tick()
+
+    async def scenario() -> None:
+        lab = Lab()
+        await lab.formed()
+        for point in count(1):
+            backup = BackupLab(lab)
+            lab.api.forget_calls()
+            lab.api.kill_at = point
+            try:
+                await life(backup)
+                break
+            except Killed:
+                lab.api.kill_at = 0
+            backup.restart()
+            await life(backup)
+            assert backup.status["lastSuccessfulBackup"]["path"] == "ns/b/made", point
+            assert lab.api.names("jobs") == [FIRST], point
+            lab.api.remove("dssbackups", "b")
+        assert point > 20
+
+    run(scenario())

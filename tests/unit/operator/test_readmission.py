@@ -1,0 +1,303 @@
+"""Members that come up with an empty disk are let in again: one at a time, and never blindly."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from fake_api import Killed
+from operator_lab import Lab
+from waiting import run
+
+from dss_operator.readmission import judge
+from dss_operator.sampling import Answered, NodeError
+
+LOCK_STEPS = ["DELETE /v1/raft/members/lock-2", "POST /v1/raft/members lock-2"]
+QUEUE_STEPS = ["POST /v1/queue-nodes/queue-2/replace"]
+
+
+async def _lose(lab: Lab, *members: str, away: tuple[str, ...] = (), seconds: int = 60) -> None:
+    """Their pods and claims are made anew; `away` are pods that are not ready besides."""
+    lab.nodes.empty = set(members)
+    for member in members:
+        lab.api.remove("pods", f"demo-{member}")
+        lab.api.remove("persistentvolumeclaims", f"data-demo-{member}")
+    await _look(lab, away, seconds)
+
+
+async def _look(lab: Lab, away: tuple[str, ...] = (), seconds: int = 60) -> None:
+    """Controllers, kubelets and the operator's looks; who has no data is not ready."""
+    unready = {f"demo-{member}" for member in away}
+    for _ in range(seconds // 5):
+        empty = {f"demo-{member}" for member in lab.nodes.empty}
+        lab.api.run_sets(ready=lambda pod: pod not in unready | empty)  # noqa: B023
+        await lab.tick(5)
+        await lab.sample(0)
+
+
+async def _formed(**spec: Any) -> Lab:
+    lab = Lab(**spec)
+    await lab.formed()
+    return lab
+
+
+def _told(lab: Lab) -> list[str]:
+    return [event["message"] for event in lab.api.events if event["reason"] == "Readmission"]
+
+
+def test_lock_and_queue_node_lost_their_disks__let_in_again_and_told_once() -> None:
+    async def scenario() -> None:
+        lab = await _formed()
+        await _lose(lab, "lock-2", "queue-2")
+        assert sorted(lab.nodes.changes) == sorted([*LOCK_STEPS, *QUEUE_STEPS])
+        assert [message.split()[0] for message in sorted(_told(lab))] == ["lock-2", "queue-2"]
+        assert lab.condition("Degraded") == ("False", "AsDeclared")
+        touched = {(call.verb, call.plural) for call in lab.api.writes}
+        assert not touched & {("delete", "pods"), ("delete", "persistentvolumeclaims")}
+        assert lab.api.evictions == []
+
+    run(scenario())
+
+
+def test_all_is_well_or_a_pod_is_only_restarted__nobody_is_asked_who_belongs_to_the_cluster() -> (
+    None
+):
+    async def scenario() -> None:
+        lab = await _formed()
+        asked: list[str] = []
+        original = lab.nodes.get
+
+        async def get(host: str, path: str, token: str) -> Any:
+            asked.append(path)
+            return await original(host, path, token)
+
+        lab.nodes.get = get  # type: ignore[method-assign]
+        await _look(lab)
+        await _look(lab, away=("lock-2", "queue-3"))
+        assert not {"/v1/raft/members", "/v1/queue-nodes"} & set(asked)
+        assert lab.nodes.changes == []
+
+    run(scenario())
+
+
+# (name, lost, away besides, what the status says)
+WAITS: list[tuple[str, tuple[str, ...], tuple[str, ...], str]] = [
+    ("another lock node is away", ("lock-2",), ("lock-3",), "lock-3 is not ready"),
+    ("another queue node is away", ("queue-2",), ("queue-1",), "queue-1 is not ready"),
+    ("two lock nodes of three", ("lock-1", "lock-2"), (), "no majority without the old ones"),
+    ("two queue nodes of three", ("queue-1", "queue-3"), (), "no majority without the old ones"),
+]
+
+
+@pytest.mark.parametrize(
+    ("lost", "away", "said"), [x[1:] for x in WAITS], ids=[x[0] for x in WAITS]
+)
+def test_a_majority_may_be_at_stake__nothing_is_done_and_the_status_names_the_command(
+    lost: tuple[str, ...], away: tuple[str, ...], said: str
+) -> None:
+    async def scenario() -> None:
+        lab = await _formed()
+        await _lose(lab, *lost, away=away)
+        assert lab.nodes.changes == []
+        assert _told(lab) == []
+        assert lab.condition("Degraded") == ("True", "DiskLost")
+        message = lab.message("Degraded")
+        assert said in message
+        assert "dss members replace" in message
+        assert all(member in message for member in lost)
+        if away:  # and goes on by itself
+            await _look(lab)
+            assert len(lab.nodes.changes) in (1, 2)
+            assert lab.condition("Degraded") == ("False", "AsDeclared")
+
+    run(scenario())
+
+
+def test_no_majority_to_ask__empty_disks_are_told_from_nodes_that_are_just_starting() -> None:
+    async def scenario() -> None:
+        lab = await _formed()
+        lab.nodes.leader = None
+        await _lose(lab, "lock-2", "lock-3", seconds=20)
+        assert lab.condition("Degraded") == ("True", "MembersNotReady")
+        await _look(lab)
+        assert lab.condition("Degraded") == ("True", "DiskLost")
+        assert "no majority without the old ones" in lab.message("Degraded")
+
+    run(scenario())
+
+
+def test_two_lock_nodes_of_five__a_person_decides() -> None:
+    async def scenario() -> None:
+        lab = Lab(lock={"replicas": 5})
+        lab.nodes.members["lock"] = 5
+        await lab.formed()
+        await _lose(lab, "lock-4", "lock-5")
+        assert lab.nodes.changes == []
+        assert lab.message("Degraded").endswith("dss members replace")
+
+    run(scenario())
+
+
+def test_partitions_with_a_single_copy__their_only_disk_is_not_given_up() -> None:
+    async def scenario() -> None:
+        lab = await _formed(queue={"replicas": 3, "replicationFactor": 1})
+        await _lose(lab, "queue-2")
+        assert lab.nodes.changes == []
+        assert "no majority without the old ones" in lab.message("Degraded")
+
+    run(scenario())
+
+
+def test_paused__nobody_is_let_in() -> None:
+    async def scenario() -> None:
+        lab = await _formed()
+        lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(paused=True))
+        await _lose(lab, "lock-2", "queue-2")
+        assert lab.nodes.changes == []
+        lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(paused=False))
+        await _look(lab)
+        assert len(lab.nodes.changes) == 3
+
+    run(scenario())
+
+
+def test_new_cluster__its_empty_nodes_are_not_taken_for_lost() -> None:
+    async def scenario() -> None:
+        lab = Lab()
+        lab.nodes.empty = {f"{role}-{at}" for role in ("lock", "queue") for at in (1, 2, 3)}
+        await _look(lab)
+        assert lab.nodes.changes == []
+        assert lab.condition("Degraded")[1] != "DiskLost"
+
+    run(scenario())
+
+
+def test_refused_by_the_nodes__the_status_has_their_words_and_it_is_told_once() -> None:
+    async def scenario() -> None:
+        lab = await _formed()
+
+        async def change(*_: Any) -> None:
+            raise NodeError("answered 409 feature_level", "queue-1 must be upgraded first")
+
+        lab.nodes.change = change  # type: ignore[method-assign]
+        await _lose(lab, "queue-2")
+        await _look(lab, seconds=400)
+        assert "queue-1 must be upgraded first" in lab.message("Degraded")
+        assert len(_told(lab)) == 1
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("at", range(6))
+def test_killed_around_each_change__the_next_process_ends_it(at: int) -> None:
+    """Before and after each of the three changes."""
+
+    async def scenario() -> None:
+        lab = await _formed()
+        calls = 0
+
+        def die(change: str) -> None:
+            nonlocal calls
+            calls += 1
+            if calls == at + 1:
+                raise Killed(change)
+
+        lab.nodes.on_change = die
+        with pytest.raises(Killed):
+            await _lose(lab, "lock-2", "queue-2")
+        lab.process()
+        await _look(lab)
+        assert sorted(lab.nodes.changes) == sorted([*LOCK_STEPS, *QUEUE_STEPS])
+        assert lab.nodes.empty == set()
+        assert {message.split()[0] for message in _told(lab)} == {"lock-2", "queue-2"}
+        assert lab.condition("Degraded") == ("False", "AsDeclared")
+
+    run(scenario())
+
+
+# --- the decision ---
+
+LOCKS = ("lock-1", "lock-2", "lock-3")
+
+
+def _answer(member: str, groups: list[dict[str, Any]], peers: tuple[str, ...] = LOCKS) -> Answered:
+    links = {peer: {"up": True} for peer in peers if peer != member}
+    body = {"links": links, "groups": groups}
+    return Answered(member=member, pod=member, pod_uid="1", at_ms=0, body=body)
+
+
+def _group(group: int, member: str, voters: tuple[str, ...] = LOCKS, **more: Any) -> dict[str, Any]:
+    role = "leader" if member == "lock-1" else "follower"
+    found = {"group_id": group, "role": role, "commit_index": 9_000, "applied_index": 9_000}
+    return found | {"voters": voters} | more
+
+
+def _locks(
+    change: Callable[[dict[str, Answered]], None] = lambda answers: None,
+) -> dict[str, Answered]:
+    """Three lock nodes, of which lock-2 has lost its disk."""
+    answers = {m: _answer(m, [_group(0, m), _group(1, m)]) for m in LOCKS}
+    answers["lock-2"] = _answer("lock-2", [])
+    change(answers)
+    return answers
+
+
+def _view(*rows: dict[str, Any] | None) -> dict[str, Any]:
+    """lock-2 in each of the groups."""
+    return {"groups": [{"members": [{"node_id": "lock-2"} | row] if row else []} for row in rows]}
+
+
+OLD, NEW = {"lost_disk": True}, {"lost_disk": False}
+
+
+@pytest.mark.parametrize(
+    ("view", "verb"),
+    [
+        (_view(OLD, OLD), "remove"),
+        (_view(None, OLD), "remove"),  # somebody was killed between the groups
+        (_view(None, None), "add"),
+        (_view(NEW, None), "add"),
+        (_view(NEW, NEW), ""),  # it has yet to hear of it
+    ],
+)
+def test_lock_node__the_step_that_is_left(view: dict[str, Any], verb: str) -> None:
+    finding = judge(["lock-2"], LOCKS, {"lock-1", "lock-3"}, _locks(), view, 1)
+    assert (finding.verb if finding.member else "") == verb
+
+
+def _learner(answers: dict[str, Answered]) -> None:
+    groups = [_group(0, "lock-3"), _group(1, "lock-3", ("lock-1", "lock-2"))]
+    answers["lock-3"] = _answer("lock-3", groups)
+
+
+def _behind(answers: dict[str, Answered]) -> None:
+    groups = [_group(0, "lock-3"), _group(1, "lock-3", applied_index=10)]
+    answers["lock-3"] = _answer("lock-3", groups)
+
+
+def _unlinked(answers: dict[str, Answered]) -> None:
+    groups = [_group(0, "lock-3"), _group(1, "lock-3")]
+    answers["lock-3"] = _answer("lock-3", groups, peers=())
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        (_learner, "lock-3 is being filled"),
+        (_behind, "lock-3 is catching up with lock-1"),
+        (_unlinked, "lock-3 has no link to lock-1 yet"),
+    ],
+)
+def test_another_member_could_not_stand_in__waits_for_it(
+    change: Callable[[dict[str, Answered]], None], said: str
+) -> None:
+    finding = judge(["lock-2"], LOCKS, {"lock-1", "lock-3"}, _locks(change), _view(OLD, OLD), 1)
+    assert finding.member == ""
+    assert said in finding.message
+
+
+def test_no_majority_tells_who_belongs_to_it__nothing_is_done() -> None:
+    finding = judge(["lock-2"], LOCKS, {"lock-1", "lock-3"}, _locks(), None, 1)
+    assert finding.member == ""
+    assert "cannot tell" in finding.message

@@ -1,0 +1,95 @@
+"""`spec.restoreFrom` over the fake API."""
+
+from __future__ import annotations
+
+import subprocess
+
+import pytest
+from fake_api import READS, Killed, Object
+from operator_lab import Lab
+from waiting import run
+
+from dss_operator.reasons import pod_words
+
+CLAIM = {"claimName": "backups", "path": "ns/b/made"}
+BUCKET = {"s3": {"bucket": "bucket", "secretName": "keys"}, "path": "ns/b/made"}
+UNWATCHED = {"prometheus": {"enabled": False}, "grafana": {"enabled": False}}
+
+
+def _pod(lab: Lab, role: str) -> Object:
+    return lab.api.get("statefulsets", f"demo-{role}")["spec"]["template"]["spec"]
+
+
+def _restores(lab: Lab) -> bool:
+    """Whether an init container that started now would run its command."""
+    (container,) = _pod(lab, "queue")["initContainers"]
+    env = {"RESTORE_STATE": lab.api.get("configmaps", "demo-restore")["data"]["state"]}
+    return bool(subprocess.check_output([*container["command"], "echo", "yes"], env=env))
+
+
+@pytest.mark.parametrize("place", [CLAIM, BUCKET])
+def test_cluster_has_served__nothing_restarts_and_nothing_needs_the_backup(place: Object) -> None:
+    async def scenario() -> None:
+        lab = Lab(restoreFrom=place)
+        await lab.tick()
+        assert _restores(lab)
+        assert lab.api.has("statefulsets", "demo-restore") == (place is CLAIM)
+        assert "initContainers" not in _pod(lab, "cache")
+        before = _pod(lab, "lock")
+        await lab.settle()
+        assert lab.condition("Degraded") == ("False", "AsDeclared")
+        assert not _restores(lab)
+        assert _pod(lab, "lock") == before
+        assert lab.api.evictions == []
+        assert "Repaired" not in lab.api.reasons()
+        assert "'backups'" not in str(lab.state())
+        for variable in before["initContainers"][0]["env"]:
+            secret = variable.get("valueFrom", {}).get("secretKeyRef")
+            assert secret is None or secret["optional"]
+
+    run(scenario())
+
+
+def test_made_again_on_its_volumes_when_the_claim_is_gone__gets_ready() -> None:
+    async def scenario() -> None:
+        lab = Lab(restoreFrom=CLAIM)
+        for _ in range(6):
+            await lab.tick()
+            lab.api.run_sets(ready=lambda pod: "restore" not in pod)
+            await lab.sample()
+        assert lab.condition("Ready") == ("True", "Serving")
+        assert not lab.api.has("statefulsets", "demo-restore")
+
+    run(scenario())
+
+
+def test_restore_fails__its_words_are_the_pods_reason() -> None:
+    ended = {"terminated": {"exitCode": 78, "message": "PARTITIONS: expected 4\n"}}
+    waits = {"name": "restore", "state": {"waiting": {"reason": "CrashLoopBackOff"}}}
+    pod = {"status": {"initContainerStatuses": [waits | {"lastState": ended}]}}
+    assert pod_words(pod)[0] == "restore failed: PARTITIONS: expected 4"
+
+
+@pytest.mark.slow
+def test_operator_killed_around_each_write__the_next_one_completes_the_restore() -> None:
+    """Killed at a read, it leaves what it left after the write before."""
+
+    async def scenario() -> None:
+        whole = Lab(restoreFrom=CLAIM, monitoring=UNWATCHED)
+        await whole.settle()
+        writes = [at for at, call in enumerate(whole.api.calls, 1) if call.verb not in READS]
+        for point in (2 * writes[0] - 1, *(2 * at for at in writes)):
+            lab = Lab(restoreFrom=CLAIM, monitoring=UNWATCHED)
+            lab.api.kill_at = point
+            with pytest.raises(Killed):
+                await lab.settle()
+            lab.api.kill_at = 0
+            if lab.api.has("statefulsets", "demo-queue") and not _restores(lab):
+                assert lab.condition("Ready")[0] == "True", point
+            lab.process()
+            await lab.settle()
+            assert lab.state() == whole.state(), point
+            assert not _restores(lab), point
+            assert lab.api.evictions == [], point
+
+    run(scenario())

@@ -1,0 +1,479 @@
+"""Changed templates reach the pods one member at a time, whatever else happens meanwhile."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from fake_api import REVISION, Killed, revision_of
+from operator_lab import NS, Lab
+from waiting import run
+
+Object = dict[str, Any]
+ROLES = {"lock": 3, "queue": 3, "cache": 2}
+
+
+class Park(Lab):
+    """A lab whose pods take a while to end and to get ready, and that counts who is away."""
+
+    def __init__(self, **spec: Any) -> None:
+        super().__init__(**spec)
+        self.lost: set[str] = set()
+        """Pods that do not get ready."""
+        self.most: dict[str, int] = {}
+        """Role -> the most pods that were away at once, but for `lost`."""
+        self._met: dict[str, tuple[str, int]] = {}
+
+    def _ready(self, pod: str) -> bool:
+        """In the second round after it was made."""
+        there = self.api.objects.get(("pods", NS, pod))
+        uid = there["metadata"]["uid"] if there else ""
+        if there is None or there["metadata"].get("deletionTimestamp"):
+            return False
+        known, rounds = self._met.get(pod, ("", 0))
+        self._met[pod] = (uid, rounds + 1 if known == uid else 0)
+        return pod not in self.lost and self._met[pod][1] > 1
+
+    async def round(self) -> None:
+        """What controllers and kubelets do in a few seconds, then a look of the operator."""
+        self.api.run_sets(ready=self._ready)
+        self.api.graceful = set(self.api.names("pods"))
+        self._count()
+        try:
+            await self.tick(3)
+        finally:
+            self._count()
+
+    def _count(self) -> None:
+        for role in ROLES if self.api.has("statefulsets", "demo-cache") else ():
+            away = self.away(role) - self.lost
+            self.most[role] = max(self.most.get(role, 0), len(away))
+
+    def away(self, role: str) -> set[str]:
+        replicas = self.api.get("statefulsets", f"demo-{role}")["spec"]["replicas"]
+        return {
+            f"demo-{role}-{at}"
+            for at in range(1, replicas + 1)
+            if not self._is_ready(self.api.objects.get(("pods", NS, f"demo-{role}-{at}")))
+        }
+
+    def _is_ready(self, pod: Object | None) -> bool:
+        conditions = ((pod or {}).get("status") or {}).get("conditions") or []
+        ending = pod is None or "deletionTimestamp" in pod["metadata"]
+        return not ending and any(c["status"] == "True" for c in conditions)
+
+    async def ready(self) -> None:
+        for _ in range(12):
+            await self.round()
+        assert self.condition("Ready") == ("True", "Serving")
+        self.most.clear()
+        self.api.forget_calls()
+        self.api.evictions.clear()
+
+    def change(self, value: str) -> None:
+        """A harmless one that no running pod can take over: a taint that no machine has."""
+        self.change_pods(tolerations=[{"key": "change", "value": value}])
+
+    def change_pods(self, **changes: Any) -> None:
+        """`spec.pod`."""
+        self.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(pod=changes))
+
+    def late(self) -> list[str]:
+        found = []
+        for role in (*ROLES, "redis", "prometheus"):
+            live = self.api.get("statefulsets", f"demo-{role}")
+            for at in range(1, live["spec"]["replicas"] + 1):
+                pod = self.api.objects.get(("pods", NS, f"demo-{role}-{at}"))
+                if pod is None or pod["metadata"]["labels"][REVISION] != revision_of(live):
+                    found.append(f"demo-{role}-{at}")
+        return found
+
+    async def follow(self, rounds: int = 40) -> int:
+        """Until every pod is of the newest template and the status says so; the rounds it took."""
+        for number in range(1, rounds + 1):
+            await self.round()
+            current = self.status["observedGeneration"] == self.resource["metadata"]["generation"]
+            if not self.late() and current and self.condition("Progressing")[1] == "Settled":
+                return number
+        raise AssertionError(f"late: {self.late()}, {self.status['conditions']}")
+
+
+async def _park(**spec: Any) -> Park:
+    park = Park(**spec)
+    await park.ready()
+    return park
+
+
+def test_template_changed__each_role_one_by_one_and_the_leader_last() -> None:
+    async def scenario() -> None:
+        park = await _park()
+        park.change("one")
+        await park.follow()
+        assert park.most == {"lock": 1, "queue": 1, "cache": 1}
+        order = [pod for pod, _ in park.api.evictions if "lock" in pod]
+        assert order == ["demo-lock-3", "demo-lock-2", "demo-lock-1"]
+        assert park.nodes.leader == "lock-1"
+        assert [e["type"] for e in park.api.events if e["reason"] == "MembersNotReady"] == []
+
+    run(scenario())
+
+
+def test_labels_and_annotations_changed__running_pods_take_them_over() -> None:
+    async def scenario() -> None:
+        park = await _park()
+        uids = {pod: park.api.get("pods", pod)["metadata"]["uid"] for pod in park.api.names("pods")}
+        park.api.edit("pods", "demo-lock-1", lambda pod: pod["metadata"]["labels"].update(mine="x"))
+        # A member that is away holds up no label.
+        park.lost = {"demo-queue-2"}
+        park.api.remove("pods", "demo-queue-2")
+        park.change_pods(labels={"team": "a", "tier": "1"}, annotations={"note": "b"})
+        for _ in range(6):
+            await park.round()
+        assert park.late() == []
+        park.change_pods(labels={"team": "c"})
+        for _ in range(6):
+            await park.round()
+        assert park.late() == []
+        for name in park.api.names("pods"):
+            meta = park.api.get("pods", name)["metadata"]
+            assert meta["labels"]["team"] == "c"
+            assert "tier" not in meta["labels"]
+            assert "note" not in meta["annotations"]
+            assert meta["uid"] == uids[name] or name == "demo-queue-2"
+        assert park.api.get("pods", "demo-lock-1")["metadata"]["labels"]["mine"] == "x"
+        assert park.api.evictions == []
+        assert park.status["observedGeneration"] == park.resource["metadata"]["generation"]
+
+    run(scenario())
+
+
+def test_pod_made_anew_between_two_changes_of_labels__is_made_from_the_newest_template() -> None:
+    async def scenario() -> None:
+        park = await _park()
+        park.change_pods(labels={"team": "a"})
+        await park.round()  # the template has it, no pod yet
+        park.api.remove("pods", "demo-lock-2")
+        park.change_pods(labels={"team": "b"})
+        for _ in range(6):
+            await park.round()
+        assert park.late() == []
+        assert park.api.evictions == []
+        assert park.api.get("pods", "demo-lock-2")["metadata"]["labels"]["team"] == "b"
+
+    run(scenario())
+
+
+def test_labels_beside_a_real_change__one_restart_brings_both() -> None:
+    async def scenario() -> None:
+        park = await _park()
+        park.change_pods(labels={"team": "a"}, nodeSelector={"disk": "any"})
+        await park.follow()
+        assert len(park.api.evictions) == len(park.api.names("pods"))
+        assert park.most == {"lock": 1, "queue": 1, "cache": 1}
+
+    run(scenario())
+
+
+def test_restart_asked_for_by_annotation__every_pod() -> None:
+    async def scenario() -> None:
+        park = await _park()
+        note = {"dss.io/restartedAt": "now"}
+        park.api.edit(
+            "dssclusters", "demo", lambda obj: obj["metadata"].setdefault("annotations", note)
+        )
+        for _ in range(40):
+            await park.round()
+        assert {pod for pod, _ in park.api.evictions} == set(park.api.names("pods"))
+        assert park.most == {"lock": 1, "queue": 1, "cache": 1}
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("status", [403, 422])
+def test_labels_that_the_api_server_refuses_to_change__come_by_restarts(status: int) -> None:
+    """Rights of an earlier release; a webhook."""
+
+    async def scenario() -> None:
+        park = await _park()
+        park.api.fault_by = lambda call: (
+            status if (call.verb, call.plural) == ("patch", "pods") else None
+        )
+        park.change_pods(labels={"team": "a"})
+        await park.follow()
+        assert len(park.api.evictions) == len(park.api.names("pods"))
+
+    run(scenario())
+
+
+@pytest.mark.slow
+def test_second_change_at_any_moment_of_the_first__never_two_members_away() -> None:
+    async def scenario() -> None:
+        park = await _park()
+        park.change("alone")
+        takes = await park.follow()
+        for at in range(1, takes + 1, 2):
+            park.change(f"first-{at}")
+            for _ in range(at):
+                await park.round()
+            park.change(f"second-{at}")
+            await park.follow()
+            assert park.most == {"lock": 1, "queue": 1, "cache": 1}, at
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("role", ROLES)
+def test_changed_while_a_member_is_away__its_role_waits_and_says_for_whom(role: str) -> None:
+    async def scenario() -> None:
+        park = await _park()
+        park.lost = {f"demo-{role}-2"}
+        park.api.remove("pods", f"demo-{role}-2")
+        await park.round()
+        park.change("one")
+        for _ in range(60):
+            await park.round()
+        others = {f"demo-{role}-{at}" for at in range(1, ROLES[role] + 1) if at != 2}
+        assert set(park.late()) == others  # the other roles have followed
+        assert park.most[role] == 0
+        assert park.condition("Progressing") == ("True", "Waiting")
+        assert f"demo-{role}-2 is not ready" in park.message("Progressing")
+        assert park.condition("Degraded") == ("True", "MembersNotReady")
+        generation = park.resource["metadata"]["generation"]
+        assert park.status["observedGeneration"] == generation - 1
+        park.lost = set()
+        await park.follow()
+        assert park.most[role] == 1
+        assert park.condition("Degraded") == ("False", "AsDeclared")
+
+    run(scenario())
+
+
+def test_member_of_five_gone_for_good__the_others_follow_and_may_be_drained() -> None:
+    async def scenario() -> None:
+        park = Park(lock={"replicas": 5})
+        park.nodes.members["lock"] = 5
+        await park.ready()
+        park.lost = {"demo-lock-5"}
+        park.api.remove("pods", "demo-lock-5")
+        await park.round()
+        park.change("one")
+        for _ in range(10):
+            await park.round()
+        assert len([pod for pod in park.late() if "lock" in pod]) == 4
+        park.clock.now += 600
+        for _ in range(30):
+            await park.round()
+        assert park.late() == []
+        assert park.most["lock"] == 1
+        assert park.api.get("poddisruptionbudgets", "demo-lock")["spec"]["maxUnavailable"] == 2
+        assert park.api.get("poddisruptionbudgets", "demo-queue")["spec"]["maxUnavailable"] == 1
+
+    run(scenario())
+
+
+def test_new_pod_without_a_link__nobody_else_goes_before_it_has_one() -> None:
+    """A peer may know its new address only when the name's old one is forgotten."""
+
+    async def scenario() -> None:
+        park = await _park()
+        park.nodes.unlinked = {"queue-1", "queue-3"}
+        park.change("one")
+        for _ in range(24):
+            await park.round()
+        assert [pod for pod, _ in park.api.evictions if "queue" in pod] == []
+        assert "has no link to queue-" in park.message("Progressing")
+        park.nodes.unlinked = set()
+        await park.follow()
+
+    run(scenario())
+
+
+def test_disruption_budget_says_no__waits_and_says_so() -> None:
+    async def scenario() -> None:
+        park = await _park()
+        park.api.eviction_status = 429
+        park.change("one")
+        for _ in range(5):
+            await park.round()
+        assert park.most == dict.fromkeys(ROLES, 0)
+        assert "disruption budget" in park.message("Progressing")
+        park.api.eviction_status = 201
+        await park.follow()
+
+    run(scenario())
+
+
+def _waiting(reason: str) -> Callable[[Object], None]:
+    def change(pod: Object) -> None:
+        state = {"waiting": {"reason": reason, "message": "no such image"}}
+        pod["status"]["containerStatuses"] = [{"name": "c", "started": False, "state": state}]
+
+    return change
+
+
+def test_change_that_lets_no_pod_start__halts_at_the_first_and_is_cured_by_the_next() -> None:
+    async def scenario() -> None:
+        park = await _park()
+        park.change("bad")
+        await park.round()
+        await park.round()
+        park.lost = {"demo-lock-3"}
+        for _ in range(50):
+            await park.round()
+            pod = park.api.objects.get(("pods", NS, "demo-lock-3"))
+            if pod and "deletionTimestamp" not in pod["metadata"]:
+                _waiting("CreateContainerConfigError")(pod)
+        assert [pod for pod in park.late() if "lock" in pod] == ["demo-lock-1", "demo-lock-2"]
+        assert park.condition("Degraded") == ("True", "MembersNotReady")
+        assert "CreateContainerConfigError: no such image" in park.message("Degraded")
+        park.change("good")
+        await park.round()
+        park.lost = set()
+        await park.follow()
+        assert park.most["lock"] == 1
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("role", ["lock", "queue", "cache"])
+def test_bad_change_of_a_role_of_five__takes_one_of_them_however_long_it_lasts(role: str) -> None:
+    async def scenario() -> None:
+        park = Park(**{role: {"replicas": 5}})
+        park.nodes.members[role] = 5
+        await park.ready()
+        park.change("bad")
+        for _ in range(20):
+            park.lost = {name for name, _ in park.api.evictions if role in name}
+            park.clock.now += 100
+            await park.round()
+        assert len(park.lost) == 1
+        park.process()  # an operator that remembers nothing takes one more for a test
+        for _ in range(20):
+            park.lost = {name for name, _ in park.api.evictions if role in name}
+            park.clock.now += 100
+            await park.round()
+        assert len(park.lost) == (1 if role == "queue" else 2)
+
+    run(scenario())
+
+
+def test_two_of_five_queue_nodes_not_ready__the_change_that_cures_them_reaches_both() -> None:
+    async def scenario() -> None:
+        park = Park(queue={"replicas": 5})
+        park.nodes.members["queue"] = 5
+        await park.ready()
+        sick = {"queue-2", "queue-4"}
+        park.lost = {f"demo-{member}" for member in sick}
+        park.nodes.silent = set(sick)
+        for _ in range(12):
+            await park.round()
+        park.change("cure")
+        for _ in range(6):
+            await park.round()
+        assert {pod for pod, _ in park.api.evictions if "queue" in pod} == park.lost
+        park.lost, park.nodes.silent = set(), set()
+        await park.follow()
+        assert park.most["queue"] == 1
+
+    run(scenario())
+
+
+def test_every_node_unready_by_a_bad_setting__the_corrected_one_reaches_them() -> None:
+    async def scenario() -> None:
+        park = Park()
+        park.lost = {"demo-cache-1", "demo-cache-2"}
+        park.nodes.unready = dict.fromkeys(("cache-1", "cache-2"), "main memory is not reached")
+        for _ in range(20):
+            await park.round()
+        assert park.condition("Ready") == ("False", "Forming")
+        assert "main memory is not reached" in park.message("Ready")
+        assert park.condition("Degraded") == ("True", "PodsFailing")
+        park.change("good")
+        for _ in range(4):
+            await park.round()
+        park.lost = set()
+        await park.follow()
+        assert park.condition("Ready") == ("True", "Serving")
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("partition", [None, 0])
+def test_set_of_the_former_release__taken_over_without_a_restart(partition: int | None) -> None:
+    """Its controller restarted the pods; somebody may have set a partition besides."""
+    strategy: Object = {"type": "RollingUpdate"}
+    if partition is not None:
+        strategy["rollingUpdate"] = {"partition": partition}
+
+    def pods(park: Park) -> dict[str, str]:
+        return {
+            name: park.api.get("pods", name)["metadata"]["uid"] for name in park.api.names("pods")
+        }
+
+    async def scenario() -> None:
+        park = await _park()
+        before = pods(park)
+        sets = (*ROLES, "redis", "prometheus")
+        for role in sets:
+            park.api.edit(
+                "statefulsets", f"demo-{role}",
+                lambda obj: obj["spec"].update(updateStrategy=dict(strategy)),
+            )  # fmt: skip
+        park.process()
+        for _ in range(8):
+            await park.round()
+            assert park.condition("Ready") == ("True", "Serving")
+        assert "LockQuorumLost" not in park.api.reasons()
+        assert "MembersNotReady" not in park.api.reasons()
+        for role in sets:
+            live = park.api.get("statefulsets", f"demo-{role}")
+            assert live["spec"]["updateStrategy"] == {"type": "OnDelete"}
+        assert pods(park) == before
+
+    run(scenario())
+
+
+@pytest.mark.slow
+def test_operator_killed_at_every_call_of_a_rollout__still_one_by_one() -> None:
+    async def scenario() -> None:
+        park = await _park()
+        park.change("0")
+        await park.follow()
+        calls = len(park.api.calls)
+        assert calls > 200
+        for point in itertools.count(1, 29):
+            park.api.forget_calls()
+            park.api.kill_at = point
+            park.change(str(point))
+            try:
+                await park.follow()
+            except Killed:
+                pass
+            else:  # it was over before
+                assert point > calls // 2
+                break
+            park.api.kill_at = 0
+            park.process()
+            await park.follow()
+            assert park.most == {"lock": 1, "queue": 1, "cache": 1}, point
+
+    run(scenario())
+
+
+def test_paused_in_the_middle__nobody_else_goes_until_it_is_resumed() -> None:
+    async def scenario() -> None:
+        park = await _park()
+        park.change("one")
+        await park.round()
+        await park.round()
+        park.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(paused=True))
+        gone = len(park.api.evictions)
+        for _ in range(10):
+            await park.round()
+        assert len(park.api.evictions) == gone
+        park.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(paused=False))
+        await park.follow()
+
+    run(scenario())

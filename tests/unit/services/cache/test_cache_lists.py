@@ -1,0 +1,181 @@
+"""Cache nodes whose CACHE_PEERS differ: only those with one and the same list serve."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+
+from cache_cluster import Cluster, Node
+from msgspec.structs import replace
+from waiting import until
+
+from dss.core.mesi.messages import PUT
+
+
+class Growing(Cluster):
+    """Three nodes, of which the first two do not list the third until `listed` has them."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(3, f"sqlite://{folder}/memory.db")
+        self.full = dict(self.configs)
+        for name in ("cache-1", "cache-2"):
+            old = self.configs[name]
+            self.configs[name] = replace(old, cache_peers=old.cache_peers[:2])
+
+
+def problem(node: Node) -> str:
+    return node.service.readiness() or ""
+
+
+async def answered(node: Node, key: str) -> bytes:
+    answer = await node.service.read(key)
+    while answer.status == 503:
+        await asyncio.sleep(0.05)
+        answer = await node.service.read(key)
+    return answer.value
+
+
+def test_third_node__serves_when_the_last_one_lists_it_and_nobody_reads_an_old_value(
+    tmp_path: Path,
+) -> None:
+    async def main() -> None:
+        made = Growing(tmp_path)
+        one, two = [await made.start(name) for name in ("cache-1", "cache-2")]
+        await made.ready()
+        keys = [made.key_at(home) for home in made.full]
+        for key in keys:
+            assert (await one.service.write(key, PUT, b"old")).status == 201
+            assert (await two.service.read(key)).value == b"old"
+        three = await made.start("cache-3")
+        await until(lambda: "CACHE_PEERS has" in problem(three))
+        for key in keys:
+            assert (await three.service.write(key, PUT, b"new")).status == 503
+            assert (await two.service.read(key)).value == b"old"
+        for name in ("cache-1", "cache-2"):
+            await made.stop(name)
+            made.configs[name] = made.full[name]
+            await made.start(name)
+            if name == "cache-1":
+                await until(lambda: "on cache-2" in problem(made.nodes["cache-1"]))
+                # The last one with the old list takes the keys of the others over.
+                assert [await answered(two, key) for key in keys] == [b"old"] * len(keys)
+        await made.ready()
+        for key in keys:
+            assert (await three.service.write(key, PUT, b"new")).status == 200
+            for node in made.nodes.values():
+                assert (await node.service.read(key)).value == b"new"
+        for name in list(made.nodes):
+            await made.stop(name)
+
+    asyncio.run(main())
+
+
+def test_node_that_began_unseen__waits_when_it_meets_an_older_one_with_another_list(
+    tmp_path: Path,
+) -> None:
+    async def main() -> None:
+        made = Growing(tmp_path)
+        one = await made.start("cache-1")
+        three = made.nodes["cache-3"] = Node(made.configs["cache-3"], 2)
+        await three.service.start()
+        await until(lambda: not problem(one) and not problem(three))
+        await three.links.start()
+        await until(lambda: "on cache-1" in problem(three))
+        assert (await three.service.read("key")).status == 503
+        await until(lambda: not problem(one))
+        assert (await one.service.read(made.key_at("cache-1"))).status == 404
+        two = await made.start("cache-2")
+        for node in (one, two):
+            node.service.use_nodes(list(made.full))
+        await made.ready()
+        for name in list(made.nodes):
+            await made.stop(name)
+
+    asyncio.run(main())
+
+
+def test_other_list_while_all_run__nobody_reads_an_old_value_and_no_write_is_lost(
+    tmp_path: Path,
+) -> None:
+    async def main() -> None:
+        made = Growing(tmp_path)
+        for name in ("cache-1", "cache-2"):
+            await made.start(name)
+        await made.ready()
+        keys = [made.key_at(home) for home in made.full]
+        newest = dict.fromkeys(keys, 0)
+        gaps = [0.0]
+        over = False
+
+        async def work(key: str) -> None:
+            """Write at one node after the other; all reads have that value, or a newer one."""
+            number = 0
+            last = time.monotonic()
+            while not over:
+                for node in list(made.nodes.values()):
+                    number += 1
+                    wrote = await node.service.write(key, PUT, str(number).encode())
+                    if wrote.status < 300:
+                        newest[key] = number
+                    for reader in list(made.nodes.values()):
+                        least = newest[key]
+                        read = await reader.service.read(key)
+                        if read.status == 200:
+                            assert int(read.value) >= least, (key, read.value, least)
+                            gaps.append(time.monotonic() - last)
+                            last = time.monotonic()
+                    await asyncio.sleep(0.001)
+
+        async def writes(count: int) -> None:
+            """Wait for `count` more writes of each key, or for a task to fail."""
+            goals = {key: number + count for key, number in newest.items()}
+            await until(
+                lambda: (
+                    all(newest[key] >= goal for key, goal in goals.items())
+                    or any(task.done() for task in working)
+                )
+            )
+
+        working = [asyncio.create_task(work(key)) for key in keys]
+        await writes(20)
+        await made.start("cache-3")
+        for pause_s, nodes in ((0.0, 3), (0.3, 2), (0.7, 3)):
+            names = [f"cache-{n}" for n in range(1, nodes + 1)]
+            for node in made.nodes.values():
+                node.service.use_nodes(names)
+                await asyncio.sleep(pause_s)
+            if nodes == 2:
+                await until(lambda: "stop it" in problem(made.nodes["cache-3"]))
+                await made.stop("cache-3")
+            await made.ready()
+            if nodes == 2:
+                await made.start("cache-3")
+                await asyncio.sleep(0.5)  # the load continues while the lists differ
+            else:
+                await writes(50)
+        over = True
+        await asyncio.gather(*working)
+        assert all(number > 100 for number in newest.values()), newest
+        print(f"longest time without a read that was answered: {max(gaps):.2f} s")
+        for name in list(made.nodes):
+            await made.stop(name)
+
+    asyncio.run(main())
+
+
+def test_list_names_a_node_that_is_late__all_keys_are_served_until_it_comes(tmp_path) -> None:
+    async def main() -> None:
+        made = Growing(tmp_path)
+        for name in ("cache-1", "cache-2"):
+            await made.start(name)
+        await made.ready()
+        for node in made.nodes.values():
+            node.service.use_nodes(list(made.full))
+        await asyncio.sleep(1)
+        for number in range(30):
+            assert (await node.service.write(f"key/{number}", PUT, b"1")).status < 300
+        for name in list(made.nodes):
+            await made.stop(name)
+
+    asyncio.run(main())

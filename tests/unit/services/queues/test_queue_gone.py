@@ -1,0 +1,246 @@
+"""Receives whose askers have gone: they take nothing, and what they took was no try."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import aiohttp
+import pytest
+from queue_servers import LONG_MS, Setting, run_with_queue_servers
+from waiting import until
+
+from dss.core.queueing.commands import Message, QueueSettings
+from dss.services.queues import polls as queue_polls
+from dss.services.queues import receiver as queue_receiver
+from dss.services.queues.receiver import RECEIVE
+from dss.services.queues.taken import Taken
+
+ONE_TRY = QueueSettings(visibility_ms=LONG_MS, max_deliveries=1)
+
+
+async def next_one(setting: Setting) -> tuple[bytes, int, int]:
+    """What the next consumer gets: body, delivery, try."""
+    [taken] = await setting.services[2].receive("q", 1, 5_000, None)
+    one = taken.delivered
+    return one.body, one.deliveries, one.tries
+
+
+def lead_all(setting: Setting, node: str) -> None:
+    for group in setting.world.queue_groups():
+        setting.world.lead(group, node)
+
+
+@pytest.mark.parametrize("leader", ["queue-1", "queue-2"])
+def test_http_client_hangs_up_while_it_waits__the_next_message_is_not_taken(
+    leader: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
+
+    async def scenario(setting: Setting) -> None:
+        await setting.services[0].put("q", ONE_TRY)
+        lead_all(setting, leader)
+        polls = setting.services[0].polls
+        for _ in range(3):
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0.05):
+                    await setting.post("q/receive", {"wait_ms": LONG_MS})
+        assert polls.waiting == 3
+        await asyncio.sleep(0.02)  # the node reads that they have closed
+        await setting.services[1].send("q", [Message(b"1")])
+        assert await next_one(setting) == (b"1", 1, 1)
+        await until(lambda: polls.waiting == 0)
+
+    run_with_queue_servers(scenario)
+
+
+def test_http_client_that_hung_up__its_poll_ends_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 0.02)
+
+    async def scenario(setting: Setting) -> None:
+        await setting.services[0].put("q", ONE_TRY)
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.05):
+                await setting.post("q/receive", {"wait_ms": LONG_MS})
+        await until(lambda: setting.services[0].polls.waiting == 0, 2.0)
+
+    run_with_queue_servers(scenario)
+
+
+def test_asker_gone_when_the_messages_come__they_go_back() -> None:
+    async def scenario(setting: Setting) -> None:
+        await setting.services[0].put("q", ONE_TRY)
+        await setting.services[0].send("q", [Message(b"1")])
+        assert await setting.services[0].receive("q", 1, 0, None, lambda: True) == []
+        assert await next_one(setting) == (b"1", 2, 1)
+
+    run_with_queue_servers(scenario)
+
+
+@pytest.mark.parametrize("other", [False, True])
+def test_cancelled_on_the_stream__the_node_takes_nothing_more(other: bool) -> None:
+    async def scenario(setting: Setting) -> None:
+        await setting.services[0].put("q", ONE_TRY)
+        stream = await setting.stream()
+        receive = ("receive", {"queue": "q", "wait_ms": LONG_MS})
+        ids = await stream.send(*[receive] * (2 if other else 1))
+        # In the same breath: the node may not have begun with them.
+        [cancelled] = await stream.ask(("cancel", {"request": ids[0]}))
+        assert cancelled == (200, {})
+        assert await stream.take(ids[:1]) == [(200, {"messages": []})]
+        assert await stream.one("cancel", request=ids[0]) == (200, {}), "nothing left to do"
+        await until(lambda: setting.services[0].polls.waiting == len(ids) - 1)
+        await setting.services[1].send("q", [Message(b"1")])
+        if other:
+            [(_, body)] = await stream.take(ids[1:])
+            assert [one["deliveries"] for one in body["messages"]] == [1]
+        else:
+            assert await next_one(setting) == (b"1", 1, 1)
+
+    run_with_queue_servers(scenario)
+
+
+def test_cancelled_in_the_message_that_asks__answered_with_nothing() -> None:
+    async def scenario(setting: Setting) -> None:
+        await setting.services[0].put("q", ONE_TRY)
+        await setting.services[0].send("q", [Message(b"1")])
+        stream = await setting.stream()
+        receive = ("receive", {"queue": "q", "wait_ms": LONG_MS})
+        answers = await stream.ask(receive, ("cancel", {"request": 1}))
+        assert answers == [(200, {"messages": []}), (200, {})]
+        answers = await stream.ask(receive, receive, ("cancel", {"request": 3}))
+        assert [len(body.get("messages", ())) for _, body in answers] == [0, 1, 0]
+
+    run_with_queue_servers(scenario)
+
+
+def test_release__over_http_and_the_stream() -> None:
+    async def scenario(setting: Setting) -> None:
+        await setting.services[0].put("q", ONE_TRY)
+        await setting.services[0].send("q", [Message(b"1")])
+        stream = await setting.stream(2)
+        for number in range(1, 5):
+            _, body = await setting.post("q/receive", {"wait_ms": 5_000})
+            [message] = body["messages"]
+            assert (message["deliveries"], message["tries"]) == (number, 1)
+            receipt = message["receipt"]
+            if number % 2:
+                assert await setting.post("q/release", {"receipt": receipt}) == (200, {})
+            else:
+                done = await stream.one("release", queue="q", receipts=[receipt, receipt])
+                assert [one["ok"] for one in done[1]["results"]] == [True, False]
+        stats = (await setting.services[0].stats(["q"]))["q"]
+        assert (stats["released"], stats["nacked"], stats["dead"]) == (4, 0, 0)
+
+    run_with_queue_servers(scenario)
+
+
+def test_release_below_its_level__back_at_once_and_counted_as_the_old_rules_do() -> None:
+    async def scenario(setting: Setting) -> None:
+        await setting.services[0].put("q", QueueSettings(visibility_ms=LONG_MS))
+        await setting.services[0].send("q", [Message(b"1")])
+        _, body = await setting.post("q/receive", {})
+        receipt = body["messages"][0]["receipt"]
+        assert await setting.post("q/release", {"receipt": receipt}) == (200, {})
+        assert await next_one(setting) == (b"1", 2, 2)
+
+    run_with_queue_servers(scenario, level=2)
+
+
+@pytest.mark.parametrize("late", [False, True])
+def test_answer_for_another_node_that_cannot_come__the_messages_go_back(
+    late: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(setting: Setting) -> None:
+        world = setting.world
+        await setting.services[0].put("q", ONE_TRY)
+        lead_all(setting, "queue-2")
+        await setting.services[1].send("q", [Message(b"1")])
+        asked = world.nodes["queue-2"].transport.calls
+        original = asked[RECEIVE]
+        replies: list[int] = []
+
+        def on_receive(peer: Any, body: bytes, reply: Any) -> None:
+            original(peer, body, lambda status, answer: replies.append(len(answer)))
+            if not late:
+                world.link("queue-1", False)
+
+        monkeypatch.setitem(asked, RECEIVE, on_receive)
+        if late:
+            monkeypatch.setattr(queue_receiver, "REPLY_S", -1.0)
+        poll = asyncio.ensure_future(setting.services[0].receive("q", 1, LONG_MS, None))
+        await until(lambda: bool(replies))
+        poll.cancel()
+        assert replies == [1], "an empty list"
+        monkeypatch.undo()
+        asked[RECEIVE] = original
+        assert await next_one(setting) == (b"1", 2, 1)
+
+    run_with_queue_servers(scenario)
+
+
+def test_no_leader_for_a_moment__given_back_when_there_is_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(queue_receiver, "GIVE_BACK_PAUSES_S", (0.0, 0.05, 0.05, 0.05))
+
+    async def scenario(setting: Setting) -> None:
+        service = setting.services[0]
+        await service.put("q", ONE_TRY)
+        await service.send("q", [Message(b"1")])
+        taken: list[Taken] = await service.receive("q", 1, 0, None)
+        groups = {number: group.leader for number, group in setting.world.groups.items()}
+        lead_all(setting, None)  # type: ignore[arg-type]
+        service.give_back("q", taken)
+        await asyncio.sleep(0.02)
+        for number in setting.world.queue_groups():
+            setting.world.lead(number, groups[number])
+        assert await next_one(setting) == (b"1", 2, 1)
+
+    run_with_queue_servers(scenario)
+
+
+def test_receive_that_is_carried_out_after_an_outage__what_it_took_goes_back() -> None:
+    """Its node has answered 504 by then: nobody knew whether it ever would be."""
+
+    async def scenario(setting: Setting) -> None:
+        service, world = setting.services[0], setting.world
+        await service.put("q", ONE_TRY)
+        lead_all(setting, "queue-1")
+        await service.send("q", [Message(b"1")])
+        consensus = world.nodes["queue-1"].consensus
+        left: list[tuple[int, Any]] = []
+
+        async def indeterminate(group: int, command: Any) -> tuple[int, Any]:
+            left.append((group, command))
+            return 504, {"code": "indeterminate", "message": "no leader"}
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(consensus, "call", indeterminate)
+            assert await service.receive("q", 1, 0, None) == []
+        [(group, command)] = left
+        world.lead(group, "queue-2")
+        world.apply(group, [command])
+        assert await next_one(setting) == (b"1", 2, 1)
+
+    run_with_queue_servers(scenario)
+
+
+def test_connection_that_only_half_closed__is_a_hang_up_too() -> None:
+    """As `curl --max-time` leaves it: the request was read, and then comes the end."""
+
+    async def scenario(setting: Setting) -> None:
+        await setting.services[0].put("q", ONE_TRY)
+        url = aiohttp.client.URL(setting.urls[0])
+        _, writer = await asyncio.open_connection(url.host, url.port)
+        writer.write(
+            b"POST /v1/queues/q/receive HTTP/1.1\r\nHost: x\r\nContent-Length: 17\r\n\r\n"
+            b'{"wait_ms":20000}'
+        )
+        await until(lambda: setting.services[0].polls.waiting == 1)
+        writer.close()
+        await asyncio.sleep(0.02)
+        await setting.services[1].send("q", [Message(b"1")])
+        assert await next_one(setting) == (b"1", 1, 1)
+
+    run_with_queue_servers(scenario)

@@ -1,0 +1,808 @@
+"""Queue services of several nodes over fakes: routing, receiving across nodes, hints, failures."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import msgspec
+import pytest
+from queue_world import World
+from waiting import run, until
+
+from dss.base.errors import DssError, NotFound, Unavailable
+from dss.base.ids import META_GROUP, partition_group
+from dss.core.queueing.commands import Message, Planned, QueueSettings
+from dss.core.queueing.receipts import receipt
+from dss.services.metadata import view
+from dss.services.metadata.calls import REGISTER
+from dss.services.queues import partitions as queue_partitions
+from dss.services.queues import polls as queue_polls
+from dss.services.queues import receiver as queue_receiver
+from dss.services.queues.base import Outcome
+from dss.services.queues.coming import COUNTS_S, Coming
+from dss.services.queues.receiver import RECEIVE
+from dss.services.queues.sender import DRAINED_MESSAGES
+from dss.services.queues.service import QueueService
+from dss.services.queues.taken import Taken
+from dss.services.queues.turns import OWN_EVERY
+from dss.transport.ports import Peer
+from dss.transport.reach import REACH
+
+Scenario = Callable[[World, list[QueueService]], Awaitable[None]]
+
+
+def run_with_services(scenario: Scenario, **settings: Any) -> None:
+    """The scenario over one lock node and three queue nodes that are ready."""
+
+    async def whole() -> None:
+        world = World(**settings)
+        services = await world.start()
+        try:
+            await scenario(world, services)
+        finally:
+            await world.stop()
+
+    run(whole())
+
+
+def body(*values: int, key: str | None = None) -> list[Message]:
+    return [Message(str(value).encode(), key=key) for value in values]
+
+
+def bodies(taken: list[Taken]) -> list[int]:
+    return [int(one.delivered.body) for one in taken]
+
+
+def receipts(taken: list[Taken]) -> list[str]:
+    return [receipt(t.partition, t.delivered.sequence, t.delivered.deliveries) for t in taken]
+
+
+def ok(outcomes: list[Outcome]) -> bool:
+    return all(outcome.status < 400 for outcome in outcomes)
+
+
+def lead_all(world: World, node: str | None) -> None:
+    for group in world.queue_groups():
+        world.lead(group, node)
+
+
+def held(world: World, node: str) -> tuple[list[str], asyncio.Event]:
+    """Its proposals from now on, by name; none is carried out before the event is set."""
+    consensus = world.nodes[node].consensus
+    call, proposed, released = consensus.call, [], asyncio.Event()
+
+    def hold(group: int, command: Any) -> Awaitable[tuple[int, Any]]:
+        proposed.append(type(command).__name__)
+
+        async def later() -> tuple[int, Any]:
+            await released.wait()
+            return await call(group, command)
+
+        return asyncio.ensure_future(later())
+
+    consensus.call = hold  # type: ignore[method-assign]
+    return proposed, released
+
+
+def test_message_for_who_waits__is_leased_in_the_same_write_as_it_is_sent() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        one = services[0]
+        lead_all(world, "queue-1")
+        await one.put("jobs", QueueSettings())
+        waiting = asyncio.create_task(one.receive("jobs", 1, 30_000, None))
+        await until(lambda: one.polls.waiting == 1)
+        proposed, released = held(world, "queue-1")
+        sending = asyncio.create_task(one.send("jobs", body(1)))
+        await until(lambda: proposed == ["Send", "Receive"])
+        assert not sending.done()
+        released.set()
+        assert ok(await sending)
+        assert bodies(await waiting) == [1]
+
+    run_with_services(scenario)
+
+
+def test_message_that_was_expected_and_is_refused__who_waits_gets_the_next_one() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        one = services[0]
+        lead_all(world, "queue-1")
+        await one.put("jobs", QueueSettings())
+        waiting = asyncio.create_task(one.receive("jobs", 1, 30_000, None))
+        await until(lambda: one.polls.waiting == 1)
+        call = world.nodes["queue-1"].consensus.call
+
+        async def full(group: int, command: Any) -> tuple[int, Any]:
+            world.nodes["queue-1"].consensus.call = call  # type: ignore[method-assign]
+            await asyncio.sleep(0)
+            return 429, {"code": "overloaded", "message": "full"}
+
+        world.nodes["queue-1"].consensus.call = full  # type: ignore[assignment]
+        assert not ok(await one.send("jobs", body(1)))
+        assert not waiting.done()
+        assert ok(await one.send("jobs", body(2)))
+        assert bodies(await waiting) == [2]
+
+    run_with_services(scenario)
+
+
+def test_sends_under_way__count_until_they_are_answered_or_held_up() -> None:
+    async def scenario() -> None:
+        coming, now_s = Coming(), 100.0
+        sends = [coming.expect(count, now_s) for count in (1, 2, 4)]
+        for send in sends[:2]:
+            send.answer = asyncio.get_running_loop().create_future()
+        assert coming.total(now_s) == 7
+        assert sends[0].answer is not None
+        sends[0].answer.set_result((200, None))
+        assert coming.total(now_s) == 6
+        assert coming.total(now_s + COUNTS_S) == 0
+
+    asyncio.run(scenario())
+
+
+def test_put_on_one_node__send_and_receive_on_the_others() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        one, two, three = services
+        _, created = await one.put("jobs", QueueSettings())
+        assert created
+        assert (await one.put("jobs", QueueSettings()))[1] is False
+        assert ok(await two.send("jobs", body(1, 2, 3)))
+        taken = await three.receive("jobs", 10, 0, None)
+        assert bodies(taken) == [1, 2, 3]
+        assert ok(await one.ack("jobs", receipts(taken)))
+        assert [o.status for o in await two.ack("jobs", receipts(taken))] == [409] * 3
+        stats = (await two.stats(["jobs"]))["jobs"]
+        assert (stats["sent"], stats["acked"], stats["ready"], stats["leased"]) == (3, 3, 0, 0)
+
+    run_with_services(scenario)
+
+
+@pytest.mark.parametrize("level", [2, 3])
+def test_change__what_is_not_named_stays(level: int) -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        one, two, _ = services
+        wanted = QueueSettings(visibility_ms=5, max_length=6)
+        entry, created = await one.change("jobs", wanted, ("max_length",))
+        assert (created, entry.settings) == (True, QueueSettings(max_length=6))
+        entry, created = await two.change("jobs", wanted, ("visibility_ms",))
+        assert (created, entry.settings) == (False, wanted)
+        before = {number: group.index for number, group in world.groups.items()}
+        assert await one.change("jobs", QueueSettings(), ()) == (entry, False)
+        changed = [n for n, group in world.groups.items() if group.index != before[n]]
+        assert changed == [META_GROUP], "the partitions have nothing to do"
+
+    run_with_services(scenario, level=level)
+
+
+def test_changed_side_by_side__nobody_loses_a_setting() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await asyncio.gather(
+            services[0].change("jobs", QueueSettings(visibility_ms=5), ("visibility_ms",)),
+            services[1].change("jobs", QueueSettings(max_deliveries=6), ("max_deliveries",)),
+            services[2].change("jobs", QueueSettings(max_length=7), ("max_length",)),
+        )
+        assert [queue.settings for queue in await services[0].list_queues()] == [
+            QueueSettings(5, 6, 7)
+        ]
+
+    run_with_services(scenario)
+
+
+def test_unknown_queue__404_that_tells_how_to_make_it() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        for attempt in (
+            services[0].send("nope", body(1)),
+            services[1].receive("nope", 1, 0, None),
+            services[2].ack("nope", ["1-1-1"]),
+            services[2].delete("nope"),
+        ):
+            with pytest.raises(DssError, match="does not exist") as caught:
+                await attempt
+            assert (caught.value.status, caught.value.code) == (404, "unknown_queue")
+
+    run_with_services(scenario)
+
+
+def test_batch_without_keys__one_command_in_one_led_partition() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        before = {number: group.index for number, group in world.groups.items()}
+        outcomes = await services[0].send("jobs", body(*range(10)))
+        changed = [n for n, group in world.groups.items() if group.index != before[n]]
+        assert len(changed) == 1
+        assert world.groups[changed[0]].leader == "queue-1"
+        assert world.groups[changed[0]].index == before[changed[0]] + 1
+        assert [outcome.body[1] for outcome in outcomes] == list(range(1, 11))
+        partitions = [outcomes[0].body[0]]
+        for _ in range(2 * DRAINED_MESSAGES // 100):
+            partitions.append((await services[0].send("jobs", body(*range(100))))[0].body[0])
+        assert sorted(dict.fromkeys(partitions)) == services[0].partitions.led
+        assert len(services[0].partitions.led) > 1
+
+    run_with_services(scenario)
+
+
+def test_consumers_keep_up__messages_without_keys_stay_in_one_partition() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        service, partitions = services[0], set()
+        await service.put("jobs", QueueSettings())
+        for _ in range(2 * DRAINED_MESSAGES // 100):
+            sent = await service.send("jobs", body(*range(100)))
+            assert len(await service.receive("jobs", 100, 0, None)) == 100
+            await service.ack("jobs", ["{}-{}-1".format(*one.body) for one in sent])
+            partitions.add(sent[0].body[0])
+        assert len(partitions) == 1
+
+    run_with_services(scenario)
+
+
+def test_keyed_messages__same_partition_from_every_node_and_in_order() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        for number in range(30):
+            service = services[number % 3]
+            outcomes = await service.send(
+                "jobs", body(number, key="a") + body(1_000 + number, key="b") + body(2_000)
+            )
+            assert outcomes[0].body[0] == service.partitions.of("jobs", "a")
+            assert outcomes[1].body[0] == service.partitions.of("jobs", "b")
+        taken: list[Taken] = []
+        while some := await services[len(taken) % 3].receive("jobs", 7, 0, None):
+            assert len(some) <= 7
+            taken += some
+        assert len(taken) == 90
+        assert [v for v in bodies(taken) if v < 1_000] == list(range(30))
+        assert [v for v in bodies(taken) if 1_000 <= v < 2_000] == list(range(1_000, 1_030))
+
+    run_with_services(scenario)
+
+
+@pytest.mark.parametrize("leader", ["queue-1", "queue-2"])
+def test_long_poll__woken_by_a_hint_of_the_leading_node(
+    leader: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
+
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        lead_all(world, leader)
+        poll = asyncio.ensure_future(services[0].receive("jobs", 5, 600_000, None))
+        await until(lambda: services[0].polls.waiting == 1)
+        await asyncio.sleep(0.02)
+        asked = world.nodes["queue-1"].transport.called.count((leader, RECEIVE))
+        await asyncio.sleep(0.1)
+        assert world.nodes["queue-1"].transport.called.count((leader, RECEIVE)) == asked
+        assert not poll.done()
+        await services[2].send("jobs", body(7))
+        assert bodies(await asyncio.wait_for(poll, 60)) == [7]
+        assert services[0].polls.waiting == 0
+
+    run_with_services(scenario)
+
+
+def lead_by_two_others(world: World) -> None:
+    """queue-1 leads nothing; the others every second partition."""
+    for number, group in enumerate(world.queue_groups()):
+        world.lead(group, ("queue-2", "queue-3")[number % 2])
+
+
+def key_led_by(world: World, service: QueueService, node: str) -> str:
+    keys = (str(number) for number in range(1_000))
+    return next(
+        key for key in keys if service.partitions.leader(service.partitions.of("jobs", key)) == node
+    )
+
+
+def test_two_other_nodes_have_messages__they_take_turns() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        lead_by_two_others(world)
+        for first, node in ((0, "queue-2"), (100, "queue-3")):
+            key = key_led_by(world, services[0], node)
+            await services[0].send("jobs", body(*range(first, first + 10), key=key))
+        got = [bodies(await services[0].receive("jobs", 1, 0, None))[0] for _ in range(10)]
+        assert sorted(got) == [0, 1, 2, 3, 4, 100, 101, 102, 103, 104]
+
+    run_with_services(scenario)
+
+
+def test_one_other_node_had_nothing__asked_last_until_it_hints() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        lead_by_two_others(world)
+        key = key_led_by(world, services[0], "queue-3")
+        await services[0].send("jobs", body(*range(10), key=key))
+        called = world.nodes["queue-1"].transport.called
+        for _ in range(10):
+            assert len(await services[0].receive("jobs", 1, 1_000, None)) == 1
+        assert called.count(("queue-3", RECEIVE)) == 10
+        assert called.count(("queue-2", RECEIVE)) <= 1
+        poll = asyncio.ensure_future(services[0].receive("jobs", 1, 600_000, None))
+        await until(lambda: services[0].polls.waiting == 1)
+        await asyncio.sleep(0.02)
+        key = key_led_by(world, services[0], "queue-2")
+        asked = called.count(("queue-3", RECEIVE))
+        await services[0].send("jobs", body(77, 78, key=key))
+        assert bodies(await asyncio.wait_for(poll, 60)) == [77]
+        assert called.count(("queue-3", RECEIVE)) == asked, "the one that hinted is asked first"
+        assert bodies(await services[0].receive("jobs", 1, 0, None)) == [78]
+
+    run_with_services(scenario)
+
+
+def test_polls_one_after_another__others_are_not_asked_again_before_they_hint(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
+    monkeypatch.setattr(queue_receiver, "HINTS_S", 60.0)
+
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        lead_all(world, "queue-1")
+        world.lead(world.queue_groups()[0], "queue-2")
+        called = world.nodes["queue-1"].transport.called
+        assert await services[0].receive("jobs", 1, 50, None) == []
+        asked = called.count(("queue-2", RECEIVE))
+        for number in range(5):
+            poll = asyncio.ensure_future(services[0].receive("jobs", 1, 600_000, None))
+            await until(lambda: services[0].polls.waiting == 1)
+            await services[0].send("jobs", body(number))
+            assert bodies(await asyncio.wait_for(poll, 60)) == [number]
+        assert called.count(("queue-2", RECEIVE)) == asked == 1
+        poll = asyncio.ensure_future(services[0].receive("jobs", 1, 600_000, None))
+        await until(lambda: services[0].polls.waiting == 1)
+        await services[1].send("jobs", body(77))
+        assert bodies(await asyncio.wait_for(poll, 60)) == [77]
+
+    run_with_services(scenario)
+
+
+def test_long_poll__ends_empty_after_its_time() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        began = world.loop.time()
+        assert await services[1].receive("jobs", 5, 150, None) == []
+        assert 0.1 < world.loop.time() - began < 1
+
+    run_with_services(scenario)
+
+
+def test_long_poll__woken_when_a_lease_ends_on_another_node(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
+
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings(visibility_ms=200))
+        lead_all(world, "queue-3")
+        await services[0].send("jobs", body(1))
+        assert bodies(await services[0].receive("jobs", 1, 0, None)) == [1]
+        [again] = await services[1].receive("jobs", 1, 5_000, None)
+        assert again.delivered.deliveries == 2
+
+    run_with_services(scenario)
+
+
+def test_many_polls_and_messages__each_message_to_one_and_nobody_sleeps_on(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
+
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        got: list[int] = []
+
+        async def consume(number: int) -> None:
+            while len(got) < 300:
+                taken = await services[number % 3].receive("jobs", 3, 300, None)
+                assert len(taken) <= 3
+                got.extend(bodies(taken))
+
+        consumers = [asyncio.ensure_future(consume(number)) for number in range(9)]
+        for number in range(150):
+            service = services[number % 3]
+            assert ok(await service.send("jobs", body(2 * number)))
+            assert ok(await service.send("jobs", body(2 * number + 1, key=str(number))))
+        await asyncio.wait_for(asyncio.gather(*consumers), 60)
+        assert sorted(got) == list(range(300))
+
+    run_with_services(scenario)
+
+
+def test_woken_poll_gives_up__the_next_one_gets_the_message(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
+
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        lead_all(world, "queue-1")
+        polls = []
+        for number in range(2):
+            polls.append(asyncio.ensure_future(services[0].receive("jobs", 1, 600_000, None)))
+            await until(lambda number=number: services[0].polls.waiting == number + 1)
+        await asyncio.sleep(0.05)
+        original = services[0].polls.ready
+
+        def ready(queue: str, count: int) -> None:
+            original(queue, count)
+            polls[0].cancel()
+
+        monkeypatch.setattr(services[0].polls, "ready", ready)
+        await services[0].send("jobs", body(1))
+        assert bodies(await asyncio.wait_for(polls[1], 60)) == [1]
+        assert polls[0].cancelled()
+
+    run_with_services(scenario)
+
+
+def test_wrong_leaders__handed_over_to_the_preferred_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(queue_partitions, "REPAIR_EVERY_S", 0.02)
+    # Some may have been handed over before the test takes them back.
+    monkeypatch.setattr(queue_partitions, "TRANSFER_AGAIN_S", 0.1)
+
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        lead_all(world, "queue-1")
+        await until(
+            lambda: all(row["leader"] == row["preferred_leader"] for row in services[0].placement())
+        )
+
+    run_with_services(scenario)
+
+
+@pytest.mark.parametrize("answer", [None, ["queue-1"]], ids=["silent", "cut from queue-3"])
+def test_preferred_leader_does_not_reach_all__offered_nothing_before_it_does(
+    monkeypatch: pytest.MonkeyPatch, answer: list[str] | None
+) -> None:
+    monkeypatch.setattr(queue_partitions, "REPAIR_EVERY_S", 0.02)
+    monkeypatch.setattr(queue_partitions, "TRANSFER_AGAIN_S", 0.1)
+
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        def led(preferred: str) -> dict[str | None, None]:
+            """Who leads what `preferred` should."""
+            placed = services[0].placement()
+            return {row["leader"]: None for row in placed if row["preferred_leader"] == preferred}
+
+        def told(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+            if answer is not None:
+                reply(200, msgspec.msgpack.encode(answer))
+
+        answering = world.nodes["queue-2"].transport.calls
+        answering[REACH] = told
+        await asyncio.sleep(0.05)
+        lead_all(world, "queue-1")
+        await until(lambda: led("queue-3") == {"queue-3": None})
+        assert led("queue-2") == {"queue-1": None}
+        del answering[REACH]
+        await until(lambda: led("queue-2") == {"queue-2": None})
+
+    run_with_services(scenario)
+
+
+def test_leader_moves_while_a_poll_waits__the_message_still_arrives() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        lead_all(world, "queue-2")
+        poll = asyncio.ensure_future(services[0].receive("jobs", 5, 600_000, None))
+        await until(lambda: services[0].polls.waiting == 1)
+        lead_all(world, None)
+        await asyncio.sleep(0.02)
+        lead_all(world, "queue-3")
+        await services[1].send("jobs", body(1))
+        assert bodies(await asyncio.wait_for(poll, 60)) == [1]
+
+    run_with_services(scenario)
+
+
+def test_no_leaders__send_and_receive_answer_503_at_once() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        lead_all(world, None)
+        [outcome] = await services[0].send("jobs", body(1))
+        assert (outcome.status, outcome.body["code"]) == (503, "no_quorum")
+        with pytest.raises(DssError) as caught:
+            await services[0].receive("jobs", 1, 0, None)
+        assert caught.value.status == 503
+        assert services[0].readiness() is not None
+
+    run_with_services(scenario)
+
+
+def test_one_partition_without_leader__keyless_messages_go_elsewhere() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        lead_all(world, "queue-2")
+        groups = world.queue_groups()
+        for group in groups[1:]:
+            world.lead(group, None)
+        assert ok(await services[0].send("jobs", body(1)))
+        assert bodies(await services[2].receive("jobs", 1, 0, None)) == [1]
+
+    run_with_services(scenario)
+
+
+def test_partition_missed_the_put__set_up_by_the_first_send() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        lead_all(world, None)
+        await services[0].put("jobs", QueueSettings())
+        for group in world.queue_groups():
+            world.groups[group].leader = "queue-1"  # nobody is told: no repair on its own
+        outcomes = await services[1].send("jobs", body(1, key="k"))
+        assert ok(outcomes)
+
+    run_with_services(scenario)
+
+
+def test_partition_missed_the_put__repaired_by_its_next_leader() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        lead_all(world, None)
+        await services[0].put("jobs", QueueSettings())
+        lead_all(world, "queue-3")
+        machines = world.nodes["queue-1"].queues.partitions.machines
+        await until(lambda: all(machine.configured("jobs") for machine in machines.values()))
+        await services[1].delete("jobs")
+        await until(lambda: not any(machine.queues() for machine in machines.values()))
+
+    run_with_services(scenario)
+
+
+def test_deleted_and_remade__old_messages_gone_everywhere() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        await services[0].send("jobs", body(*range(10)))
+        await services[1].delete("jobs")
+        await services[2].put("jobs", QueueSettings())
+        assert ok(await services[1].send("jobs", body(99)))
+        assert bodies(await services[0].receive("jobs", 100, 0, None)) == [99]
+
+    run_with_services(scenario)
+
+
+def test_copy_of_the_metadata_lags__an_existing_queue_is_never_called_unknown(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """After a start a node's copy may come seconds later than the group's answer to a question."""
+    monkeypatch.setattr(view, "CATCH_UP_S", 0.05)
+
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("old", QueueSettings())
+        await services[1].get("old")
+        view = services[1]._view
+        with monkeypatch.context() as held:
+            held.setattr(view, "_adopt", lambda state: None)
+            await services[0].put("new", QueueSettings())
+            await services[0].delete("old")
+            await services[0].put("old", QueueSettings())
+            with pytest.raises(Unavailable, match="copy of the metadata is behind") as refused:
+                await services[1].send("new", body(1))
+            assert refused.value.retry_after_ms
+            [outcome] = await services[1].send("old", body(1))
+            assert (outcome.status, outcome.body["code"]) == (503, "unavailable")
+        assert ok(await services[1].send("new", body(2)))
+        assert ok(await services[1].send("old", body(3)))
+        assert bodies(await services[0].receive("old", 100, 0, None)) == [3]
+        with pytest.raises(NotFound):
+            await services[1].send("never", body(4))
+
+    run_with_services(scenario)
+
+
+def test_max_length__429_queue_full() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings(max_length=3))
+        assert ok(await services[1].send("jobs", body(1, 2, 3)))
+        with pytest.raises(DssError, match="max_length is 3") as caught:
+            await services[2].send("jobs", body(4))
+        assert (caught.value.status, caught.value.code) == (429, "queue_full")
+
+    run_with_services(scenario)
+
+
+def test_batch_without_room__its_size_and_the_next_step_are_named() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings(max_length=3))
+        with pytest.raises(DssError, match=r"batch of 4 .* smaller batches, or raise") as caught:
+            await services[0].send("jobs", body(1, 2, 3, 4))
+        assert (caught.value.status, caught.value.code) == (429, "queue_full")
+        assert "purge" not in caught.value.message
+        assert ok(await services[0].send("jobs", body(1, 2)))
+        with pytest.raises(DssError, match=r"purge jobs.* batch of 2 .* smaller batches"):
+            await services[0].send("jobs", body(3, 4))
+
+    run_with_services(scenario)
+
+
+def test_repeat_to_a_full_queue__is_a_duplicate() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings(max_length=1))
+        message = Planned(Message(b"1"), dedup_id="order-7")
+        [first] = await services[0].send("jobs", [message])
+        [again] = await services[1].send("jobs", [message])
+        assert (again.status, again.duplicate, again.body) == (200, True, first.body)
+        with pytest.raises(DssError, match="max_length is 1"):
+            await services[1].send("jobs", [message, *body(2)])
+
+    run_with_services(scenario)
+
+
+def test_copy_of_the_registry_empty_yet__priorities_still_count() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        await services[0].send("jobs", [Planned(Message(b"1"), priority=5)])
+        partitions, view = services[0].partitions, services[0]._view
+        queues, view.queues = view.queues, {}
+        partitions._view_changed()
+        assert list(partitions.prioritized) == ["jobs"]
+        view.queues = queues
+        await services[0].delete("jobs")
+        partitions._view_changed()
+        assert not partitions.prioritized
+
+    run_with_services(scenario)
+
+
+def test_fewer_replicas_than_nodes__every_node_still_serves_everything() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        assert all(0 < len(s.partitions.machines) < 8 for s in services)
+        await services[0].put("jobs", QueueSettings())
+        for number in range(24):
+            assert ok(await services[number % 3].send("jobs", body(number, key=str(number))))
+        got: list[int] = []
+        while taken := await services[len(got) % 3].receive("jobs", 4, 50, None):
+            got += bodies(taken)
+            assert ok(await services[(len(got) + 1) % 3].ack("jobs", receipts(taken)))
+        assert sorted(got) == list(range(24))
+        assert (await services[1].stats(["jobs"]))["jobs"]["acked"] == 24
+
+    run_with_services(scenario, replication_factor=1)
+
+
+def test_queue_nodes_before_lock_nodes__everything_comes_up() -> None:
+    async def whole() -> None:
+        world = World(locks=2, queues=2)
+        for name in ("queue-1", "queue-2"):
+            await world.node(name).start()
+        await asyncio.sleep(0.05)
+        reason = world.nodes["queue-1"].readiness()
+        assert reason is not None
+        assert "lock" in reason
+        for name in ("lock-1", "lock-2"):
+            await world.node(name).start()
+        await until(lambda: all(node.readiness() is None for node in world.nodes.values()))
+        table = world.nodes["queue-1"].view.table
+        assert len(table) == 8
+        assert table == world.nodes["queue-2"].view.table
+        await world.nodes["queue-1"].queues.put("jobs", QueueSettings())
+        world.link("lock-1", up=False)
+        assert ok(await world.nodes["queue-2"].queues.send("jobs", body(1)))
+        await world.stop()
+
+    asyncio.run(whole())
+
+
+def test_lock_node_that_no_list_names__is_asked_once_it_is_known() -> None:
+    async def whole() -> None:
+        world = World(queues=1, partitions=1, replication_factor=1)
+        [service] = await world.start(queues=1)
+        seen = world.nodes["queue-1"].view
+        world.list_nodes(2, 1)
+        await world.node("lock-2").start()
+        await until(lambda: [n.id for n in seen.nodes().raft_peers] == ["lock-1", "lock-2"])
+        assert seen.nodes().me == world.configs["queue-1"].me
+        world.link("lock-1", up=False)
+        world.lead(META_GROUP, "lock-2")
+        await service.put("jobs", QueueSettings())
+        await until(lambda: "jobs" in seen.queues)
+        await world.stop()
+
+    asyncio.run(whole())
+
+
+def test_start_with_data__the_loop_turns_between_partitions_and_it_is_not_ready_before_the_last(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        before = services[0].partitions
+        consensus = world.nodes["queue-1"].consensus
+        recovered = {int(partition_group(partition)): None for partition in before.machines}
+        monkeypatch.setattr(consensus, "has_recovered", lambda: recovered)
+        monkeypatch.setattr(consensus, "open_group", lambda group, machine: True)
+        again = queue_partitions.Partitions(
+            consensus, services[0]._transport, services[0]._view, world.configs["queue-1"],
+            lambda queue, partition: None, lambda queue, partition, messages: None,
+        )  # fmt: skip
+        starting = asyncio.create_task(again.start())
+        seen = {}
+        while not starting.done():
+            seen[len(again.machines)] = again.readiness()
+            await asyncio.sleep(0)
+        again.stop()
+        assert len(seen) >= len(recovered) == 8
+        assert all("reading in its partitions" in str(why) for n, why in seen.items() if n < 8)
+        assert again.readiness() is None
+
+    run_with_services(scenario)
+
+
+def test_node_with_another_disk__not_ready_and_founds_nothing() -> None:
+    async def whole() -> None:
+        world = World(queues=3)
+        await world.start(queues=3)
+        await world.nodes["queue-3"].stop()
+        for group in world.groups.values():
+            group.machines.pop("queue-3", None)
+        reborn = world.node("queue-3", incarnation="new-disk")
+        await reborn.start()
+        await until(lambda: reborn.transport.called.count(("lock-1", REGISTER)) > 0)
+        await until(lambda: "disk was lost" in (reborn.queues.readiness() or ""))
+        assert "disk was lost" in (reborn.view.readiness() or "")
+        assert reborn.queues.partitions.machines == {}
+        machine = world.groups[0].machines["lock-1"]
+        assert machine.members["queue-3"].lost_disks == ("new-disk",)
+        await world.stop()
+
+    asyncio.run(whole())
+
+
+def test_priorities_in_partitions_of_all_nodes__the_most_urgent_first() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        sent = [(number, service) for number in range(9) for service in services]
+        for priority, service in sorted(sent, key=lambda one: one[0] * 5 % 9):
+            await service.send("jobs", [Planned(Message(b"%d" % priority), priority=priority)])
+        taken = []
+        for number in range(len(sent)):
+            taken += bodies(await services[number % 2].receive("jobs", 1, 0, None))
+        assert taken == sorted((priority for priority, _ in sent), reverse=True)
+
+    run_with_services(scenario)
+
+
+def test_never_empty_here__messages_of_other_nodes_get_their_turn() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        await services[1].send("jobs", body(7))
+        for _ in range(5_000):
+            await services[0].send("jobs", body(1))
+            if 7 in bodies(await services[0].receive("jobs", 1, 0, None)):
+                return
+        raise AssertionError("the other node's message was never received")
+
+    run_with_services(scenario)
+
+
+@pytest.mark.parametrize(
+    ("there", "wanted", "first"), [(10, 20, range(10, 20)), (5, 20, range(3)), (10, 4, range(3))]
+)
+def test_three_here__another_node_comes_first_if_it_gives_far_more(
+    monkeypatch: pytest.MonkeyPatch, there: int, wanted: int, first: range
+) -> None:
+    monkeypatch.setattr("dss.services.queues.turns.random", lambda: 1.0)
+
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        await services[0].send("jobs", body(*range(3)))
+        await services[1].send("jobs", body(*range(10, 10 + there)))
+        assert bodies(await services[0].receive("jobs", wanted, 0, None)) == list(first)
+
+    run_with_services(scenario)
+
+
+def test_backlog_at_another_node__the_one_message_here_gets_its_turn(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # Turn off the random choice of another node, which can hit the receive that is due here.
+    monkeypatch.setattr("dss.services.queues.turns.random", lambda: 1.0)
+
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        await services[0].send("jobs", body(7))
+        await services[1].send("jobs", body(*[1] * 1_000))
+        got = [await services[0].receive("jobs", 10, 0, None) for _ in range(OWN_EVERY)]
+        assert [7] in map(bodies, got)
+
+    run_with_services(scenario)

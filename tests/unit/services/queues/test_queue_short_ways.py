@@ -1,0 +1,139 @@
+"""What makes batches cheap gives what the long way gives."""
+
+import asyncio
+import random
+
+import pytest
+from queue_servers import run_with_queue_servers
+from waiting import until
+
+from dss.api.queue_stream import PATH
+from dss.client import NewMessage, connect
+from dss.client.stream import Stream
+from dss.core.queueing.receipts import deliveries_of, parse_receipt
+from dss.services.queues import rides
+
+
+def test_receipts_in_one_pass__as_one_by_one_or_not_at_all():
+    chance, taken = random.Random(1), 0
+    odd = ["", "4", "33", "03", "-", ";3", ",", "],[", " ", "1.0", "1e3", "\u0663", str(2**63)]
+
+    def text():
+        parts = ["3", str(chance.randrange(99)), "1", "2"][: chance.choice([1, 2, 4] + [3] * 20)]
+        return "-".join(chance.choice(odd) if chance.random() < 0.1 else one for one in parts)
+
+    for _ in range(20_000):
+        texts = [text() for _ in range(chance.randrange(4))]
+        if (found := deliveries_of(texts)) is not None:
+            assert [(found[0], *one) for one in found[1]] == [parse_receipt(one) for one in texts]
+            taken += 1
+    assert 2_000 < taken < 18_000
+
+
+@pytest.mark.parametrize(
+    "bodies",
+    [
+        [b"", b"\xff"],
+        [None, {"a": [1.5]}, "text"],
+        [b"1", 1, bytearray(b"2")],
+        [NewMessage(n, key=str(n), headers={"h": "1"}) for n in range(8)],
+    ],
+)
+def test_brief_answers__say_what_http_says(bodies):
+    async def scenario(setting):
+        async with connect(setting.urls) as client:
+            queue = client.queue("q")
+            await queue.create()
+            first, second = await asyncio.gather(queue.send_many(bodies), queue.send_many(bodies))
+            peeked = {one.id: one for one in await queue.peek(100)}
+            assert sorted(peeked) == sorted(one.id for one in first + second)
+            for result in first + second:
+                there = peeked[result.id]
+                body = there.body if there.body_bytes is None else there.body_bytes
+                assert body == getattr(result.item, "body", result.item)
+            for delivery, ending in enumerate(("nack", "ack"), 1):
+                messages = []
+                while len(messages) < len(peeked):
+                    messages += await queue.receive(100, wait=30)
+                for one in messages:
+                    for name in ("body", "body_bytes", "headers", "key"):
+                        assert getattr(one, name) == getattr(peeked[one.id], name)
+                    assert one.deliveries == one.tries == delivery <= one.token
+                receipts = {"receipts": [one.receipt for one in messages]}
+                _, answer = await setting.post(f"q/{ending}", receipts)
+                assert answer == {"results": [{"ok": True}] * len(messages)}
+
+    run_with_queue_servers(scenario)
+
+
+def test_brief_is_asked_for__a_failure_is_told_item_by_item():
+    async def scenario(setting):
+        stream = Stream(setting.urls, path=PATH, brief=True)
+        await stream.request("queue.put", {"queue": "q"})
+        _, sent = await stream.request("send", {"queue": "q", "bodies_bytes": [b"a", b"b"]})
+        assert (sent["done"], sent["first"]) == (2, 1)
+        assert list((await stream.request("receive", {"queue": "q", "max": 2}))[1]) == ["packed"]
+        both = [f"{sent['partition']}-{sequence}-1" for sequence in (1, 2)]
+        assert (await stream.request("ack", {"queue": "q", "receipts": both[:1]}))[1] == {"done": 1}
+        _, answer = await stream.request("ack", {"queue": "q", "receipts": both})
+        assert [one["ok"] for one in answer["results"]] == [False, True]
+        await stream.close()
+
+    run_with_queue_servers(scenario)
+
+
+@pytest.mark.parametrize(
+    ("args", "field"),
+    [
+        ({"bodies_json": [b"1", b"{"]}, "bodies_json[1]"),
+        ({"bodies_json": [b"1"], "key": "k"}, "bodies_json"),
+        ({"bodies_json": [b"1"], "bodies_bytes": [b"1"]}, "bodies_bytes"),
+        ({"bodies_bytes": [b"1"] * 1_001}, "bodies_bytes"),
+    ],
+)
+def test_wrong_bodies__named_and_nothing_is_sent(args, field):
+    async def scenario(setting):
+        stream = await setting.stream()
+        await stream.one("queue.put", queue="q")
+        status, answer = await stream.one("send", queue="q", **args)
+        assert (status, answer["field"]) == (422, field)
+        assert (await stream.one("queue.stats", queue="q"))[1]["sent"] == 0
+
+    run_with_queue_servers(scenario)
+
+
+async def ack_and_go_on(setting, **settings):
+    """(stream, the ack's id): as a consumer does it."""
+    stream = await setting.stream()
+    await stream.one("queue.put", queue="q", settings=settings)
+    await stream.one("send", queue="q", body_json=b"1")
+    [message] = (await stream.one("receive", queue="q"))[1]["messages"]
+    ack, _ = await stream.send(
+        ("ack", {"queue": "q", "receipt": message["receipt"]}),
+        ("receive", {"queue": "q", "wait_ms": 30_000}),
+    )
+    return stream, ack
+
+
+def test_ack_of_a_consumer_that_goes_on__leaves_with_the_next_write(monkeypatch):
+    monkeypatch.setattr(rides, "WAIT_S", 3_600)
+
+    async def scenario(setting):
+        stream, ack = await ack_and_go_on(setting)
+        await until(lambda: setting.services[0].polls.waiting)
+        assert (await stream.one("queue.stats", queue="q"))[1]["acked"] == 0
+        await stream.one("send", queue="q", body_json=b"2")
+        assert await stream.take([ack]) == [(200, {})]
+
+    run_with_queue_servers(scenario)
+
+
+@pytest.mark.parametrize(("ordered", "wait_s"), [(False, rides.WAIT_S), (True, 3_600)])
+def test_no_next_write__the_ack_goes_alone_and_at_once_if_ordered(monkeypatch, ordered, wait_s):
+    monkeypatch.setattr(rides, "WAIT_S", wait_s)
+
+    async def scenario(setting):
+        stream, ack = await ack_and_go_on(setting, ordered=ordered)
+        assert await stream.take([ack]) == [(200, {})]
+
+    run_with_queue_servers(scenario)
