@@ -55,7 +55,7 @@ test-slow: $(VENV)/.installed-dev
 
 # The suites run one after another, because the fault tests measure time. A failure stops none.
 test-all:
-	$(MAKE) -j1 --keep-going test test-slow sim faults fuzz
+	$(MAKE) -j1 --keep-going test test-slow sim faults fuzz ARGS=
 
 # FUZZ_CASES (20000) and FUZZ_SEED (1) may be set in the environment.
 fuzz: $(VENV)/.installed-dev

@@ -8,6 +8,8 @@ import pytest
 from controlled_clock import controlled_clock, external_server
 from waiting import run
 
+from dss.client.clock import clock_s, now_s
+
 
 @pytest.fixture(autouse=True)
 def _clock():
@@ -44,6 +46,14 @@ def test_loop_alone__pending_work_finishes_before_a_sleep_ends():
         await asyncio.sleep(0.01)
         assert task.done()
         assert time.monotonic() - started == pytest.approx(0.01, abs=0.001)
+
+    run(scenario())
+
+
+def test_sdk_clocks__follow_the_controlled_clock():
+    async def scenario():
+        await asyncio.sleep(0.2)
+        assert now_s() == pytest.approx(clock_s(), abs=0.001)
 
     run(scenario())
 

@@ -198,7 +198,7 @@ class Cluster:
             ]
             return max(found)[1] if found else None
 
-        return wait_until("a leader of the lock group", look)
+        return wait_until("a leader of the lock group", look, 30)
 
     def all_ready(self) -> bool:
         return all(

@@ -27,6 +27,8 @@ from typing import Any, Final
 
 import pytest
 
+from dss.client.clock import now_s
+
 TICK_S: Final = 0.01
 """The interval at which a thread records that the process is being scheduled."""
 GAP_MAX_NS: Final = 30_000_000
@@ -144,6 +146,11 @@ def _counting_run_in_executor(clock: Clock) -> Callable[..., asyncio.Future[Any]
     return counted
 
 
+def _rebind_now_s(clock_gettime: Callable[[int], float]) -> None:
+    """Change the SDK's `now_s` in place: it is a partial that several modules have imported."""
+    now_s.__setstate__((clock_gettime, now_s.args, None, None))
+
+
 @contextmanager
 def controlled_clock() -> Iterator[None]:
     """Install the clock for all code that calls `time`, and so for asyncio's event loops."""
@@ -165,8 +172,10 @@ def controlled_clock() -> Iterator[None]:
             patch.setattr(
                 asyncio.BaseEventLoop, "run_in_executor", _counting_run_in_executor(clock)
             )
+            _rebind_now_s(clock.clock_gettime)
             yield
     finally:
+        _rebind_now_s(time.clock_gettime)
         ended.set()
         ticker.join()
         # A module that was imported during the test may have kept one of the clock's functions.

@@ -28,7 +28,7 @@ def event_stream(url: str, query: str = "") -> Any:
                 raise
             return None
 
-    return wait_until("an event stream opens", opened)
+    return wait_until("an event stream opens", opened, 30)
 
 
 def events(url: str, prefix: str, since: int, count: int) -> list[dict[str, Any]]:

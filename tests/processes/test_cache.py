@@ -87,6 +87,6 @@ def test_home_that_does_not_answer__its_keys_are_served_elsewhere(cluster: Clust
     finally:
         os.kill(stopped, signal.SIGCONT)
     answered = wait_until(
-        "an answer", lambda: request("GET", f"{one}/v1/cache/{key}").status == 404
+        "an answer", lambda: request("GET", f"{one}/v1/cache/{key}").status == 404, 30
     )
     assert answered

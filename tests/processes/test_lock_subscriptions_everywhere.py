@@ -98,7 +98,7 @@ def test_subscription_over_a_killed_leader__goes_on_elsewhere_and_misses_and_rep
 
     def kill() -> None:
         cluster.kill(leader)
-        wait_until("another one leads", lambda: cluster.lock_leader() != leader)
+        wait_until("another one leads", lambda: cluster.lock_leader() != leader, 30)
 
     async def scenario() -> None:
         await follower.at(one, lambda: len(follower.told) >= 20)

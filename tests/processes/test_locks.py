@@ -73,7 +73,7 @@ def test_shared_holders__keep_a_writer_waiting_until_both_have_gone(cluster: Clu
     )
     waiting.start()
     wait_until(
-        "the writer waits", lambda: request("GET", f"{url}/v1/locks/rw").body["waiting"] == 1
+        "the writer waits", lambda: request("GET", f"{url}/v1/locks/rw").body["waiting"] == 1, 30
     )
     for reader, token in zip(readers, tokens, strict=True):
         assert not granted
@@ -134,7 +134,7 @@ def test_lock_run__stops_its_command_when_the_lock_is_taken_away(cluster: Cluste
     holder = threading.Thread(target=run)
     holder.start()
     held = wait_until(
-        "held", lambda: request("GET", f"{url}/v1/locks/lost").body["holders"] or None
+        "held", lambda: request("GET", f"{url}/v1/locks/lost").body["holders"] or None, 30
     )
     handle = held[0]["session"]
     assert len(handle) == 8
@@ -156,7 +156,7 @@ def held_locks(url: str, prefix: str) -> dict[str, int]:
             reply = request("GET", path)
             return reply.body if reply.status == 200 else None
 
-        found = wait_until("the list of locks", page)
+        found = wait_until("the list of locks", page, 30)
         held |= {item["name"]: item["token"] for item in found["items"]}
         cursor = found["next"]
         if not cursor:
@@ -212,15 +212,16 @@ class Load:
 
 def test_leader_killed_under_load__nothing_acknowledged_is_lost(cluster: Cluster) -> None:
     with Load(cluster.urls("lock")) as load:
-        wait_until("the load runs", lambda: len(load.acknowledged) > 200)
+        wait_until("the load runs", lambda: len(load.acknowledged) > 200, 30)
         leader = cluster.lock_leader()
         killed_at = time.monotonic()
         killed = cluster.kill(leader)
         wait_until(
             "locks are granted again",
             lambda: sum(at > killed_at + 0.5 for at, _, _ in list(load.acknowledged)) > 200,
+            30,
         )
-        wait_until("the killed node runs again", lambda: cluster.pid(leader) not in (0, killed))
+        wait_until("the killed node runs again", lambda: cluster.pid(leader) not in (0, killed), 30)
         time.sleep(1)
     gap = load.gap_s(killed_at)
     print(
@@ -252,8 +253,8 @@ def test_two_of_three_gone__refused_with_no_quorum_not_a_hang(cluster: Cluster) 
             reply = request("POST", f"{cluster.url(survivor)}/v1/locks/minority/acquire", body)
             return reply if reply.status in (503, 504) else None
 
-        reply = wait_until("a refusal", refused)
-        wait_until("no_quorum", lambda: (r := refused()) and r.status == 503)
+        reply = wait_until("a refusal", refused, 30)
+        wait_until("no_quorum", lambda: (r := refused()) and r.status == 503, 30)
         assert reply.body["code"] in ("no_quorum", "indeterminate")
     finally:
         for pid in stopped:

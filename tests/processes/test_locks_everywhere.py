@@ -43,20 +43,24 @@ def test_wait_over_a_killed_leader__goes_on_and_a_repeat_with_its_key_gets_the_s
     assert held.status == 200, held
     ask = {"session": waiter, "wait_ms": 25_000}
     first = Asking("POST", f"{path}/acquire", ask, "over-a-killed-leader")
-    wait_until("the wait is in the log", lambda: request("GET", path).body.get("waiting") == 1)
+    wait_until("the wait is in the log", lambda: request("GET", path).body.get("waiting") == 1, 30)
     cluster.kill(leader)
-    wait_until("another one leads", lambda: cluster.lock_leader() != leader)
+    wait_until("another one leads", lambda: cluster.lock_leader() != leader, 30)
 
     def waiting_again() -> Asking | None:
         again = Asking("POST", f"{path}/acquire", ask, "over-a-killed-leader")
         again.join(0.5)
         return None if again.reply is not None and again.reply.status in (503, 504) else again
 
-    second = wait_until("the repeat is taken", waiting_again)
-    seen = wait_until("a look", lambda: request("GET", path).body if second.is_alive() else None)
+    second = wait_until("the repeat is taken", waiting_again, 30)
+    seen = wait_until(
+        "a look", lambda: request("GET", path).body if second.is_alive() else None, 30
+    )
     assert seen["waiting"] == 1, "the repeat joined its own wait"
     give = {"session": holder, "token": held.body["token"]}
-    wait_until("released", lambda: request("POST", f"{path}/release", give).status in (200, 409))
+    wait_until(
+        "released", lambda: request("POST", f"{path}/release", give).status in (200, 409), 30
+    )
     granted = second.done()
     assert granted.status == 200, granted
     assert granted.body["token"] > held.body["token"]
@@ -82,9 +86,11 @@ def test_waits_at_every_node_over_a_killed_leader__those_of_the_others_notice_no
     for number, name in enumerate((*others, leader, *others)):
         ask = {"session": session(url), "wait_ms": 25_000}
         waits.append((name, Asking("POST", f"{cluster.url(name)}{path}/acquire", ask)))
-        wait_until("it waits", lambda n=number: request("GET", url + path).body["waiting"] == n + 1)
+        wait_until(
+            "it waits", lambda n=number: request("GET", url + path).body["waiting"] == n + 1, 30
+        )
     cluster.kill(leader)
-    wait_until("another one leads", lambda: cluster.lock_leader() != leader)
+    wait_until("another one leads", lambda: cluster.lock_leader() != leader, 30)
     time.sleep(1.5)  # longer than anybody waits for an answer that got lost
     for name, wait in waits:
         assert wait.is_alive() == (name != leader), (name, wait.reply)
@@ -134,7 +140,9 @@ def test_deadlock_over_two_nodes__the_later_waiter_is_told_at_once(cluster: Clus
     assert request("POST", f"{first}/v1/locks:acquire", several).status == 200
     assert request("POST", f"{second}/v1/locks/dl-c/acquire", {"session": two}).status == 200
     waits = Asking("POST", f"{first}/v1/locks/dl-c/acquire", {"session": one, "wait_ms": 20_000})
-    wait_until("one waits", lambda: request("GET", f"{second}/v1/locks/dl-c").body["waiting"] == 1)
+    wait_until(
+        "one waits", lambda: request("GET", f"{second}/v1/locks/dl-c").body["waiting"] == 1, 30
+    )
     late = request("POST", f"{second}/v1/locks/dl-b/acquire", {"session": two, "wait_ms": 20_000})
     assert (late.status, late.body["code"]) == (409, "deadlock"), late
     assert [step["name"] for step in late.body["cycle"]] == ["dl-b", "dl-c"]

@@ -72,7 +72,7 @@ def test_lost_disk__is_replaced_and_counts_again(trio: Cluster) -> None:
         60,
     )
     assert members(trio, "add", victim, expect=1)["code"] == "other_incarnation"
-    view = wait_until("the leaders see its new incarnation", lambda: _lost(trio, victim))
+    view = wait_until("the leaders see its new incarnation", lambda: _lost(trio, victim), 30)
     assert [m["up"] for g in view["groups"] for m in g["members"] if m["lost_disk"]] == [False] * 2
     after = listed(members(trio, "replace", victim))
     for old, new in zip(before, after, strict=True):
@@ -105,7 +105,7 @@ def test_leader_is_removed_and_added_again__it_hands_over_first(trio: Cluster) -
     assert reply.status == 200, reply.body
     assert all(leader not in group for group in listed(reply.body))
     assert all(len(group) == 2 for group in listed(reply.body))
-    ready = wait_until("it answers", lambda: request("GET", f"{trio.url(leader)}/readyz"))
+    ready = wait_until("it answers", lambda: request("GET", f"{trio.url(leader)}/readyz"), 30)
     assert ready.status == 503
     assert "no member of group" in json.dumps(ready.body)
     other = trio.lock_leader()

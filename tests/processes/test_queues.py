@@ -82,7 +82,7 @@ def test_partitions__every_one_on_three_distinct_nodes(cluster: Cluster) -> None
                     led[group["group_id"]] = name
         return carried if set(led) == set(carried) else None
 
-    carried = wait_until("every partition has a leader", placed)
+    carried = wait_until("every partition has a leader", placed, 30)
     assert set(carried) == set(range(16, 48))
     assert set(carried.values()) == {3}
 
@@ -111,7 +111,7 @@ def test_queue_node_killed_under_load__no_acknowledged_message_lost(cluster: Clu
     for producer in producers:
         producer.start()
     try:
-        wait_until("the load runs", lambda: len(acknowledged) > 100)
+        wait_until("the load runs", lambda: len(acknowledged) > 100, 30)
         killed_at = time.monotonic()
         cluster.kill("queue-2")
         wait_until(

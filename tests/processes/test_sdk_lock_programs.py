@@ -91,7 +91,7 @@ def shop(cluster: Cluster) -> Iterator[str]:
     server = uvicorn.Server(uvicorn.Config(app, port=0, log_level="critical"))
     thread = threading.Thread(target=server.run)
     thread.start()
-    wait_until("the service listens", lambda: server.started)
+    wait_until("the service listens", lambda: server.started, 30)
     yield f"http://127.0.0.1:{server.servers[0].sockets[0].getsockname()[1]}"
     server.should_exit = True
     thread.join()

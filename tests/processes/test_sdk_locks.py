@@ -84,7 +84,9 @@ def test_lock_run__stops_its_command_when_the_lock_is_broken(cluster: Cluster) -
 
     holder = threading.Thread(target=run)
     holder.start()
-    wait_until("held", lambda: request("GET", f"{url}/v1/locks/cli-broken").body["holders"] or None)
+    wait_until(
+        "held", lambda: request("GET", f"{url}/v1/locks/cli-broken").body["holders"] or None, 30
+    )
     broken = dss_command("lock", "break", "cli-broken", "--reason", "stuck", "--endpoints", url)
     assert broken.returncode == 0, broken.stderr
     holder.join(20)
@@ -117,7 +119,7 @@ def test_leader_killed__the_sdk_loses_no_lock_and_grants_none_twice(cluster: Clu
             async with asyncio.TaskGroup() as tasks:
                 for client in (one, one, two, two):
                     tasks.create_task(work(client))
-                await asyncio.to_thread(wait_until, "the load runs", lambda: len(tokens) > 20)
+                await asyncio.to_thread(wait_until, "the load runs", lambda: len(tokens) > 20, 30)
                 leader = await asyncio.to_thread(cluster.lock_leader)
                 await asyncio.to_thread(cluster.kill, leader)
                 before = len(tokens)

@@ -123,8 +123,8 @@ def test_leader_is_terminated_under_load__no_request_fails(
         pid = trio.pid(leader)
         before = [client.done for client in clients]
         os.kill(pid, signal.SIGTERM)
-        wait_until("another one leads", lambda: trio.lock_leader() != leader)
-        wait_until("it has ended", lambda: trio.pid(leader) != pid)
+        wait_until("another one leads", lambda: trio.lock_leader() != leader, 30)
+        wait_until("it has ended", lambda: trio.pid(leader) != pid, 30)
         wait_until(
             "every client goes on",
             lambda: all(client.done > old + 5 for client, old in zip(clients, before, strict=True)),
@@ -195,16 +195,18 @@ def test_node_is_terminated_while_clients_wait_at_all_nodes__all_are_granted_in_
         waiter.start()
         waiters.append(waiter)
         wait_until(
-            "it stands in line", lambda n=number: request("GET", url).body["waiting"] == n + 1
+            "it stands in line", lambda n=number: request("GET", url).body["waiting"] == n + 1, 30
         )
     pid = trio.pid(victim)
     os.kill(pid, signal.SIGTERM)
     wait_until("it runs again", lambda: trio.pid(victim) not in (0, pid), 60)
-    wait_until("all stand in line", lambda: request("GET", url).body.get("waiting") == len(waiters))
+    wait_until(
+        "all stand in line", lambda: request("GET", url).body.get("waiting") == len(waiters), 30
+    )
     places = [each["session"] for each in request("GET", url).body["waiters"]]
     assert places == [waiter.session[:8] for waiter in waiters], "as they came"
     give = {"session": holder, "token": held.body["token"]}
-    wait_until("released", lambda: request("POST", f"{url}/release", give).status == 200)
+    wait_until("released", lambda: request("POST", f"{url}/release", give).status == 200, 30)
     for waiter in waiters:
         waiter.join(40)
         assert waiter.token, waiter.failures

@@ -96,7 +96,7 @@ def test_bad_peer_list__one_line_and_78(value: str, tmp_path: Path) -> None:
 
 def test_node_killed__is_started_again_and_said_so(cluster: Cluster) -> None:
     before = cluster.kill("cache-2")
-    wait_until("cache-2 runs again", lambda: cluster.pid("cache-2") not in (0, before))
+    wait_until("cache-2 runs again", lambda: cluster.pid("cache-2") not in (0, before), 30)
     wait_until("all nodes are ready again", cluster.all_ready, 60)
     expected = "cache-2 was ended by SIGKILL; starting it again in 0.5 s"
     wait_until("dss up says so", lambda: any(expected in line for line in cluster.lines), 5)

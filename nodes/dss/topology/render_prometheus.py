@@ -402,7 +402,7 @@ def _dump(document: dict[str, Any]) -> str:
 
 @lru_cache(maxsize=64)
 def _json_to_yaml(document: str) -> str:
-    """Cached, because PyYAML is slow and most clusters of an operator share the same rules."""
+    """Convert with a cache: PyYAML is slow, and most clusters of an operator share their rules."""
     text: str = yaml.safe_dump(
         json.loads(document), sort_keys=False, width=4096, allow_unicode=True
     )

@@ -3,7 +3,7 @@
 Each point has a DSSCluster of its own, in a namespace of its own. An operator process beside the
 cluster, with the rights of the real one, makes it and ends at call N: before it (odd points) or
 after it (even). Then the installed operator takes all of them over, and each must come out as the
-one that nobody disturbed. CI runs a recorded sample, `make e2e-kube-full` every point.
+one that nobody disturbed. `make e2e-kube` runs a recorded sample, `make e2e-kube-full` every point.
 """
 
 from __future__ import annotations

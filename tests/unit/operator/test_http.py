@@ -115,7 +115,7 @@ def test_client_over_http__verbs_bodies_and_errors(
             assert api.names("secrets") == []
             await kube.close()
 
-    run(scenario())
+    run(scenario(), 120)
 
 
 @asynccontextmanager
@@ -174,7 +174,7 @@ def test_operator_under_kopf__reconciles_by_events_and_leaves_no_finalizer(
         api.collect_late()  # a look may have been under way
         assert api.names("statefulsets") == []
 
-    run(scenario())
+    run(scenario(), 120)
 
 
 def test_crd_installed_after_the_operator__waits_for_it(
@@ -196,7 +196,7 @@ def test_crd_installed_after_the_operator__waits_for_it(
             assert next(answers, None) is None
             await runtime.close()
 
-    run(scenario())
+    run(scenario(), 120)
 
 
 def test_operator_started_after_the_resource__reconciles_it(
@@ -208,7 +208,7 @@ def test_operator_started_after_the_resource__reconciles_it(
             async with _operator(monkeypatch):
                 await until(lambda: len(api.names("statefulsets")) == 5)
 
-    run(scenario())
+    run(scenario(), 120)
 
 
 @asynccontextmanager
@@ -245,7 +245,7 @@ def test_node_answers_in_pieces__read_to_its_end(monkeypatch: pytest.MonkeyPatch
             body = await nodes.get("127.0.0.1", "/v1/raft/status", "secret")
             assert body["groups"][-1] == 2
 
-    run(scenario())
+    run(scenario(), 120)
 
 
 @pytest.mark.parametrize(
@@ -268,7 +268,7 @@ def test_node_says_no_or_nonsense__the_reason_is_told(
             with pytest.raises(NodeError, match=expected):
                 await nodes.post("127.0.0.1", "/v1/raft/backoff", "", {})
 
-    run(scenario())
+    run(scenario(), 120)
 
 
 def test_node_does_not_answer__said_so(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -279,7 +279,7 @@ def test_node_does_not_answer__said_so(monkeypatch: pytest.MonkeyPatch) -> None:
             await nodes.get("127.0.0.1", "/v1/raft/status", "")
         await nodes.close()
 
-    run(scenario())
+    run(scenario(), 120)
 
 
 @pytest.mark.parametrize(

@@ -4,5 +4,5 @@ import os
 
 
 def seeds(usual):
-    """CACHE_SEEDS, or the default of the test."""
+    """Return CACHE_SEEDS, or `usual` where it is not set."""
     return int(os.environ.get("CACHE_SEEDS", usual))
