@@ -1,4 +1,4 @@
-"""Lock commands, encoded and submitted as the stream does it."""
+"""Lock commands as the items of a stream message, and their encoder."""
 
 import msgspec
 from machine_world import sid

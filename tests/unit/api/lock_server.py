@@ -10,7 +10,7 @@ from aiohttp import WSMsgType
 from declared import declared
 from lock_fakes import FakeConsensus, FakeTransport
 from machine_world import sid
-from waiting import until
+from waiting import run, until
 
 from dss.api.app import build_app, serve
 from dss.api.locks import routes
@@ -19,7 +19,6 @@ from dss.observe.metrics import Registry
 from dss.services.locks.service import LockService
 from dss.topology.nodes import NodeConfig, NodeSpec
 
-pack = msgspec.msgpack.encode
 unpack = msgspec.msgpack.decode
 
 
@@ -55,14 +54,14 @@ async def server(guard=None):
 
 
 def scenario(test):
-    """Run a coroutine test(consensus, http, app) with a server, and end within 10 s."""
+    """Turn the coroutine `test(consensus, http, app)` into a test that runs with a server."""
 
-    async def run():
-        async with asyncio.timeout(60), server() as parts:
+    async def main():
+        async with server() as parts:
             await test(*parts)
 
     def wrapper():
-        asyncio.run(run())
+        run(main())
 
     wrapper.__name__ = test.__name__
     return wrapper
@@ -95,10 +94,6 @@ async def get(http, path):
 
 def create(rid, number):
     return [rid, "session.create", {"session": sid(number), "ttl_ms": 10_000}]
-
-
-def acquire(rid, number, name="a", **more):
-    return [rid, "acquire", {"session": sid(number), "name": name, **more}]
 
 
 async def answers(ws, count):

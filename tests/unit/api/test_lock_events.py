@@ -4,19 +4,18 @@ import asyncio
 
 from lock_fakes import FakeConsensus, ListSink
 from lock_server import (
-    acquire,
     answers,
     create,
     events_of,
     five_events,
     get,
-    pack,
     post,
     scenario,
     session_of,
     unpack,
 )
 from machine_world import World, sid
+from packed_commands import acquire, pack
 from waiting import until
 
 from dss.api import lock_events as events_module

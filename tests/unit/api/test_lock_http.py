@@ -7,13 +7,11 @@ import aiohttp
 import pytest
 from aiohttp import WSMsgType
 from lock_server import (
-    acquire,
     answers,
     create,
     get,
     handshake,
     keyed,
-    pack,
     post,
     scenario,
     server,
@@ -21,6 +19,7 @@ from lock_server import (
     unpack,
 )
 from machine_world import sid
+from packed_commands import acquire, pack
 from waiting import until
 
 from dss.api import stream as stream_module

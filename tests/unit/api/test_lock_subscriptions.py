@@ -7,19 +7,18 @@ import pytest
 from aiohttp import WSMsgType
 from lock_fakes import FakeConsensus, ListSink
 from lock_server import (
-    acquire,
     answers,
     create,
     events_of,
     five_events,
     handshake,
-    pack,
     post,
     scenario,
     session_of,
     unpack,
 )
 from machine_world import sid
+from packed_commands import acquire, pack
 from waiting import until
 
 from dss.api import stream
