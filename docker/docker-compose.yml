@@ -45,6 +45,7 @@ x-node-environment: &node-environment
   ELECTION_MAX_MS: ${ELECTION_MAX_MS-}
   PARTITIONS: ${PARTITIONS-}
   REPLICATION_FACTOR: ${REPLICATION_FACTOR-}
+  QUEUE_MEMORY_MIB: ${QUEUE_MEMORY_MIB-}
   CACHE_CAPACITY_MIB: ${CACHE_CAPACITY_MIB-}
   CACHE_LEASE_MS: ${CACHE_LEASE_MS-}
   SNAPSHOT_EVERY_ENTRIES: ${SNAPSHOT_EVERY_ENTRIES-}
@@ -92,6 +93,7 @@ services:
       NODE_ROLE: queue
     ports: ["127.0.0.1:8011:8000"]
     volumes: ["queue-1-data:/data"]
+    mem_limit: ${QUEUE_MEMORY_MIB:-512}m
 
   queue-2:
     <<: *node
@@ -101,6 +103,7 @@ services:
       NODE_ROLE: queue
     ports: ["127.0.0.1:8012:8000"]
     volumes: ["queue-2-data:/data"]
+    mem_limit: ${QUEUE_MEMORY_MIB:-512}m
 
   queue-3:
     <<: *node
@@ -110,6 +113,7 @@ services:
       NODE_ROLE: queue
     ports: ["127.0.0.1:8013:8000"]
     volumes: ["queue-3-data:/data"]
+    mem_limit: ${QUEUE_MEMORY_MIB:-512}m
 
   cache-1:
     <<: *node

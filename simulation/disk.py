@@ -145,6 +145,9 @@ class SimFile:
         self._disk.read_step()
         return bytes(self._inode.data[offset : offset + size])
 
+    def view(self) -> memoryview:
+        return memoryview(bytes(self._inode.data))
+
     def size(self) -> int:
         self._disk.read_step()
         return len(self._inode.data)

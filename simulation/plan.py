@@ -104,6 +104,8 @@ class Plan:
             )
         # Drawn last: more or fewer seeds with it leave the rest of every plan as it is.
         self.settings = msgspec.structs.replace(self.settings, lazy_ms=rng.choice([0, 10, 10, 50]))
+        self.log_budget_bytes = rng.choice([None, None, 4_000, 40_000])
+        """A small budget drops the entries that slow followers need, and forces snapshots."""
 
     @classmethod
     def of(cls, seed: int) -> Plan:

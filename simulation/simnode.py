@@ -175,6 +175,7 @@ class SimNode:
             hooks=self,
             snapshot_every_entries=plan.snapshot_every_entries,
             feature_level=self.supports,
+            log_budget_bytes=plan.log_budget_bytes,
         )
         self.engine.snapshotter.chunk_bytes = plan.chunk_bytes
         self.engine.snapshotter.inline_rows = plan.inline_rows

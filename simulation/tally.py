@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from dss.base.levels import BASE_LEVEL
-from dss.core.machine import CommandCodec, Result, Wake
+from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
 
 
 class Add(msgspec.Struct, frozen=True):
@@ -68,7 +68,7 @@ class Tally:
     def snapshot(self) -> bytes:
         return msgspec.msgpack.encode(_State(self.idents, self.chain, self.noops, self.level))
 
-    def restore(self, data: bytes) -> None:
+    def restore(self, data: SnapshotData) -> None:
         state = msgspec.msgpack.decode(data, type=_State)
         self.idents, self.chain, self.noops = state.idents, state.chain, state.noops
         self.level = state.level

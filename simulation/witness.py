@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from dss.core.machine import CommandCodec, Machine, PiecewiseMachine, Result, Wake
+from dss.core.machine import CommandCodec, Machine, PiecewiseMachine, Result, SnapshotData, Wake
 from dss.core.queueing.commands import Delivered
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -135,7 +135,7 @@ class Observed:
     def snapshot(self) -> bytes:
         return self.inner.snapshot()
 
-    def restore(self, data: bytes) -> None:
+    def restore(self, data: SnapshotData) -> None:
         self.inner.restore(data)
 
     def check_invariants(self) -> None:

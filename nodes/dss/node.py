@@ -42,10 +42,11 @@ from dss.consensus.split_vote import SplitVote, settings_of
 from dss.core.locks.machine import LockMachine
 from dss.core.meta.machine import MetaMachine
 from dss.core.raft.settings import RaftSettings
-from dss.observe import logs
+from dss.observe import logs, resources
 from dss.observe.metrics import ProcessMonitor, Registry
 from dss.services.cache.agreement import list_of
 from dss.services.peer_lists import PeerLists
+from dss.services.queues.capacity import log_budget
 from dss.services.watched_file import WatchedFile
 from dss.storage.identity import DataDir
 from dss.storage.seed import Seed
@@ -88,6 +89,8 @@ def run(environ: Mapping[str, str]) -> int:
     logs.configure(config.log_level, config.log_format, node_id=config.node_id)
     # A thread that comes back from an fsync must not wait 5 ms for the interpreter lock.
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    if config.role == "queue":
+        resources.use_one_heap()
     try:
         return uvloop.run(Node(config).run())
     except ConfigProblem as problem:
@@ -116,6 +119,7 @@ class Node:
         self._seeding: Seeding | None = None
         self._nodes: Callable[[], NodeConfig] = lambda: config
         self._lists = PeerLists(config)
+        self._memory_limit = resources.memory_limit(config.queue_memory_mib * limits.MIB)
 
     async def run(self) -> int:
         loop = asyncio.get_running_loop()
@@ -310,6 +314,7 @@ class Node:
             split_vote=split_vote,
             feature_level=config.feature_level_max,
             calls_gather=config.role == "queue",
+            log_budget_bytes=log_budget(self._memory_limit) if config.role == "queue" else None,
         )
         self._host = host
         self._seeding = Seeding(host, seed, self._fail) if seed is not None else None
@@ -371,11 +376,13 @@ class Node:
 
         assert host is not None
         view = MetadataView(links, self.config)
-        queues = QueueService(host, links, view, self.config, self._seeding)
+        monitor = resources.ResourceMonitor(self.config.data_dir, self._memory_limit)
+        queues = QueueService(host, links, view, self.config, monitor.resources, self._seeding)
+        log.info("this node's memory limit is %d MiB", self._memory_limit // limits.MIB)
         answer_founder(host, links, self._seeding)
         queue_metrics.register(self.registry, queues)
         self._nodes = view.nodes
-        self._services += [view, queues, LevelKeeper(host)]
+        self._services += [monitor, view, queues, LevelKeeper(host)]
         self._routes += queues_api.routes(queues)
 
     def _cache_role(self, host: Host | None, links: Links, data_dir: DataDir) -> None:

@@ -14,6 +14,7 @@ from dss.consensus.group_views import GroupViews
 from dss.core.machine import Machine, PiecewiseMachine
 from dss.core.raft.messages import Configuration
 from dss.engine.engine import Engine
+from dss.engine.ports import Admission
 from dss.topology.nodes import NodeSpec
 from dss.transport.ports import CacheList, CallHandler, Peer
 from simulation.witness import Observed, ObservedInPieces
@@ -88,6 +89,12 @@ class SimConsensus(GroupViews):
 
     def on_applied(self, group: int, listener: Callable[[], None]) -> None:
         self.applied_listeners.setdefault(group, []).append(listener)
+
+    def set_admission(self, admission: Admission) -> None:
+        self.engine.admission = admission
+
+    def log_bytes(self) -> int:
+        return self.engine.log_budget.usage()
 
     def submit(self, *args: Any) -> None:
         raise AssertionError("clients have their own way into the simulated groups")

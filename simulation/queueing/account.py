@@ -41,7 +41,7 @@ from dss.core.queueing.commands import (
     Withdraw,
     Withdrawn,
 )
-from dss.core.queueing.records import QUEUES_LEVEL
+from dss.core.queueing.records import BACKLOG_LEVEL, QUEUES_LEVEL
 from simulation.queueing.book import Book, Dead, Kept, lapses
 
 Settling = Ack | Nack | Fail | Reject | Release | Extend
@@ -99,10 +99,17 @@ class Account:
             sequence = event[1]
             kept = book.kept[sequence]
             if lapses(kept):
-                self._give_up(book, sequence)
-                self.counts["lapsed"] += 1
+                self._lapse(book, sequence)
             else:
                 self._returns(book, sequence, "expired" if kept.leased else "nacked")
+
+    def _lapse(self, book: Book, sequence: int) -> None:
+        """Expire a message. A failed attempt must leave a dead letter behind."""
+        if book.kept[sequence].failed and self._level >= BACKLOG_LEVEL:
+            self._dies(book, sequence, "ttl", "expired after a failed attempt")
+        else:
+            self._give_up(book, sequence)
+            self.counts["lapsed"] += 1
 
     def _give_up(self, book: Book, sequence: int) -> None:
         self.given_up[sequence] = book.take(sequence, self._now_ms).body
@@ -195,8 +202,7 @@ class Account:
         while len(given) < command.max and (sequence := book.first()) is not None:
             kept = book.kept[sequence]
             if 0 < kept.expires_ms <= self._now_ms:  # given back in this entry: its key goes on
-                self._give_up(book, sequence)
-                self.counts["lapsed"] += 1
+                self._lapse(book, sequence)
                 continue
             kept.leased, kept.until_ms = True, self._now_ms + visibility_ms
             kept.deliveries += 1

@@ -45,7 +45,7 @@ def leased_message_lost_in_a_snapshot() -> Iterator[None]:
     original = snapshots.restore_queue
 
     def broken(saved: snapshots.QueueState) -> Queue:
-        kept = [item for item in saved.records if item.state != LEASED]
+        kept = [row for row in saved.records if snapshots._decode_row(row).state != LEASED]
         return original(msgspec.structs.replace(saved, records=kept))
 
     with mock.patch("dss.core.queueing.machine.restore_queue", broken):
@@ -171,6 +171,17 @@ def lapsed_message_is_delivered() -> Iterator[None]:
         record.plan = None
 
     with mock.patch.object(QueueMachine, "_stay", broken):
+        yield
+
+
+@contextlib.contextmanager
+def failed_message_expires_without_a_dead_letter() -> Iterator[None]:
+    """A message whose TTL expires after a failed attempt disappears."""
+
+    def broken(self: QueueMachine, queue: Queue, record: Record) -> None:
+        self._finish(queue, record)
+
+    with mock.patch.object(QueueMachine, "_lapse", broken):
         yield
 
 
@@ -302,6 +313,7 @@ BUGS: Final[tuple[Callable[[], Any], ...]] = (
     dedup_ids_lost_in_a_snapshot,
     acked_message_frees_its_dedup_id,
     lapsed_message_is_delivered,
+    failed_message_expires_without_a_dead_letter,
     withdrawn_from_who_works_on_it,
     redriven_message_keeps_its_tries,
     second_death_meets_the_first,

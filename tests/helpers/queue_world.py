@@ -17,10 +17,13 @@ from waiting import until
 from dss.base.errors import DssError, NoQuorum, RemoteError, Unavailable
 from dss.base.ids import META_GROUP
 from dss.base.levels import FEATURE_LEVEL
+from dss.base.limits import MIB
 from dss.core.machine import join_items
 from dss.core.meta.machine import MetaMachine
 from dss.core.raft.messages import Configuration, Member
 from dss.engine.levels import refusal
+from dss.engine.ports import Admission
+from dss.observe.resources import Resources
 from dss.services.metadata.queue_nodes import QueueNodes
 from dss.services.metadata.service import MetadataService
 from dss.services.metadata.view import MetadataView
@@ -262,7 +265,10 @@ class Node:
             self.services: list[Any] = [self.metadata]
         else:
             self.view = MetadataView(self.transport, config)
-            self.queues = QueueService(self.consensus, self.transport, self.view, config)
+            self.resources = Resources(memory_limit=4096 * MIB)
+            self.queues = QueueService(
+                self.consensus, self.transport, self.view, config, self.resources
+            )
             self.services = [self.view, self.queues]
 
     async def start(self) -> None:
@@ -286,6 +292,13 @@ class FakeConsensus:
         self.node_id = node_id
         self.role_listeners: list[Callable[[int, str, int, str | None], None]] = []
         self.applied_listeners: dict[int, list[Callable[[], None]]] = {}
+        self.admission: Admission = lambda group, command: None
+
+    def set_admission(self, admission: Admission) -> None:
+        self.admission = admission
+
+    def log_bytes(self) -> int:
+        return 0
 
     def applied(self, group: int) -> None:
         for listener in self.applied_listeners.get(group, []):
@@ -299,7 +312,9 @@ class FakeConsensus:
         need = machine.codec.level_of(command)
         if need > machine.level:
             return 409, refusal(group, machine.level, need)
-        [result] = self.world.apply(group, [command])
+        node = self.world.nodes.get(leader)
+        refused = node.consensus.admission(group, command) if node is not None else None
+        result = refused or self.world.apply(group, [command])[0]
         if leader != self.node_id:
             result = tuple(msgspec.msgpack.decode(_encode(result)))  # type: ignore[assignment]
         return result

@@ -33,6 +33,7 @@ RECORDED = {
     "double_vote": 1,
     "expiry_is_unconditional": 3,
     "extend_by_half": 9,
+    "failed_message_expires_without_a_dead_letter": 10,
     "founds_a_group_again": 1,
     "gathering_counts_as_acknowledged": 1,
     "grant_after_the_session_ended": 3,

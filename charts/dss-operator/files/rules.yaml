@@ -74,6 +74,24 @@ groups:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: queue {{ $labels.queue }} has dead letters'
       description: Messages were delivered as often as the queue allows and never acknowledged.
       runbook: docs/alerts.md#dssdeadletters
+  - alert: DssQueueNodeFilling
+    expr: dss_queue_used_bytes >= 0.6 * dss_queue_capacity_bytes
+    for: 1m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} has used 60% of its {{ $labels.resource }} for messages'
+      description: A backlog is growing, or the node's disk is filling up. At about 90% the node refuses sends to the largest queue with 429 `queue_full`.
+      runbook: docs/alerts.md#dssqueuenodefilling
+  - alert: DssQueueSendsRefused
+    expr: sum by (namespace, cluster, resource) (increase(dss_queue_refused_total[5m])) > 0
+    for: 0s
+    labels:
+      severity: critical
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: sends are refused because a queue node lacks {{ $labels.resource }}'
+      description: Producers get 429 `queue_full`. No message is lost, and consumers still work.
+      runbook: docs/alerts.md#dssqueuesendsrefused
   - alert: DssPartitionsShort
     expr: sum by (namespace, cluster) (dss_queue_partitions_short) > 0
     for: 15m

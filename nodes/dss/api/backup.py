@@ -29,8 +29,7 @@ def routes(host: Host, cluster_id: str) -> list[Route]:
                 f"{BACKUP_READERS_MAX} backups read from {host.node_id} already",
                 retry_after_ms=1_000,
             )
-        async with readers:
-            found = await export(host, int(name))
+        async with readers, export(host, int(name)) as found:
             headers = {
                 "Content-Type": "application/octet-stream",
                 "Cache-Control": "no-store",

@@ -173,6 +173,7 @@ class QueueDetail(msgspec.Struct):
     dedup_window_ms: int
     paused: bool
     expires_ms: int | None
+    max_bytes: int | None
     version: int
     """Rises with each change of the settings."""
 

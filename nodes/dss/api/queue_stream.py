@@ -52,8 +52,7 @@ from dss.api.stream_calls import Handle, Op, StreamCalls
 from dss.base.errors import Invalid, Overloaded, RemoteError, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.core.machine import Result
-from dss.services.queues.base import Bodies, Outcome
-from dss.services.queues.sender import AnyMessage
+from dss.services.queues.base import AnyMessage, Bodies, Outcome
 from dss.services.queues.service import QueueService
 from dss.services.queues.taken import Pile, Taken
 

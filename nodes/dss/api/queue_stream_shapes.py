@@ -25,8 +25,7 @@ from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.core.queueing.commands import Message
 from dss.core.queueing.receipts import message_id, receipt
-from dss.services.queues.base import Bodies
-from dss.services.queues.sender import AnyMessage
+from dss.services.queues.base import AnyMessage, Bodies
 from dss.services.queues.taken import Taken, singly
 
 _Bodies = Annotated[list[bytes], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]

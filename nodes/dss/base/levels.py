@@ -13,7 +13,7 @@ from typing import Final
 
 BASE_LEVEL: Final = 1
 """That of a group whose log has no level entry, and of a node that tells none."""
-FEATURE_LEVEL: Final = 3
+FEATURE_LEVEL: Final = 4
 """The newest that this release supports; it reads all from BASE_LEVEL on."""
 
 CACHE_HAND_OVER_LEVEL: Final = 3
@@ -26,5 +26,7 @@ LEVELS: Final[dict[int, str]] = {
     3: "queues: order by key, priorities, lives, deduplication, dead letters to read and send "
     "again, messages given back without a try, settings changed one at a time, batches of mere "
     "bodies as one command; cache nodes: at a planned stop another one serves the keys meanwhile",
+    4: "queues: max_bytes, a message whose TTL expires after a failed attempt becomes a dead "
+    "letter, small queues can use a partition that another queue has filled",
 }
 """What each level brings; every one from BASE_LEVEL to FEATURE_LEVEL has its line."""

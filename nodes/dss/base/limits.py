@@ -348,6 +348,11 @@ PARTITION_MESSAGES_MAX: Final = 500_000
 """Messages of all queues kept in one partition: about 150 MB of records."""
 PARTITION_BYTES_MAX: Final = 128 * MIB
 """Bodies of one partition, which are in memory and in its snapshot; beyond is `queue_full`."""
+PARTITION_SMALL_QUEUE_DIVISOR: Final = 32
+PARTITION_OVERDRAFT_DIVISOR: Final = 8
+"""Queues that each hold at most 1/32 of a partition's limit may together exceed it by 1/8."""
+QUEUE_BYTES_MAX: Final = 2**53 - 1
+"""The largest `max_bytes`: the largest integer that a JSON number carries exactly."""
 RECEIVE_BYTES_MAX: Final = 8 * MIB
 """What one receive takes together, headers and keys included: its answer is one peer frame."""
 DELAY_MS_MAX: Final = 366 * 24 * 3_600_000
@@ -365,6 +370,8 @@ DEDUP_WINDOW_MS_DEFAULT: Final = 300_000
 """`dedup_window_ms` unless set: SQS's, longer than any sensible client goes on trying."""
 DEDUP_IDS_MAX: Final = 100_000
 """`dedup_id`s remembered in one partition, about 25 MB: beyond is `dedup_full`."""
+DEDUP_SWEEP_MS_MAX: Final = 60_000
+"""An expired `dedup_id` stays in memory for at most this long."""
 QUEUE_EXPIRES_MS_MIN: Final = 60_000
 """The shortest `expires_ms`: longer than a node's restart, and than the longest poll."""
 RUN_MESSAGES_MIN: Final = 8
@@ -386,3 +393,26 @@ TAKE_PARTITIONS_MAX: Final = 8
 answer still fits RECEIVE_BYTES_MAX."""
 FORWARDED_READ_RETRY_MS: Final = 25
 """Pause before a read asks again for a leader: a fraction of an election."""
+
+# --- a queue node's memory and disk ---
+QUEUE_MEMORY_MIB_MIN: Final = 128
+"""The smallest QUEUE_MEMORY_MIB: it leaves about 40 MiB for messages."""
+QUEUE_MEMORY_MIB_MAX: Final = 1_048_576
+"""A larger number is more likely one of bytes."""
+NODE_BASE_BYTES: Final = 56 * MIB
+"""The memory of an idle queue node: the interpreter, its modules and the empty partitions."""
+LOG_BUDGET_BYTES_MAX: Final = 64 * MIB
+"""The Raft logs of all partitions of a node, in memory. Below 512 MiB a node uses 1/8 of its
+memory. A smaller budget means more frequent snapshots."""
+LOG_ENTRY_BYTES: Final = 200
+"""The memory of a log entry apart from its payload."""
+QUEUE_HEADROOM_RATIO: Final = 16
+"""A queue may grow until it is this many times as large as the node's remaining capacity. One queue
+can therefore use 16/17 of the capacity, and the rest stays available to the others."""
+NODE_SMALL_QUEUE_DIVISOR: Final = 128
+NODE_OVERDRAFT_DIVISOR: Final = 16
+"""Queues that each take at most 1/128 of a node's capacity may together exceed it by 1/16. Sends in
+flight and a slow snapshot can use up the capacity that a large queue has left."""
+DISK_RESERVE_BYTES: Final = 128 * MIB
+"""Disk space that sends leave free, in addition to the space for rewriting all snapshots. The log
+segments of receives, acks and purges need it."""

@@ -12,11 +12,11 @@ _FIELDS: Final = {
     "queue": frozenset(
         ("at_ms", "dedup_id", "dedup_window_ms", "dead_letter_queue", "expires_ms",
          "max_dead_letters", "ordered", "paused", "priority", "reason", "ttl_ms", "bodies_json",
-         "bodies_bytes")
+         "bodies_bytes", "max_bytes")
     ),
     "cache": frozenset(("claim", "tags", "ttl_from")),
 }  # fmt: skip
-"""Those of feature level 3: a node that calls one unknown is older."""
+"""The fields of feature levels 3 and 4. A node that rejects one as unknown is older."""
 
 
 _NO_SUCH_ROUTE: Final = (NotFound.code, "unknown_route", "method_not_allowed")

@@ -252,7 +252,8 @@ class Queue:
         Args:
             settings: `visibility`: seconds that a received message is hidden (default 30);
                 `max_deliveries`: tries before it becomes a dead letter (default 20);
-                `max_length`: messages in the queue; `max_dead_letters`: beyond, the oldest go;
+                `max_length`: messages in the queue; `max_bytes`: bytes of its bodies, headers and
+                keys, including dead letters; `max_dead_letters`: beyond, the oldest go;
                 `dead_letter_queue`: the queue where they go instead;
                 `ordered`: only one message of a key at a time, fixed when the queue is made;
                 `dedup_window`: seconds that a `dedup_id` is remembered (default 300);

@@ -31,7 +31,7 @@ from dss.core.raft.settings import RaftSettings
 from dss.engine import levels
 from dss.engine.engine import Engine
 from dss.engine.group import Flight
-from dss.engine.ports import Sink
+from dss.engine.ports import Admission, Sink
 from dss.observe.logs import event
 from dss.observe.metrics import Histogram
 from dss.storage.snapshots import SnapshotStore
@@ -76,6 +76,7 @@ class Host(GroupViews):
         split_vote: SplitVote | None = None,
         feature_level: int = FEATURE_LEVEL,
         calls_gather: bool = False,
+        log_budget_bytes: int | None = None,
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.node_id = node_id
@@ -124,6 +125,7 @@ class Host(GroupViews):
             hooks=self,
             snapshot_every_entries=snapshot_every_entries,
             feature_level=feature_level,
+            log_budget_bytes=log_budget_bytes,
         )
         self.forwarder = Forwarder(self, links, hold_ms=settings.election_max_ms)
         self._planned_stop = PlannedStop(self, links)
@@ -430,6 +432,12 @@ class Host(GroupViews):
 
     def on_applied(self, group: int, listener: Callable[[], None]) -> None:
         self._applied_listeners.setdefault(group, []).append(listener)
+
+    def set_admission(self, admission: Admission) -> None:
+        self.engine.admission = admission
+
+    def log_bytes(self) -> int:
+        return self.engine.log_budget.usage()
 
     async def durable(self) -> None:
         """Return once everything written to the WAL so far is synced."""

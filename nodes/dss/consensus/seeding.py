@@ -22,7 +22,7 @@ from dss.consensus.host import Host
 from dss.core.machine import Machine, PreparedMachine
 from dss.core.meta.commands import Origin
 from dss.core.raft.messages import Configuration
-from dss.core.restoring import RESTORED_LEVEL, first_state
+from dss.core.restoring import RESTORED_LEVEL, first_state, machine_from
 from dss.storage.manifest import Manifest
 from dss.storage.seed import Seed
 from dss.storage.snapshots import SnapshotMeta, SnapshotStore
@@ -131,11 +131,19 @@ class Seeding:
     def _prepare(
         self, group: int, machine: Machine, configuration: Configuration, origin: Origin
     ) -> tuple[SnapshotMeta, Callable[[], None]]:
-        """In a thread: the first snapshot is made durable. The call puts it into `machine`."""
-        data, log_ms = self._seed.read(group)
-        data, level = first_state(group, data, log_ms, origin)
+        """In a thread: the first snapshot is made durable. The call puts it into `machine`.
+
+        At most two copies of the state exist at a time, as when the node that was backed up ran.
+        """
+        seed, log_ms = self._seed.read(group)
+        old = machine_from(group, seed)
+        del seed
+        pieces, level = first_state(old, log_ms, origin)
         members = msgspec.structs.replace(configuration, feature_level=level)
-        self._host.engine.snapshots.save(group, FIRST_INDEX, FIRST_TERM, log_ms, members, [data])
+        snapshots = self._host.engine.snapshots
+        snapshots.save(group, FIRST_INDEX, FIRST_TERM, log_ms, members, pieces)
+        del pieces
+        data = snapshots.load(group, FIRST_INDEX)
         first = SnapshotMeta(group, FIRST_INDEX, FIRST_TERM, log_ms, members, len(data))
         if isinstance(machine, PreparedMachine):
             return first, machine.prepare(data)

@@ -21,6 +21,9 @@ Result = tuple[int, Any]
 """(status, body): an HTTP status and a msgpack/JSON-able body; status >= 400 bodies carry
 `code` and `message`."""
 
+SnapshotData = bytes | memoryview
+"""A snapshot's bytes. A view may be of a mapped file: a machine must keep no reference to it."""
+
 PENDING: Final[Result] = (0, None)
 """The command waits inside the machine (a lock waiter): its answer comes later as a Wake."""
 
@@ -87,7 +90,7 @@ class Machine(Protocol):
         """
         ...
 
-    def restore(self, data: bytes) -> None: ...
+    def restore(self, data: SnapshotData) -> None: ...
 
     def check_invariants(self) -> None:
         """Raise AssertionError with the state's story when the state is impossible."""
@@ -95,7 +98,7 @@ class Machine(Protocol):
 
 
 @runtime_checkable
-class LargeMachine(Protocol):
+class PiecewiseMachine(Protocol):
     """A machine whose state may be so large that encoding it in one go would hold the loop up."""
 
     def snapshot_pieces(self) -> Iterator[bytes]:
@@ -106,11 +109,6 @@ class LargeMachine(Protocol):
         """
         ...
 
-
-@runtime_checkable
-class PiecewiseMachine(LargeMachine, Protocol):
-    """One that is encoded in a thread for the log's snapshots, too, and not for backups alone."""
-
     def snapshot_rows(self) -> int:
         """How large a snapshot would be, roughly: what is encoded one by one."""
         ...
@@ -120,7 +118,7 @@ class PiecewiseMachine(LargeMachine, Protocol):
 class PreparedMachine(Protocol):
     """A machine whose `restore` may take so long that it would hold the loop up."""
 
-    def prepare(self, data: bytes) -> Callable[[], None]:
+    def prepare(self, data: SnapshotData) -> Callable[[], None]:
         """`Machine.restore` in two parts. This one only reads `data`, and may run in another
         thread while entries are applied; the call that it returns replaces the state, at once."""
         ...

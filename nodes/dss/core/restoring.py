@@ -6,7 +6,7 @@ Every replica does this by itself, so it depends on the backup and the `Origin` 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Final
 
 from dss.base.ids import LOCK_GROUP, META_GROUP, GroupId, group_partition
@@ -15,14 +15,16 @@ from dss.core.meta.commands import Origin
 from dss.core.meta.machine import MetaMachine
 from dss.core.queueing.machine import QueueMachine
 
+AnyMachine = MetaMachine | LockMachine | QueueMachine
+
 RESTORED_LEVEL: Final = 3
 """A restored group begins at this feature level at least. Below it a partition keeps no token, and
 the old cluster may have risen and handed some out after the backup."""
 
 
-def machine_from(group: int, data: bytes) -> MetaMachine | LockMachine | QueueMachine:
+def machine_from(group: int, data: bytes) -> AnyMachine:
     """The machine of `group` in the state of a snapshot."""
-    machine: MetaMachine | LockMachine | QueueMachine
+    machine: AnyMachine
     if group == META_GROUP:
         machine = MetaMachine()
     elif group == LOCK_GROUP:
@@ -33,10 +35,13 @@ def machine_from(group: int, data: bytes) -> MetaMachine | LockMachine | QueueMa
     return machine
 
 
+def loaded(group: int, data: bytes) -> AbstractContextManager[AnyMachine]:
+    """Like `machine_from`, but free the machine at the end of the `with` block."""
+    return _freed(machine_from(group, data))
+
+
 @contextmanager
-def loaded(group: int, data: bytes) -> Iterator[MetaMachine | LockMachine | QueueMachine]:
-    """`machine_from`, with its memory given back at the end."""
-    machine = machine_from(group, data)
+def _freed(machine: AnyMachine) -> Iterator[AnyMachine]:
     try:
         yield machine
     finally:
@@ -45,14 +50,18 @@ def loaded(group: int, data: bytes) -> Iterator[MetaMachine | LockMachine | Queu
         vars(machine).clear()
 
 
-def first_state(group: int, data: bytes, log_ms: int, origin: Origin) -> tuple[bytes, int]:
-    """(snapshot, feature level) with which `group` begins, out of its state at `log_ms`."""
-    with loaded(group, data) as machine:
+def first_state(machine: AnyMachine, log_ms: int, origin: Origin) -> tuple[list[bytes], int]:
+    """Return the snapshot and the feature level with which a restored group begins.
+
+    `machine` holds the backup's state at `log_ms`. This call frees it.
+    """
+    with _freed(machine):
         if machine.level < RESTORED_LEVEL:
             machine.set_level(0, log_ms, RESTORED_LEVEL)
         if isinstance(machine, MetaMachine):
             machine.begin_anew(origin)
-        else:
-            machine.begin_anew(log_ms, origin.floor)
+            machine.check_invariants()
+            return [machine.snapshot()], machine.level
+        machine.begin_anew(log_ms, origin.floor)
         machine.check_invariants()
-        return machine.snapshot(), machine.level
+        return list(machine.snapshot_pieces()), machine.level

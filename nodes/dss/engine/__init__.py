@@ -8,6 +8,8 @@ Pure but for its log: no asyncio, no clock, no randomness (tests/unit/core/test_
 * `waits.py`: requests that wait inside a machine
 * `ticker.py`: time: ticks, what is due, silence between nodes
 * `snapshotter.py`: snapshots: taking, sending, receiving
+* `copy_slot.py`: one in-memory copy of a large state at a time
+* `log_budget.py`: one memory limit for the logs of all groups
 * `snapshot_installer.py`: one that comes from another node, until it is the machine's state
 * `levels.py`: which feature level data and commands need, and when a group may be raised
 * `ports.py`: what services use of consensus, as protocols

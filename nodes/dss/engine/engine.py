@@ -34,8 +34,17 @@ from dss.core.raft.raft import Raft
 from dss.core.raft.settings import RaftSettings, RandomSource
 from dss.engine import levels
 from dss.engine.applier import Applier
-from dss.engine.group import NULL_SINK, ChangeDone, EngineHooks, Flight, Group, incarnations
-from dss.engine.ports import Sink
+from dss.engine.group import (
+    NULL_SINK,
+    ChangeDone,
+    EngineHooks,
+    Flight,
+    Group,
+    incarnations,
+    refuse,
+)
+from dss.engine.log_budget import LogBudget
+from dss.engine.ports import Admission, Sink
 from dss.engine.snapshotter import Snapshotter
 from dss.engine.ticker import Ticker
 from dss.storage.snapshots import SnapshotStore
@@ -55,6 +64,11 @@ class Engine:
         snapshots: where snapshots live.
         rng: gives each group its own seeded randomness.
         feature_level: what this node supports: its release's, or less when it is held back.
+        log_budget_bytes: the memory for the logs of all groups. None: only each group's own limits
+            apply.
+
+    Attributes:
+        admission: decides on every command before this node proposes it as a leader.
 
     Raises:
         ConfigProblem: what was recovered needs a higher level, or a newer release.
@@ -74,6 +88,7 @@ class Engine:
         snapshot_every_entries: int = limits.SNAPSHOT_EVERY_ENTRIES,
         snapshot_every_bytes: int = limits.SNAPSHOT_EVERY_BYTES,
         feature_level: int = FEATURE_LEVEL,
+        log_budget_bytes: int | None = None,
     ) -> None:
         levels.check_recovered(recovered, feature_level)
         self.feature_level = feature_level
@@ -89,6 +104,8 @@ class Engine:
         self.snapshotter = Snapshotter(
             self, snapshots, snapshot_every_entries, snapshot_every_bytes
         )
+        self.log_budget = LogBudget(self, log_budget_bytes)
+        self.admission: Admission | None = None
         self._rng = rng
         self.hooks = hooks
         self._dirty: list[Group] = []
@@ -265,6 +282,12 @@ class Engine:
             rids, items, commands = levels.admitted(group, rids, items, commands, sink)
             if not rids:
                 return
+        if self.admission is not None:
+            refusals = [self.admission(gid, command) for command in commands]
+            if any(refusals):
+                rids, items, commands = refuse(group, rids, commands, refusals, sink)
+                if not rids:
+                    return
         pending = group.pending
         if (
             not pending
@@ -347,6 +370,7 @@ class Engine:
 
     def reclaim(self, *, early: bool = False) -> None:
         """See Snapshotter.reclaim."""
+        self.log_budget.enforce()
         self.snapshotter.reclaim(early=early)
 
     def abandon(self) -> None:
@@ -411,6 +435,7 @@ class Engine:
             self.applier.apply(group)
         if self.applier.sinks:
             self.applier.flush()
+        self.log_budget.enforce_if_due()
         self.cycles_finished = self.cycles
         at_end, self._at_end = self._at_end, []
         for action in at_end:

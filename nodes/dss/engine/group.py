@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import msgspec
 
-from dss.core.machine import Machine
+from dss.core.machine import Machine, Result
 from dss.core.raft import effects as fx
 from dss.core.raft.messages import Configuration, Entry, RaftMessage, SnapshotChunk
 from dss.core.raft.raft import Raft
@@ -174,3 +174,22 @@ class Group:
         Whatever the core must hear of soon goes through `Engine.push`.
         """
         self.inbox.append(event)
+
+
+def refuse(
+    group: Group,
+    rids: Sequence[int],
+    commands: Sequence[Any],
+    refusals: Sequence[Result | None],
+    sink: Sink,
+) -> tuple[Sequence[int], bytes, Sequence[Any]]:
+    """Answer the commands that have a refusal. Return the ids, items and commands of the rest."""
+    kept: list[int] = []
+    for at, refusal in enumerate(refusals):
+        if refusal is None:
+            kept.append(at)
+        else:
+            sink.answer(rids[at], *refusal)
+    sink.flush()
+    rids, commands = [rids[at] for at in kept], [commands[at] for at in kept]
+    return rids, b"".join(map(group.machine.codec.encode_item, rids, commands)), commands

@@ -14,7 +14,7 @@ from dss.base.errors import ConfigProblem
 from dss.base.levels import FEATURE_LEVEL, LEVELS
 from dss.core.raft.membership import level_in
 from dss.core.raft.messages import CONFIGURATION, LEVEL, Entry, Member
-from dss.engine.group import NULL_SINK, Group
+from dss.engine.group import NULL_SINK, Group, refuse
 from dss.engine.ports import Sink
 from dss.storage.wal import GroupState
 
@@ -68,15 +68,8 @@ def admitted(
     if max(needs, default=level) <= level:
         return rids, items, commands
     assert sink is not NULL_SINK, f"group {group.gid} at {level} proposes {commands}"
-    kept: list[int] = []
-    for at, need in enumerate(needs):
-        if need <= level:
-            kept.append(at)
-        else:
-            sink.answer(rids[at], 409, refusal(group.gid, level, need))
-    sink.flush()
-    rids, commands = [rids[at] for at in kept], [commands[at] for at in kept]
-    return rids, b"".join(map(codec.encode_item, rids, commands)), commands
+    refusals = [(409, refusal(group.gid, level, need)) if need > level else None for need in needs]
+    return refuse(group, rids, commands, refusals, sink)
 
 
 def not_known(status: int, body: Any) -> bool:

@@ -11,9 +11,12 @@ from typing import Any, Protocol
 
 import msgspec
 
-from dss.core.machine import Machine
+from dss.core.machine import Machine, Result
 from dss.core.meta.commands import Origin
 from dss.core.raft.messages import Configuration, Member
+
+Admission = Callable[[int, Any], Result | None]
+"""admission(group, command): the response that refuses the command, or None to propose it."""
 
 
 class Sink(Protocol):
@@ -140,6 +143,13 @@ class Consensus(Protocol):
 
     def on_applied(self, group: int, listener: Callable[[], None]) -> None:
         """listener() at the end of each cycle in which entries of `group` were applied here."""
+
+    def set_admission(self, admission: Admission) -> None:
+        """Check every command that this node proposes as a leader, including forwarded ones."""
+
+    def log_bytes(self) -> int:
+        """Return the memory that the logs of all groups occupy."""
+        ...
 
     def group_status(self) -> list[dict[str, Any]]:
         """The `groups` of `GET /v1/raft/status`."""

@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from dss.base import limits
-from dss.core.machine import PreparedMachine
+from dss.core.machine import PreparedMachine, SnapshotData
 from dss.core.raft import effects as fx
 from dss.core.raft.messages import SnapshotChunk
+from dss.engine.copy_slot import CopySlot
 from dss.engine.group import Group, IncomingSnapshot
 from dss.storage.snapshots import SnapshotReceiver, SnapshotStore
 
@@ -31,7 +33,7 @@ def is_last(chunk: SnapshotChunk) -> bool:
     return chunk.offset + len(chunk.data) >= chunk.size
 
 
-def _prepare(machine: PreparedMachine, data: bytes) -> Callable[[], None]:
+def _prepare(machine: PreparedMachine, data: SnapshotData) -> Callable[[], None]:
     """The collector is kept off the many new objects: its passes would hold the loop up."""
     if len(data) < LARGE_BYTES:
         return machine.prepare(data)
@@ -50,7 +52,8 @@ def _identity(chunk: SnapshotChunk) -> tuple[int, int, int, int]:
 class SnapshotInstaller:
     """For all groups of one engine."""
 
-    def __init__(self, engine: Engine, store: SnapshotStore) -> None:
+    def __init__(self, engine: Engine, store: SnapshotStore, slot: CopySlot) -> None:
+        self._slot = slot
         self._engine = engine
         self._store = store
 
@@ -117,7 +120,11 @@ class SnapshotInstaller:
             self._engine.push(group, fx.Receive(incoming.peer, chunk))
             self._engine.hooks.wake()
 
-        self._engine.hooks.offload(work, done)
+        start = partial(self._engine.hooks.offload, work, done)
+        if chunk.size < LARGE_BYTES:
+            start()
+        else:
+            self._slot.acquire(start)
 
     def is_ready(self, group: Group, chunk: SnapshotChunk) -> bool:
         incoming = group.incoming
@@ -138,4 +145,8 @@ class SnapshotInstaller:
         def free() -> None:
             incoming.replace = None
 
-        self._engine.hooks.offload(free, lambda: None)
+        def done() -> None:
+            if incoming.chunk.size >= LARGE_BYTES:
+                self._slot.release()
+
+        self._engine.hooks.offload(free, done)

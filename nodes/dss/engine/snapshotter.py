@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from dss.base import limits
-from dss.core.machine import LargeMachine, PiecewiseMachine
+from dss.core.machine import Machine, PiecewiseMachine
 from dss.core.raft import effects as fx
 from dss.core.raft.membership import known
 from dss.core.raft.messages import Configuration, SnapshotChunk, SnapshotResponse
 from dss.engine import levels
+from dss.engine.copy_slot import CopySlot
 from dss.engine.group import Group
 from dss.engine.snapshot_installer import SnapshotInstaller, is_last
 from dss.storage.snapshots import SnapshotStore
@@ -49,6 +51,8 @@ class Export(msgspec.Struct, frozen=True):
     index: int
     log_ms: int
     pieces: list[bytes]
+    release: Callable[[], None] = lambda: None
+    """The reader calls this once, when it has finished. Until then large snapshots wait."""
 
 
 class Snapshotter:
@@ -78,7 +82,8 @@ class Snapshotter:
         self._retry_at: dict[int, int] = {}
         self._paid_at_bytes = 0
         """Of the log: see LOG_PER_SNAPSHOT."""
-        self._installer = SnapshotInstaller(engine, store)
+        self._slot = CopySlot()
+        self._installer = SnapshotInstaller(engine, store, self._slot)
 
     def take_if_due(self, group: Group) -> None:
         if group.snapshot_busy or group.applied_index == group.snapshot_index:
@@ -97,6 +102,14 @@ class Snapshotter:
         ):
             self.take(group)
 
+    def can_take(self, group: Group) -> bool:
+        """Check whether a snapshot of the group would shorten its log, and may be attempted."""
+        return (
+            not group.snapshot_busy
+            and group.applied_index > group.snapshot_index
+            and group.applied_index >= self._retry_at.get(group.gid, 0)
+        )
+
     def take_pinned(self) -> None:
         """Snapshot groups whose old entries keep WAL segments alive, a few at a time."""
         pinned = self._engine.wal.pinned()
@@ -106,10 +119,8 @@ class Snapshotter:
             if (
                 group is not None
                 and pinned[gid] >= 2
-                and not group.snapshot_busy
-                and group.applied_index > group.snapshot_index
                 and taken < SNAPSHOTS_PER_RECLAIM
-                and group.applied_index >= self._retry_at.get(gid, 0)
+                and self.can_take(group)
             ):
                 taken += SMALL_SHARE if self.take(group) else 1
 
@@ -117,9 +128,11 @@ class Snapshotter:
         """Save the machine's state; the log up to here may then go. True: it was small.
 
         Not while this node does not know who the members were at that point: it has joined, and
-        applied no configuration yet (consensus/founding.py).
+        applied no configuration yet (consensus/founding.py). A large state is skipped while another
+        one is being copied; its snapshot stays due.
         """
-        if not group.configuration.voters:
+        machine = self._large(group.machine)
+        if not group.configuration.voters or (machine is not None and self._slot.busy):
             return False
         index, log_ms = group.applied_index, group.applied_log_ms
         term = group.raft.log.term_at(index)
@@ -128,13 +141,22 @@ class Snapshotter:
         group.entries_since_snapshot = 0
         group.applied_bytes = 0
         mark = SnapshotMark(index, term, log_ms, group.configuration)
-        machine = group.machine
-        if isinstance(machine, PiecewiseMachine) and machine.snapshot_rows() > self.inline_rows:
-            self._cut(group, mark, machine.snapshot_pieces())
+        if machine is not None:
+            self._slot.acquire(partial(self._cut, group, mark, machine.snapshot_pieces()))
             return False
-        state = machine.snapshot()
-        self._save(group, mark, [state])
+        state = group.machine.snapshot()
+        self._save(group, mark, [state], lambda: None)
         return len(state) < SMALL_BYTES
+
+    def _large(self, machine: Machine) -> PiecewiseMachine | None:
+        """Return the machine if its state is too large to encode on the event loop."""
+        if isinstance(machine, PiecewiseMachine) and machine.snapshot_rows() > self.inline_rows:
+            return machine
+        return None
+
+    def _release(self, pieces: list[bytes]) -> None:
+        pieces.clear()
+        self._slot.release()
 
     def _cut(self, group: Group, mark: SnapshotMark, pieces: Iterator[bytes]) -> None:
         """Encode a large state in a thread. The group goes on appending, acknowledging and beating
@@ -148,9 +170,10 @@ class Snapshotter:
         def done() -> None:
             if mark.index <= group.snapshot_index:
                 group.snapshot_busy = False
+                self._release(cut)
                 return  # the leader's snapshot overtook ours, and changed the state below it
             group.cutting = False
-            self._save(group, mark, cut)
+            self._save(group, mark, cut, partial(self._release, cut))
             self._go_on(group)
 
         self._engine.hooks.offload(work, done)
@@ -166,30 +189,43 @@ class Snapshotter:
 
         None is delivered when another snapshot is in the way.
         """
-        machine = group.machine
-        index, log_ms = group.applied_index, group.applied_log_ms
-        if not isinstance(machine, LargeMachine):
-            deliver(Export(index, log_ms, [machine.snapshot()]))
-            return
-        if group.snapshot_busy:
+        machine = self._large(group.machine)
+        if machine is None:
+            deliver(Export(group.applied_index, group.applied_log_ms, [group.machine.snapshot()]))
+        else:
+            self._slot.acquire(partial(self._export_large, group, machine, deliver))
+
+    def _export_large(
+        self, group: Group, machine: PiecewiseMachine, deliver: Callable[[Export | None], None]
+    ) -> None:
+        if group.snapshot_busy or self._engine.groups[group.gid] is not group:
+            self._slot.release()
             deliver(None)
             return
         group.snapshot_busy = group.cutting = True
-        pieces, found = machine.snapshot_pieces(), Export(index, log_ms, [])
+        cut: list[bytes] = []
+        found = Export(group.applied_index, group.applied_log_ms, cut, partial(self._release, cut))
+        pieces = machine.snapshot_pieces()
 
         def done() -> None:
             group.snapshot_busy = group.cutting = False
-            # Only a new leader's snapshot can have changed the state meanwhile.
-            deliver(found if group.applied_index == index else None)
+            if group.applied_index == found.index:
+                deliver(found)
+            else:  # a new leader's snapshot has replaced the state meanwhile
+                found.release()
+                deliver(None)
             self._go_on(group)
 
-        self._engine.hooks.offload(lambda: found.pieces.extend(pieces), done)
+        self._engine.hooks.offload(lambda: cut.extend(pieces), done)
 
-    def _save(self, group: Group, mark: SnapshotMark, pieces: list[bytes]) -> None:
+    def _save(
+        self, group: Group, mark: SnapshotMark, pieces: list[bytes], release: Callable[[], None]
+    ) -> None:
         index, term, log_ms, configuration = msgspec.structs.astuple(mark)
         size = sum(map(len, pieces))
         if size > limits.SNAPSHOT_BYTES_MAX:
             self._refuse(group, index, size)
+            release()
             return
         self._retry_at.pop(group.gid, None)
         paid_at_bytes = self._engine.wal.bytes_written + LOG_PER_SNAPSHOT * size
@@ -200,6 +236,7 @@ class Snapshotter:
 
         def done() -> None:
             group.snapshot_busy = False
+            release()
             if index <= group.snapshot_index:
                 return  # the leader's snapshot overtook ours
             group.snapshot_index = index
@@ -207,6 +244,7 @@ class Snapshotter:
             self._engine.wal.snapshot(group.gid, index, term, log_ms, configuration)
             self._engine.unsynced = True
             self._engine.push(group, fx.SnapshotTaken(index, term, log_ms, size))
+            self._engine.log_budget.check_soon()
             self._engine.hooks.wake()
 
         self._engine.hooks.offload(work, done)

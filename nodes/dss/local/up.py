@@ -29,6 +29,7 @@ from dss.local.supervisor import NodeCommand, Supervisor
 from dss.local.terminal import own_foreground
 from dss.topology.model import BASE_PORT, cluster_of
 from dss.topology.render_local import HOST, LocalNode, render_local
+from dss.topology.variables import QUEUE_MIB
 
 NODE = (sys.executable, "-P", "-m", "dss.cli.main", "node")
 """-P: a folder `dss` where the user stands, such as a checkout, is not the package."""
@@ -245,6 +246,9 @@ def _environment(environ: Mapping[str, str], node: LocalNode) -> dict[str, str]:
     if node.role != "lock":
         for name in _TEST_VARIABLES:
             inherited.pop(name, None)
+    if not inherited.get("QUEUE_MEMORY_MIB") and not inherited.get("QUEUE_MEMORY_MIB_FILE"):
+        # The nodes share this machine, so none of them may assume half of its memory.
+        inherited["QUEUE_MEMORY_MIB"] = str(QUEUE_MIB)
     return inherited | decided
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import mmap
 import os
 from typing import Final, Protocol
 
@@ -24,6 +25,10 @@ class File(Protocol):
 
     def pread(self, size: int, offset: int) -> bytes:
         """At most `size` bytes; fewer only at the end of the file."""
+        ...
+
+    def view(self) -> memoryview:
+        """Map the whole file read-only. The view stays valid after `close`."""
         ...
 
     def size(self) -> int: ...
@@ -90,6 +95,9 @@ class OsFile:
             parts.append(data)
             held += len(data)
         return b"".join(parts)
+
+    def view(self) -> memoryview:
+        return memoryview(mmap.mmap(self._fd, 0, access=mmap.ACCESS_READ))
 
     def size(self) -> int:
         return os.fstat(self._fd).st_size

@@ -243,14 +243,26 @@ class SnapshotStore:
         """
         return self._layout(group, index).checksum
 
-    def load(self, group: int, index: int) -> bytes:
-        """The whole data.
+    def load(self, group: int, index: int) -> memoryview:
+        """Return the whole data as a view of the file, which takes no memory of the process's own.
 
         Raises:
             CorruptData: damaged or missing.
         """
+        layout = self._verified(group, index)
+        file = self.files.open(_name(group, index), create=False)
+        try:
+            return file.view()[layout.start : layout.start + layout.meta.size]
+        finally:
+            file.close()
+
+    def _verified(self, group: int, index: int) -> _Layout:
+        """Check every block. A read error is then an exception, not a SIGBUS in a mapped page."""
         layout = self._layout(group, index)
-        return self._blocks(layout, 0, layout.meta.size)
+        size = layout.meta.size
+        for first in range(0, size, limits.MIB):
+            self._blocks(layout, first, min(first + limits.MIB, size))
+        return layout
 
     def read(self, group: int, index: int, offset: int, size: int) -> tuple[bytes, int]:
         """(at most `size` bytes at `offset`, the whole length), checked.
@@ -273,7 +285,7 @@ class SnapshotStore:
 
     def _is_whole(self, group: int, index: int) -> bool:
         try:
-            self.load(group, index)
+            self._verified(group, index)
         except CorruptData:
             return False
         return True

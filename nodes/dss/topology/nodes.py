@@ -59,6 +59,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     heartbeat_ms: int = 50
     election_min_ms: int = 300
     election_max_ms: int = 900
+    queue_memory_mib: int = 0
+    """0: not set."""
     cache_capacity_mib: int = 64
     cache_lease_ms: int = 1_000
     snapshot_every_entries: int = 50_000

@@ -173,6 +173,13 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
                 ),
             ),
             Panel(
+                title="Queue capacity used", unit="percentunit",
+                description="Sends to the largest queue are refused at about 90%.",
+                queries=(
+                    ("dss_queue_used_bytes / dss_queue_capacity_bytes", "{{node}} {{resource}}"),
+                ),
+            ),
+            Panel(
                 title="Messages", unit="ops",
                 description="Redelivered ones were neither acknowledged nor extended in time.",
                 queries=tuple(

@@ -19,6 +19,8 @@ _HEAD: Final = """\
 Beyond a limit a request is refused with a status that tells how to go on: 413 and 422 mean change
 the request, 429 and 503 mean repeat it later. The answer names the limit. None of these can be
 set, except where [configuration](configuration.md) has a variable.
+
+JSON can be nested about 900 levels deep, or more on Python 3.12 and later. A deeper body gets 422.
 """
 
 _GROUPS: Final = {
@@ -79,6 +81,7 @@ _GROUPS: Final = {
         ("VISIBILITY_MS_DEFAULT", "`visibility_ms` unless set"),
         ("QUEUE_DELIVERIES_MAX", "`max_deliveries`"),
         ("QUEUE_LENGTH_MAX", "`max_length`, `max_dead_letters`"),
+        ("QUEUE_BYTES_MAX", "`max_bytes`"),
         ("QUEUE_EXPIRES_MS_MIN", "the shortest `expires_ms`"),
         ("DELAY_MS_MAX", "a delay, `ttl_ms`, `expires_ms`"),
         ("MESSAGE_PRIORITY_MAX", "`priority`"),
@@ -89,6 +92,8 @@ _GROUPS: Final = {
         ("REASON_CHARS_MAX", "`reason`"),
         ("PARTITION_MESSAGES_MAX", "messages in one partition"),
         ("PARTITION_BYTES_MAX", "bodies in one partition"),
+        ("LOG_BUDGET_BYTES_MAX", "the logs in a queue node's memory"),
+        ("DISK_RESERVE_BYTES", "disk that sends leave free"),
         ("RECEIVE_BYTES_MAX", "bodies of one receive"),
         ("HEADERS_MAX", "headers of a message"),
         ("HEADER_CHARS_MAX", "a header's name, and its value"),

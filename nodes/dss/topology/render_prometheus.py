@@ -203,6 +203,27 @@ ALERTS: Final = (
         "from the others; `GET /v1/queues/{queue}` counts them.",
     ),
     Alert(
+        name="DssQueueNodeFilling",
+        expr="dss_queue_used_bytes >= 0.6 * dss_queue_capacity_bytes",
+        hold="1m",
+        severity="warning",
+        summary="{{ $labels.node }} has used 60% of its {{ $labels.resource }} for messages",
+        meaning="A backlog is growing, or the node's disk is filling up. At about 90% the node "
+        "refuses sends to the largest queue with 429 `queue_full`.",
+        action="Find the queue with `dss queue ls`. Start more consumers, purge it, or give the "
+        "queue nodes more memory or disk.",
+    ),
+    Alert(
+        name="DssQueueSendsRefused",
+        expr="sum by (resource) (increase(dss_queue_refused_total[5m])) > 0",
+        hold="0s",
+        severity="critical",
+        summary="sends are refused because a queue node lacks {{ $labels.resource }}",
+        meaning="Producers get 429 `queue_full`. No message is lost, and consumers still work.",
+        action="The error and the node's log name the node and its largest queue. Drain or purge "
+        "that queue, or give the queue nodes more memory or disk.",
+    ),
+    Alert(
         name="DssPartitionsShort",
         expr="sum(dss_queue_partitions_short) > 0",
         shared="sum by (namespace, cluster) (dss_queue_partitions_short) > 0",

@@ -9,7 +9,12 @@ from typing import Any, Final, get_args
 import msgspec
 
 from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL
-from dss.base.limits import MEMORY_MIB_MAX, PARTITIONS_MAX
+from dss.base.limits import (
+    MEMORY_MIB_MAX,
+    PARTITIONS_MAX,
+    QUEUE_MEMORY_MIB_MAX,
+    QUEUE_MEMORY_MIB_MIN,
+)
 from dss.topology.jsonlist import show
 from dss.topology.memory_url import parse_memory_url
 from dss.topology.peers import ID_EXPECTED, ID_PATTERN
@@ -18,6 +23,8 @@ from dss.topology.spec import REDIS_MIB, REDIS_MIB_MIN, RedisPolicy
 TEST_MODES: Final = ("split-vote", "split-vote-no-backoff")
 """consensus/split_vote.py; with the second one, `POST /v1/raft/backoff` does nothing either."""
 _LEVEL: Final = f"newest, or a level from {BASE_LEVEL} to {FEATURE_LEVEL}"
+QUEUE_MIB: Final = 512
+"""The memory of a queue node under `dss up` and Compose, unless QUEUE_MEMORY_MIB is set."""
 PEERS_EXAMPLE: Final = '[{"id": "lock-1", "host": "lock-1", "port": 8000, "peer_port": 9000}]'
 
 
@@ -263,6 +270,14 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         description="On how many queue nodes each partition lives; odd, at most their number.",
     ),
     Variable(
+        name="QUEUE_MEMORY_MIB", field="queue_memory_mib", scope="cluster", default="",
+        parse=_integer(QUEUE_MEMORY_MIB_MIN, QUEUE_MEMORY_MIB_MAX), example="2048", unit="MiB",
+        expected=f"{QUEUE_MEMORY_MIB_MIN} to {QUEUE_MEMORY_MIB_MAX}",
+        description="The memory that one queue node may use; it refuses sends before it needs more "
+        f"(docs/queues.md). Unless it is set, dss up and Compose give a node {QUEUE_MIB}, and any "
+        "other node takes its container's limit, or half of the machine's memory.",
+    ),
+    Variable(
         name="CACHE_CAPACITY_MIB", field="cache_capacity_mib", scope="cluster", default="64",
         parse=_integer(1, 65_536), expected="1 to 65536", example="64", unit="MiB",
         description="How much one cache node keeps before it evicts. Its container needs one and a "
@@ -332,7 +347,7 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         parse=_pattern(r"[!-~]{1,128}", "1 to 128 printable ASCII characters", secret=True),
         expected="1 to 128 printable ASCII characters",
         example="the output of: openssl rand -hex 16",
-        description="Its password.",
+        description="That user's password. Grafana reads it only at its first start.",
     ),
 )  # fmt: skip
 

@@ -55,7 +55,7 @@ def restore(where: str) -> int:
 @pytest.mark.parametrize("level", [1, 2, 3])
 def test_first_states__no_nodes_sessions_or_leases_and_numbers_above_the_floor(level):
     meta, locks, queue = (
-        machine_from(group, first_state(group, old.snapshot(), LOG_MS, Origin("b", FLOOR))[0])
+        machine_from(group, b"".join(first_state(old, LOG_MS, Origin("b", FLOOR))[0]))
         for group, old in States(level).machines.items()
     )
     assert (meta.level, locks.level, queue.level) == (3, 3, 3)

@@ -79,6 +79,7 @@ class Node:
             rng=lambda gid: random.Random(self.name),
             hooks=self,
             snapshot_every_entries=self.world.snapshot_every,
+            log_budget_bytes=self.world.log_budget,
         )
         if not self.engine.open_group(GROUP, self.machine):
             self.engine.create_group(GROUP, self.configuration, self.machine)
@@ -135,8 +136,14 @@ class Node:
 
 class World:
     def __init__(
-        self, names="abc", configuration=CONFIGURATION, snapshot_every=100_000, quiesce_after=0
+        self,
+        names="abc",
+        configuration=CONFIGURATION,
+        snapshot_every=100_000,
+        quiesce_after=0,
+        log_budget=None,
     ):
+        self.log_budget = log_budget
         self.now, self.net, self.cut = 1_000, deque(), set()
         self.snapshot_every = snapshot_every
         self.quiesce_after = quiesce_after

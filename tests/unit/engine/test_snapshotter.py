@@ -421,17 +421,39 @@ def test_few_large_entries__do_not_wait_for_an_even_index() -> None:
 
 def test_export__is_encoded_beside_the_loop_and_has_nothing_that_came_meanwhile() -> None:
     loop = Loop()
-    loop.fill(10)
+    loop.fill(3_000)
     before, index = loop.machine.snapshot(), loop.group.applied_index
+    found: list[Any] = []
+    loop.engine.snapshotter.export(loop.group, found.append)
+    loop.do(Acquire(session="s", name="meanwhile"))
+    assert (found, loop.machine.pieces, loop.answers.statuses) == ([], 0, [])
+    loop.beside()
+    [first] = found
+    assert (first.index, b"".join(first.pieces)) == (index, before)
+    assert loop.answers.statuses == [200]
+    assert not loop.group.snapshot_busy
+
+
+def test_large_states__are_copied_one_at_a_time() -> None:
+    loop = Loop()
+    loop.fill(3_000)
     found: list[Any] = []
     for _ in range(2):
         loop.engine.snapshotter.export(loop.group, found.append)
-    loop.do(Acquire(session="s", name="meanwhile"))
-    assert (found, loop.machine.pieces, loop.answers.statuses) == ([None], 0, [])
     loop.beside()
-    assert (found[1].index, b"".join(found[1].pieces)) == (index, before)
-    assert loop.answers.statuses == [200]
-    assert not loop.group.snapshot_busy
+    take(loop)
+    assert (len(found), loop.offloaded) == (1, []), "both wait for the first reader"
+    found[0].release()
+    assert found[0].pieces == []
+    loop.beside()
+    found[1].release()
+    take(loop)
+    loop.engine.snapshotter.export(loop.group, found.append)
+    loop.beside()
+    assert len(loop.offloaded) == 1, "the export waits until the snapshot is on the disk"
+    loop.beside()
+    loop.beside()
+    assert (loop.engine.snapshotter.taken, len(found)) == (1, 3)
 
 
 def twenty_keep_old_segments(body_bytes: int) -> Loop:

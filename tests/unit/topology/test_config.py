@@ -245,6 +245,8 @@ BAD_VALUES = [
      "2. Example: REPLICATION_FACTOR=3"),
     ({"REPLICATION_FACTOR": "5"}, "REPLICATION_FACTOR: expected at most the number of queue nodes, "
      "3, found 5. Example: REPLICATION_FACTOR=3"),
+    ({"QUEUE_MEMORY_MIB": "64"}, "QUEUE_MEMORY_MIB: expected 128 to 1048576, found 64. "
+     "Example: QUEUE_MEMORY_MIB=2048"),
     ({"CACHE_CAPACITY_MIB": "-1"}, "CACHE_CAPACITY_MIB: expected 1 to 65536, found -1. "
      "Example: CACHE_CAPACITY_MIB=64"),
     ({"CACHE_LEASE_MS": "1s"}, "CACHE_LEASE_MS: expected a whole number from 100 to 60000, found "

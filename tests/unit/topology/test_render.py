@@ -120,7 +120,7 @@ def test_compose_and_local__same_ids_roles_and_settings(cluster: DSSCluster) -> 
     lists = {"RAFT_PEERS", "QUEUE_NODES", "CACHE_PEERS"}
     from_env_file_only = {
         "AUTH_TOKENS", "ALLOWED_HOSTS", "SNAPSHOT_EVERY_ENTRIES", "FEATURE_LEVEL_MAX",
-        "LOG_LEVEL", "LOG_FORMAT",
+        "LOG_LEVEL", "LOG_FORMAT", "QUEUE_MEMORY_MIB",
     }  # fmt: skip
     for name, process in processes.items():
         container = containers[name]

@@ -59,7 +59,7 @@ from dss.core.locks.endings import LockEndings
 from dss.core.locks.history import ENDED, EXPIRED, RELEASED
 from dss.core.locks.places import Place, Waiter
 from dss.core.locks.state import Due, Session
-from dss.core.machine import CommandCodec, Result, Wake
+from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
 
 HOLDS_PER_EXPIRY: Final = 4
 """A session's end releases its locks: so many count as one of EXPIRY_BATCH_MAX."""
@@ -162,11 +162,11 @@ class LockMachine(LockEndings):
         """See core.machine.PiecewiseMachine."""
         return snapshots.pieces(self)
 
-    def restore(self, data: bytes) -> None:
+    def restore(self, data: SnapshotData) -> None:
         """See core.machine.Machine.restore. Raises CorruptData for anything else's bytes."""
         self.prepare(data)()
 
-    def prepare(self, data: bytes) -> Callable[[], None]:
+    def prepare(self, data: SnapshotData) -> Callable[[], None]:
         """See core.machine.PreparedMachine."""
         fresh = snapshots.decode(data)
 

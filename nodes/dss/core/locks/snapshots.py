@@ -24,7 +24,7 @@ from dss.core.locks.idempotency_keys import KeyEntry, KeyRow
 from dss.core.locks.places import Place, Waiter
 from dss.core.locks.sizes import size_of, size_of_wait
 from dss.core.locks.state import Lock, LockState, Session
-from dss.core.machine import array_header, swap_state
+from dss.core.machine import SnapshotData, array_header, swap_state
 
 SNAPSHOT_VERSION: Final = 3
 _VERSION_WITHOUT_LEVEL: Final = 2
@@ -189,7 +189,7 @@ def _lock_row(lock: Lock) -> _LockRow:
     )  # fmt: skip
 
 
-def decode(data: bytes) -> LockState:
+def decode(data: SnapshotData) -> LockState:
     """A state of its own, for `take_over`. Raises CorruptData for anything else's bytes."""
     try:
         (version, *_) = msgspec.msgpack.decode(data, type=list[msgspec.Raw])
@@ -216,7 +216,7 @@ def take_over(state: LockState, fresh: LockState) -> None:
     state.journal.jump(fresh.journal.newest)
 
 
-def _decoded(data: bytes) -> _State:
+def _decoded(data: SnapshotData) -> _State:
     """A bounded number of rows at a time: a thread that decodes a million must let others run."""
     parts = msgspec.msgpack.decode(data, type=list[msgspec.Raw])
     fields = dict(zip(_State.__struct_fields__, parts, strict=False))

@@ -16,7 +16,7 @@ import msgspec
 
 from dss.base.levels import BASE_LEVEL
 from dss.base.limits import QUEUES_MAX
-from dss.core.machine import CommandCodec, Result, Wake
+from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
 from dss.core.meta.commands import (
     LOST_DISKS_MAX,
     MEMBERS_MAX,
@@ -111,7 +111,7 @@ class MetaMachine:
     def snapshot(self) -> bytes:
         return _state_encoder.encode(self.state())
 
-    def restore(self, data: bytes) -> None:
+    def restore(self, data: SnapshotData) -> None:
         state = _state_decoder.decode(data)
         self.level = state.level
         self.version = state.version

@@ -7,6 +7,7 @@
 * `partition.py`: where messages stand, and how they come and go;
 * `runs.py`: one record for the mere bodies of a batch;
 * `sends.py`, `receives.py`, `endings.py` (of leases), `dead_letters.py`: the commands, by job;
+* `sizes.py`: estimates of the memory that messages occupy;
 * `snapshots.py`: the state in bytes, at each feature level;
 * `views.py`, `checks.py`: counts for people, and what must always hold.
 """

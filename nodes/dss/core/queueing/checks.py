@@ -51,6 +51,7 @@ def check_queue(queue: Queue, newest: int) -> int:
         assert sequence == letter.sequence not in queue.records, f"{story}: {letter}"
         size += len(letter.message.body)
     assert queue.bytes == size, story
+    _check_metadata(queue, story)
     sent_ms = [at_ms for _, at_ms in queue.ids.values()]
     assert sent_ms == sorted(sent_ms), story
     _check_runs(queue, story)
@@ -61,6 +62,18 @@ def check_queue(queue: Queue, newest: int) -> int:
 def sequences_of(record: Record | Run) -> Iterable[int]:
     """Of the messages that it stands for."""
     return record.sequences() if isinstance(record, Run) else (record.sequence,)
+
+
+def _check_metadata(queue: Queue, story: str) -> None:
+    """Count keys, headers and reasons again, and compare the sums with the queue's."""
+    counted = Queue(queue.name, queue.incarnation, queue.version, queue.settings)
+    for record in queue.distinct():
+        if isinstance(record, Record):
+            counted.count_metadata(record, 1)
+    for letter in queue.dead.values():
+        counted.count_metadata(letter, 1)
+    assert queue.metadata_bytes == counted.metadata_bytes, story
+    assert queue.metadata_memory == counted.metadata_memory, story
 
 
 def _check_runs(queue: Queue, story: str) -> None:

@@ -25,6 +25,7 @@ from dss.base.limits import (
     HEADERS_MAX,
     MESSAGE_PRIORITY_MAX,
     NAME_BYTES_MAX,
+    QUEUE_BYTES_MAX,
     QUEUE_DELIVERIES_MAX,
     QUEUE_EXPIRES_MS_MIN,
     QUEUE_LENGTH_MAX,
@@ -64,6 +65,7 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         "dedup_window_ms": 3,
         "paused": 3,
         "expires_ms": 3,
+        "max_bytes": 4,
     }
     """See core.machine.CommandCodec; counts for every command that has settings."""
 
@@ -90,6 +92,9 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     """Nothing is delivered; everything else goes on."""
     expires_ms: Annotated[int, msgspec.Meta(ge=QUEUE_EXPIRES_MS_MIN, le=DELAY_MS_MAX)] | None = None
     """The queue is deleted, with its messages, when nobody has used it for so long."""
+    max_bytes: Annotated[int, msgspec.Meta(ge=1, le=QUEUE_BYTES_MAX)] | None = None
+    """The limit on the bodies, headers and keys of the queue's messages and dead letters. A send
+    beyond it is refused with `queue_full`."""
 
 
 # --- commands -----------------------------------------------------------------------------

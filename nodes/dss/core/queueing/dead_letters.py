@@ -18,10 +18,12 @@ from dss.core.machine import Result
 from dss.core.queueing.commands import Counted, DropDead, Message, Redrive
 from dss.core.queueing.partition import Partition, problem, unknown_queue
 from dss.core.queueing.records import (
+    BACKLOG_LEVEL,
     CAUSES,
     DEAD_QUEUE,
     LEASED,
     QUEUES_LEVEL,
+    TTL,
     Letter,
     Plan,
     Queue,
@@ -35,6 +37,7 @@ DEAD_REASON: Final = "dss-dead-reason"
 DEAD_TRIES: Final = "dss-dead-tries"
 DEATH_STORY: Final = (DEAD_QUEUE, DEAD_CAUSE, DEAD_REASON, DEAD_TRIES)
 """What a message has in a `dead_letter_queue` besides its own headers (limits.DEATH_HEADERS)."""
+TTL_REASON: Final = "expired after a failed attempt"
 
 
 class DeadLetters(Partition):
@@ -54,6 +57,18 @@ class DeadLetters(Partition):
         else:
             queue.dead[letter.sequence] = letter
             queue.bytes += len(letter.message.body)
+            self._metadata_memory += queue.count_metadata(letter, 1)
+
+    def _lapse(self, queue: Queue, record: Record) -> None:
+        """Remove a message whose TTL has expired while it was not leased.
+
+        After a failed attempt it becomes a dead letter, so that the failure is not lost.
+        """
+        if record.tries and self.level >= BACKLOG_LEVEL:
+            self._die(queue, record, TTL, TTL_REASON)
+        else:
+            queue.counters.lapsed += 1
+            self._finish(queue, record)
 
     def _revive(self, queue: Queue, letter: Letter, message: Message, *, moved: bool) -> None:
         """It is an ordinary message of `queue`, and has not been tried there."""
@@ -139,6 +154,7 @@ class DeadLetters(Partition):
     def _take_out(self, queue: Queue, letter: Letter) -> None:
         del queue.dead[letter.sequence]
         queue.bytes -= len(letter.message.body)
+        self._metadata_memory += queue.count_metadata(letter, -1)
 
     def _named(self, queue: Queue, command: Redrive | DropDead) -> tuple[list[Letter], Counted]:
         """The letters that a command means, the longest dead first, and its answer."""

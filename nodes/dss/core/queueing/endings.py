@@ -58,6 +58,7 @@ class Endings(DeadLetters, Runs):
             if moved:
                 queue.forget_moved(record)
             size += len(record.message.body)
+            self._count_metadata(queue, record, -1)
             record.state, record.due_ms, record.message = GONE, 0, NO_MESSAGE
         self._count_acked(queue, len(command.deliveries) - len(stale), size)
         return (200, Settled(tuple(stale))) if stale else DONE

@@ -21,8 +21,8 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.limits import EXPIRY_RETRY_MS, QUEUES_MAX
-from dss.core.machine import CommandCodec, Result, Wake, swap_state
+from dss.base.limits import EXPIRY_RETRY_MS, KIB, QUEUES_MAX
+from dss.core.machine import CommandCodec, Result, SnapshotData, Wake, swap_state
 from dss.core.queueing import views
 from dss.core.queueing.checks import check_queue, sequences_of
 from dss.core.queueing.commands import (
@@ -51,13 +51,18 @@ from dss.core.queueing.partition import DONE, problem
 from dss.core.queueing.receives import Receives
 from dss.core.queueing.records import LEASED, QUEUES_LEVEL, Letter, Queue, Record
 from dss.core.queueing.sends import Sends
+from dss.core.queueing.sizes import DEDUP_ID_BYTES, MESSAGE_BYTES
 from dss.core.queueing.snapshots import QueueState, decode_state, restore_queue, state_pieces
 
 _REPLACED: Final = (
     "level", "_sequence", "_token", "_queues", "_messages", "_bytes", "_ids", "_due", "_due_tie",
-    "_due_records", "_asked_ms", "_became_ready",
+    "_due_records", "_asked_ms", "_became_ready", "_metadata_memory", "_ids_due_ms",
 )  # fmt: skip
 """What a snapshot says, and what follows from it."""
+
+
+def _memory(payload: int, messages: int, ids: int) -> int:
+    return payload + messages * MESSAGE_BYTES + ids * DEDUP_ID_BYTES
 
 
 class QueueMachine(Sends, Receives, Endings):
@@ -68,6 +73,7 @@ class QueueMachine(Sends, Receives, Endings):
         self.codec: CommandCodec = queue_codec()
         self._asked_ms: int | None = None
         """When `due` last asked for an Expire and no entry has been applied since."""
+        self._shrunk_at_ms = 0
         self._handlers: dict[type, Callable[[Any], Result]] = {
             Configure: self._configure,
             Drop: self._drop,
@@ -96,6 +102,8 @@ class QueueMachine(Sends, Receives, Endings):
         self._asked_ms = None
         if self._due and self._due[0][0] <= log_ms:
             self._ripen()
+        if self._ids_due_ms <= log_ms:
+            self._expire_ids()
         handlers = self._handlers
         return [handlers[type(command)](command) for command in commands]
 
@@ -120,10 +128,10 @@ class QueueMachine(Sends, Receives, Endings):
         while due:
             due_ms, _, queue, records = due[0]
             if queue.alive and any(record.due_ms == due_ms for record in records):
-                return due_ms
+                return min(due_ms, self._ids_due_ms)
             self._due_records -= len(records)
             heappop(due)
-        return None
+        return self._ids_due_ms if self._ids else None
 
     def due(self, log_ms: int) -> list[Any]:
         at_ms = self.next_due_ms()
@@ -135,21 +143,27 @@ class QueueMachine(Sends, Receives, Endings):
     def snapshot(self) -> bytes:
         return b"".join(self.snapshot_pieces())
 
+    def snapshot_rows(self) -> int:
+        """See core.machine.PiecewiseMachine. A KiB of payload costs about as much as a row."""
+        return self._messages + self._ids + (self._bytes + self._metadata_memory) // KIB
+
     def snapshot_pieces(self) -> Iterator[bytes]:
-        """See core.machine.LargeMachine."""
+        """See core.machine.PiecewiseMachine."""
         queues = [self._queues[name] for name in sorted(self._queues)]
         return state_pieces(self._sequence, queues, self.level, self._token, self._log_ms)
 
-    def restore(self, data: bytes) -> None:
+    def restore(self, data: SnapshotData) -> None:
         self.prepare(data)()
 
-    def prepare(self, data: bytes) -> Callable[[], None]:
+    def prepare(self, data: SnapshotData) -> Callable[[], None]:
         """See core.machine.PreparedMachine."""
         fresh = QueueMachine(self.partition, self._prioritized)
         fresh._fill(data)
+        # Break the reference cycle, so that the replaced state is freed without a collection.
+        fresh._handlers = {}
         return partial(swap_state, self, fresh, _REPLACED)
 
-    def _fill(self, data: bytes) -> None:
+    def _fill(self, data: SnapshotData) -> None:
         """This machine is new."""
         state = decode_state(data)
         self.level = state.level
@@ -181,6 +195,8 @@ class QueueMachine(Sends, Receives, Endings):
             ids += len(queue.ids)
         assert (self._messages, self._bytes) == (messages, size), self._story()
         assert self._ids == ids, self._story()
+        memory = sum(queue.metadata_memory for queue in self._queues.values())
+        assert self._metadata_memory == memory, self._story()
         held: dict[int, None] = {}
         for due_ms, _, queue, records in self._due:
             for record in records:
@@ -212,6 +228,45 @@ class QueueMachine(Sends, Receives, Endings):
     def bytes_held(self) -> int:
         """The bodies of all messages and dead letters."""
         return self._bytes
+
+    @property
+    def memory_bytes(self) -> int:
+        """The estimated memory of all messages, dead letters and dedup ids."""
+        return _memory(self._bytes + self._metadata_memory, self._messages, self._ids)
+
+    def memory_of(self, queue: str) -> int:
+        """Return the part of `memory_bytes` that belongs to `queue`."""
+        found = self._queues.get(queue)
+        if found is None:
+            return 0
+        messages = len(found.records) + len(found.dead)
+        return _memory(found.bytes + found.metadata_memory, messages, len(found.ids))
+
+    def memory_by_queue(self) -> dict[str, int]:
+        """Return `memory_of` for each queue that holds anything."""
+        used = (q for q in self._queues.values() if q.records or q.dead or q.ids)
+        return {queue.name: self.memory_of(queue.name) for queue in used}
+
+    def size(self, queue: str) -> int:
+        """Return what counts towards the queue's `max_bytes` in this partition."""
+        found = self._queues.get(queue)
+        return found.bytes + found.metadata_bytes if found else 0
+
+    def mean_size(self, queue: str) -> int:
+        """Return the mean `size` of the queue's messages and dead letters in this partition."""
+        return self.size(queue) // max(1, self.length(queue) + self.dead(queue))
+
+    def dedup_ids(self, queue: str) -> int:
+        """Return how many dedup ids this partition remembers for `queue`."""
+        found = self._queues.get(queue)
+        return len(found.ids) if found else 0
+
+    def shrink(self) -> None:
+        """Free the index memory that drained queues no longer need. The state does not change."""
+        if self._shrunk_at_ms != self._log_ms:
+            self._shrunk_at_ms = self._log_ms
+            for queue in self._queues.values():
+                queue.shrink()
 
     def length(self, queue: str) -> int:
         """How many messages of `queue` this partition keeps, dead letters apart."""
@@ -292,6 +347,7 @@ class QueueMachine(Sends, Receives, Endings):
         if old.dedup_window_ms != new.dedup_window_ms:
             # What was over does not come back with a longer window.
             self._forget_ids(queue, min(old.dedup_window_ms, new.dedup_window_ms))
+            self._schedule_ids(queue)
         if old.paused and views.ready(queue):
             self._became_ready[queue.name] = None
 
@@ -305,8 +361,10 @@ class QueueMachine(Sends, Receives, Endings):
         queue.alive = False
         self._messages -= len(queue.records) + len(queue.dead)
         self._bytes -= queue.bytes
+        self._metadata_memory -= queue.metadata_memory
         self._ids -= len(queue.ids)
         del self._queues[queue.name]
+        self._compact_due()  # its timers would keep all its messages in memory
         self._became_ready.pop(queue.name, None)
 
     def _restore_queue(self, saved: QueueState) -> None:
@@ -314,7 +372,9 @@ class QueueMachine(Sends, Receives, Endings):
         self._queues[queue.name] = queue
         self._messages += len(queue.records) + len(queue.dead)
         self._bytes += queue.bytes
+        self._metadata_memory += queue.metadata_memory
         self._ids += len(queue.ids)
+        self._schedule_ids(queue)
         if queue.urgent:
             self._prioritized[queue.name] = None
         for record in queue.records.values():

@@ -21,6 +21,7 @@ NO_MESSAGE: Final = Message(b"")
 DONE: Final[Result] = (200, Settled())
 GONE_MAX: Final = 1_024
 """Queues with fewer records that are GONE are not lined up anew."""
+NEVER_MS: Final = 2**63
 
 
 def problem(status: int, code: str, message: str, **extra: Any) -> Result:
@@ -51,8 +52,12 @@ class Partition:
         self._messages = 0
         """Dead letters included."""
         self._bytes = 0
+        self._metadata_memory = 0
+        """The sum of the queues' `metadata_memory`."""
         self._ids = 0
         """Of all queues' `ids`."""
+        self._ids_due_ms = NEVER_MS
+        """When expired dedup ids are next removed. Replicas may differ in this."""
         self._due: list[tuple[int, int, Queue, Sequence[Record | Run]]] = []
         """(due_ms, tie, queue, records): one entry for all that one command made due at once.
 
@@ -129,6 +134,7 @@ class Partition:
         if record.plan is not None and record.plan.moved:
             queue.note_moved(record)
         queue.bytes += len(record.message.body)
+        self._count_metadata(queue, record, 1)
         key = record.message.key
         if queue.lines is not None and key is not None:
             line = queue.lines.setdefault(key, [])
@@ -154,6 +160,8 @@ class Partition:
         # Where it stood, its old record is GONE: it must not be visible twice later.
         again = msgspec.structs.replace(first, plan=plan)
         queue.records[first.sequence] = again
+        self._count_metadata(queue, first, -1)
+        self._count_metadata(queue, again, 1)
         queue.counts[first.state] -= 1
         queue.gone += first.state == READY
         first.state, first.due_ms, first.message = GONE, 0, NO_MESSAGE
@@ -177,6 +185,7 @@ class Partition:
         queue.forget_moved(record)
         queue.counts[state] -= 1
         queue.bytes -= len(message.body)
+        self._count_metadata(queue, record, -1)
         record.state, record.due_ms, record.message = GONE, 0, NO_MESSAGE
         if queue.lines is not None and message.key is not None and state != BEHIND:
             self._next_of(queue, message.key)
@@ -205,7 +214,8 @@ class Partition:
         self._messages -= 1
         self._bytes -= len(self._leave(queue, record).body)
 
-    def _lapse(self, queue: Queue, record: Record) -> None:
-        """The life of a record that nobody has is over."""
-        queue.counters.lapsed += 1
-        self._finish(queue, record)
+    def _count_metadata(self, queue: Queue, record: Record, sign: int) -> None:
+        """Account for the key, headers and plan of a message that enters (1) or leaves (-1)."""
+        message = record.message
+        if message.key is not None or message.headers is not None or record.plan is not None:
+            self._metadata_memory += queue.count_metadata(record, sign)

@@ -10,15 +10,17 @@ from typing import Final
 from dss.base.limits import RUN_MESSAGES_MIN
 from dss.core.machine import Result
 from dss.core.queueing.commands import Delivered, Message, Receive
+from dss.core.queueing.dead_letters import DeadLetters
 from dss.core.queueing.partition import unknown_queue
 from dss.core.queueing.records import LEASED, QUEUES_LEVEL, READY, Queue, Record, Run
 from dss.core.queueing.runs import Runs
+from dss.core.queueing.sizes import metadata_size
 
 UNANSWERED_MAX: Final = 1_000
 """Most of them are never applied. An outage leaves one for each poll that was under way."""
 
 
-class Receives(Runs):
+class Receives(DeadLetters, Runs):
     """See the module."""
 
     def _receive(self, command: Receive) -> Result:
@@ -174,7 +176,4 @@ class Receives(Runs):
         size = len(message.body)
         if self.level < QUEUES_LEVEL or (message.headers is None and message.key is None):
             return size
-        texts = [message.key or ""]
-        for header in (message.headers or {}).items():
-            texts += header
-        return size + sum(len(text.encode("utf-8", "surrogatepass")) for text in texts)
+        return size + metadata_size(message, ordered=False)[0]

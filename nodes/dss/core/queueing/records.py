@@ -8,15 +8,20 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop
-from typing import ClassVar, Final
+from sys import getsizeof
+from typing import ClassVar, Final, TypeVar
 
 import msgspec
 
 from dss.core.queueing.commands import Message, QueueSettings
+from dss.core.queueing.sizes import PLAN_BYTES, metadata_size, reason_memory
 
 QUEUES_LEVEL: Final = 3
 """From this feature level on a partition knows all that is here. Below, a snapshot can tell neither
 tries from deliveries nor when and why a dead letter died, and deliveries have no tokens."""
+BACKLOG_LEVEL: Final = 4
+"""From this feature level on, a message that expires after a failed attempt becomes a dead letter,
+and small queues may exceed the partition's limits."""
 
 READY: Final = 0
 LEASED: Final = 1
@@ -32,11 +37,17 @@ STATES: Final = ("ready", "leased", "delayed", "dead", "gone", "behind")
 NACKED: Final = 1
 EXPIRED: Final = 2
 REJECTED: Final = 3
-CAUSES: Final = (None, "nacked", "expired", "rejected")
+TTL: Final = 4
+CAUSES: Final = (None, "nacked", "expired", "rejected", "ttl")
 """How the last try of a dead letter ended. None: it died below QUEUES_LEVEL."""
 
 DEAD_QUEUE: Final = "dss-dead-queue"
 """The header that says where a message died which came to a `dead_letter_queue`."""
+
+_SPARSE_BYTES: Final = 512
+"""A dict that takes more per entry is at least three quarters empty."""
+_Key = TypeVar("_Key")
+_Value = TypeVar("_Value")
 
 
 class Counters(msgspec.Struct, array_like=True, gc=False):
@@ -180,6 +191,8 @@ class Queue:
         "ids",
         "incarnation",
         "lines",
+        "metadata_bytes",
+        "metadata_memory",
         "moved",
         "name",
         "records",
@@ -221,6 +234,10 @@ class Queue:
         """dedup_id -> (sequence, log time), the oldest first; some are over."""
         self.bytes = 0
         """Of all bodies, the dead letters' too."""
+        self.metadata_bytes = 0
+        """The length of all keys and headers, including those of dead letters."""
+        self.metadata_memory = 0
+        """The estimated memory of all keys, headers, plans and dead letters' reasons."""
         self.counters = Counters()
         self.alive = True
         """False once dropped: what the due heap still holds of it is void."""
@@ -233,6 +250,24 @@ class Queue:
     def distinct(self) -> Iterator[Record | Run]:
         """Of `records`, each run once."""
         return (one for sequence, one in self.records.items() if one.sequence == sequence)
+
+    def count_metadata(self, item: Record | Letter, sign: int) -> int:
+        """Add (`sign` 1) or remove (-1) a message's metadata. Return the change in memory."""
+        size, memory = metadata_size(item.message, ordered=self.lines is not None)
+        if isinstance(item, Letter):
+            memory += reason_memory(item.reason)
+        elif item.plan is not None:
+            memory += PLAN_BYTES
+        memory *= sign
+        self.metadata_bytes += sign * size
+        self.metadata_memory += memory
+        return memory
+
+    def shrink(self) -> None:
+        """Copy the dicts that have become sparse: a dict keeps its table when entries leave."""
+        self.records, self.dead = _shrunk(self.records), _shrunk(self.dead)
+        if self.lines is not None:
+            self.lines, self.heads = _shrunk(self.lines), _shrunk(self.heads)
 
     def note_moved(self, record: Record) -> None:
         """It comes to the queue, and its plan says `moved`."""
@@ -281,6 +316,10 @@ class Queue:
 def origin_of(message: Message) -> str:
     """Where a message died that was moved."""
     return (message.headers or {}).get(DEAD_QUEUE, "")
+
+
+def _shrunk(table: dict[_Key, _Value]) -> dict[_Key, _Value]:
+    return dict(table) if getsizeof(table) > _SPARSE_BYTES * (len(table) + 8) else table
 
 
 def _sequence(record: Record | Run) -> int:

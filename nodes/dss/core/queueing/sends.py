@@ -11,8 +11,11 @@ from itertools import islice, takewhile
 
 from dss.base.limits import (
     DEDUP_IDS_MAX,
+    DEDUP_SWEEP_MS_MAX,
     PARTITION_BYTES_MAX,
     PARTITION_MESSAGES_MAX,
+    PARTITION_OVERDRAFT_DIVISOR,
+    PARTITION_SMALL_QUEUE_DIVISOR,
     SWEEP_ITEMS_MAX,
 )
 from dss.core.machine import Result
@@ -29,8 +32,8 @@ from dss.core.queueing.commands import (
     Withdraw,
     Withdrawn,
 )
-from dss.core.queueing.partition import problem, unknown_queue
-from dss.core.queueing.records import LEASED, READY, Plan, Queue, Record, Run
+from dss.core.queueing.partition import NEVER_MS, problem, unknown_queue
+from dss.core.queueing.records import BACKLOG_LEVEL, LEASED, READY, Plan, Queue, Record, Run
 from dss.core.queueing.runs import Runs
 
 
@@ -45,7 +48,7 @@ class Sends(Runs):
         size = 0
         for message in messages:
             size += len(message.body)
-        if not self._has_room(len(messages), size):
+        if not self._has_room(queue, len(messages), size):
             return self._full(queue)
         first = sequence = self._sequence + 1
         now_ms = self._log_ms
@@ -55,6 +58,7 @@ class Sends(Runs):
             for message in messages:
                 record = Record(sequence, message, now_ms)
                 records[sequence] = record
+                self._count_metadata(queue, record, 1)
                 sequence += 1
                 if message.delay_ms:
                     self._hide(queue, record, now_ms + message.delay_ms)
@@ -79,7 +83,7 @@ class Sends(Runs):
         if queue is None or queue.incarnation != command.incarnation or queue.lines is not None:
             return self._send(command.spelled_out())
         count, size = len(command.bodies), sum(map(len, command.bodies))
-        if not self._has_room(count, size):
+        if not self._has_room(queue, count, size):
             return self._full(queue)
         run = Run(self._sequence + 1, list(command.bodies), size, command.base64, self._log_ms)
         self._place(queue, run)
@@ -90,10 +94,21 @@ class Sends(Runs):
         self._count_sent(queue, count, size)
         return 200, Sent(run.sequence)
 
-    def _has_room(self, count: int, size: int) -> bool:
-        return (
-            self._messages + count <= PARTITION_MESSAGES_MAX
-            and self._bytes + size <= PARTITION_BYTES_MAX
+    def _has_room(self, queue: Queue, count: int, size: int) -> bool:
+        held = len(queue.records) + len(queue.dead)
+        fits = self._fits(count, held, self._messages, PARTITION_MESSAGES_MAX)
+        return fits and self._fits(size, queue.bytes, self._bytes, PARTITION_BYTES_MAX)
+
+    def _fits(self, added: int, in_queue: int, in_partition: int, limit: int) -> bool:
+        """Check an addition against one of the partition's limits.
+
+        Small queues may exceed the limit a little. Otherwise one key's backlog would block every
+        message of other queues that hashes to its partition.
+        """
+        return in_partition + added <= limit or (
+            self.level >= BACKLOG_LEVEL
+            and in_queue + added <= limit // PARTITION_SMALL_QUEUE_DIVISOR
+            and in_partition + added <= limit + limit // PARTITION_OVERDRAFT_DIVISOR
         )
 
     def _count_sent(self, queue: Queue, count: int, size: int) -> None:
@@ -126,9 +141,9 @@ class Sends(Runs):
             else:
                 duplicates.append(position)
             sequences.append(first)
-        if not self._has_room(len(new), size):
+        if not self._has_room(queue, len(new), size):
             return self._full(queue)
-        if known and not self._has_room_for_ids(len(known)):
+        if known and not self._has_room_for_ids(queue, len(known)):
             return self._too_many_ids(queue)
         for sequence, planned in new:
             self._add(queue, self._record(sequence, planned))
@@ -145,6 +160,7 @@ class Sends(Runs):
         queue.records[record.sequence] = record
         queue.fresh.append(record)
         queue.bytes += len(record.message.body)
+        self._count_metadata(queue, record, 1)
         queue.counts[READY] += 1
         self._became_ready[queue.name] = None
 
@@ -174,6 +190,7 @@ class Sends(Runs):
             f"(at most {PARTITION_MESSAGES_MAX}, {PARTITION_BYTES_MAX}). "
             + views.what_fills(self._queues.values()),
             retry_after_ms=1_000,
+            resource="partition",
         )
 
     # --- repeated sends ------------------------------------------------------------------
@@ -185,23 +202,39 @@ class Sends(Runs):
             return None
         return found[0]
 
-    def _has_room_for_ids(self, count: int) -> bool:
-        """Whether the partition may remember so many more."""
+    def _has_room_for_ids(self, queue: Queue, count: int) -> bool:
+        """Check whether the partition may remember `count` more dedup ids for `queue`."""
         if self._ids + count > DEDUP_IDS_MAX:
-            for queue in self._queues.values():
-                self._forget_ids(queue, queue.settings.dedup_window_ms)
-        return self._ids + count <= DEDUP_IDS_MAX
+            self._expire_ids()
+        return self._fits(count, len(queue.ids), self._ids, DEDUP_IDS_MAX)
 
     def _remember(self, queue: Queue, sent: dict[str, int]) -> None:
-        window_ms = queue.settings.dedup_window_ms
-        oldest = next(iter(queue.ids.values()), None)
-        if oldest is not None and oldest[1] < self._log_ms - window_ms - window_ms // 4:
-            self._forget_ids(queue, window_ms)
         before = len(queue.ids)
         for text, sequence in sent.items():
             queue.ids.pop(text, None)  # it is over, and comes last now
             queue.ids[text] = (sequence, self._log_ms)
         self._ids += len(queue.ids) - before
+        if not before:
+            self._schedule_ids(queue)
+
+    def _schedule_ids(self, queue: Queue) -> None:
+        """Schedule the removal of the queue's oldest dedup ids, late enough to remove many.
+
+        Removal does not wait for the next send: a node that is full of ids accepts none.
+        """
+        oldest = next(iter(queue.ids.values()), None)
+        if oldest is not None:
+            window_ms = queue.settings.dedup_window_ms
+            due_ms = oldest[1] + window_ms + min(window_ms // 4, DEDUP_SWEEP_MS_MAX)
+            self._ids_due_ms = min(self._ids_due_ms, due_ms)
+
+    def _expire_ids(self) -> None:
+        """Remove the expired dedup ids of all queues."""
+        self._ids_due_ms = NEVER_MS
+        for queue in self._queues.values():
+            if queue.ids:
+                self._forget_ids(queue, queue.settings.dedup_window_ms)
+                self._schedule_ids(queue)
 
     def _forget_ids(self, queue: Queue, window_ms: int) -> None:
         """Those that are older than `window_ms`: they stand first."""

@@ -13,7 +13,7 @@ import msgspec
 
 from dss.base.levels import BASE_LEVEL
 from dss.base.limits import SNAPSHOT_PIECE_BYTES, SNAPSHOT_PIECE_ROWS
-from dss.core.machine import array_header
+from dss.core.machine import SnapshotData, array_header
 from dss.core.queueing.commands import Message, QueueSettings
 from dss.core.queueing.records import (
     DEAD,
@@ -56,8 +56,10 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     version: int
     settings: QueueSettings
     counters: Counters
-    records: list[RecordState]
-    dead: list[RecordState]
+    records: list[msgspec.Raw]
+    """Each is a RecordState. They are decoded one by one, so that a thread which restores a large
+    queue neither holds the interpreter lock for long nor keeps a second object per message."""
+    dead: list[msgspec.Raw]
     ids: list[tuple[str, int, int]] = []
     """(dedup_id, sequence, log time) of those that are not over."""
 
@@ -77,6 +79,7 @@ class PartitionState(msgspec.Struct, frozen=True, array_like=True):
 _Kept = TypeVar("_Kept", Record, Letter)
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(PartitionState).decode
+_decode_row = msgspec.msgpack.Decoder(RecordState).decode
 
 
 def state_pieces(
@@ -95,7 +98,7 @@ def state_pieces(
     yield b"".join(map(_encode, tail))
 
 
-def decode_state(data: bytes) -> PartitionState:
+def decode_state(data: SnapshotData) -> PartitionState:
     """Raises ValueError when a newer release wrote it."""
     state = _decode(data)
     if not 1 <= state.format <= FORMAT:
@@ -195,14 +198,16 @@ def restore_queue(saved: QueueState) -> Queue:
     queue = Queue(saved.name, saved.incarnation, saved.version, saved.settings)
     queue.counters = saved.counters
     queue.ids = {text: (sequence, at_ms) for text, sequence, at_ms in saved.ids}
-    for item in saved.dead:
-        queue.dead[item.sequence] = _letter(item)
+    for item in map(_decode_row, saved.dead):
+        letter = queue.dead[item.sequence] = _letter(item)
+        queue.count_metadata(letter, 1)
         queue.bytes += len(item.message.body)
-    for item in saved.records:
+    for item in map(_decode_row, saved.records):
         record = queue.records[item.sequence] = _record(item)
         if record.plan is not None and record.plan.moved:
             queue.note_moved(record)
         queue.bytes += len(item.message.body)
+        queue.count_metadata(record, 1)
         queue.counts[item.state] += 1
     queue.line_up()
     return queue

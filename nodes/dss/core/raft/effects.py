@@ -122,6 +122,12 @@ class SnapshotTaken(msgspec.Struct, frozen=True, gc=False):
     size: int
 
 
+class TrimLog(msgspec.Struct, frozen=True, gc=False):
+    """Drop the entries up to `index` from memory, as far as the snapshot covers them."""
+
+    index: int
+
+
 class SnapshotInstalled(msgspec.Struct, frozen=True, gc=False):
     """The received snapshot is durable and restored: continue the log from `index`."""
 
@@ -146,6 +152,7 @@ Event = (
     | Rouse
     | LinkChanged
     | SnapshotTaken
+    | TrimLog
     | SnapshotInstalled
 )
 

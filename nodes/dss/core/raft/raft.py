@@ -23,6 +23,7 @@ from dss.core.raft.base import CANDIDATE, FOLLOWER, LEADER, LEARNER, NEVER_MS
 from dss.core.raft.follower import Follower
 from dss.core.raft.log import SnapshotMeta
 from dss.core.raft.messages import Entry
+from dss.core.raft.progress import SNAPSHOT
 
 __all__ = ["NEVER_MS", "Raft"]
 
@@ -59,6 +60,7 @@ class Raft(Follower):
             fx.Rouse: self._on_rouse,
             fx.LinkChanged: self._on_link_changed,
             fx.SnapshotTaken: self._on_snapshot_taken,
+            fx.TrimLog: self._on_trim_log,
             fx.SnapshotInstalled: self._on_snapshot_installed,
         }
 
@@ -94,6 +96,19 @@ class Raft(Follower):
     def snapshot_in_transfer(self) -> int | None:
         """The oldest snapshot that this leader is sending: its file must stay until it is there."""
         return self._leading.snapshot_in_transfer() if self._leading is not None else None
+
+    @property
+    def replicated_index(self) -> int:
+        """The index up to which no follower needs this member's log, unless leadership changes."""
+        if self._leading is None:
+            return self.log.last_index
+        return min(
+            (
+                progress.snapshot_index if progress.state == SNAPSHOT else progress.match
+                for progress in self._leading.peers.values()
+            ),
+            default=self.log.last_index,
+        )
 
     def status(self) -> dict[str, Any]:
         """JSON-able; the `groups` item of GET /v1/raft/status."""
@@ -279,6 +294,11 @@ class Raft(Follower):
             tail = min(fit, self.settings.log_tail_entries)
             self.log.compact(meta, tail, self._needed_by_transfers())
             self.membership.compact(event.index)
+
+    def _on_trim_log(self, event: fx.TrimLog) -> None:
+        snapshot = self.log.snapshot
+        if snapshot is not None:
+            self.log.compact(snapshot, 0, event.index)
 
     def _needed_by_transfers(self) -> int | None:
         """After which index entries stay for followers that are being sent a snapshot."""

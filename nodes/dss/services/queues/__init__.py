@@ -4,6 +4,11 @@
 * `base.py`, `settlements.py`, `sweeps.py`: its parts, by job
 * `registry.py`: which queues there are, and their settings
 * `sender.py`: which partition a message goes to
+* `queue_limits.py`: a queue's `max_length` and `max_bytes`
+* `capacity.py`: the memory and disk that this node and its peers have left
+* `admission.py`: which sends a leader refuses
+* `send_window.py`: backpressure for producers
+* `receive_budget.py`: backpressure for consumers
 * `receiver.py`: messages taken here and at other nodes
 * `taken.py`: what they are on their way to who asked
 * `coming.py`: what is being sent, for who waits for it

@@ -9,13 +9,23 @@ from typing import Any, Final, overload
 import msgspec
 
 from dss.base.errors import Invalid
-from dss.core.queueing.commands import Message
+from dss.core.queueing.commands import Message, Planned
 from dss.services.metadata.view import MetadataView
+from dss.services.queues.admission import Admission
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.registry import Registry
 from dss.services.queues.upkeep import Upkeep
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Transport
+
+AnyMessage = Message | Planned
+
+
+def partition_key(message: AnyMessage) -> str | None:
+    """Return the text that selects the message's partition, or None if any partition will do."""
+    if isinstance(message, Message):
+        return message.key
+    return message.message.key if message.message.key is not None else message.dedup_id
 
 
 class Outcome(msgspec.Struct, frozen=True, gc=False):
@@ -101,8 +111,14 @@ class QueueBase:
     """See the module. The parts of the service stand on it: settlements.py, sweeps.py."""
 
     def __init__(
-        self, transport: Transport, view: MetadataView, partitions: Partitions, config: NodeConfig
+        self,
+        transport: Transport,
+        view: MetadataView,
+        partitions: Partitions,
+        config: NodeConfig,
+        admission: Admission,
     ) -> None:
+        self.admission = admission
         self.partitions = partitions
         self.counts: dict[str, Counts] = {}
         self._registry = Registry(view, partitions, config.node_id)

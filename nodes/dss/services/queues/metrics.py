@@ -11,6 +11,7 @@ from typing import Final
 
 from dss.core.queueing.views import HELD
 from dss.observe.metrics import Registry
+from dss.services.queues.capacity import Usage
 from dss.services.queues.service import QueueService
 
 STATES: Final = (*HELD, "dead")
@@ -32,6 +33,30 @@ def register(registry: Registry, service: QueueService) -> None:
         "Messages in the partitions that this node leads; leased ones are in flight.",
         lambda: _messages(service),
         ("queue", "state"),
+    )
+    registry.gauge(
+        "dss_queue_bytes",
+        "Bodies, headers and keys in the partitions that this node leads: what max_bytes limits.",
+        lambda: _bytes(service),
+        ("queue",),
+    )
+    registry.gauge(
+        "dss_queue_used_bytes",
+        "How much of this node's capacity for messages is in use.",
+        lambda: {(name,): usage.used for name, usage in _usages(service).items()},
+        ("resource",),
+    )
+    registry.gauge(
+        "dss_queue_capacity_bytes",
+        "The memory and disk that this node has for messages. Sends are refused shortly before.",
+        lambda: {(name,): usage.capacity for name, usage in _usages(service).items()},
+        ("resource",),
+    )
+    registry.counter_callback(
+        "dss_queue_refused_total",
+        "Send attempts that this node refused as a leader because a replica lacked the resource.",
+        lambda: {(name,): count for name, count in service.admission.refused.items()},
+        ("resource",),
     )
     for name, help_ in COUNTED.items():
         registry.counter_callback(
@@ -64,6 +89,20 @@ def _messages(service: QueueService) -> dict[tuple[str, ...], float]:
                 key = (queue, state)
                 found[key] = found.get(key, 0) + stats[state]
     return found
+
+
+def _bytes(service: QueueService) -> dict[tuple[str, ...], float]:
+    found: dict[tuple[str, ...], float] = {}
+    for partition in service.partitions.led:
+        machine = service.partitions.machines[partition]
+        for queue in machine.queues():
+            found[queue,] = found.get((queue,), 0) + machine.size(queue)
+    return found
+
+
+def _usages(service: QueueService) -> dict[str, Usage]:
+    own = service.capacity.own()
+    return {"memory": own.memory, "disk": own.disk}
 
 
 def _counter(service: QueueService, name: str) -> Callable[[], dict[tuple[str, ...], float]]:

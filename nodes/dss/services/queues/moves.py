@@ -52,7 +52,12 @@ _decode_partition = msgspec.msgpack.Decoder(int).decode
 
 
 class Moves:
-    """See the module. Answers the calls `queue.join`, `queue.member` and `queue.led`."""
+    """See the module. Answers the calls `queue.join`, `queue.member` and `queue.led`.
+
+    Args:
+        check_room: called with a node and a partition. It raises DssError if the node has no room
+            for a replica, and the move is retried later.
+    """
 
     def __init__(
         self,
@@ -61,7 +66,9 @@ class Moves:
         view: MetadataView,
         partitions: Partitions,
         node_id: str,
+        check_room: Callable[[str, int], None] = lambda node, partition: None,
     ) -> None:
+        self._check_room = check_room
         self._consensus = consensus
         self._transport = transport
         self._view = view
@@ -179,6 +186,7 @@ class Moves:
             peer = self._transport.peer(member.node_id)
             if peer is None or peer.incarnation != member.incarnation:
                 raise Unavailable(f"{member.node_id} cannot be reached")
+            self._check_room(member.node_id, partition)
             level = peer.feature_level
             body = _encode((partition, self._view.state.table_version))
             await self._transport.call(member.node_id, JOIN, body, CALL_TIMEOUT_MS)

@@ -32,6 +32,7 @@ from dss.core.queueing.commands import (
 )
 from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.records import QUEUES_LEVEL
+from dss.core.queueing.views import HELD
 from dss.core.raft.messages import Configuration, Member
 from dss.core.ring.ring import point
 from dss.engine.levels import not_known, refusal
@@ -118,7 +119,7 @@ class Partitions:
         self._codec = queue_codec()
         self.machines: dict[int, QueueMachine] = {}
         """The replicas of this node, by partition."""
-        self.empty: dict[int, None] = {}
+        self.empty: dict[int, QueueMachine] = {}
         """Partitions that are on their way to this node, or that it has left."""
         self.led: list[int] = []
         """Those of them that this node leads, in order."""
@@ -212,6 +213,15 @@ class Partitions:
         """The partitions of which this node has any data."""
         coming = [partition for partition in self.empty if self.members(partition).voters]
         return [*self.machines, *coming]
+
+    def all_machines(self) -> list[QueueMachine]:
+        """Return this node's replicas, including those that are still being filled."""
+        return [*self.machines.values(), *self.empty.values()]
+
+    def counts(self, queue: str) -> dict[str, int]:
+        """Count a queue's messages by state, in this node's replicas."""
+        parts = [machine.stats(queue) or {} for machine in self.machines.values()]
+        return {state: sum(part.get(state, 0) for part in parts) for state in (*HELD, "dead")}
 
     def leader(self, partition: int) -> str | None:
         """The leader's node id, as far as this node knows."""
@@ -373,7 +383,7 @@ class Partitions:
         return self._consensus.members(partition_group(partition))
 
     def _adopt(self, partition: int, machine: QueueMachine) -> None:
-        self.empty[partition] = None
+        self.empty[partition] = machine
         self._consensus.on_applied(
             partition_group(partition), lambda: self._applied(partition, machine)
         )

@@ -26,6 +26,7 @@ from dss.core.queueing.records import QUEUES_LEVEL
 from dss.services.queues.coming import Coming
 from dss.services.queues.partitions import AnswerFuture, Answers, Partitions
 from dss.services.queues.polls import Poll, Polls
+from dss.services.queues.receive_budget import ReceiveBudget
 from dss.services.queues.taken import Taken, singly
 from dss.services.queues.turns import Turns
 from dss.transport.ports import Peer, Transport
@@ -59,6 +60,8 @@ class Ask(msgspec.Struct, frozen=True, array_like=True):
     max: int
     visibility_ms: int | None
     interested: bool
+    bytes_max: int = RECEIVE_BYTES_MAX
+    """What the requesting node has memory for. Older releases ignore it."""
 
 
 class Known(Protocol):
@@ -87,8 +90,14 @@ class Receiver:
     """The receives of one node. Answers the call `queue.receive` of the others."""
 
     def __init__(
-        self, transport: Transport, partitions: Partitions, polls: Polls, node_id: str
+        self,
+        transport: Transport,
+        partitions: Partitions,
+        polls: Polls,
+        budget: ReceiveBudget,
+        node_id: str,
     ) -> None:
+        self._budget = budget
         self._transport = transport
         self._partitions = partitions
         self._polls = polls
@@ -162,20 +171,27 @@ class Receiver:
                 wanted -= share
                 if wanted == 0 or len(shares) == TAKE_PARTITIONS_MAX:
                     break
-        return [(p, self._take_from(p, share, ask, len(shares))) for p, share in shares]
+        if not shares:
+            return []
+        bytes_max = min(ask.bytes_max, self._budget.allowance()) // len(shares)
+        return [(p, self._take_from(p, share, ask, bytes_max)) for p, share in shares]
 
     def _take_from(
-        self, partition: int, share: int, ask: Ask, shares: int
+        self, partition: int, share: int, ask: Ask, bytes_max: int
     ) -> asyncio.Future[Answers]:
         key = (partition, ask.queue)
         self._claimed[key] = self._claimed.get(key, 0) + share
         mark = getrandbits(62)
-        command = Receive(ask.queue, share, ask.visibility_ms, RECEIVE_BYTES_MAX // shares, mark)
+        mean_size = self._partitions.machines[partition].mean_size(ask.queue)
+        self._budget.charge(min(bytes_max, share * mean_size))
+        command = Receive(ask.queue, share, ask.visibility_ms, bytes_max, mark)
         future = self._partitions.submit(partition, command)
 
         def unclaim(answer: asyncio.Future[Answers]) -> None:
-            if not answer.cancelled() and answer.result()[0] == Indeterminate.status:
-                self._partitions.machines[partition].give_up(mark)
+            machine = self._partitions.machines.get(partition)  # it may have moved away
+            unknown = not answer.cancelled() and answer.result()[0] == Indeterminate.status
+            if unknown and machine is not None:
+                machine.give_up(mark)
             left = self._claimed[key] - share
             if left:
                 self._claimed[key] = left
@@ -325,11 +341,14 @@ class Receiver:
         """None: it did not answer."""
         asked_s = asyncio.get_running_loop().time()
         try:
-            call = self._transport.call(node, RECEIVE, _encode(ask), CALL_TIMEOUT_MS)
-            taken = _of_bytes(await self._unless_gone(ask.queue, call, _of_bytes))
+            request = _encode(msgspec.structs.replace(ask, bytes_max=self._budget.allowance()))
+            call = self._transport.call(node, RECEIVE, request, CALL_TIMEOUT_MS)
+            response = await self._unless_gone(ask.queue, call, _of_bytes)
         except DssError as error:
             log.debug("receive from %s: %s", node, error.message)
             return None
+        self._budget.charge(len(response))
+        taken = _of_bytes(response)
         if not taken:
             self._had_nothing(ask.queue, node, asked_s)
         return taken

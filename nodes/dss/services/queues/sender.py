@@ -18,10 +18,9 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.errors import DssError, Invalid, RemoteError
-from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUE_LENGTH_MAX, RUN_MESSAGES_MIN
+from dss.base.errors import DssError, Invalid
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, RUN_MESSAGES_MIN
 from dss.core.meta.commands import QueueEntry
-from dss.core.queueing import views
 from dss.core.queueing.commands import (
     Message,
     Planned,
@@ -31,11 +30,14 @@ from dss.core.queueing.commands import (
     Sent,
     SentPlanned,
 )
-from dss.services.queues.base import Bodies, Outcome, SentInRow
+from dss.core.queueing.sizes import bodies_memory, messages_memory
+from dss.services.queues.base import AnyMessage, Bodies, Outcome, SentInRow, partition_key
 from dss.services.queues.partitions import Answers, Partitions, all_of
+from dss.services.queues.queue_limits import check_limits
 from dss.services.queues.receiver import Receiver, as_kind
 from dss.services.queues.registry import Registry
 from dss.services.queues.repairs import configure
+from dss.services.queues.send_window import SendWindow
 
 STICKY_MESSAGES: Final = 100
 """Messages without a key that go to one partition before the next one's turn."""
@@ -43,9 +45,8 @@ DRAINED_MESSAGES: Final = 2 * BATCH_ITEMS_MAX
 DRAINED_BYTES: Final = BODY_BYTES_MAX
 """A partition that holds less than both keeps its turn."""
 SEND_ATTEMPTS: Final = 3
-"""Of a send to a partition that has to be told of the queue first, or has no leader."""
+"""Of a send to a partition that has to be told of the queue first, has no leader, or is full."""
 
-AnyMessage = Message | Planned
 AnySend = Send | SendBodies | SendPlanned
 Group = tuple[int, Sequence[int]]
 """A partition, and the positions of its messages."""
@@ -54,7 +55,10 @@ Group = tuple[int, Sequence[int]]
 class Sender:
     """See the module."""
 
-    def __init__(self, partitions: Partitions, registry: Registry, receiver: Receiver) -> None:
+    def __init__(
+        self, partitions: Partitions, registry: Registry, receiver: Receiver, window: SendWindow
+    ) -> None:
+        self._window = window
         self._partitions = partitions
         self._registry = registry
         self._receiver = receiver
@@ -68,7 +72,19 @@ class Sender:
         quorum.
         """
         _check_order(entry, messages)
-        self._check_length(entry, messages)
+        size = (
+            bodies_memory(messages.bodies)
+            if type(messages) is Bodies
+            else messages_memory(messages)
+        )
+        await self._window.acquire(size)
+        try:
+            check_limits(self._partitions, entry, messages)
+            return await self._send(entry, messages)
+        finally:
+            self._window.release(size)
+
+    async def _send(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
         outcomes: list[Outcome] = [Outcome(500)] * len(messages)
         pending, everything = self._groups(entry.name, messages), range(len(messages))
         for _ in range(SEND_ATTEMPTS):
@@ -88,7 +104,7 @@ class Sender:
 
     def _groups(self, queue: str, messages: Sequence[AnyMessage]) -> list[Group]:
         named = () if type(messages) is Bodies else messages
-        names = [one.key if type(one) is Message else _bound_by(one) for one in named]
+        names = [one.key if type(one) is Message else partition_key(one) for one in named]
         if messages and names.count(None) == len(names):
             return [(self._sticky_partition(len(messages)), range(len(messages)))]
         groups: dict[int, list[int]] = {}
@@ -150,8 +166,10 @@ class Sender:
                 except DssError as error:
                     for position in positions:
                         outcomes[position] = Outcome(error.status, error.body())
-            elif status == 503 and all(_bound_by(messages[p]) is None for p in positions):
-                # Nothing was done, and nothing binds these messages to that partition.
+            elif (status == 503 or body.get("code") == "queue_full") and all(
+                partition_key(messages[p]) is None for p in positions
+            ):
+                # The partition is full or has no leader, and these messages may go to any other.
                 self._move_on()
                 again.append((self._sticky_partition(len(positions)), positions))
         return again
@@ -201,56 +219,6 @@ class Sender:
             return False
         machine = self._partitions.machines[self._sticky]
         return machine.messages_held < DRAINED_MESSAGES and machine.bytes_held < DRAINED_BYTES
-
-    def _check_length(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> None:
-        """Refuse beyond `max_length`, by what this node's replicas hold. Repeats need no room.
-
-        Approximate by what is in flight, and by the partitions that this node has no replica
-        of, which are taken to hold as many as the others.
-        """
-        bound = entry.settings.max_length
-        if bound == QUEUE_LENGTH_MAX:
-            return
-        machines = self._partitions.machines
-        held = sum(machine.length(entry.name) for machine in machines.values())
-        held = held * self._partitions.count // max(1, len(machines))
-        if held + len(messages) <= bound:
-            return
-        new = sum(not self._is_known(entry.name, message) for message in messages)
-        if new and held + new > bound:
-            raise RemoteError(429, self._full(entry, held, new))
-
-    def _is_known(self, queue: str, message: AnyMessage) -> bool:
-        """Whether a replica of this node remembers its `dedup_id`."""
-        if isinstance(message, Message) or message.dedup_id is None:
-            return False
-        partition = self._partitions.of(queue, _bound_by(message) or "")
-        machine = self._partitions.machines.get(partition)
-        return machine is not None and machine.remembers(queue, message.dedup_id)
-
-    def _full(self, entry: QueueEntry, held: int, new: int) -> dict[str, Any]:
-        """The body of a 429 `queue_full`, for a send that would add `new` messages."""
-        parts = [machine.stats(entry.name) or {} for machine in self._partitions.machines.values()]
-        counts = {
-            state: sum(part.get(state, 0) for part in parts) for state in (*views.HELD, "dead")
-        }
-        name, bound = entry.name, entry.settings.max_length
-        message = f"queue {name!r} holds {held} messages, its max_length is {bound}"
-        if new <= bound:  # else not even the empty queue has room
-            message += f": {views.in_words(counts)}. {views.makes_room(name, counts)}"
-        if new > bound or held < bound:
-            message += (
-                f". A batch of {new} new messages does not fit: send smaller batches, or raise "
-                f"max_length (dss queue create --max-length N {name})"
-            )
-        return {"code": "queue_full", "message": message, "retry_after_ms": 1_000, **counts}
-
-
-def _bound_by(message: AnyMessage) -> str | None:
-    """What names its partition."""
-    if isinstance(message, Message):
-        return message.key
-    return message.message.key if message.message.key is not None else message.dedup_id
 
 
 def _planned(message: AnyMessage) -> Planned:

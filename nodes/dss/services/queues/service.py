@@ -18,15 +18,20 @@ from dss.core.queueing.commands import Delivered, QueueSettings
 from dss.core.queueing.records import Counters
 from dss.core.queueing.views import HELD
 from dss.engine.ports import Consensus, Seeds
+from dss.observe.resources import Resources
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.base import Outcome, done
+from dss.services.queues.admission import Admission
+from dss.services.queues.base import AnyMessage, Outcome, done
+from dss.services.queues.capacity import Capacity
 from dss.services.queues.looks import Looks, Seen
 from dss.services.queues.moves import Moves
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.polls import Polls
+from dss.services.queues.receive_budget import ReceiveBudget
 from dss.services.queues.receiver import Ask, Receiver
 from dss.services.queues.registry import LASTING
-from dss.services.queues.sender import AnyMessage, Sender
+from dss.services.queues.send_window import SendWindow
+from dss.services.queues.sender import Sender
 from dss.services.queues.settlements import Settlements
 from dss.services.queues.sweeps import Sweeps
 from dss.services.queues.taken import Taken
@@ -52,21 +57,32 @@ class QueueService(Settlements, Sweeps):
         transport: Transport,
         view: MetadataView,
         config: NodeConfig,
+        resources: Resources,
         seeds: Seeds | None = None,
     ) -> None:
         partitions = Partitions(
             consensus, transport, view, config, self._became_ready, self._came_late, seeds
         )
-        super().__init__(transport, view, partitions, config)
+        self.capacity = Capacity(
+            consensus, transport, partitions, resources, config.node_id, lambda: view.queue_nodes
+        )
+        admission = Admission(self.capacity, partitions, view)
+        consensus.set_admission(admission)
+        super().__init__(transport, view, partitions, config, admission)
         self._transport = transport
         self._view = view
         self.polls = Polls(transport, lambda: view.queue_nodes)
-        self._receiver = Receiver(transport, self.partitions, self.polls, config.node_id)
-        self._sender = Sender(self.partitions, self._registry, self._receiver)
+        budget = ReceiveBudget(resources, lambda: self.capacity.largest_partition)
+        self._receiver = Receiver(transport, self.partitions, self.polls, budget, config.node_id)
+        window = SendWindow(self.capacity, lambda: len(view.queue_nodes))
+        self._sender = Sender(self.partitions, self._registry, self._receiver, window)
         self._looks = Looks(transport, self.partitions)
-        self.moves = Moves(consensus, transport, view, partitions, config.node_id)
+        self.moves = Moves(
+            consensus, transport, view, partitions, config.node_id, admission.check_move
+        )
 
     async def start(self) -> None:
+        self.capacity.start()
         self._receiver.start()
         self._looks.start()
         self._upkeep.start()
@@ -78,6 +94,7 @@ class QueueService(Settlements, Sweeps):
 
     async def stop(self) -> None:
         """End the long polls: they answer what they have, which is nothing."""
+        self.capacity.stop()
         self._upkeep.stop()
         self.polls.stop()
         self._receiver.stop()

@@ -57,6 +57,7 @@ class Settlements(QueueBase):
     ) -> list[Outcome]:
         """A try failed: the messages are visible again after `delay_ms`, or dead letters."""
         plain = delay_ms <= VISIBILITY_MS_MAX
+        reason = self.admission.limit_reason(queue, reason)
 
         async def fail(partition: int, some: Some) -> Answers:
             older = Nack(queue, some, delay_ms) if plain else None
@@ -71,6 +72,7 @@ class Settlements(QueueBase):
 
     async def reject(self, queue: str, receipts: Sequence[str], reason: str) -> list[Outcome]:
         """The messages are dead letters now, whatever tries they have left."""
+        reason = self.admission.limit_reason(queue, reason)
         outcomes = await self._submit(queue, receipts, lambda some: Reject(queue, some, reason))
         self._count(queue).rejected += done(outcomes)
         return outcomes

@@ -273,6 +273,7 @@ def test_any_state_begun_anew__nothing_is_left_but_history(seed):
     run = Run(seed)
     for _ in range(100):
         run.step()
-        data, _ = first_state(1, run.machine.snapshot(), run.now_ms, Origin("backup", 10**15))
-        new = machine_from(1, data)
+        old = machine_from(1, run.machine.snapshot())
+        pieces, _ = first_state(old, run.now_ms, Origin("backup", 10**15))
+        new = machine_from(1, b"".join(pieces))
         assert (new.sessions, new.locks, new.waiting, len(new.keys)) == (0, 0, 0, 0)

@@ -20,10 +20,12 @@ from dss.core.queueing.commands import (
     QueueSettings,
     Redrive,
     Reject,
+    Release,
     Send,
     Settled,
 )
 from dss.core.queueing.machine import QueueMachine
+from dss.core.queueing.records import CAUSES
 
 
 def letters(bench: Bench, queue: str = "jobs") -> list[tuple[Any, ...]]:
@@ -262,3 +264,22 @@ def test_died_below_the_level__neither_time_nor_cause_afterwards() -> None:
     bench.machine.set_level(9, bench.now_ms, 3)
     assert letters(bench) == [(b"1", 1, 0, 0, "")]
     assert bench.do(Redrive("jobs"))[1].count == 1
+
+
+@pytest.mark.parametrize("level", [3, 4])
+@pytest.mark.parametrize("ending", ["nack", "lease expiry", "release"])
+def test_ttl_expires_after_a_failed_attempt__a_dead_letter_from_level_4_on(level, ending):
+    bench = Bench(level, visibility_ms=100)
+    bench.plan(b"task", ttl_ms=1_000)
+    delivery = named(*bench.receive())
+    if ending == "nack":
+        bench.do(Fail("jobs", delivery, 5_000))
+    elif ending == "release":
+        bench.do(Release("jobs", delivery))
+    bench.now_ms += 2_000
+    assert bench.receive() == []
+    letters = [(CAUSES[one.cause], one.reason) for one in bench.machine.letters("jobs")]
+    if level == 4 and ending != "release":
+        assert letters == [("ttl", "expired after a failed attempt")]
+    else:
+        assert (letters, bench.stats()["lapsed"]) == ([], 1)

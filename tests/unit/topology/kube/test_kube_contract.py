@@ -27,7 +27,7 @@ WITH_DEFAULTS = re.sub(r"\$\{REDIS_\w+:-(\w+)\}", r"\1", render_compose(KUBE_DEF
 SERVICES: dict[str, Any] = yaml.safe_load(WITH_DEFAULTS)["services"]
 NAMES = list(SERVICES)
 
-NOT_IN_PODS = {"SNAPSHOT_EVERY_ENTRIES", "FEATURE_LEVEL_MAX", "LOG_LEVEL"}
+NOT_IN_PODS = {"SNAPSHOT_EVERY_ENTRIES", "FEATURE_LEVEL_MAX", "LOG_LEVEL", "QUEUE_MEMORY_MIB"}
 """Compose hands on what `.env` may set; a pod has the node's own defaults."""
 KUBE_ONLY = {"ALLOW_TEST_MODE", "TEST_MODE", "AUTH_TOKENS", "ALLOWED_HOSTS"}
 
@@ -81,7 +81,7 @@ def test_image_and_user__the_same(service: str) -> None:
 @pytest.mark.parametrize("service", NAMES)
 def test_memory__the_same_limit_but_for_a_larger_cache(service: str) -> None:
     limit = container(service)["resources"]["limits"]["memory"]
-    assert SERVICES[service]["mem_limit"] == "512m"
+    assert SERVICES[service]["mem_limit"] in ("512m", "${QUEUE_MEMORY_MIB:-512}m")
     assert limit == ("640Mi" if component(service) == "cache" else "512Mi")
 
 

@@ -1,0 +1,96 @@
+"""Estimates of the memory that a partition's messages occupy, for admission control.
+
+The estimates are derived from the state and are not part of it: no command's result depends on
+them, so they may change between releases. tests/unit/core/queueing/test_queue_memory.py compares
+them with what CPython allocates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from dss.core.queueing.commands import Message, Planned, Send, SendBodies, SendPlanned
+
+MESSAGE_BYTES: Final = 400
+"""A message's record and index entries, including the timer that it has while leased or delayed."""
+PLAN_BYTES: Final = 192
+"""What a delay, a TTL or a priority adds."""
+DEDUP_ID_BYTES: Final = 320
+"""A remembered `dedup_id` of up to 64 ASCII characters."""
+DEATH_HEADERS_BYTES: Final = 512
+"""What a message gains when it moves to a `dead_letter_queue`, apart from the reason."""
+FREE_REASON_BYTES: Final = 64
+"""A dead letter has no timer, so MESSAGE_BYTES covers an ASCII reason of this length."""
+
+_STRING_BYTES: Final = 64
+_HEADERS_BYTES: Final = 192
+"""The dict of a message's headers."""
+_HEADER_BYTES: Final = 32
+"""One entry of that dict."""
+_ORDERED_KEY_BYTES: Final = 192
+"""The wait queue of one key in an ordered queue."""
+
+
+def text_bytes(text: str) -> int:
+    """Return the length of `text` in UTF-8."""
+    return len(text) if text.isascii() else len(text.encode("utf-8", "surrogatepass"))
+
+
+def text_memory(text: str) -> int:
+    """Estimate the memory of a string.
+
+    A string that is not ASCII takes up to four bytes per character, and caches its UTF-8 form once
+    it has been encoded.
+    """
+    if text.isascii():
+        return _STRING_BYTES + len(text) if text else 0
+    return 2 * _STRING_BYTES + 4 * len(text) + text_bytes(text)
+
+
+def reason_memory(reason: str) -> int:
+    """Estimate the memory that a dead letter's reason adds to MESSAGE_BYTES."""
+    return max(0, text_memory(reason) - _STRING_BYTES - FREE_REASON_BYTES)
+
+
+def metadata_size(message: Message, *, ordered: bool) -> tuple[int, int]:
+    """Return the UTF-8 length of a message's key and headers, and an estimate of their memory."""
+    size = memory = 0
+    if message.key is not None:
+        size = text_bytes(message.key)
+        memory = text_memory(message.key) + ordered * _ORDERED_KEY_BYTES
+    if message.headers is not None:
+        memory += _HEADERS_BYTES
+        for name, value in message.headers.items():
+            size += text_bytes(name) + text_bytes(value)
+            memory += _HEADER_BYTES + text_memory(name) + text_memory(value)
+    return size, memory
+
+
+def bodies_memory(bodies: list[bytes]) -> int:
+    """Estimate the memory that messages without options would occupy."""
+    return sum(map(len, bodies)) + len(bodies) * MESSAGE_BYTES
+
+
+def messages_memory(messages: Iterable[Message | Planned]) -> int:
+    """Estimate the memory that messages would occupy."""
+    memory = 0
+    for item in messages:
+        message = item if isinstance(item, Message) else item.message
+        memory += MESSAGE_BYTES + len(message.body) + (0 if item is message else PLAN_BYTES)
+        if message.key is not None or message.headers is not None:
+            memory += metadata_size(message, ordered=False)[1]
+    return memory
+
+
+def send_memory(command: Send | SendBodies | SendPlanned) -> int:
+    """Estimate the memory that a send would add to a partition."""
+    if isinstance(command, SendBodies):
+        return bodies_memory(command.bodies)
+    return messages_memory(command.messages)
+
+
+def payload_bytes(item: Message | Planned) -> int:
+    """Return what a message counts towards its queue's `max_bytes`."""
+    message = item if isinstance(item, Message) else item.message
+    return len(message.body) + metadata_size(message, ordered=False)[0]

@@ -1,0 +1,34 @@
+"""A mutex for jobs that hold an in-memory copy of a large state machine.
+
+Saving a snapshot, exporting one for a backup and installing one from the leader each need about as
+much memory as the state itself. With one such job at a time, a node only has to reserve the size of
+its largest group.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+
+class CopySlot:
+    """Runs jobs in FIFO order. Each job calls `release` once it has freed its copy."""
+
+    def __init__(self) -> None:
+        self.busy = False
+        self._waiting: deque[Callable[[], None]] = deque()
+
+    def acquire(self, start: Callable[[], None]) -> None:
+        """Call `start` now, or after the earlier jobs have released the slot."""
+        if self.busy:
+            self._waiting.append(start)
+        else:
+            self.busy = True
+            start()
+
+    def release(self) -> None:
+        assert self.busy, "the copy slot was released twice"
+        if self._waiting:
+            self._waiting.popleft()()
+        else:
+            self.busy = False

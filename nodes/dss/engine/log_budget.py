@@ -1,0 +1,136 @@
+"""One memory limit for the Raft logs of all groups of a node.
+
+A group keeps two kinds of applied entries in memory: those since its last snapshot, and a tail from
+before the snapshot, which saves a slow follower a snapshot transfer. When all logs together exceed
+the budget, the node frees memory in this order, cheapest first:
+
+1. It drops the tails that no follower needs.
+2. It drops tails that followers need, until these take at most half of the budget.
+3. It snapshots the groups with the most entries since their last snapshot. Those entries then
+   become a tail, and the next check drops it.
+
+The WAL on disk is freed oldest first, so one old entry of a quiet group keeps everything after it.
+The same check bounds the WAL by snapshotting such groups.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from dss.base.limits import LOG_ENTRY_BYTES, WAL_SEGMENT_BYTES
+from dss.core.raft import effects as fx
+from dss.core.raft.log import RaftLog
+from dss.engine.group import Group
+
+if TYPE_CHECKING:
+    from dss.engine.engine import Engine
+
+CHECKS_PER_BUDGET: Final = 64
+"""The budget is checked whenever the WAL has grown by this fraction of it."""
+WAL_PER_BUDGET: Final = 4
+"""The WAL on disk may be this many times as large as the budget, plus the size of all snapshots."""
+SNAPSHOTS_MAX: Final = 4
+"""No snapshot is started while this many are in progress: each holds a copy of its state."""
+
+
+class LogBudget:
+    """See the module. With `limit_bytes` None, it only reports the usage."""
+
+    def __init__(self, engine: Engine, limit_bytes: int | None) -> None:
+        self._engine = engine
+        self._limit_bytes = limit_bytes
+        self._check_at_bytes = 0
+
+    def usage(self) -> int:
+        """Return the memory of all logs."""
+        logs = (group.raft.log for group in self._engine.groups.values())
+        return sum(_memory(log, log.base_index, log.last_index) for log in logs)
+
+    def check_soon(self) -> None:
+        """Check the budget at the end of the next cycle."""
+        self._check_at_bytes = 0
+
+    def enforce_if_due(self) -> None:
+        if self._limit_bytes is not None and self._engine.wal.bytes_written >= self._check_at_bytes:
+            self.enforce()
+
+    def enforce(self) -> None:
+        limit = self._limit_bytes
+        if limit is None:
+            return
+        self._check_at_bytes = self._engine.wal.bytes_written + limit // CHECKS_PER_BUDGET
+        excess = self.usage() - limit
+        if excess > 0:
+            excess -= self._trim_tails(limit // 2)
+            self._take_snapshots(excess)
+            self._engine.hooks.wake()
+        self._bound_wal(limit)
+
+    def _bound_wal(self, limit: int) -> None:
+        """Snapshot the groups that keep the WAL from shrinking, once it has outgrown its bound.
+
+        The bound includes the size of all snapshots, so that rewriting them costs no more than
+        writing the WAL did.
+        """
+        wal, groups = self._engine.wal, self._engine.groups
+        snapshots = (group.raft.log.snapshot for group in groups.values())
+        bound = WAL_PER_BUDGET * limit + sum(meta.size for meta in snapshots if meta is not None)
+        segments_max = 2 + bound // WAL_SEGMENT_BYTES
+        if wal.segments > segments_max:
+            pinned = [gid for gid, count in wal.pinned().items() if count >= segments_max]
+            for group in self._startable(groups[gid] for gid in pinned if gid in groups):
+                self._engine.snapshotter.take(group)
+
+    def _trim_tails(self, needed_max: int) -> int:
+        """Drop tails, keeping at most `needed_max` bytes for followers. Return the bytes freed."""
+        freed = needed = 0
+        for group in sorted(self._engine.groups.values(), key=_needed_tail):
+            log = group.raft.log
+            needed += _needed_tail(group)
+            index = _snapshot_index(log) if needed > needed_max else _unneeded_index(group)
+            if index > log.base_index:
+                freed += _memory(log, log.base_index, index)
+                self._engine.push(group, fx.TrimLog(index))
+        return freed
+
+    def _take_snapshots(self, excess: int) -> None:
+        groups = self._engine.groups.values()
+        excess -= sum(_since_snapshot(group) for group in groups if group.snapshot_busy)
+        for group in self._startable(sorted(groups, key=_since_snapshot, reverse=True)):
+            if excess <= 0:
+                return
+            excess -= _since_snapshot(group)
+            self._engine.snapshotter.take(group)
+
+    def _startable(self, groups: Iterable[Group]) -> Iterator[Group]:
+        """Return the first of `groups` whose snapshots may start now."""
+        busy = sum(group.snapshot_busy for group in self._engine.groups.values())
+        possible = filter(self._engine.snapshotter.can_take, groups)
+        return islice(possible, max(0, SNAPSHOTS_MAX - busy))
+
+
+def _memory(log: RaftLog, after: int, last: int) -> int:
+    """Return the memory of the entries `after + 1 .. last`."""
+    return log.bytes_between(after, last) + (last - after) * LOG_ENTRY_BYTES
+
+
+def _snapshot_index(log: RaftLog) -> int:
+    return log.snapshot.index if log.snapshot is not None else 0
+
+
+def _unneeded_index(group: Group) -> int:
+    """Return the last index of the tail that no follower needs."""
+    log = group.raft.log
+    return max(log.base_index, min(_snapshot_index(log), group.raft.replicated_index))
+
+
+def _needed_tail(group: Group) -> int:
+    log = group.raft.log
+    return _memory(log, _unneeded_index(group), _snapshot_index(log))
+
+
+def _since_snapshot(group: Group) -> int:
+    log = group.raft.log
+    return _memory(log, _snapshot_index(log), group.applied_index)

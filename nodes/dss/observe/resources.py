@@ -1,0 +1,137 @@
+"""The memory and disk that the operating system gives this process, and how much of them is left.
+
+Source: the kernel's Documentation/admin-guide/cgroup-v2.rst and cgroup-v1/memory.rst, and the
+manual pages proc(5), mallopt(3) and malloc_trim(3).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import mmap
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+import msgspec
+
+SAMPLE_EVERY_S: Final = 0.2
+TRIM_EVERY_SAMPLES: Final = 5
+"""Trimming walks the whole heap, so it runs at most once per second."""
+_M_ARENA_MAX: Final = -8
+
+
+class Resources(msgspec.Struct):
+    """The latest sample, in bytes."""
+
+    memory_limit: int
+    resident: int = 0
+    """The memory that the kernel cannot reclaim from this process. 0 where it is unknown."""
+    disk_free: int = 2**62
+    """The free space on the file system of the data directory."""
+    samples: int = 0
+    """How many samples have been taken."""
+
+
+def memory_limit(configured: int, root: Path = Path("/")) -> int:
+    """Return the memory that this node may use.
+
+    This is the smaller of `configured` (0: not set) and the limit of the process's cgroup. With
+    neither, it is half of the machine's memory.
+    """
+    physical = os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
+    limits = [limit for limit in _cgroup_limits(root) if limit < physical]
+    if configured:
+        limits.append(configured)
+    return min(limits, default=physical // 2)
+
+
+def _cgroup_limits(root: Path) -> Iterator[int]:
+    """Yield the memory limits of the process's cgroup and its ancestors, for cgroup v1 and v2.
+
+    A container without a cgroup namespace sees the host's path, but has its own cgroup mounted at
+    the top. The walk to the top covers that case too.
+    """
+    try:
+        lines = (root / "proc/self/cgroup").read_text(errors="replace").splitlines()
+    except OSError:
+        return
+    for line in lines:
+        _, controllers, path = line.split(":", 2)
+        if not controllers:
+            mount, name = root / "sys/fs/cgroup", "memory.max"
+        elif "memory" in controllers.split(","):
+            mount, name = root / "sys/fs/cgroup/memory", "memory.limit_in_bytes"
+        else:
+            continue
+        own = PurePosixPath(path.lstrip("/"))
+        for folder in (own, *own.parents):
+            with contextlib.suppress(OSError, ValueError):  # no such cgroup, or "max"
+                yield int((mount / folder / name).read_text())
+
+
+def resident_bytes() -> int:
+    """Return the process's resident memory without mapped files, or 0 on a system without /proc."""
+    try:
+        _, resident, shared, *_ = Path("/proc/self/statm").read_text().split()
+    except OSError:
+        return 0
+    return (int(resident) - int(shared)) * mmap.PAGESIZE
+
+
+def use_one_heap() -> None:
+    """Make glibc serve all threads from one heap. Call it before any thread starts.
+
+    Otherwise each thread that encodes a snapshot keeps freed memory that no other thread can use.
+    """
+    if hasattr(libc := ctypes.CDLL(None), "mallopt"):
+        libc.mallopt(_M_ARENA_MAX, 1)
+
+
+def _trim_heap() -> None:
+    """Make glibc return free pages to the kernel."""
+    if hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
+        libc.malloc_trim(0)
+
+
+class ResourceMonitor:
+    """Keeps `resources` current, and returns freed memory to the kernel when memory is scarce.
+
+    Python keeps small objects apart from the C heap. Without trimming, a drained backlog of large
+    messages would still occupy memory that a backlog of small messages cannot use.
+    """
+
+    def __init__(self, data_dir: str, limit: int) -> None:
+        self.resources = Resources(limit)
+        self._data_dir = data_dir
+        self._task: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        await asyncio.to_thread(self._sample)
+        self._task = asyncio.get_running_loop().create_task(self._run())
+
+    async def stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def readiness(self) -> str | None:
+        return None
+
+    async def _run(self) -> None:
+        while True:
+            await asyncio.sleep(SAMPLE_EVERY_S)
+            await asyncio.to_thread(self._sample)
+
+    def _sample(self) -> None:
+        """Run in a thread: a file system can be slow to report its free space."""
+        resources = self.resources
+        scarce = resources.resident > resources.memory_limit // 2
+        if scarce and resources.samples % TRIM_EVERY_SAMPLES == 0:
+            _trim_heap()
+        resources.resident = resident_bytes()
+        resources.samples += 1
+        with contextlib.suppress(OSError):  # the WAL reports a broken disk
+            resources.disk_free = shutil.disk_usage(self._data_dir).free

@@ -1,0 +1,200 @@
+"""How much more a queue node can store, and what its peers report about themselves.
+
+A node divides its memory limit as follows:
+
+    the idle process      NODE_BASE_BYTES
+    the Raft logs         1/8, at most LOG_BUDGET_BYTES_MAX (engine/log_budget.py)
+    requests in flight    3/32
+    capacity              the rest: all partitions, plus a copy of the largest one for snapshots,
+                          backups and catching up (engine/copy_slot.py)
+
+Usage is computed from the partitions' contents, because the resident size does not fall reliably
+when messages leave. The resident size corrects the result in two ways. Memory that stays
+unexplained reduces the capacity: after a backlog of small messages, Python keeps arenas that large
+messages cannot use. And a node whose resident size reaches into the reserve for requests is full,
+whatever the estimate says.
+
+On disk, sends leave DISK_RESERVE_BYTES free, plus the space to rewrite every snapshot. Each stored
+byte therefore takes two.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+import msgspec
+
+from dss.base.limits import DISK_RESERVE_BYTES, KIB, LOG_BUDGET_BYTES_MAX, MIB, NODE_BASE_BYTES
+from dss.engine.ports import Consensus
+from dss.observe.resources import Resources
+from dss.services.queues.partitions import Partitions
+from dss.transport.ports import Peer, Transport
+
+REPORT: Final = "queue.capacity"
+REPORT_EVERY_S: Final = 0.2
+REPORT_STEP_BYTES: Final = 256 * KIB
+"""A node reports again when its free capacity has changed by this much."""
+FRAGMENTATION_REPORTS: Final = 15
+"""Unexplained memory counts as fragmentation after this many report intervals: longer than a
+snapshot's copy exists."""
+FRESH_S: Final = 0.01
+"""A measurement of all partitions is reused for this long."""
+HOUSEKEEPING_EVERY_S: Final = 1.0
+CAPACITY_BYTES_MIN: Final = 8 * MIB
+"""The capacity under a limit that is too small for the reserves."""
+
+
+class Usage(msgspec.Struct, frozen=True):
+    """One resource of one node, in bytes."""
+
+    used: int
+    capacity: int
+
+    @property
+    def free(self) -> int:
+        return self.capacity - self.used
+
+
+class Report(msgspec.Struct, frozen=True):
+    """What a node tells its peers."""
+
+    node_id: str
+    memory: Usage
+    disk: Usage
+    largest_queue: str = ""
+    """The queue that took most memory a moment ago."""
+
+    @property
+    def free(self) -> int:
+        return min(self.memory.free, self.disk.free)
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Report).decode
+
+
+def log_budget(memory_limit: int) -> int:
+    """Return the memory for the Raft logs of a queue node."""
+    return min(memory_limit // 8, LOG_BUDGET_BYTES_MAX)
+
+
+def request_budget(memory_limit: int) -> int:
+    """Return the memory for the requests and responses in flight on a queue node."""
+    return memory_limit * 3 // 32
+
+
+class Capacity:
+    """See the module. A peer of an older release reports nothing and counts as having room."""
+
+    def __init__(
+        self,
+        consensus: Consensus,
+        transport: Transport,
+        partitions: Partitions,
+        resources: Resources,
+        node_id: str,
+        queue_nodes: Callable[[], Iterable[str]],
+    ) -> None:
+        self.resources = resources
+        self._consensus = consensus
+        self._transport = transport
+        self._partitions = partitions
+        self._me = node_id
+        self._queue_nodes = queue_nodes
+        self._loop = asyncio.get_running_loop()
+        self._own: Report | None = None
+        self._measured_s = 0.0
+        self.largest_partition = 0
+        """Its estimated memory at the last measurement."""
+        self._unexplained = 0
+        """The resident memory that neither messages nor logs account for."""
+        self._unexplained_history = deque([0], maxlen=FRAGMENTATION_REPORTS)
+        self._largest_queue = ""
+        self._peers: dict[str, Report] = {}
+        self._sent: dict[str, Report] = {}
+        """The last report that each peer was sent over its current link."""
+        self._tasks: list[asyncio.Task[None]] = []
+        # A peer reports as soon as its link is up, which can be before `start`.
+        transport.on_cast(REPORT, self._on_report)
+        transport.on_link(self._on_link)
+
+    def start(self) -> None:
+        self._tasks = [self._loop.create_task(job) for job in (self._report(), self._housekeep())]
+
+    def stop(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    def own(self) -> Report:
+        """Return this node's usage."""
+        now_s = self._loop.time()
+        if self._own is None or now_s - self._measured_s >= FRESH_S:
+            self._own, self._measured_s = self._measure(), now_s
+        return self._own
+
+    def of(self, node_id: str) -> Report | None:
+        """Return a node's usage, or None if the node is not connected or does not report."""
+        return self.own() if node_id == self._me else self._peers.get(node_id)
+
+    def reports(self) -> Iterator[Report]:
+        """Yield the usage of this node and of all connected peers."""
+        yield self.own()
+        yield from self._peers.values()
+
+    def _measure(self) -> Report:
+        sizes = [machine.memory_bytes for machine in self._partitions.all_machines()]
+        stored, self.largest_partition = sum(sizes), max(sizes, default=0)
+        disk_free = (self.resources.disk_free - DISK_RESERVE_BYTES - stored) // 2
+        disk = Usage(stored, max(0, stored + disk_free))
+        return Report(self._me, self._memory(stored), disk, self._largest_queue)
+
+    def _memory(self, stored: int) -> Usage:
+        limit, resident = self.resources.memory_limit, self.resources.resident
+        logs, requests = self._consensus.log_bytes(), request_budget(limit)
+        capacity = max(CAPACITY_BYTES_MIN, limit - NODE_BASE_BYTES - log_budget(limit) - requests)
+        used = stored + self.largest_partition + max(0, logs - log_budget(limit))
+        self._unexplained = max(0, resident - NODE_BASE_BYTES - logs - stored)
+        # A long backup also looks like fragmentation, so this alone never blocks small queues.
+        capacity = max(capacity - min(self._unexplained_history), min(capacity, used), MIB)
+        return Usage(max(used, capacity - (limit - requests - resident)), capacity)
+
+    async def _report(self) -> None:
+        while True:
+            own = self.own()
+            self._unexplained_history.append(self._unexplained)
+            for node in self._queue_nodes():
+                if self._transport.peer(node) is not None and _differs(self._sent.get(node), own):
+                    self._sent[node] = own
+                    self._transport.cast(node, REPORT, _encode(own))
+            await asyncio.sleep(REPORT_EVERY_S)
+
+    async def _housekeep(self) -> None:
+        """Free unused index memory and find the largest queue, one partition per loop iteration."""
+        while True:
+            await asyncio.sleep(HOUSEKEEPING_EVERY_S)
+            sizes: Counter[str] = Counter()
+            for machine in list(self._partitions.all_machines()):
+                machine.shrink()
+                if machine.memory_bytes:
+                    sizes.update(machine.memory_by_queue())
+                    await asyncio.sleep(0)
+            self._largest_queue = max(sizes, key=sizes.__getitem__, default="")
+
+    def _on_report(self, peer: Peer, body: bytes) -> None:
+        self._peers[peer.node_id] = _decode(body)
+
+    def _on_link(self, node_id: str, up: bool, reason: str) -> None:
+        self._sent.pop(node_id, None)
+        if not up:
+            self._peers.pop(node_id, None)
+
+
+def _differs(sent: Report | None, now: Report) -> bool:
+    return (
+        sent is None
+        or sent.largest_queue != now.largest_queue
+        or abs(sent.free - now.free) >= REPORT_STEP_BYTES
+    )

@@ -1,0 +1,44 @@
+"""Backpressure for consumers: responses get smaller as a node's free memory shrinks.
+
+A response exists several times while it is encoded, and it stays in a socket buffer until its
+client has read it. The resident size shows those buffers, but it is sampled only now and then, so
+the bytes handed out since the last sample are added to it. A receive always gets one message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from dss.base.limits import KIB, RECEIVE_BYTES_MAX
+from dss.observe.resources import Resources
+
+COPIES: Final = 4
+"""A byte of a response takes up to this many bytes of memory."""
+SHARE_DIVISOR: Final = 32
+"""One receive may take this fraction of the free memory."""
+RECEIVE_BYTES_MIN: Final = 64 * KIB
+
+
+class ReceiveBudget:
+    """See the module."""
+
+    def __init__(self, resources: Resources, largest_partition: Callable[[], int]) -> None:
+        self._resources = resources
+        self._largest_partition = largest_partition
+        self._charged = 0
+        self._sample = resources.samples
+
+    def allowance(self) -> int:
+        """Return how many bytes of messages the next receive may take."""
+        resources = self._resources
+        if self._sample != resources.samples:
+            self._sample, self._charged = resources.samples, 0
+        # Leave room for the copy that the next snapshot makes, and for sends.
+        reserve = resources.memory_limit // 16 + self._largest_partition()
+        free = resources.memory_limit - reserve - resources.resident - COPIES * self._charged
+        return max(RECEIVE_BYTES_MIN, min(RECEIVE_BYTES_MAX, free // SHARE_DIVISOR))
+
+    def charge(self, size: int) -> None:
+        """Record that a response with `size` bytes of messages is being built."""
+        self._charged += size

@@ -1,0 +1,80 @@
+"""Backpressure for producers: a limit on the bytes that a node replicates at one time.
+
+A message in flight exists several times, as the request, the log entry, the WAL record and a frame
+for each follower. Sends beyond the window wait in FIFO order, which keeps the order of a key. The
+window narrows as the nodes fill up, so that sends in flight cannot overshoot the capacity.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from dss.base.errors import Overloaded
+from dss.services.queues.capacity import Capacity, request_budget
+
+WINDOW_DIVISOR: Final = 12
+WAITING_DIVISOR: Final = 2
+"""The window, and the sends that wait for it, take these fractions of the request budget."""
+RETRY_AFTER_MS: Final = 100
+
+
+class SendWindow:
+    """A weighted FIFO semaphore. A send that is larger than the window passes alone."""
+
+    def __init__(self, capacity: Capacity, node_count: Callable[[], int]) -> None:
+        self._capacity = capacity
+        self._node_count = node_count
+        self._in_flight = 0
+        self._waiting: deque[asyncio.Event] = deque()
+        self._waiting_bytes = 0
+
+    async def acquire(self, size: int) -> None:
+        """Wait until `size` bytes fit into the window. The caller must `release` them.
+
+        Raises:
+            Overloaded: too many sends are waiting already.
+        """
+        if self._waiting or not self._fits(size):
+            await self._wait(size)
+        self._in_flight += size
+
+    def release(self, size: int) -> None:
+        self._in_flight -= size
+        self._wake()
+
+    async def _wait(self, size: int) -> None:
+        """Stay in the wait queue until running, so that no later send can overtake this one."""
+        budget = request_budget(self._capacity.resources.memory_limit)
+        if self._waiting and self._waiting_bytes + size > budget // WAITING_DIVISOR:
+            raise Overloaded(
+                "producers send faster than this node can replicate; nothing was sent. Retry with "
+                "backoff, or keep fewer sends in flight",
+                retry_after_ms=RETRY_AFTER_MS,
+            )
+        event = asyncio.Event()
+        self._waiting.append(event)
+        self._waiting_bytes += size
+        try:
+            while self._waiting[0] is not event or not self._fits(size):
+                event.clear()
+                await event.wait()
+        finally:
+            self._waiting.remove(event)
+            self._waiting_bytes -= size
+            self._wake()
+
+    def _wake(self) -> None:
+        if self._waiting:
+            self._waiting[0].set()
+
+    def _fits(self, size: int) -> bool:
+        if not self._in_flight:
+            return True
+        free = min(report.free for report in self._capacity.reports())
+        budget = request_budget(self._capacity.resources.memory_limit)
+        # All nodes send at once, and a byte in the largest partition counts twice.
+        window = min(budget // WINDOW_DIVISOR, free // (4 * max(1, self._node_count())))
+        return self._in_flight + size <= window

@@ -1,0 +1,276 @@
+"""A queue node refuses sends before its memory or disk runs out, and serves everything else."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from queue_world import World
+from waiting import run
+
+from dss.base.errors import DssError, Overloaded
+from dss.base.limits import DISK_RESERVE_BYTES, MIB
+from dss.core.queueing.commands import Message, Planned, QueueSettings
+from dss.core.queueing.receipts import receipt
+from dss.observe.metrics import Registry
+from dss.services.queues import metrics
+from dss.services.queues.capacity import REPORT_EVERY_S, Usage
+
+LARGE = Message(bytes(MIB))
+SMALL = Message(b"1")
+
+
+def run_with_limit(scenario, memory_mib=128, queues=3, **settings):
+    """Run the scenario on queue nodes that have the queues `jobs` and `other`."""
+
+    async def whole():
+        world = World(queues=queues, **settings)
+        services = await world.start(queues=queues)
+        for service in services:
+            service.capacity.resources.memory_limit = memory_mib * MIB
+        try:
+            for name in ("jobs", "other"):
+                await services[0].put(name, QueueSettings())
+            await scenario(world, services)
+        finally:
+            await world.stop()
+
+    run(whole())
+
+
+async def send(service, queue, message):
+    """Send one message, after the nodes have exchanged their usage."""
+    await asyncio.sleep(2 * REPORT_EVERY_S)
+    [outcome] = await service.send(queue, [message])
+    return outcome
+
+
+async def fill(service, queue="jobs", message=LARGE):
+    """Return how many messages fit, and the body of the refusal."""
+    for count in range(200):
+        outcome = await send(service, queue, message)
+        if outcome.status >= 400:
+            assert (outcome.status, outcome.body["code"]) == (429, "queue_full")
+            return count, outcome.body
+    raise AssertionError("no send was refused")
+
+
+def receipts(taken):
+    return [receipt(t.partition, t.delivered.sequence, t.delivered.deliveries) for t in taken]
+
+
+def test_full_memory__the_refusal_names_the_resource_the_largest_queue_and_the_remedy():
+    async def scenario(world, services):
+        count, refusal = await fill(services[0])
+        assert 15 < count < 44, "128 MiB leave 44 MiB for messages and a copy of one partition"
+        assert (refusal["resource"], refusal["largest_queue"]) == ("memory", "jobs")
+        for words in (
+            refusal["node"],
+            f"{count} ready",
+            "dss queue purge jobs",
+            "QUEUE_MEMORY_MIB",
+        ):
+            assert words in refusal["message"]
+        for service in services:
+            assert (await send(service, "jobs", LARGE)).status == 429
+
+    run_with_limit(scenario)
+
+
+def test_full_queue__other_queues_work_and_draining_makes_room():
+    async def scenario(world, services):
+        one = services[0]
+        await fill(one)
+        for key in map(str, range(16)):
+            assert (await send(one, "other", Message(b"1", key=key))).status == 200
+        taken = await one.receive("jobs", 2, 0, None)
+        assert [outcome.status for outcome in await one.ack("jobs", receipts(taken))] == [200] * 2
+        assert (await send(one, "jobs", LARGE)).status == 200
+
+    run_with_limit(scenario)
+
+
+def test_second_queue_fills_the_rest__its_refusal_names_the_first():
+    async def scenario(world, services):
+        await fill(services[0])
+        _, refusal = await fill(services[1], "other", Message(bytes(MIB // 8)))
+        assert refusal["largest_queue"] == "jobs"
+
+    run_with_limit(scenario)
+
+
+def test_headers_and_dedup_ids__count_although_the_bodies_are_empty():
+    async def scenario(world, services):
+        one = services[0]
+        before = one.capacity.own().memory.used
+        headers = {f"h{at}": "v" * 1_000 for at in range(32)}
+        await send(one, "jobs", Message(b"", headers=headers))
+        await one.send("other", [Planned(SMALL, dedup_id=str(at)) for at in range(100)])
+        await one.purge("other")
+        await asyncio.sleep(1)
+        assert one.capacity.own().memory.used - before > 32_000 + 100 * 200
+
+    run_with_limit(scenario)
+
+
+def test_one_follower_lacks_disk__the_leader_refuses_until_it_is_gone():
+    async def scenario(world, services):
+        for group in world.queue_groups():
+            world.lead(group, "queue-1")
+        services[2].capacity.resources.disk_free = DISK_RESERVE_BYTES
+        refusal = (await send(services[1], "jobs", SMALL)).body
+        assert (refusal["resource"], refusal["node"]) == ("disk", "queue-3")
+        assert "disk space" in refusal["message"]
+        world.link("queue-3", up=False)
+        assert (await send(services[0], "jobs", SMALL)).status == 200
+        world.link("queue-3", up=True)
+        assert (await send(services[0], "jobs", SMALL)).status == 429
+
+    run_with_limit(scenario)
+
+
+def test_resident_memory_above_the_estimate__sends_are_refused():
+    async def scenario(world, services):
+        services[0].capacity.resources.resident = 122 * MIB
+        assert (await send(services[0], "jobs", SMALL)).body["resource"] == "memory"
+        services[0].capacity.resources.resident = 60 * MIB
+        assert (await send(services[0], "jobs", SMALL)).status == 200
+
+    run_with_limit(scenario)
+
+
+def test_fragmented_memory__reduces_the_capacity_but_a_short_peak_does_not():
+    async def scenario(world, services):
+        capacity = services[0].capacity
+        capacity.resources.resident = 256 * MIB
+        await asyncio.sleep(1)
+        assert capacity.own().memory.capacity == 344 * MIB
+        await asyncio.sleep(5)
+        assert capacity.own().memory == Usage(0, 144 * MIB)
+
+    run_with_limit(scenario, memory_mib=512)
+
+
+def test_full_node_without_a_replica__messages_without_a_key_go_to_other_partitions():
+    async def scenario(world, services):
+        services[1].capacity.resources.disk_free = 0
+        assert (await send(services[0], "jobs", SMALL)).status == 200
+        keyed = [await send(services[0], "jobs", Message(b"", key=str(at))) for at in range(20)]
+        assert {outcome.status for outcome in keyed} == {200, 429}
+
+    run_with_limit(scenario, replication_factor=1)
+
+
+def test_full_node__a_retried_send_is_still_recognized_as_a_duplicate():
+    async def scenario(world, services):
+        message = Planned(SMALL, dedup_id="order-1")
+        first = await send(services[0], "jobs", message)
+        services[0].capacity.resources.disk_free = 0
+        again = await send(services[0], "jobs", message)
+        assert (again.body, again.duplicate) == (first.body, True)
+        assert (await send(services[0], "jobs", Planned(SMALL, dedup_id="order-2"))).status == 429
+
+    run_with_limit(scenario)
+
+
+def test_full_node__a_reject_succeeds_and_its_reason_is_shortened():
+    async def scenario(world, services):
+        one = services[0]
+        await one.send("jobs", [SMALL, SMALL])
+        for disk_free in (2**40, 0):
+            one.capacity.resources.disk_free = disk_free
+            await asyncio.sleep(1)
+            taken = await one.receive("jobs", 1, 0, None)
+            await one.reject("jobs", receipts(taken), "é" + "x" * 999)
+        letters, _ = await one.dead_letters("jobs", 10, (0, 0))
+        assert {letter.reason for letter in letters} == {"é" + "x" * 999, "?" + "x" * 60 + "..."}
+
+    run_with_limit(scenario)
+
+
+def test_many_concurrent_sends__wait_in_order_and_the_excess_is_refused():
+    async def scenario(world, services):
+        batches = [[Message(bytes(300_000), key="k")] for _ in range(40)]
+        sends = [services[0].send("jobs", batch) for batch in batches]
+        results = await asyncio.gather(*sends, return_exceptions=True)
+        sent = [result[0].body for result in results if not isinstance(result, Overloaded)]
+        assert 15 < len(sent) < 40, "6 MiB may wait"
+        assert sent == sorted(sent)
+        assert (await send(services[0], "jobs", SMALL)).status == 200
+
+    run_with_limit(scenario)
+
+
+def test_waiting_send_is_cancelled__the_sends_behind_it_go_on():
+    async def scenario(world, services):
+        sends = [asyncio.create_task(services[0].send("jobs", [LARGE])) for _ in range(3)]
+        await asyncio.sleep(0)
+        sends[1].cancel()
+        assert (await sends[2])[0].status == 200
+        assert (await services[0].stats(["jobs"]))["jobs"]["ready"] == 2
+
+    run_with_limit(scenario)
+
+
+@pytest.mark.parametrize("short_of_memory", [0, 1], ids=["leader", "node of the consumer"])
+def test_node_is_short_of_memory__a_receive_gets_less_but_never_nothing(short_of_memory):
+    async def scenario(world, services):
+        for group in world.queue_groups():
+            world.lead(group, "queue-1")
+        await services[0].send("jobs", [Message(bytes(100_000))] * 10)
+        assert len(await services[1].receive("jobs", 5, 0, None)) == 5
+        services[short_of_memory].capacity.resources.resident = 500 * MIB
+        assert len(await services[1].receive("jobs", 5, 0, None)) == 1
+
+    run_with_limit(scenario, memory_mib=512)
+
+
+def test_max_bytes__counts_bodies_headers_and_keys_of_one_queue():
+    async def scenario(world, services):
+        one = services[0]
+        await one.put("jobs", QueueSettings(max_bytes=25))
+        message = Message(b"12345", headers={"a": "é"}, key="k2")
+        await one.send("jobs", [message, message])
+        with pytest.raises(DssError, match="holds 20 bytes, its max_bytes is 25") as refused:
+            await one.send("jobs", [message])
+        assert (refused.value.code, refused.value.body()["resource"]) == ("queue_full", "max_bytes")
+        assert (await send(one, "jobs", Message(b"12345"))).status == 200
+        assert (await send(one, "other", LARGE)).status == 200
+
+    run_with_limit(scenario)
+
+
+def test_max_bytes_below_feature_level_4__is_refused():
+    async def scenario(world, services):
+        with pytest.raises(DssError, match="feature level 4"):
+            await services[0].put("jobs", QueueSettings(max_bytes=25))
+
+    run_with_limit(scenario, level=3)
+
+
+def test_move_to_a_node_without_room__waits_until_it_has_some():
+    async def scenario(world, services):
+        partition, _ = (await send(services[0], "jobs", LARGE)).body
+        services[1].capacity.resources.disk_free = DISK_RESERVE_BYTES + 2 * MIB
+        await asyncio.sleep(1)
+        with pytest.raises(DssError, match="queue-2 has too little disk left for a replica"):
+            services[0].admission.check_move("queue-2", partition)
+        services[0].admission.check_move("queue-3", partition)
+
+    run_with_limit(scenario)
+
+
+def test_metrics__show_usage_capacity_and_refusals():
+    async def scenario(world, services):
+        registry = Registry()
+        metrics.register(registry, services[0])
+        count, _ = await fill(services[0])
+        lines = [line for line in registry.render().decode().splitlines() if line[0] != "#"]
+        values = {name: float(value) for name, value in (x.rsplit(" ", 1) for x in lines)}
+        assert values['dss_queue_bytes{queue="jobs"}'] == count * MIB
+        used = values['dss_queue_used_bytes{resource="memory"}']
+        assert 0.85 < used / values['dss_queue_capacity_bytes{resource="memory"}'] <= 1
+        assert values['dss_queue_refused_total{resource="memory"}'] > 0
+        assert values['dss_queue_refused_total{resource="disk"}'] == 0
+
+    run_with_limit(scenario, queues=1, replication_factor=1)
