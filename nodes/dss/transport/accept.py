@@ -45,9 +45,12 @@ def connections_max() -> int:
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
-        with contextlib.suppress(ValueError, OSError):  # macOS: "unlimited" is more than it allows
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-            soft = hard
+        # macOS may refuse "unlimited", but it allows OPEN_MAX, which is 10,240.
+        for wanted in (hard, max(soft, 10_240)):
+            with contextlib.suppress(ValueError, OSError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+                soft = wanted
+                break
     if soft == resource.RLIM_INFINITY:
         return 2**31
     return max(soft - OPEN_FILES_KEPT, soft // 4)

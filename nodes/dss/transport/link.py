@@ -263,6 +263,7 @@ def _tune(sock: socket.socket | None) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (
         ("TCP_KEEPIDLE", 2),
+        ("TCP_KEEPALIVE", 2),  # the same option on macOS
         ("TCP_KEEPINTVL", 1),
         ("TCP_KEEPCNT", 3),
         ("TCP_USER_TIMEOUT", 5_000),
