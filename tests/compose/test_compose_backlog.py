@@ -1,0 +1,222 @@
+"""Queue nodes in real 512 MiB containers, filled by producers that never stop.
+
+The kernel enforces the limit, and Docker counts every restart. A full cluster must refuse sends,
+and still serve other queues, restart a node, make a backup, restore it, and be drained.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from asking import http
+from cluster_process import dss
+from compose_stack import BUILD_S, Stack, run_command, say, services, taken_ports, why_no_docker
+from waiting import wait_until
+
+from dss.client import DssError, NewMessage, connect, sync
+
+pytestmark = pytest.mark.compose
+
+MIB = 2**20
+LOCKS = ("lock-1", "lock-2", "lock-3")
+QUEUES = ("queue-1", "queue-2", "queue-3")
+URLS = [f"http://127.0.0.1:{port}" for port in (8011, 8012, 8013)]
+PRODUCERS = 12
+
+
+@pytest.fixture
+def stack(tmp_path: Path) -> Iterator[Stack]:
+    missing = why_no_docker()
+    assert missing is None, missing
+    others = tuple(name for name in services() if name not in LOCKS + QUEUES)
+    made = Stack("dss-e2e-backlog", tmp_path / ".env", others)
+    made.write_env()
+    made.compose("down", "-v", "--remove-orphans")
+    taken = taken_ports(made.names)
+    assert not taken, "; ".join(taken)
+    made.must("build", "lock-1", timeout=BUILD_S)
+    try:
+        made.up()
+        yield made
+    finally:
+        made.compose("down", "-v", "--remove-orphans")
+
+
+class Producers(threading.Thread):
+    """Sends batches through all queue nodes, and ignores the backoff that a refusal asks for."""
+
+    def __init__(self, size: int, options: dict) -> None:
+        super().__init__(daemon=True)
+        body = b"x" * size
+        message = NewMessage(body, **options) if options else body
+        self.batch = [message] * max(1, min(1_000, 600_000 // size))
+        self.accepted = 0
+        self.errors: Counter[str] = Counter()
+        self.refusal: DssError | None = None
+        self.stopping = threading.Event()
+
+    def run(self) -> None:
+        async def produce_all() -> None:
+            await asyncio.gather(*(self.produce(URLS[at % 3]) for at in range(PRODUCERS)))
+
+        asyncio.run(produce_all())
+
+    async def produce(self, url: str) -> None:
+        async with connect([url]) as client:
+            while not self.stopping.is_set():
+                try:
+                    results = await client.queue("jobs").send_many(self.batch, check=False)
+                    errors = [result.error for result in results if result.error is not None]
+                except DssError as error:
+                    errors = [error] * len(self.batch)
+                self.accepted += len(self.batch) - len(errors)
+                self.errors.update(error.code for error in errors)
+                if errors:
+                    if errors[0].code == "queue_full":
+                        self.refusal = errors[0]
+                    await asyncio.sleep(0.1)
+
+
+@contextlib.contextmanager
+def producing(size: int, options: dict) -> Iterator[Producers]:
+    producers = Producers(size, options)
+    producers.start()
+    try:
+        yield producers
+    finally:
+        producers.stopping.set()
+        producers.join()
+
+
+def assert_no_node_died(stack: Stack, after: str) -> None:
+    for name in QUEUES:
+        container = stack.container(name)
+        assert container["HostConfig"]["Memory"] == 512 * MIB
+        state = (container["RestartCount"], container["State"]["OOMKilled"])
+        assert state == (0, False), f"{name} died {after}\n{stack.logs()}"
+    peaks = [peak_mib(stack, name) for name in QUEUES]
+    say(f"{after}: no node died; the peaks of their resident memory are {peaks} MiB")
+
+
+def peak_mib(stack: Stack, name: str) -> int:
+    """Return the process's largest resident size, which includes mapped files."""
+    status = stack.must("exec", "-T", name, "grep", "VmHWM", "/proc/1/status")
+    return int(status.split()[1]) // 1_024
+
+
+def fill(producers: Producers) -> None:
+    refused = producers.errors["queue_full"] + 5 * PRODUCERS * len(producers.batch)
+    wait_until("sends are refused", lambda: producers.errors["queue_full"] > refused, 400)
+
+
+def post(url: str, body: dict) -> dict:
+    """Make a request that must succeed. It is retried only while a leader changes."""
+
+    def answered():
+        answer = http("POST", url, body)
+        return answer if answer.status not in (503, 504) else None
+
+    answer = wait_until(f"a leader for {url}", answered)
+    assert answer.status < 300, answer.body.decode()
+    return answer.json
+
+
+def receive_and_ack(url: str) -> int:
+    """Take as much as one HTTP request may."""
+    answer = post(f"{url}/v1/queues/jobs/receive", {"max": 1_000, "wait_ms": 10_000})
+    receipts = [message["receipt"] for message in answer["messages"]]
+    if receipts:
+        post(f"{url}/v1/queues/jobs/ack", {"receipts": receipts})
+    return len(receipts)
+
+
+def consume(consumers: int) -> int:
+    with ThreadPoolExecutor(consumers) as pool:
+        return sum(pool.map(receive_and_ack, (URLS[at % 3] for at in range(consumers))))
+
+
+def stats() -> dict:
+    with sync.connect(URLS) as client:
+        return client.queue("jobs").stats()
+
+
+def back_up(folder: Path) -> Path:
+    done = dss("backup", "--to", str(folder), timeout=600)
+    assert done.returncode == 0, done.stderr
+    [backup] = folder.iterdir()
+    return backup
+
+
+def restore(stack: Stack, backup: Path) -> None:
+    stack.down(volumes=True)
+    assert run_command("chmod", "-R", "a+rX", str(backup)).returncode == 0
+    for node in LOCKS + QUEUES:
+        stack.must(
+            "run", "--rm", "-v", f"{backup}:/backup:ro", "--entrypoint", "dss", node,
+            "restore", "--from", "/backup", "--node",
+        )  # fmt: skip
+    stack.up()
+
+
+@pytest.mark.parametrize(
+    ("size", "options"),
+    [
+        pytest.param(100, {}, id="100B"),
+        pytest.param(1_000, {"headers": {"trace": "t" * 55, "type": "mail"}}, id="1KB-headers"),
+        pytest.param(1_000, {"key": "one customer"}, id="1KB-one-key"),
+        pytest.param(100_000, {}, id="100KB", marks=pytest.mark.smoke),
+    ],
+)
+def test_full_cluster__refuses_sends_and_everything_else_works(stack, tmp_path, size, options):
+    with sync.connect(URLS) as client:
+        client.queue("jobs").create()
+        client.queue("other").create()
+    with producing(size, options) as producers:
+        fill(producers)
+        assert_no_node_died(stack, f"full at {producers.accepted} messages of {size} bytes")
+        assert producers.accepted * (size + 1_000) > 200e6, "far less fits than the docs say"
+        assert "'jobs'" in producers.refusal.message
+        assert "dss queue purge jobs" in producers.refusal.message
+
+        for url in URLS:
+            for key in ("one customer", *map(str, range(32))):
+                post(f"{url}/v1/queues/other/messages", {"body": 1, "key": key})
+
+        # A killed node misses so much that it needs snapshots, beside its own full state.
+        stack.must("kill", "queue-3")
+        wait_until("the others serve", lambda: http("GET", f"{URLS[0]}/readyz").status == 200)
+        goal = producers.accepted // 3
+        consumed = 0
+        while consumed < goal:
+            consumed += sum(receive_and_ack(url) for url in URLS[:2])
+        fill(producers)
+        stack.up()
+        assert consume(48) > 0
+        fill(producers)
+        assert_no_node_died(stack, "after a restart and 48 concurrent receives")
+    say(f"the producers' errors, in messages: {dict(producers.errors)}")
+
+    before = stats()
+    held = before["ready"] + before["leased"]
+    assert 0 <= held + before["acked"] - producers.accepted <= producers.errors["indeterminate"]
+    backup = back_up(tmp_path / "backups")
+    assert_no_node_died(stack, "after the backup")
+    restore(stack, backup)
+    assert stats()["ready"] == held
+    assert receive_and_ack(URLS[0]) > 0
+    with sync.connect(URLS) as client:
+        client.queue("jobs").purge()
+    assert stats()["ready"] == 0
+    with producing(100_000 if size == 100 else 100, {}) as producers:
+        fill(producers)
+        assert producers.accepted * len(producers.batch[0]) > 30e6
+    assert_no_node_died(
+        stack, f"after the restore, a purge and {producers.accepted} other messages"
+    )
