@@ -88,7 +88,13 @@ class Calls:
         to go over HTTP. Raises Closed as `call`.
         """
         self._affinity.check()
-        return None if self._http_until_s else self._stream.request(op, args)
+        return None if self._uses_http() else self._stream.request(op, args)
+
+    def _uses_http(self) -> bool:
+        """Return True during the HTTP_S after a fallback. The usual case reads no clock."""
+        if self._http_until_s and (clock_s() >= self._http_until_s or self._stream.closed):
+            self._http_until_s = 0.0
+        return self._http_until_s > 0.0
 
     async def carry_out(
         self,
@@ -107,7 +113,7 @@ class Calls:
         pause_s = PAUSE_S
         unknown: Indeterminate | None = None
         while True:
-            by_http = self._http_until_s > 0.0 and clock_s() < self._http_until_s
+            by_http = first is None and self._uses_http()
             try:
                 if first is not None:
                     begun, first = first, None

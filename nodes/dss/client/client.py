@@ -15,8 +15,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any
 
-import aiohttp
-
 from dss.base.bearer import authorization, one_line
 from dss.base.errors import DssError
 from dss.base.limits import SESSION_TTL_MS_DEFAULT
@@ -32,6 +30,7 @@ from dss.client.checks import (
     check_ttl,
     check_wait,
 )
+from dss.client.context_managers import AsyncOnly
 from dss.client.election import Election
 from dss.client.events import LockEvents
 from dss.client.handles import LockHandle, RwLock
@@ -43,7 +42,7 @@ from dss.client.nodes import Nodes, endpoints_of
 from dss.client.operations import CACHE
 from dss.client.queue_calls import QueueCalls
 from dss.client.queues import Queue
-from dss.client.requests import Requests
+from dss.client.requests import Requests, http_session
 from dss.client.sessions import Session
 from dss.client.stream import Stream
 
@@ -225,7 +224,7 @@ def connect(
     return Connection(endpoints_of(endpoints), sent, name, limits, caller(), near_bytes)
 
 
-class Connection:
+class Connection(AsyncOnly):
     """What `connect` gives: `async with` connects, and disconnects at the end.
 
     `client = await connect(…)` is for a client that lives longer: end it by `client.aclose()`.
@@ -256,15 +255,13 @@ class Connection:
             raise DssError("this connection is in use: call connect() for another one")
         affinity = Affinity(self._name, self._made_at)
         async with AsyncExitStack() as stack:
-            # No limit: each request is bounded by its own time, and waits must not block others.
-            connector = aiohttp.TCPConnector(limit=0)
-            http = aiohttp.ClientSession(headers=self._headers, connector=connector)
-            await stack.enter_async_context(http)
+            http = await stack.enter_async_context(http_session(self._headers))
             nodes = Nodes(http, self._endpoints)
             requests = Requests(http, nodes)
             stream = Stream(
                 nodes.locks,
                 http=http,
+                reached_before=nodes.were_reached,
                 on_push=lambda _, body: locks.pushed(body),
                 on_broken=lambda: locks.disconnected(),
             )
@@ -273,8 +270,9 @@ class Connection:
 
             def stream_of(role: str, path: str, **options: Any) -> Stream:
                 return Stream(
-                    partial(nodes.newest, role), http=http, path=path, role=role, **options
-                )
+                    partial(nodes.newest, role), http=http, path=path, role=role,
+                    reached_before=nodes.were_reached, **options,
+                )  # fmt: skip
 
             to_queues = stream_of("queue", "/v1/queues:stream", brief=True)
             to_caches = stream_of("cache", "/v1/cache:stream", message_requests=TOGETHER)

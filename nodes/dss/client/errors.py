@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import ipaddress
 import os
+import socket
 from collections.abc import Mapping
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 import aiohttp
 
@@ -38,13 +41,16 @@ _BY_STATUS: Final[dict[int, type[DssError]]] = {
 _ADVICE: Final = {
     ": create a new one": ": acquire them again (with a new session, if you opened this one)",
     ": raise `ack`": ": repeat it when fewer are under way",
+    ": create it with PUT ": ": create it with client.queue(name).create(), or with PUT ",
 }
-"""What a node tells those who number their commands themselves -> what a user of the SDK can do."""
+"""A node's advice for users of HTTP -> the advice for users of the SDK."""
 _PROBLEM_MEMBERS: Final = ("type", "title", "status", "detail", "code", "message", "retry_after_ms")
+_DNS_ERROR: Final = getattr(aiohttp, "ClientConnectorDNSError", socket.gaierror)
+"""aiohttp has this class since 3.10.10."""
 
 
 class Closed(DssError):
-    """The client is not connected any more: nothing was sent.
+    """The client was closed, before or during the call.
 
     Example:
         ended = await connect()
@@ -107,30 +113,48 @@ REPEATABLE: Final = (NoQuorum, Unavailable, Overloaded)
 """Nothing was done: the same request may be repeated after `retry_after_ms`."""
 
 
-def unreachable(role: str, reasons: Mapping[str, str]) -> Unavailable:
-    """Nobody of `role` answers.
+def unreachable(role: str, reasons: Mapping[str, str], *, reached_before: bool) -> Unavailable:
+    """Return the error for a request that no node of `role` accepted.
 
     Args:
-        reasons: by URL, in words.
+        reasons: why each URL failed.
+        reached_before: this client has had a response from the cluster, so the endpoints are right.
     """
     shown = ", ".join(list(reasons)[:3]) + (", …" if len(reasons) > 3 else "")
     why = "; ".join(dict.fromkeys(reasons.values())) or "none is known"
-    return Unavailable(
-        f"no {role} node answers{' at ' if shown else ''}{shown} ({why}). Start a cluster with: "
-        "dss up, or name the nodes of one in DSS_ENDPOINTS"
-    )
+    if reached_before:
+        advice = "The cluster was reachable before: retry, and check its nodes with: dss status"
+    elif all(map(_is_local, reasons)):
+        advice = "Start a cluster with: dss up, or name the nodes of one in DSS_ENDPOINTS"
+    else:
+        advice = "Check the endpoints (DSS_ENDPOINTS), the network, and that the cluster is running"
+    return Unavailable(f"no {role} node answers{' at ' if shown else ''}{shown} ({why}). {advice}")
+
+
+def _is_local(url: str) -> bool:
+    try:
+        host = urlsplit(url).hostname or ""
+        return host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
 
 
 def plain(error: BaseException) -> str:
-    """Why a connection failed, in a few words."""
+    """Return why a connection failed, in a few words."""
     if isinstance(error, TimeoutError):
         return "no answer in time"
-    if isinstance(error, aiohttp.ClientConnectorDNSError):
+    if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        return str(error.certificate_error)
+    if not isinstance(error, aiohttp.ClientConnectorError):
+        return str(error) or type(error).__name__
+    cause = error.os_error
+    if isinstance(cause, socket.gaierror) or isinstance(error, _DNS_ERROR):
         return f"host {error.host} is not known"
-    if isinstance(error, aiohttp.ClientConnectorError):
-        cause = error.os_error
-        return (os.strerror(cause.errno) if cause.errno else str(cause)).lower()
-    return str(error) or type(error).__name__
+    if isinstance(cause, ConnectionRefusedError):  # on Windows, its errno has another meaning
+        return "connection refused"
+    if isinstance(error, aiohttp.ClientSSLError):  # its errno is OpenSSL's
+        return str(cause)
+    return (os.strerror(cause.errno) if cause.errno else str(cause)).lower()
 
 
 def error_of(status: int, body: Any) -> DssError:

@@ -81,7 +81,7 @@ def _value(args: dict[str, Any]) -> Parts:
         if name in args:
             headers[header] = ", ".join(each if each == "*" else f'"{each}"' for each in args[name])
     query: list[tuple[str, Any]] = []
-    query += [(name, args[name]) for name in ("ttl_ms", "claim") if name in args]
+    query += [(name, args[name]) for name in ("ttl_ms", "claim", "failed") if name in args]
     query += [("tag", tag) for tag in args.get("tags", ())]
     return Parts(args.get("value"), headers, urlencode(query))
 

@@ -62,6 +62,10 @@ class Nodes:
         """Node id -> the URL at which it was asked, which comes before what it advertises."""
         self._refreshing: asyncio.Task[None] | None = None
 
+    def were_reached(self) -> bool:
+        """Return True if any node has ever responded to discovery."""
+        return bool(self._by_role)
+
     async def of_role(self, role: str) -> list[str]:
         """URLs to try, in order; never empty."""
         if not self._by_role:
@@ -161,6 +165,8 @@ class Nodes:
         return found
 
     async def _get(self, url: str) -> dict[str, Any] | None:
+        if self._http.closed:
+            return None
         try:
             async with self._http.get(url, timeout=ASK_S) as response:
                 if response.status != 200:

@@ -24,7 +24,7 @@ class QueueCalls(Calls):
     def begin_send(self, args: dict[str, Any]) -> asyncio.Future[Answer] | None:
         """`begin` of a send of one message."""
         self._affinity.check()
-        return None if self._http_until_s else self._bundles.send(args)
+        return None if self._uses_http() else self._bundles.send(args)
 
     def carry_out(self, *args: Any, **options: Any) -> Coroutine[Any, Any, Answer]:
         self._bundles.leave()

@@ -2,22 +2,46 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
-from typing import Final
+from collections.abc import Container, Mapping
+from typing import Any, Final
 
 import aiohttp
 import msgspec
+from aiohttp.connector import Connection
 from yarl import URL
 
-from dss.base.errors import DssError, Indeterminate, NoQuorum, Unavailable, WrongRole
+from dss.base.errors import DssError, Indeterminate, Invalid, NoQuorum, Unavailable, WrongRole
 from dss.client import older_nodes
-from dss.client.errors import REPEATABLE, error_of, plain, unreachable
+from dss.client.errors import REPEATABLE, Closed, error_of, plain, unreachable
 from dss.client.http_shapes import Parts, Reply
 from dss.client.nodes import Nodes
 
 ANSWER_S: Final = 10.0
 """For an answer, on top of what the request itself may wait: beyond, its outcome is unknown."""
 CONNECT_S: Final = 2.0
+
+
+def http_session(headers: Mapping[str, str]) -> aiohttp.ClientSession:
+    """Return the session for all HTTP requests of one client."""
+    # No connection limit: each request has its own timeout, and long polls must not block others.
+    connector = aiohttp.TCPConnector(limit=0)
+    return aiohttp.ClientSession(headers=headers, connector=connector, response_class=_Response)
+
+
+class _Response(aiohttp.ClientResponse):
+    """Keeps aiohttp from resending a write.
+
+    aiohttp resends a PUT or DELETE after the two errors below, although the node may have applied
+    the first one. It has no public option for this, but does not resend after their base class.
+    """
+
+    async def start(self, connection: Connection) -> aiohttp.ClientResponse:
+        try:
+            return await super().start(connection)
+        except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+            if self.method == "GET":
+                raise
+            raise aiohttp.ClientConnectionError(plain(error)) from error
 
 
 class Requests:
@@ -48,7 +72,7 @@ class Requests:
 
         Raises:
             DssError: of the answer's class and code; Unavailable when nobody could be reached;
-                Indeterminate when it was sent and no answer came.
+                Indeterminate when a write was sent and no node's response came back.
         """
         if self._failed:
             self._failed = False
@@ -60,6 +84,8 @@ class Requests:
         )
         reasons: dict[str, str] = {}
         for url in list(await self._nodes.of_role(role)):
+            if self._http.closed:
+                raise Closed
             target = URL(url + path, encoded=True)
             try:
                 async with self._http.request(
@@ -77,28 +103,54 @@ class Requests:
                     ) from error
                 reasons[url] = plain(error)
                 continue
-            if reply.status < 300 or (reply.status in accept and not _is_unknown(method, reply)):
+            is_accepted = reply.status in accept and not _is_wrong_route(reply, method, path)
+            if reply.status < 300 or is_accepted:
                 self._nodes.worked(role, url)
                 return reply
+            if reply.status == 404 and _document(reply) is None:
+                reasons[url] = "HTTP 404 from a server that is not a DSS node"
+                continue
             problem = _problem(reply)
-            if not isinstance(problem, WrongRole):
-                self._failed = isinstance(problem, REPEATABLE)
-                if isinstance(problem, NoQuorum | Unavailable):
-                    self._nodes.refused(role, url)
-                raise problem
+            if problem.code == "unknown_route" and not self._nodes.were_reached():
+                raise Invalid(f"endpoint {url} is not the base URL of a node: {problem.message}")
+            if isinstance(problem, WrongRole):
+                continue
+            from_proxy = reply.status >= 500 and _document(reply) is None
+            self._failed = from_proxy or isinstance(problem, REPEATABLE)
+            if from_proxy or isinstance(problem, NoQuorum | Unavailable):
+                self._nodes.refused(role, url)
+            if from_proxy and method != "GET":
+                # A proxy also sends 502 or 503 when the node died after it had applied the write.
+                raise Indeterminate(
+                    f"{method} {path}: {url} responded with HTTP {reply.status} from a proxy, not "
+                    "from a node; whether the request was executed is unknown"
+                )
+            raise problem
         self._failed = True
-        raise unreachable(role, reasons | self._nodes.passed_over(role))
+        reasons |= self._nodes.passed_over(role)
+        raise unreachable(role, reasons, reached_before=self._nodes.were_reached())
 
 
-def _is_unknown(method: str, reply: Reply) -> bool:
-    """Whether an older node does not know the request, and so says nothing about what it names. To
-    a read it is as good as a miss."""
-    return method != "GET" and reply.status == 404 and older_nodes.has_no_route(_problem(reply))
+def _is_wrong_route(reply: Reply, method: str, path: str) -> bool:
+    """Return True for a 404 that is about the path, and so says nothing about a key or queue."""
+    if reply.status != 404:
+        return False
+    document = _document(reply)
+    if document is None or document["code"] == "unknown_route":
+        return True
+    # The first release has no route for keys such as URLs, and so it cannot have their values.
+    is_read_by_query = method == "GET" and path.startswith("/v1/cache:value?")
+    return older_nodes.has_no_route(_problem(reply)) and not is_read_by_query
+
+
+def _document(reply: Reply) -> dict[str, Any] | None:
+    """Return the body if it is a node's problem document. A proxy may send JSON of its own."""
+    try:
+        body = msgspec.json.decode(reply.data, type=dict[str, Any])
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return None
+    return body if isinstance(body.get("code"), str) and "detail" in body else None
 
 
 def _problem(reply: Reply) -> DssError:
-    try:
-        body = msgspec.json.decode(reply.data)
-    except msgspec.MsgspecError:
-        body = reply.data.decode("utf-8", "replace")
-    return error_of(reply.status, body)
+    return error_of(reply.status, _document(reply) or reply.data.decode("utf-8", "replace"))

@@ -26,7 +26,7 @@ from dss.base.limits import (
 )
 from dss.base.websocket import GOING_AWAY, WebSocketEnd
 from dss.client.errors import Closed, error_of, plain, unreachable
-from dss.client.websocket_handshake import NoWebSocket, Opened, open_websocket
+from dss.client.websocket_handshake import NoWebSocket, Opened, open_websocket, reaches_node
 
 Answer = tuple[int, Any]
 """(status, body): a status from 400 on has a body with `code` and `message`."""
@@ -66,6 +66,7 @@ class Stream:
             iteration: the node then works on them meanwhile. Nor does a request wait for others
             where they have come one by one. 0: all go together.
         brief: ask for the brief forms of answers.
+        reached_before: returns True if the cluster has ever responded, for error messages.
     """
 
     def __init__(
@@ -80,8 +81,10 @@ class Stream:
         on_broken: Callable[[], None] | None = None,
         message_requests: int = 0,
         brief: bool = False,
+        reached_before: Callable[[], bool] = lambda: False,
     ) -> None:
         self._endpoints = endpoints
+        self._reached_before = reached_before
         self._path = path
         self._role = role
         self._headers = dict(authorization(token)) if token else {}
@@ -242,7 +245,8 @@ class Stream:
                 if error.status in (401, 403):
                     raise error_of(error.status, _refusal(endpoint, error)) from error
                 self._failures += 1
-                self.no_websockets = True
+                if error.status < 500 or await reaches_node(http, url, self._headers):
+                    self.no_websockets = True
                 reasons[endpoint] = str(error)
                 continue
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
@@ -252,7 +256,7 @@ class Stream:
             self.endpoint = endpoint
             self.no_websockets = False
             return opened
-        raise unreachable(self._role, reasons)
+        raise unreachable(self._role, reasons, reached_before=self._reached_before())
 
     # --- messages ---------------------------------------------------------------------------
 

@@ -22,6 +22,7 @@ CLOSE_S: Final = 1.0
 """For the node's half of the closing handshake."""
 
 _NO_LIMITS: Final = aiohttp.ClientTimeout(total=None)
+_PROBE_LIMIT: Final = aiohttp.ClientTimeout(total=2.0)
 _MASKS_AT_ONCE: Final = 256
 
 
@@ -96,6 +97,20 @@ async def open_websocket(
         response.close()
         raise
     return Opened(end, response)
+
+
+async def reaches_node(http: aiohttp.ClientSession, url: str, headers: Mapping[str, str]) -> bool:
+    """Return True if a plain GET of the stream's URL gets through to a node.
+
+    A proxy responds 5xx to the handshake if it rejects WebSockets, but also while it has no node to
+    forward to. HTTP helps only in the first case. In the second, a write over HTTP would end as
+    Indeterminate, whereas it can safely wait for the stream.
+    """
+    try:
+        async with http.get(url, headers=headers, timeout=_PROBE_LIMIT) as response:
+            return response.status < 500 or response.content_type == "application/problem+json"
+    except (aiohttp.ClientError, OSError, TimeoutError):
+        return False
 
 
 def _masks() -> Iterator[bytes]:

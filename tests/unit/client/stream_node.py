@@ -36,6 +36,8 @@ class FakeNode:
         self.sockets: list[web.WebSocketResponse] = []
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
+        if "Upgrade" not in request.headers:
+            return web.Response(status=400)
         self.handshakes += 1
         if self.refuse:
             return web.Response(status=self.refuse)
