@@ -14,6 +14,11 @@ WORKERS_MAX = 8
 """Each worker collects all tests and reserves a block of ports, so more workers gain nothing."""
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Allow `await client.lock(name).acquire()`: tests use it to keep a lock busy."""
+    config.addinivalue_line("filterwarnings", "ignore:lock .* is still held:ResourceWarning")
+
+
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
     """Use one more worker than there are cores, because many tests wait for timers."""

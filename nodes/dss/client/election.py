@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from dss.base.errors import Indeterminate
+from dss.client.context_managers import AsyncOnly
 from dss.client.errors import REPEATABLE
 from dss.client.events import GAP
 from dss.client.handles import LockHandle
@@ -36,7 +37,7 @@ class Leader:
     """Grows with every election."""
 
 
-class Election:
+class Election(AsyncOnly):
     """Get one from `client.election(name)`.
 
     Example:

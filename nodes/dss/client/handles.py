@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import warnings
 from collections.abc import Coroutine
 from types import TracebackType
 from typing import Any
@@ -12,13 +13,16 @@ import msgspec
 
 from dss.base.errors import Conflict, DssError
 from dss.client.clock import clock_s
+from dss.client.context_managers import AsyncOnly
 from dss.client.errors import DeadlockError, LockTimeout
 from dss.client.held import Held
 from dss.client.lock_wait import LockRequest
 from dss.client.locks import Locks
+from dss.client.nested import acquire_nested
+from dss.client.owners import fails_early
 
 
-class LockHandle:
+class LockHandle(AsyncOnly):
     """`async with client.lock(...) as held`: acquired on entry, released on exit.
 
     Any number of tasks may enter one handle, made at the top of a module for instance: they wait
@@ -50,6 +54,19 @@ class LockHandle:
             states.append("waiting" if self._waiting == 1 else f"{self._waiting} waiting")
         return f"<LockHandle {names} {self._request.mode}, {', '.join(states) or 'free'}>"
 
+    def __del__(self) -> None:
+        # The lock is not released here: a program may rely on holding it until the client closes.
+        for _, held in self._holds:
+            if held is not None and held.is_safe:
+                warnings.warn(
+                    f'lock "{held.name}" is still held, but its handle was garbage-collected, so '
+                    "it stays held until its session ends. Use a `with` block, or keep the handle "
+                    "and call release()",
+                    ResourceWarning,
+                    stacklevel=2,
+                    source=self,
+                )
+
     async def acquire(self) -> Held:
         """Without `async with`: give it back with `release`, from any task.
 
@@ -67,10 +84,15 @@ class LockHandle:
         self._owner = ""
         self._waiting += 1
         try:
-            if self._turn is None:
-                held = await self._locks.acquire(self._request, owner)
-            else:
+            if self._turn is not None:
                 held = await self._acquire_in_turn(self._turn, doer, owner)
+            elif (outer := self._locks.owners.outer_hold(doer, self._request)) is not None:
+                early = fails_early(doer, self._request)
+                held = await acquire_nested(
+                    self._locks, self._request, owner, outer, fail_early=early
+                )
+            else:
+                held = await self._locks.acquire(self._request, owner)
         except DeadlockError:
             self._owner = owner
             raise
@@ -125,6 +147,13 @@ class LockHandle:
             raise self._not_held()
         mine = (place for place, (by, _) in enumerate(self._holds) if by is doer)
         await self._release(max(mine, default=0), early=False)
+
+    async def _discard(self, held: Held) -> None:
+        """Release a hold that an interrupted caller of the blocking client never received."""
+        for place, (_, each) in enumerate(self._holds):
+            if each is held:
+                await self._release(place, early=False)
+                return
 
     def _not_held(self) -> Conflict:
         return Conflict(

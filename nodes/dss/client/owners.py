@@ -3,7 +3,8 @@
 What a task enters (`async with`) is held by one owner, the task's: so a deadlock over what it
 holds and what it waits for is found. What it takes by `acquire` may be given back by any other
 task, so each such hold is an owner of its own. Two handles exclude each other either way: an owner
-that has or wants a lock already never asks for it twice.
+that has or wants a lock already never asks for it twice. nested.py finds the deadlocks that this
+hides from the servers.
 """
 
 from __future__ import annotations
@@ -47,11 +48,17 @@ class Owners:
         owner = before if doer is None else self._of(doer)
         keys = [(owner, name) for name in request.names]
         if not owner or not self._taken.keys().isdisjoint(keys):
-            if isinstance(doer, asyncio.Task) or (doer is not None and math.isinf(request.wait_s)):
+            if fails_early(doer, request):
                 self.refuse_own(doer, request)
             return next(self._names)
         self._taken.update(dict.fromkeys(keys))
         return owner
+
+    def outer_hold(self, doer: object, request: LockRequest) -> Held | None:
+        """Return the read lock or semaphore that `doer` holds and would wait for again."""
+        if doer is None or request.mode == "exclusive" or not request.wait_s:
+            return None
+        return self._taken.get((self._of(doer), request.names[0]))
 
     def _of(self, doer: object) -> str:
         owner = self._of_doer.get(doer)
@@ -94,6 +101,14 @@ class Owners:
                 raise _waits_for_itself(
                     "task" if isinstance(doer, asyncio.Task) else "thread", held
                 )
+
+
+def fails_early(doer: object, request: LockRequest) -> bool:
+    """Return True if a wait for the caller's own hold raises DeadlockError before `wait` is over.
+
+    A thread with a limited wait keeps waiting, because another thread may leave what it entered.
+    """
+    return isinstance(doer, asyncio.Task) or (doer is not None and math.isinf(request.wait_s))
 
 
 def _waits_for_itself(doer: str, held: Held) -> DeadlockError:

@@ -43,6 +43,7 @@ def describe(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
             "owner": waiter.owner,
             "label": state.label(waiter.session, waiter.owner),
             "mode": waiter.mode,
+            "permits": waiter.permits,
             "wants": waiter.kind,
             "priority": waiter.priority,
             "position": place,
