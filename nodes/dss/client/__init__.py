@@ -7,6 +7,7 @@
 * `locks.py`: acquiring and releasing, exactly once
 * `lock_wait.py`: one wait in line, however often the connection or the leader is lost
 * `owners.py`: who holds, so that deadlocks are found
+* `nested.py`: deadlocks over a nested read lock or semaphore
 * `pool.py`: the sessions that locks share
 * `sessions.py`: one session: kept alive, its commands numbered
 * `window.py`: the numbers of its commands
@@ -47,6 +48,7 @@
 * `events.py`: what happens to a lock, as the nodes tell it
 * `checks.py`: arguments, looked at before anything is sent
 * `errors.py`: from an answer to the error class
+* `context_managers.py`: errors for the wrong kind of `with`
 * `clock.py`: seconds that go on while the machine sleeps
 * `affinity.py`: the event loop, thread and process that a client belongs to
 * `forks.py`: what a forked process puts right
@@ -57,6 +59,7 @@
 * `sync_worker.py`: its consumers and workers
 * `worker_processes.py`: such a worker in several processes
 * `loop_thread.py`: the thread that runs the asyncio client for it
+* `concurrency.py`: threads and wake-ups, with and without gevent
 """
 
 from dss.base.errors import (

@@ -66,13 +66,16 @@ class LockEvents:
 
     async def _run(self) -> None:
         pause_s = PAUSE_S
-        while True:
+        while not self._http.closed:
             for url in list(await self._nodes.of_role("lock")):
-                if await self._read(url):
+                if not self._http.closed and await self._read(url):
                     pause_s = PAUSE_S
+            if self._http.closed:
+                break
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
             await self._nodes.refresh()
+        self._put(GAP)  # the reader then looks at the lock, which raises Closed
 
     async def _read(self, url: str) -> bool:
         """One node's stream until it breaks; whether it was one."""

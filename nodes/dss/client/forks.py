@@ -1,32 +1,48 @@
-"""What has to be put right in a forked process, before anything else runs there.
-
-Threads do not come along, and the sockets are the parent's.
-"""
+"""Resets the SDK's state in a forked process: the parent's threads are gone there, and the sockets
+still belong to the parent."""
 
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable
 from typing import Final
 from weakref import WeakMethod
 
 _methods: Final[set[WeakMethod[Callable[[], None]]]] = set()
+_pid = os.getpid()
+"""The process for which `_methods` have been called."""
+_mutexes: Final[dict[int, threading.Lock]] = {}
+"""One per process, because another thread of the parent may have held the parent's at the fork."""
 
 
 def in_child(method: Callable[[], None]) -> None:
     """Call `method` in each process that this one forks, as long as its object lives.
 
-    Only one thread is there then, and no event loop runs: `method` may wait for nothing.
+    No event loop of the parent runs there, so `method` must not wait for anything.
     """
+    detect_fork()  # an object that was created in the child must not be reset later
     _methods.add(WeakMethod(method, _methods.discard))
 
 
-def _forked() -> None:
-    for weak in list(_methods):
-        method = weak()
-        if method is not None:
-            method()
+def detect_fork() -> None:
+    """Call the registered methods if this process was forked since they were last called.
+
+    uWSGI forks in C and does not run Python's fork hooks, so the blocking client calls this before
+    each use.
+    """
+    global _pid
+    pid = os.getpid()
+    if pid == _pid:
+        return
+    with _mutexes.setdefault(pid, threading.Lock()):
+        if pid == _pid:
+            return
+        for weak in list(_methods):
+            if (method := weak()) is not None:
+                method()
+        _pid = pid
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=_forked)
+    os.register_at_fork(after_in_child=detect_fork)

@@ -38,6 +38,7 @@ from dss.client import sessions
 from dss.client.batches import Result
 from dss.client.cache_values import Entry
 from dss.client.client import DEFAULT_TTL_S
+from dss.client.context_managers import BlockingOnly
 from dss.client.election import Leader
 from dss.client.errors import Closed, DeadlockError, LockTimeout
 from dss.client.held import LockLost
@@ -60,7 +61,7 @@ __all__ = [
 T = TypeVar("T")
 
 
-class Client:
+class Client(BlockingOnly):
     """A connected client; get one from `connect`. Arguments are those of `dss.client.Client`.
 
     `with` closes it at the end; without, call `close`. One that is left open closes with the
@@ -79,9 +80,9 @@ class Client:
         atexit.register(self.close)
 
     def close(self) -> None:
-        """Give back all that is held, and disconnect."""
-        atexit.unregister(self.close)
+        """Release all that is held, and disconnect. Calls that are still waiting raise."""
         self._loop.close()
+        atexit.unregister(self.close)
 
     def __enter__(self) -> Client:
         return self
@@ -192,14 +193,17 @@ class Client:
     def session(self, ttl: float = DEFAULT_TTL_S) -> Iterator[Session]:
         """A session of one's own, kept alive inside the block and ended after it."""
         opened = self._loop.client.session(ttl)
-        session = self._loop.run(_enter(opened))
+        session = self._loop.run(_enter(opened), undo=lambda _: _leave(opened))
         try:
             yield Session(session)
         finally:
             self._loop.run(_leave(opened))
 
     def run(self, work: Callable[[aio.Client], Coroutine[Any, Any, T]]) -> T:
-        """What `work` comes to, with the asyncio client, in the thread where that runs."""
+        """Run `work` with the asyncio client in the I/O thread, and return its result.
+
+        `work` must not block, because that thread renews the leases.
+        """
         return self._loop.run(work(self._loop.client))
 
     def queue(self, name: str) -> Queue:

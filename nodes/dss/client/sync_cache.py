@@ -1,14 +1,18 @@
-"""The cache of `dss.client.sync`. What is loaded on a miss is loaded in the caller's thread."""
+"""The cache of `dss.client.sync`. What is loaded on a miss is loaded in the caller's thread.
+
+Iterables are consumed in the caller's thread, too: they may block, as `keys()` or a QuerySet does.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, ParamSpec, TypeVar
 
+from dss.base.errors import Invalid
 from dss.client import caches
 from dss.client.cache_values import Entry
 from dss.client.cached import Cached, How
-from dss.client.loads import Wanted
+from dss.client.loads import Wanted, checked_tags
 from dss.client.loop_thread import Wrapper
 
 P = ParamSpec("P")
@@ -47,6 +51,7 @@ class Cache(Wrapper[caches.Cache]):
         tags: Iterable[str] = (),
     ) -> str:
         """Store `value`; its version."""
+        tags = checked_tags(tags)
         return self._loop.run(
             self._inner.put(key, value, ttl=ttl, if_version=if_version, claim=claim, tags=tags)
         )
@@ -55,7 +60,7 @@ class Cache(Wrapper[caches.Cache]):
         self, key: str, value: Any, *, ttl: float | None = None, tags: Iterable[str] = ()
     ) -> bool:
         """Store `value` only where there is none; whether it did."""
-        return self._loop.run(self._inner.add(key, value, ttl=ttl, tags=tags))
+        return self._loop.run(self._inner.add(key, value, ttl=ttl, tags=checked_tags(tags)))
 
     def delete(self, key: str) -> bool:
         """Remove `key`; False when there was none."""
@@ -85,17 +90,17 @@ class Cache(Wrapper[caches.Cache]):
         """The value of `key`; where there is none, what `load` gives in this thread."""
         wanted = Wanted.of(key, ttl, stale, tags, type, load_time)
         loads = self._inner.loads
-        entry, claim = self._loop.run(loads.find(wanted))
+
+        async def give_up(found: tuple[Entry | None, str]) -> None:
+            loads.give_up(key, found[1])
+
+        entry, claim = self._loop.run(loads.find(wanted), undo=give_up)
         if entry is not None:
             return entry.value
-
-        async def give_up() -> None:
-            loads.give_up(key, claim)
-
         try:
             value = load()
         except BaseException:
-            self._loop.run(give_up())
+            self._loop.run(give_up((entry, claim)))
             raise
         return self._loop.run(loads.fill(wanted, claim, value))
 
@@ -124,9 +129,9 @@ class Cache(Wrapper[caches.Cache]):
         tags: Iterable[str] = (),
     ) -> Entry:
         """The value, or the right to load it."""
-        return self._loop.run(
-            self._inner.claim(key, wait=wait, load_time=load_time, stale=stale, tags=tags)
-        )
+        cache, tags = self._inner, checked_tags(tags)
+        claim = cache.claim(key, wait=wait, load_time=load_time, stale=stale, tags=tags)
+        return self._loop.run(claim, undo=lambda entry: cache.give_back(key, entry.claim))
 
     def give_back(self, key: str, claim: str) -> None:
         """Nothing is put with this claim: the next one may load the value at once."""
@@ -134,17 +139,17 @@ class Cache(Wrapper[caches.Cache]):
 
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """The values of those that there are, by key."""
-        return self._loop.run(self._inner.get_many(keys))
+        return self._loop.run(self._inner.get_many(_listed(keys)))
 
     def put_many(
         self, values: Mapping[str, Any], *, ttl: float | None = None, tags: Iterable[str] = ()
     ) -> dict[str, str]:
         """Store all, each for itself; their versions by key."""
-        return self._loop.run(self._inner.put_many(values, ttl=ttl, tags=tags))
+        return self._loop.run(self._inner.put_many(dict(values), ttl=ttl, tags=checked_tags(tags)))
 
     def delete_many(self, keys: Iterable[str]) -> int:
         """Remove all; how many there were."""
-        return self._loop.run(self._inner.delete_many(keys))
+        return self._loop.run(self._inner.delete_many(_listed(keys)))
 
     def forget(self, *tags: str) -> None:
         """From now on, nobody reads a value that was put with one of these tags."""
@@ -152,13 +157,7 @@ class Cache(Wrapper[caches.Cache]):
 
     def keys(self, prefix: str = "") -> Iterator[str]:
         """All that begin so, read a page at a time, in no order."""
-        keys = self._inner.keys(prefix)
-
-        async def following() -> str | None:
-            return await anext(keys, None)
-
-        while (key := self._loop.run(following())) is not None:
-            yield key
+        yield from self._loop.iterate(self._inner.keys(prefix))
 
     def delete_prefix(self, prefix: str) -> int:
         """Remove all keys that begin so; how many."""
@@ -167,3 +166,10 @@ class Cache(Wrapper[caches.Cache]):
     def clear(self) -> int:
         """Remove all keys of the whole cluster; how many."""
         return self._loop.run(self._inner.clear())
+
+
+def _listed(keys: Iterable[str]) -> list[str]:
+    """Raise Invalid for a single string, whose characters would be taken as the keys."""
+    if isinstance(keys, str | bytes):
+        raise Invalid(f"expected a list of keys, not one {type(keys).__name__}: [{keys!r:.60}]")
+    return list(keys)

@@ -8,14 +8,21 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
 from types import TracebackType
+from typing import TypeVar
 
 from dss.base.errors import DssError
 from dss.client import election, handles, held, sessions
+from dss.client.concurrency import in_background
+from dss.client.context_managers import BlockingOnly
 from dss.client.election import Leader
+from dss.client.errors import Closed
+from dss.client.forks import detect_fork
 from dss.client.held import LockLost
 from dss.client.loop_thread import LoopThread, Wrapper
 
+T = TypeVar("T")
 _log = logging.getLogger("dss.client")
 
 
@@ -34,6 +41,7 @@ class Session:
     @property
     def is_safe(self) -> bool:
         """What it holds is certainly still held."""
+        detect_fork()
         return self.inner.is_safe
 
 
@@ -76,6 +84,7 @@ class Held:
     @property
     def is_safe(self) -> bool:
         """The lock is certainly still held."""
+        detect_fork()
         return self._inner.is_safe
 
     @property
@@ -85,6 +94,7 @@ class Held:
 
     def check(self) -> None:
         """Raises LockLost unless `is_safe`."""
+        detect_fork()
         self._inner.check()
 
     def loss(self) -> LockLost:
@@ -100,28 +110,30 @@ class Held:
         """
         self.check()
 
-        async def watch() -> None:
-            await self._inner.until_lost()
-            if on_lost is None:
-                return
+        def notify() -> None:
             try:
-                await asyncio.to_thread(on_lost)
+                if on_lost is not None:
+                    on_lost()
             except Exception:
                 _log.exception("lock %r is lost, and guard(on_lost=%r) failed", self.name, on_lost)
 
-        async def start() -> asyncio.Task[None]:
-            return asyncio.create_task(watch(), name="dss-guard")
+        async def watch(start_callback: Callable[[], None]) -> None:
+            await self._inner.until_lost()
+            start_callback()
 
-        async def stop() -> None:
+        async def start(start_callback: Callable[[], None]) -> asyncio.Task[None]:
+            return asyncio.create_task(watch(start_callback), name="dss-guard")
+
+        async def stop(task: asyncio.Task[None]) -> None:
             if task.get_loop() is asyncio.get_running_loop():  # else it is the parent process's
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
 
-        task = self._loop.run(start())
+        task = self._loop.run(start(in_background(notify)), undo=stop)
         try:
             yield self
         finally:
-            self._loop.run(stop())
+            self._loop.run(stop(task))
         self.check()
 
     def upgrade(self, *, wait: float = 5.0) -> int:
@@ -157,30 +169,55 @@ def _doer_here() -> _Doer:
     return doer
 
 
-class _Entered:
-    """`with` takes and gives back."""
+class _Holding(Wrapper[T], BlockingOnly):
+    """Acquires and releases so that an interrupted caller leaves no lock held.
 
-    def _take(self) -> Held:
+    Python runs signal handlers when it enters a function, but not when it returns from one. So no
+    function may be called between `LoopThread.run` and the caller's `with` block.
+    """
+
+    @property
+    def _handle(self) -> handles.LockHandle:
         raise NotImplementedError
 
-    def _give_back(self) -> None:
+    def _doer(self) -> object:
+        """Return who holds the lock inside a `with` block: see owners.py."""
         raise NotImplementedError
+
+    def _acquire(self, doer: object) -> Held:
+        handle = self._handle
+
+        async def acquire() -> Held:
+            return Held(self._loop, await handle.acquire_as(doer))
+
+        return self._loop.run(acquire(), undo=lambda held: handle._discard(held._inner))
 
     def __enter__(self) -> Held:
-        return self._take()
+        return self._acquire(self._doer())
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:  # fmt: skip
+        started = False
+
+        async def release_once(handle: handles.LockHandle, doer: object) -> None:
+            nonlocal started
+            if not started:
+                started = True
+                await (handle.release() if doer is None else handle.release_as(doer))
+
         try:
-            self._give_back()
-        except DssError:
-            if error is None:  # else the body's own failure is the one to see
+            self._loop.run(release_once(self._handle, self._doer()))
+        except BaseException as failure:
+            if not started and not isinstance(failure, Closed):
+                self._loop.spawn(partial(release_once, self._handle, self._doer()))
+            # The body's own exception takes precedence over a failed release.
+            if error is None or not isinstance(failure, DssError):
                 raise
 
 
-class LockHandle(Wrapper[handles.LockHandle], _Entered):
+class LockHandle(_Holding[handles.LockHandle]):
     """`with client.lock(...) as held`; see `dss.client.LockHandle`.
 
     Example:
@@ -190,20 +227,21 @@ class LockHandle(Wrapper[handles.LockHandle], _Entered):
 
     def acquire(self) -> Held:
         """Without `with`: give it back with `release`, from any thread."""
-        return Held(self._loop, self._loop.run(self._inner.acquire()))
+        return self._acquire(None)
 
     def release(self) -> None:
         """Give back what `acquire` took."""
         self._loop.run(self._inner.release())
 
-    def _take(self) -> Held:
-        return Held(self._loop, self._loop.run(self._inner.acquire_as(_doer_here())))
+    @property
+    def _handle(self) -> handles.LockHandle:
+        return self._inner
 
-    def _give_back(self) -> None:
-        self._loop.run(self._inner.release_as(_doer_here()))
+    def _doer(self) -> object:
+        return _doer_here()
 
 
-class Election(Wrapper[election.Election], _Entered):
+class Election(_Holding[election.Election]):
     """See `dss.client.Election`.
 
     Example:
@@ -214,7 +252,7 @@ class Election(Wrapper[election.Election], _Entered):
 
     def campaign(self) -> Held:
         """Wait until elected; give it up with `resign`."""
-        return Held(self._loop, self._loop.run(self._inner.campaign()))
+        return self._acquire(None)
 
     def resign(self) -> None:
         """Let the next one lead."""
@@ -226,16 +264,14 @@ class Election(Wrapper[election.Election], _Entered):
 
     def observe(self, *, every: float = 0.5) -> Iterator[Leader | None]:
         """The leader now, and each other one that is seen, for ever."""
-        seen = self._inner.observe(every=every)
+        yield from self._loop.iterate(self._inner.observe(every=every))
 
-        async def following() -> Leader | None:
-            return await anext(seen)
+    @property
+    def _handle(self) -> handles.LockHandle:
+        return self._inner._handle
 
-        while True:
-            yield self._loop.run(following())
-
-    _take = campaign
-    _give_back = resign
+    def _doer(self) -> object:
+        return None
 
 
 class RwLock(Wrapper[handles.RwLock]):

@@ -63,7 +63,9 @@ class Queue(Wrapper[queues.Queue]):
         self, max: int = 1, *, wait: float | None = 0.0, visibility: float | None = None
     ) -> list[Message]:
         """Up to `max` messages; waits up to `wait` seconds for the first. Ctrl-C takes none."""
-        return self._loop.run(self._inner.receive(max, wait=wait, visibility=visibility))
+        queue = self._inner
+        receive = queue.receive(max, wait=wait, visibility=visibility)
+        return self._loop.run(receive, undo=lambda messages: queue.release(*messages))
 
     def consume(self, prefetch: int = 32, *, idle: float | None = None) -> Consumer:
         """`for message in queue.consume()`: leased while you work on it, then acknowledged."""
@@ -77,13 +79,14 @@ class Queue(Wrapper[queues.Queue]):
         self, *messages: Message | str, delay: float = 0.0, reason: str = "", check: bool = True
     ) -> list[Result]:
         """A try failed: deliver these again after `delay` seconds, unless it was the last."""
+        reason = str(reason or "")  # an exception's `__str__` is the caller's code
         return self._loop.run(self._inner.nack(*messages, delay=delay, reason=reason, check=check))
 
     def reject(
         self, *messages: Message | str, reason: str = "", check: bool = True
     ) -> list[Result]:
         """These are dead letters now, whatever tries they have left."""
-        return self._loop.run(self._inner.reject(*messages, reason=reason, check=check))
+        return self._loop.run(self._inner.reject(*messages, reason=str(reason or ""), check=check))
 
     def release(self, *messages: Message | str, check: bool = True) -> list[Result]:
         """Give these back, not begun with: others get them at once, and it is no try."""
@@ -129,20 +132,21 @@ class Queue(Wrapper[queues.Queue]):
 
     def dead_letters(self) -> Iterator[DeadLetter]:
         """All of them, read a page at a time."""
-        letters = self._inner.dead_letters()
-
-        async def following() -> DeadLetter | None:
-            return await anext(letters, None)
-
-        while (letter := self._loop.run(following())) is not None:
-            yield letter
+        yield from self._loop.iterate(self._inner.dead_letters())
 
     def redrive(
         self, letters: Iterable[DeadLetter | str] | None = None, *, to: str | None = None
     ) -> int:
         """Send dead letters (or ids) again, all unless some are named; how many were."""
-        return self._loop.run(self._inner.redrive(letters, to=to))
+        return self._loop.run(self._inner.redrive(_listed(letters), to=to))
 
     def drop_dead(self, letters: Iterable[DeadLetter | str] | None = None) -> int:
         """Delete dead letters (or ids), all unless some are named; how many were."""
-        return self._loop.run(self._inner.drop_dead(letters))
+        return self._loop.run(self._inner.drop_dead(_listed(letters)))
+
+
+def _listed(letters: Iterable[DeadLetter | str] | None) -> list[DeadLetter | str] | None:
+    """Consume the iterable in the caller's thread: it may be `dead_letters()` of this client."""
+    if letters is None:
+        return None
+    return [letters] if isinstance(letters, DeadLetter | str) else list(letters)

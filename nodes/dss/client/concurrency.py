@@ -1,0 +1,127 @@
+"""Threads and wake-ups for the blocking client, with and without gevent's monkey patching.
+
+gevent turns `threading.Thread` into a greenlet. An event loop in a greenlet would count as running
+for every other greenlet, so Django would refuse all queries, and it would stop renewing leases
+whenever a request computes. The I/O thread is therefore always an operating system thread.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
+from functools import partial
+from typing import Any, Final
+
+_WAIT_S: Final = 0.2 if sys.platform == "win32" else -1
+"""On Windows, Ctrl-C does not interrupt a wait for a lock, so waits are short. -1: no limit."""
+
+
+def _gevent() -> Any:
+    """Return the gevent package if it has patched `threading`, and None otherwise."""
+    monkey = sys.modules.get("gevent.monkey")
+    return sys.modules["gevent"] if monkey and monkey.is_module_patched("threading") else None
+
+
+def _native(name: str) -> Any:
+    """Return a function of `_thread` as it was before gevent patched it."""
+    gevent = _gevent()
+    if gevent is None:
+        return getattr(sys.modules["_thread"], name)
+    return gevent.monkey.get_original("_thread", name)
+
+
+class Wakeup:
+    """A one-time signal from any thread to a waiting thread.
+
+    It is a bare lock: an exception from a signal handler can leave the inner lock of a
+    `threading.Event` held, and the I/O thread would then block in `set`.
+    """
+
+    def __init__(self) -> None:
+        self._lock = _native("allocate_lock")()
+        self._lock.acquire()
+
+    def set(self) -> None:
+        self._lock.release()
+
+    def wait(self) -> None:
+        while not self._lock.acquire(timeout=_WAIT_S):
+            pass
+
+
+class _GreenletWakeup(Wakeup):
+    """Lets the other greenlets of the waiting thread run."""
+
+    def __init__(self, gevent: Any) -> None:
+        self._loop = gevent.get_hub().loop
+        self._event = gevent.event.Event()
+
+    def set(self) -> None:
+        self._loop.run_callback_threadsafe(self._event.set)
+
+    def wait(self) -> None:
+        # Without an active watcher, the hub would conclude that nothing can wake this greenlet.
+        with self._loop.async_() as watcher:
+            watcher.start(lambda: None)
+            self._event.wait()
+
+
+def new_wakeup() -> Wakeup:
+    """Return a Wakeup for the calling thread or greenlet."""
+    gevent = _gevent()
+    return Wakeup() if gevent is None else _GreenletWakeup(gevent)
+
+
+def start_os_thread(function: Callable[[], None], name: str) -> Callable[[], None]:
+    """Call `function` in an operating system thread; return a function that waits for its end."""
+    gevent = _gevent()
+    if gevent is None:
+        thread = threading.Thread(target=function, name=name, daemon=True)
+        thread.start()
+        return thread.join
+
+    def main() -> None:
+        try:
+            function()
+            gevent.get_hub().destroy(destroy_loop=True)
+        finally:
+            ended.set()
+
+    ended = Wakeup()
+    _native("start_new_thread")(main, ())
+    return ended.wait
+
+
+class DaemonExecutor(ThreadPoolExecutor):
+    """Runs each of asyncio's DNS lookups in a daemon thread of its own.
+
+    Python joins the threads of an ordinary pool at exit. A uWSGI worker would wait there for the
+    threads of its master, which it does not have.
+    """
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        def run() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(function(*args, **kwargs))
+                except BaseException as error:
+                    future.set_exception(error)
+
+        future: Future[Any] = Future()
+        threading.Thread(target=run, name="dss-lookup", daemon=True).start()
+        return future
+
+
+def in_background(callback: Callable[[], None]) -> Callable[[], None]:
+    """Return a function that starts `callback` from the I/O thread without waiting for it.
+
+    The callback runs in a new thread, or under gevent in a new greenlet of the current thread.
+    """
+    run = partial(copy_context().run, callback)
+    gevent = _gevent()
+    if gevent is not None:
+        return partial(gevent.get_hub().loop.run_callback_threadsafe, gevent.spawn, run)
+    return lambda: threading.Thread(target=run, name="dss-callback", daemon=False).start()
