@@ -19,13 +19,20 @@
 * `messages.py`: what is received, looked at, dead
 * `consumer.py`: `queue.consume()`: messages one by one
 * `leases.py`: what somebody works on stays leased
+* `poison.py`: which messages may have crashed a worker, and run alone
+* `deferrals.py`: retries of tasks that only another worker knows
 * `worker.py`: `Worker`: functions that messages ask for
 * `worker_base.py`: what it shares with the blocking one
 * `worker_run.py`: one run: takes tasks, carries them out, ends in time
 * `tasks.py`: how a task is named, sent and tried again
+* `task_arguments.py`: converts arguments to their annotated types
+* `signatures.py`: function signatures with lazy annotations
+* `attempts.py`: one attempt of a task, with its threads and subprocesses
+* `thread_sends.py`: `Task.send` in `def` tasks
 * `threads.py`: where functions run that block
 * `stop_signals.py`: SIGTERM and Ctrl-C
 * `dramatiq_broker.py`: the broker of `dss.dramatiq`
+* `dramatiq_consumer.py`: its consumer
 * `batches.py`: requests about many messages, a result for each
 * `queue_calls.py`: requests to queue nodes
 * `bundles.py`: single sends of many tasks as one request
@@ -58,6 +65,7 @@
 * `sync_cache.py`: its cache
 * `sync_worker.py`: its consumers and workers
 * `worker_processes.py`: such a worker in several processes
+* `shared_leases.py`: the parent extends its children's leases
 * `loop_thread.py`: the thread that runs the asyncio client for it
 * `concurrency.py`: threads and wake-ups, with and without gevent
 """

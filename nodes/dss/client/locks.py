@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from dss.base.errors import Conflict, DssError, Indeterminate
 from dss.client.affinity import Affinity
-from dss.client.errors import REPEATABLE
+from dss.client.errors import REPEATABLE, Closed
 from dss.client.events import LockEvents
 from dss.client.held import Held
 from dss.client.lock_calls import PAUSE_S, LockCalls, clock_s
@@ -71,7 +71,9 @@ class Locks(SessionPool):
                 return await self._try_acquire(request, session, owner, until_s)
             except NoSlot:
                 crowded = True
-            except (asyncio.CancelledError, Indeterminate, *REPEATABLE):
+            except (asyncio.CancelledError, Indeterminate, *REPEATABLE) as error:
+                if self._closed and isinstance(error, DssError):  # any grant ends with its session
+                    raise Closed from error
                 raise  # its undoing frees the owner
             except DssError as error:
                 expired = error.code == "session_expired" and request.own is None

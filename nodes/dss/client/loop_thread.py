@@ -171,8 +171,9 @@ class _IoThread:
     def _abandon(self, call: _Call[T], undo: Undo[T] | None) -> None:
         async def cancel_or_undo(task: asyncio.Task[None]) -> None:
             # The call's task was created first, so it has started and can clean up after itself.
-            task.cancel()
-            await asyncio.wait([task])
+            # A finished call is undone at once, before the caller's next call starts.
+            if task.cancel():
+                await asyncio.wait([task])
             if call.error is None and undo is not None:
                 await undo(call.result)
 

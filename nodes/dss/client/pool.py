@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from dss.base.errors import Indeterminate, Unavailable
 from dss.client.affinity import Affinity
+from dss.client.errors import Closed
 from dss.client.forks import in_child
 from dss.client.lock_calls import LockCalls, clock_s
 from dss.client.sessions import Session
@@ -31,6 +32,7 @@ class SessionPool:
         """Whoever begins something here asks it first."""
         self.calls = calls
         self._name = name
+        self._closed = False
         self._client_slots = ClientSlots()
         self._live: dict[str, Session] = {}
         self._shared: dict[int, list[Session]] = {}
@@ -80,6 +82,8 @@ class SessionPool:
     async def open_session(self, ttl_ms: int) -> Session:
         """A session of one's own."""
         self.affinity.check()
+        if self._closed:  # a wait whose session `close` has ended must not open another one
+            raise Closed
         args: dict[str, Any] = {"ttl_ms": ttl_ms}
         if self._name:
             args["name"] = self._name
@@ -102,6 +106,7 @@ class SessionPool:
 
     async def close(self) -> None:
         """End all sessions: whatever is held is given back."""
+        self._closed = True
         for task in self._opening.values():
             task.cancel()
         await asyncio.gather(*self._opening.values(), return_exceptions=True)

@@ -170,6 +170,6 @@ class Cache(Wrapper[caches.Cache]):
 
 def _listed(keys: Iterable[str]) -> list[str]:
     """Raise Invalid for a single string, whose characters would be taken as the keys."""
-    if isinstance(keys, str | bytes):
-        raise Invalid(f"expected a list of keys, not one {type(keys).__name__}: [{keys!r:.60}]")
+    if isinstance(keys, str | bytes | bytearray):
+        raise Invalid(f"keys takes a list of texts, not one {type(keys).__name__}: [{keys!r:.60}]")
     return list(keys)

@@ -50,7 +50,7 @@ def test_one_string_as_keys__is_refused() -> None:
     def scenario(client: sync.Client) -> None:
         for method in (client.cache.get_many, client.cache.delete_many):
             for keys in ("ab", b"ab"):
-                with pytest.raises(Invalid, match="list of keys"):
+                with pytest.raises(Invalid, match="keys takes a list"):
                     method(keys)
 
     in_thread(FakeCluster(), scenario)

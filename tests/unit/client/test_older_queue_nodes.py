@@ -70,7 +70,7 @@ def test_release__is_a_nack() -> None:
 def test_release_over_http__is_a_nack_where_there_is_no_such_route() -> None:
     async def scenario(node: FakeNode, calls: Calls) -> None:
         node.refuse = 400
-        node.answers = [(404, {"code": "not_found", "message": "no route"}), (200, {})]
+        node.answers = [(404, {"code": "not_found", "detail": "no route"}), (200, {})]
         await Queue(calls, "q").release("1-1-1")
         assert [path for path, _ in node.posted] == ["/v1/queues/q/release", "/v1/queues/q/nack"]
 
