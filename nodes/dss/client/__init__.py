@@ -7,6 +7,7 @@
 * `locks.py`: acquiring and releasing, exactly once
 * `lock_wait.py`: one wait in line, however often the connection or the leader is lost
 * `owners.py`: who holds, so that deadlocks are found
+* `nested.py`: deadlocks over a nested read lock or semaphore
 * `pool.py`: the sessions that locks share
 * `sessions.py`: one session: kept alive, its commands numbered
 * `window.py`: the numbers of its commands
@@ -18,13 +19,20 @@
 * `messages.py`: what is received, looked at, dead
 * `consumer.py`: `queue.consume()`: messages one by one
 * `leases.py`: what somebody works on stays leased
+* `poison.py`: which messages may have crashed a worker, and run alone
+* `deferrals.py`: retries of tasks that only another worker knows
 * `worker.py`: `Worker`: functions that messages ask for
 * `worker_base.py`: what it shares with the blocking one
 * `worker_run.py`: one run: takes tasks, carries them out, ends in time
 * `tasks.py`: how a task is named, sent and tried again
+* `task_arguments.py`: converts arguments to their annotated types
+* `signatures.py`: function signatures with lazy annotations
+* `attempts.py`: one attempt of a task, with its threads and subprocesses
+* `thread_sends.py`: `Task.send` in `def` tasks
 * `threads.py`: where functions run that block
 * `stop_signals.py`: SIGTERM and Ctrl-C
 * `dramatiq_broker.py`: the broker of `dss.dramatiq`
+* `dramatiq_consumer.py`: its consumer
 * `batches.py`: requests about many messages, a result for each
 * `queue_calls.py`: requests to queue nodes
 * `bundles.py`: single sends of many tasks as one request
@@ -47,6 +55,7 @@
 * `events.py`: what happens to a lock, as the nodes tell it
 * `checks.py`: arguments, looked at before anything is sent
 * `errors.py`: from an answer to the error class
+* `context_managers.py`: errors for the wrong kind of `with`
 * `clock.py`: seconds that go on while the machine sleeps
 * `affinity.py`: the event loop, thread and process that a client belongs to
 * `forks.py`: what a forked process puts right
@@ -56,7 +65,9 @@
 * `sync_cache.py`: its cache
 * `sync_worker.py`: its consumers and workers
 * `worker_processes.py`: such a worker in several processes
+* `shared_leases.py`: the parent extends its children's leases
 * `loop_thread.py`: the thread that runs the asyncio client for it
+* `concurrency.py`: threads and wake-ups, with and without gevent
 """
 
 from dss.base.errors import (
