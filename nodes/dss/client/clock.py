@@ -16,8 +16,10 @@ def clock_s() -> float:
         async with client.lock("orders/42") as held:
             assert held.safe_until > clock_s()
     """
-    return time.clock_gettime(LEASE_CLOCK)
+    return time.perf_counter() if LEASE_CLOCK is None else time.clock_gettime(LEASE_CLOCK)
 
 
-now_s: Final = partial(time.clock_gettime, LEASE_CLOCK)
-"""The same, for what is asked a million times a second."""
+now_s: Final = (
+    partial(time.perf_counter) if LEASE_CLOCK is None else partial(time.clock_gettime, LEASE_CLOCK)
+)
+"""`clock_s` without the cost of a Python call, for the near cache's hot path."""
