@@ -28,7 +28,7 @@ from dss.api.hosts import Hosts
 from dss.api.problem import problem_response, result_response
 from dss.api.routes import CALLER, IS_ADMIN, Route
 from dss.api.stream import leave_streams
-from dss.base.errors import DssError, Invalid, NotFound, TooLarge, Unavailable, WrongRole
+from dss.base.errors import DssError, Invalid, TooLarge, Unavailable, WrongRole
 from dss.base.limits import BODY_BYTES_MAX
 from dss.base.names import has_dot_segment
 from dss.observe.logs import unexpected
@@ -84,7 +84,7 @@ class _MethodNotAllowed(DssError):
 
 
 class _UnknownRoute(DssError):
-    """A path with a name whose slashes are not encoded: no answer about anything of that name."""
+    """No route matches the path. Not `not_found`, which a client would take for a cache miss."""
 
     code = "unknown_route"
     status = 404
@@ -357,11 +357,8 @@ def _unmatched(config: NodeConfig, routes: Sequence[Route]) -> Handler:
             )
             response.headers["Allow"] = ", ".join(methods)
             return response
-        if len(segments) > 3:
-            raise _UnknownRoute(
-                f"no route {request.method} {path} (a slash in a name is written %2F); "
-                "GET /docs lists them"
-            )
-        raise NotFound(f"no route {request.method} {path}; GET /docs lists them")
+        hint = " (a slash in a name is written %2F)" if len(segments) > 3 else ""
+        # Released SDKs recognise the words "no route".
+        raise _UnknownRoute(f"no route {request.method} {path}{hint}; GET /docs lists them")
 
     return handle

@@ -15,7 +15,7 @@ import msgspec
 from aiohttp import web
 
 from dss.api.routes import Route
-from dss.base.errors import Invalid
+from dss.base.errors import Invalid, NoQuorum, Overloaded
 from dss.base.limits import EVENTS_COMMENT_S, NAME_BYTES_MAX
 from dss.services.locks.events import RETRY_MS, LockEvents
 
@@ -30,6 +30,8 @@ _encode = msgspec.json.Encoder().encode
 _QUERY: Final = {
     "prefix": "only locks whose names begin so",
     "since": "the last event seen, by its number; default: from now on",
+    "reconnect": "true: answer with an empty stream instead of 429 or 503, either of which would "
+    "stop a browser's EventSource for good",
 }
 
 
@@ -39,7 +41,17 @@ def routes(events: LockEvents) -> list[Route]:
         if len(prefix) > NAME_BYTES_MAX:
             raise Invalid(f"prefix has at most {NAME_BYTES_MAX} characters")
         since = _since(request)
-        events.open_stream()
+        reconnect = request.query.get("reconnect", "false")
+        if reconnect not in ("true", "false"):
+            raise Invalid(f"reconnect is true or false, not {reconnect[:40]!r}")
+        try:
+            events.open_stream()
+        except (NoQuorum, Overloaded) as refusal:
+            if reconnect == "false":
+                raise
+            position = "" if since is None else f"id: {since}\n"
+            body = f"retry: {RETRY_MS}\n{position}: {refusal.message}\n\n"
+            return web.Response(body=body.encode(), headers=_HEADERS)
         try:
             return await _stream(request, events, prefix, since)
         finally:
@@ -48,14 +60,15 @@ def routes(events: LockEvents) -> list[Route]:
     return [
         Route(
             method="GET", path="/v1/locks:events", handler=handle, query=_QUERY, errors=(429, 503),
-            headers={LAST_EVENT_ID: "as `since`: browsers say it when they come back"},
+            headers={LAST_EVENT_ID: "like `since`, and overrides it; browsers send it to resume"},
             summary="Server-sent events: who got, released, waits for and lost which lock",
         ),
     ]  # fmt: skip
 
 
 def _since(request: web.Request) -> int | None:
-    text = request.query.get("since") or request.headers.get(LAST_EVENT_ID)
+    # An EventSource reconnects to its original URL, so the header is newer than `since`.
+    text = request.headers.get(LAST_EVENT_ID) or request.query.get("since")
     if not text:
         return None
     if not (text.isascii() and text.isdigit() and len(text) <= 16):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeVar
+from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 from aiohttp import web
@@ -22,6 +22,15 @@ from dss.core.locks.commands import (
 
 Command = TypeVar("Command", bound=msgspec.Struct)
 
+_DESCRIPTIONS: Final = {
+    "owner": (
+        "Identifies the task, thread or request within the session. Locks are re-entrant per "
+        "owner: requests with the same session and owner, also the default one, do not exclude "
+        "each other, get the same token, and need one release each. Give each concurrent task a "
+        "unique owner, and send it again to release the lock."
+    ),
+}
+
 
 def _body(
     name: str, command: type[msgspec.Struct], fields: str, text: str | None = None
@@ -31,6 +40,8 @@ def _body(
     What is not named here cannot be set over HTTP: the path says it, or only nodes may.
     """
     own = {field.name: field for field in msgspec.structs.fields(command)}
+    for key in own.keys() & _DESCRIPTIONS.keys():
+        own[key].type = Annotated[own[key].type, msgspec.Meta(description=_DESCRIPTIONS[key])]
     taken = [
         (field.name, field.type) if field.required else (field.name, field.type, field.default)
         for field in map(own.__getitem__, fields.split())

@@ -164,6 +164,7 @@ summary { cursor: pointer; padding: .4rem .7rem; display: flex; gap: .7rem; flex
 summary b { min-width: 4.2rem } summary span { opacity: .75 }
 code, pre { font: 13px/1.45 ui-monospace, monospace }
 pre { background: var(--soft); padding: .6rem; border-radius: 4px; overflow: auto; margin: .3rem 0 }
+pre { white-space: pre-wrap }
 .in { padding: 0 .9rem .7rem } .get { color: #2a7ae2 } .post { color: #1a9850 }
 .put { color: #c77700 } .delete { color: #d03030 }
 </style></head><body><h1 id="title">DSS API</h1><p id="about"></p>
@@ -186,7 +187,8 @@ const shape = (schema, all, depth = 0) => {
       pad + name + (need.includes(name) ? "" : "?") + ": " + shape(s, all, depth + 1) +
       (s.default !== undefined && s.default !== null ? " = " + JSON.stringify(s.default) : "") +
       (s.minimum !== undefined ? "  ≥ " + s.minimum : "") +
-      (s.maximum !== undefined ? "  ≤ " + s.maximum : "")
+      (s.maximum !== undefined ? "  ≤ " + s.maximum : "") +
+      (s.description ? "  // " + s.description : "")
     ).join("\\n") + "\\n" + "  ".repeat(depth) + "}";
   }
   return schema.type || "any";

@@ -32,6 +32,8 @@ _BYTE_POSITION: Final = re.compile(r" \(byte (\d+)\)$")
 _AT_FIELD: Final = re.compile(r" - at `(?:key in )?\$\.?(.*)`$")
 _MISSING_FIELD: Final = re.compile(r"missing required field `(.*?)`")
 _UNKNOWN_FIELD: Final = re.compile(r"unknown field `(.*?)`")
+_REASON_CHARS_MAX: Final = 300
+"""msgspec quotes unknown field names and values in full, and they can be as large as the body."""
 
 
 class ErrorReply(DssError):
@@ -150,8 +152,8 @@ async def read_json(request: web.Request, kind: type[Struct]) -> Struct:
     """The JSON body as a validated `kind`; an empty body counts as `{}`.
 
     Raises:
-        Invalid: not JSON (with `line` and `column`), or a field that is missing, unknown, of the
-            wrong type or beyond its limit (with `field`).
+        Invalid: not JSON (with `line` and `column`), nested too deeply, or a field that is
+            missing, unknown, of the wrong type or beyond its limit (with `field`).
         TooLarge: longer than BODY_BYTES_MAX.
     """
     body = await read_body(request)
@@ -162,7 +164,11 @@ async def read_json(request: web.Request, kind: type[Struct]) -> Struct:
         decoded: Struct = decoder.decode(body or b"{}")
     except msgspec.ValidationError as error:
         raise wrong_field(str(error)) from error
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+    except RecursionError:
+        raise Invalid(
+            "the JSON body is nested too deeply: flatten it, or send the value as a string"
+        ) from None
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise _broken_json(body, str(error)) from error
     return decoded
 
@@ -214,6 +220,8 @@ def _body_too_large() -> NoReturn:
 
 def wrong_field(reason: str, what: str = "the JSON body") -> Invalid:
     """msgspec's complaint about a decoded `what`, with `field` where it names one."""
+    if len(reason) > _REASON_CHARS_MAX:  # keep the end, which has the field's path
+        reason = f"{reason[: _REASON_CHARS_MAX // 2]}…{reason[-_REASON_CHARS_MAX // 2 :]}"
     place = _AT_FIELD.search(reason)
     parent = place.group(1) if place else ""
     plain = reason[: place.start()] if place else reason

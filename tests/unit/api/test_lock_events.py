@@ -48,7 +48,8 @@ async def test_events__a_client_that_comes_back_misses_nothing(consensus, http, 
     one = await session_of(http)
     for number in range(3):
         await post(http, f"/v1/locks/{number}/acquire", {"session": one})
-    for query, headers in (("?since=1", {}), ("", {"Last-Event-ID": "1"})):
+    resumed = {"Last-Event-ID": "1"}
+    for query, headers in (("?since=1", {}), ("", resumed), ("?since=0", resumed)):
         async with events_of(http, query, **headers) as events:
             assert [(await events.next())[0] for _ in range(2)] == [2, 3]
     assert (await get(http, "/v1/locks:events?since=x"))[0] == 422
@@ -101,6 +102,18 @@ def test_no_leader_known__no_stream_opens_and_a_quiet_one_ends(monkeypatch):
             assert response.status == 200
 
     run()
+
+
+@scenario
+async def test_no_leader_known__reconnect_gives_an_empty_stream_instead_of_503(
+    consensus, http, app
+):
+    consensus.leader = None
+    url = "/v1/locks:events?reconnect=true"
+    async with http.get(url, headers={"Last-Event-ID": "7"}) as response:
+        assert (response.status, response.content_type) == (200, "text/event-stream")
+        assert (await response.text()).startswith("retry: 1000\nid: 7\n: this node knows no leader")
+    assert (await get(http, "/v1/locks:events?reconnect=yes"))[0] == 422
 
 
 def test_event_streams__are_bounded(monkeypatch):

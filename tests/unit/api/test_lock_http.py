@@ -520,6 +520,15 @@ async def test_every_route__reads_the_idempotency_key_just_where_the_document_sa
     assert "Last-Event-ID" in [p["name"] for p in events if p["in"] == "header"]
 
 
+@scenario
+async def test_openapi__describes_owner_wherever_a_request_has_it(consensus, http, app):
+    schemas = (await get(http, "/openapi.json"))[1]["components"]["schemas"]
+    fields = [schema["properties"] for name, schema in schemas.items() if name.endswith("Request")]
+    owners = [each["owner"] for each in fields if "owner" in each]
+    assert len(owners) == 6
+    assert all("re-entrant" in owner["description"] and owner["maxLength"] for owner in owners)
+
+
 # --- sequence numbers ---------------------------------------------------------------------
 
 

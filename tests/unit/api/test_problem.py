@@ -21,6 +21,7 @@ from dss.base.limits import BODY_BYTES_MAX, NAME_BYTES_MAX
 class Body(msgspec.Struct, forbid_unknown_fields=True):
     ttl_ms: Annotated[int, msgspec.Meta(ge=100)]
     tags: list[str] = []
+    value: Any = None
 
 
 async def put_name(request: web.Request) -> web.Response:
@@ -194,3 +195,16 @@ def test_result_with_error_status__keeps_code_and_members() -> None:
     assert response.status == 409
     assert (document["code"], document["detail"]) == ("lock_timeout", "not granted")
     assert document["position"] == 2
+
+
+def test_huge_unknown_field_name__is_not_echoed_in_full() -> None:
+    status, problem = post(b'{"%s": 1}' % (b"x" * 900_000))
+    assert (status, problem["field"][:3]) == (422, "xxx")
+    assert "unknown field" in problem["detail"]
+    assert len(msgspec.json.encode(problem)) < 2_000
+
+
+def test_deeply_nested_json__is_called_too_deep_and_not_malformed() -> None:
+    status, problem = post(b'{"ttl_ms": 100, "value": %s}' % (b"[" * 400_000 + b"]" * 400_000))
+    assert status == 422
+    assert problem["detail"].startswith("the JSON body is nested too deeply")
