@@ -13,6 +13,8 @@ not pay for tables.
 * `wait_notice.py`: who waits on a terminal is told for whom
 * `queue_options.py`: the subcommands of `dss queue`
 * `queues.py`: those that make queues and move messages
+* `queue_input.py`: how arguments and lines become message bodies
+* `json_bodies.py`: JSON that keeps its numbers exact
 * `queue_lines.py`: a message for each line of standard input
 * `queue_upkeep.py`: those that look at queues and clear them up
 * `queue_nodes.py`: how both ask

@@ -99,6 +99,8 @@ def _signals_go_to(process: subprocess.Popen[bytes]) -> Iterator[None]:
         signal.SIGINT: signal.signal(signal.SIGINT, lambda *_: None),
         signal.SIGTERM: signal.signal(signal.SIGTERM, lambda *_: process.terminate()),
     }
+    if ctrl_break := getattr(signal, "SIGBREAK", None):  # Windows sends it like Ctrl-C
+        old[ctrl_break] = signal.signal(ctrl_break, lambda *_: None)
     try:
         yield
     finally:

@@ -4,11 +4,13 @@ An endpoint may be any node (any role) or an ingress. A request goes to one afte
 a node of the role answers: 421 `wrong_role` and a refused connection mean "not this one". When
 none of them has the role, the cluster list (`GET /v1/cluster`) names more.
 
-Standard library only: imports stay cheap.
+A write goes to another endpoint only if the first one cannot have executed it. The module avoids
+aiohttp, whose import takes longer than most commands.
 """
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
 import ssl
@@ -19,8 +21,11 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.parse import quote, urlencode, urlsplit
 
+import msgspec
+
 from dss.base.bearer import authorization, one_line
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, EXIT_USAGE
+from dss.cli import json_bodies
 from dss.cli.suggestions import program
 
 ROLES = ("lock", "queue", "cache")
@@ -53,6 +58,8 @@ class Problem(CliError):
         message = str(
             document.get("detail") or document.get("title") or f"{where} answered HTTP {status}"
         )
+        if status == 404 and (not code or message.startswith("no route ")):
+            code = "unknown_route"  # a proxy sends no code, and older nodes send that of a miss
         again = code in _TRY_AGAIN_CODES or status in _TRY_AGAIN_STATUSES
         usage = status in (413, 422)
         exit_code = EXIT_TRY_AGAIN if again else EXIT_USAGE if usage else EXIT_FAILED
@@ -68,11 +75,12 @@ class Answer:
         self.body = body
         self.endpoint = endpoint
 
-    def json(self) -> Any:
+    def json(self, *, exact: bool = False) -> Any:
+        """Decode the body. With `exact`, fractions keep their digits and are only for output."""
         if not self.body:
             return {}
         try:
-            return json.loads(self.body)
+            return json_bodies.loads(self.body) if exact else json.loads(self.body)
         except ValueError:
             raise CliError(
                 f"{self.endpoint} answered something that is not JSON. Is it a DSS node? "
@@ -133,7 +141,7 @@ class Nodes:
         sent = dict(headers or {})
         data = raw
         if body is not None:
-            data = json.dumps(body, ensure_ascii=False).encode()
+            data = msgspec.json.encode(body)
             sent.setdefault("Content-Type", "application/json")
         timeout_s = (_READ_ONLY_S if method == "GET" else _CONNECT_AND_READ_S) + wait_ms / 1000
         refused: list[str] = []
@@ -178,7 +186,7 @@ class Nodes:
             Problem: it was refused. CliError: whether it was carried out is unknown.
         """
         sent = {"Content-Type": "application/json"}
-        data = json.dumps(body, ensure_ascii=False).encode()
+        data = msgspec.json.encode(body)
         try:
             return self._send(endpoint, "POST", path, data, sent, _CONNECT_AND_READ_S)
         except _NotThere:
@@ -242,7 +250,8 @@ class Nodes:
             with self._opener.open(request, timeout=timeout_s) as reply:
                 return Answer(reply.status, dict(reply.headers.items()), reply.read(), endpoint)
         except urllib.error.HTTPError as error:
-            with error:
+            text = b""
+            with error, contextlib.suppress(OSError, http.client.HTTPException):
                 text = error.read()
             if error.code == 304:
                 return Answer(304, dict(error.headers.items()), b"", endpoint)
@@ -253,7 +262,11 @@ class Nodes:
                     f"{endpoint} redirects {method} to {where}; nothing was done. "
                     f"Ask there: --endpoints {where}"
                 ) from None
-            raise Problem(error.code, _document(text), endpoint) from None
+            document = _document(text)
+            # A proxy also answers 502 or 503 when the node died after it executed the request.
+            if error.code >= 500 and method != "GET" and not _is_from_node(document):
+                raise _indeterminate(f"{endpoint} answered HTTP {error.code}") from None
+            raise Problem(error.code, document, endpoint) from None
         except urllib.error.URLError as error:
             if _never_left(error.reason):
                 raise _NotThere(_plain(error.reason)) from None
@@ -266,12 +279,7 @@ class Nodes:
         """The connection broke after the request had left."""
         if method == "GET":
             return _NotThere(_plain(error))
-        return CliError(
-            f"{endpoint} broke the connection ({_plain(error)}): whether the request was carried "
-            "out is unknown. Look at the state before you repeat it",
-            EXIT_FAILED,
-            "indeterminate",
-        )
+        return _indeterminate(f"{endpoint} broke the connection ({_plain(error)})")
 
 
 class _Redirects(urllib.request.HTTPRedirectHandler):
@@ -315,6 +323,20 @@ def query(**values: object) -> str:
     """`?a=1&b=2&b=3` of the values that are not None, a list's one by one; "" of none."""
     given = {key: value for key, value in values.items() if value is not None}
     return "?" + urlencode(given, doseq=True) if given else ""
+
+
+def _indeterminate(cause: str) -> CliError:
+    return CliError(
+        f"{cause}: it is unknown whether the request was executed. Check the state before you "
+        "retry it",
+        EXIT_FAILED,
+        "indeterminate",
+    )
+
+
+def _is_from_node(document: Mapping[str, Any]) -> bool:
+    """Return whether an error body is a node's. Some gateways send a numeric `code`."""
+    return isinstance(document.get("code"), str) and "detail" in document
 
 
 def _never_left(reason: object) -> bool:

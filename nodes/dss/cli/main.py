@@ -43,8 +43,13 @@ from dss.cli.queue_options import add_queue
 if TYPE_CHECKING:
     from dss.cli.options import Commands
 
+_WINDOWS = sys.platform == "win32"
 _INTERRUPTED = 130
 _TRY_AGAIN_CODES = ("lock_timeout", "deadlock")
+_NO_NODES_ON_WINDOWS = (
+    "DSS nodes do not run on Windows. Run the cluster in Docker Desktop (docs/compose.md), or run "
+    "this command in WSL. The SDK and the client commands work on Windows"
+)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -55,15 +60,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> int:
     """Of `dss` or `kubectl dss`: the parser sets `run` to `module:function`."""
     _use_any_encoding()
-    arguments = list(sys.argv[1:] if argv is None else argv)
-    command_line: list[str] = []
-    if "--" in arguments:  # what follows is a command of the user's, not ours to parse
-        cut = arguments.index("--")
-        arguments, command_line = arguments[:cut], arguments[cut + 1 :]
-    args, unknown = parser.parse_known_args(arguments)
+    args, unknown = parser.parse_known_args(argv)
     if unknown:
-        parser.error(_not_understood(args, unknown, command_line))
-    args.command_line = command_line
+        parser.error(_not_understood(args, unknown))
+    if _needs_posix(args) and not hasattr(os, "fork"):
+        return _failed(args, _NO_NODES_ON_WINDOWS, EXIT_FAILED, "unsupported_platform")
     if bad := _take_as_text(args):
         message = f"{bad} is not UTF-8 text, as names, keys and values are"
         return _failed(args, message, EXIT_USAGE, "invalid")
@@ -95,6 +96,13 @@ def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> 
     return code
 
 
+def _needs_posix(args: argparse.Namespace) -> bool:
+    """Return whether the command runs a node or writes a node's data directory."""
+    if args.run == "dss.cli.backup:restore":
+        return not args.check
+    return args.run in ("dss.cli.processes:up", "dss.cli.processes:node")
+
+
 def _takes_more(stream: TextIO) -> bool:
     """Whether what was printed has arrived."""
     try:
@@ -111,13 +119,20 @@ def _write_nowhere(stream: TextIO) -> None:
 
 
 def _use_any_encoding() -> None:
-    """What the terminal's lacks is written as in JSON, so that --json stays good."""
+    """Write characters that the output's encoding lacks as JSON escapes, so --json stays valid.
+
+    On Windows, files and pipes default to a legacy code page, which would garble JSON in UTF-8.
+    """
 
     def escaped(error: UnicodeError) -> tuple[str, int]:
         assert isinstance(error, UnicodeEncodeError)
         return json.dumps(error.object[error.start : error.end])[1:-1], error.end
 
     codecs.register_error("json", escaped)
+    if _WINDOWS and not os.environ.get("PYTHONIOENCODING"):
+        for standard in (sys.stdin, sys.stdout, sys.stderr):
+            if isinstance(standard, io.TextIOWrapper):
+                standard.reconfigure(encoding="utf-8")
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="json")
@@ -145,11 +160,9 @@ def _has_bytes(word: str) -> bool:
     return any("\udc80" <= character <= "\udcff" for character in word)
 
 
-def _not_understood(
-    args: argparse.Namespace, unknown: Sequence[str], command_line: Sequence[str]
-) -> str:
+def _not_understood(args: argparse.Namespace, unknown: Sequence[str]) -> str:
     words = " ".join(unknown)
-    if args.run == "dss.cli.locks:run" and not command_line and not unknown[0].startswith("-"):
+    if args.run == "dss.cli.locks:run" and not args.command_line and not unknown[0].startswith("-"):
         return f"the command stands behind --: dss lock run {args.name} -- {words}"
     return f"unrecognized arguments: {words}"
 
@@ -309,6 +322,7 @@ def _add_lock(commands: Commands) -> None:
                        "dss.cli.locks:acquire")  # fmt: skip
     run = add_leaf(lock, "run", "hold a lock while a command runs: dss lock run NAME -- COMMAND…",
                    "dss.cli.locks:run")  # fmt: skip
+    run.set_defaults(command_line=[])
     for leaf, ttl in ((acquire, 60.0), (run, 10.0)):
         leaf.add_argument("name", metavar="NAME")
         leaf.add_argument("--shared", action="store_true", help="beside other shared holders")

@@ -3,16 +3,52 @@
 from __future__ import annotations
 
 import argparse
-from typing import TYPE_CHECKING, NoReturn
+import re
+import sys
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from dss.base.errors import EXIT_USAGE
 
+_OPERAND: Final = "\0"
+"""Hides the leading dash of a word after `--` from argparse. No real argument contains it."""
+_SIZE: Final = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,9})?) ?(?:([kmgt])(i?))?b?", re.IGNORECASE)
+
 
 class Parser(argparse.ArgumentParser):
-    """Wrong usage is one line and exit code 2."""
+    """Reports wrong usage in one line with exit code 2, and keeps every word after `--`."""
+
+    def parse_known_args(  # type: ignore[override]
+        self, args: Iterable[str] | None = None, namespace: argparse.Namespace | None = None
+    ) -> tuple[argparse.Namespace, list[str]]:
+        """Treat words after `--` as positional arguments, or as `command_line` if there is one.
+
+        argparse alone drops a second `--`, and rejects `A --option -- B`.
+        """
+        words = list(sys.argv[1:] if args is None else args)
+        if "--" not in words or self._subparsers is not None:
+            return super().parse_known_args(words, namespace or argparse.Namespace())
+        cut = words.index("--")
+        words, operands = words[:cut], words[cut + 1 :]
+        if self.get_default("command_line") is not None:
+            parsed, unknown = self.parse_known_args(words, namespace)
+            parsed.command_line = operands
+            return parsed, unknown
+        words += [
+            _OPERAND + word if re.match(r"-(?![0-9]+\Z)", word) else word for word in operands
+        ]
+        parsed, unknown = self.parse_known_intermixed_args(words, namespace or argparse.Namespace())
+        vars(parsed).update({name: _unmasked(value) for name, value in vars(parsed).items()})
+        return parsed, _unmasked(unknown)
 
     def error(self, message: str) -> NoReturn:
         self.exit(EXIT_USAGE, f"{self.prog}: {message}. Try: {self.prog} --help\n")
+
+
+def _unmasked(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_unmasked(item) for item in value]
+    return value.removeprefix(_OPERAND) if isinstance(value, str) else value
 
 
 if TYPE_CHECKING:
@@ -56,6 +92,18 @@ def seconds(text: str) -> float:
     if not 0 <= value <= 365 * 86_400:
         raise argparse.ArgumentTypeError(f"expected seconds, such as 0.5 or 30, got {text}")
     return value
+
+
+def size(text: str) -> int:
+    """Parse a number of bytes: `1000`, `64MiB` (powers of 1024) or `1.5GB` (powers of 1000)."""
+    if found := _SIZE.fullmatch(text):
+        number, prefix, binary = found.groups("")
+        digits, _, decimals = number.partition(".")
+        unit = (1024 if binary else 1000) ** ("kmgt".index(prefix.lower()) + 1 if prefix else 0)
+        value: int = int(digits + decimals) * unit // 10 ** len(decimals)
+        if value > 0 and (prefix or not decimals):
+            return value
+    raise argparse.ArgumentTypeError(f"expected a size such as 1000000, 64MiB or 1GB, got {text}")
 
 
 def interval(text: str) -> float:

@@ -11,6 +11,8 @@ import sys
 from collections.abc import Sequence
 from typing import Any, Final, TextIO
 
+from dss.cli.json_bodies import dumps
+
 
 class Output:
     """Standard output of one command. `as_json` turns every result into one JSON document."""
@@ -22,7 +24,7 @@ class Output:
     def show(self, data: Any, *lines: str) -> None:
         """`data` with --json, else the lines."""
         if self.as_json:
-            self._write(json.dumps(data, ensure_ascii=False, indent=2))
+            self._write(dumps(data, indent=2))
         else:
             for line in lines:
                 self._write(visible(line))

@@ -6,17 +6,22 @@ import argparse
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from typing import Any, BinaryIO, Final
+from itertools import pairwise
+from typing import Any, Final
 
-from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
+from dss.base.errors import DssError, Indeterminate, Invalid, NotFound, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.cli.connect import sdk
 from dss.cli.output import Output
+from dss.cli.queue_input import Bodies, check_decoded, stdin_lines
 from dss.cli.queue_nodes import in_commands
-from dss.cli.queues import check_dedup_id, parsed, sent_line
+from dss.cli.queues import check_dedup_id, sent_line
 from dss.client import NewMessage, Result, sync
 
 _TELL_EVERY_S: Final = 1.0
+
+Batch = Sequence[tuple[int, str]]
+"""Lines of the input, each with its line number."""
 
 
 def send_lines(args: argparse.Namespace) -> int:
@@ -25,8 +30,8 @@ def send_lines(args: argparse.Namespace) -> int:
     try:
         with sdk(args) as client:
             queue = client.queue(args.queue)
-            for batch in _batches(sys.stdin.buffer):
-                lines.sent(_send(queue, lines.messages(batch)))
+            for batch in _batches(stdin_lines(args.format)):
+                lines.sent(batch, _send(queue, lines.messages(batch)))
     except (KeyboardInterrupt, OSError):  # of standard output, which has no room
         print(f"lines sent: at least {lines.read:,}", file=sys.stderr)
         raise
@@ -42,34 +47,37 @@ class _Lines:
         self._args = args
         self._output = Output(args.json)
         self.read = 0
-        """Lines whose fate is known."""
+        """The number of messages whose outcome is known."""
+        self._bodies = Bodies(args)
         self._results: list[dict[str, Any]] = []
         """For --json, which has one document at the end."""
         self._silent = args.json or not sys.stdout.isatty()
         self._told_s = time.monotonic()
         self._told = False
 
-    def messages(self, batch: Sequence[bytes]) -> list[NewMessage]:
-        """Raises Invalid."""
+    def messages(self, batch: Batch) -> list[NewMessage]:
+        """Convert the lines. Raises Invalid or TooLarge, and then none of them must be sent."""
         args, found = self._args, []
         check_dedup_id(args, self.read + len(batch))
-        for number, line in enumerate(batch, self.read + 1):
+        for number, text in batch:
+            place = f"line {number:,}"
             try:
-                text = line.decode(sys.stdin.encoding).removesuffix("\n").removesuffix("\r")
-            except UnicodeDecodeError as error:
-                raise Invalid(
-                    f"line {number:,} of standard input is not {error.encoding} text; "
-                    f"from line {self.read + 1:,} on nothing was sent"
-                ) from None
+                check_decoded(text, place)
+                if len(text) > BODY_BYTES_MAX:
+                    raise TooLarge(f"{place} is longer than {BODY_BYTES_MAX:,} bytes")
+                body = self._bodies.parse(text, place)
+            except (Invalid, TooLarge) as error:
+                error.message += f"; from line {batch[0][0]:,} on nothing was sent"
+                raise
             found.append(
                 NewMessage(
-                    parsed(text), key=args.key, delay=args.delay or 0.0, ttl=args.ttl,
+                    body, key=args.key, delay=args.delay or 0.0, ttl=args.ttl,
                     priority=args.priority or 0, dedup_id=args.dedup_id,
                 )
             )  # fmt: skip
         return found
 
-    def sent(self, results: Sequence[Result]) -> None:
+    def sent(self, batch: Batch, results: Sequence[Result]) -> None:
         """Raises the first refusal, with the lines that it is about."""
         before, self.read = self.read, self.read + len(results)
         more = {"duplicate": True}
@@ -80,7 +88,7 @@ class _Lines:
             self._output.show(None, *map(sent_line, good))
             sys.stdout.flush()
         if len(good) < len(results):
-            refusal = _refusal(results, before)
+            refusal = _refusal([number for number, _ in batch], results, before)
             refusal.message = in_commands(refusal.message, self._args, self._args.queue)
             raise refusal
         self._tell()
@@ -100,13 +108,16 @@ class _Lines:
             self._output.show(self._results[0] if one else {"results": self._results})
 
 
-def _batches(stream: BinaryIO) -> Iterator[list[bytes]]:
-    """Lines, as many at a time as a request may carry."""
-    batch: list[bytes] = []
+def _batches(lines: Iterator[tuple[int, str]]) -> Iterator[Batch]:
+    """Group lines into batches of about the size of one request."""
+    batch: list[tuple[int, str]] = []
     size = 0
-    while line := stream.readline(BODY_BYTES_MAX + 1):
-        batch.append(line)
-        size += len(line)
+    for number, text in lines:
+        if batch and len(text) > BODY_BYTES_MAX:  # it is refused; send the lines before it
+            yield batch
+            batch = []
+        batch.append((number, text))
+        size += len(text)
         if len(batch) == BATCH_ITEMS_MAX or size > BODY_BYTES_MAX:
             yield batch
             batch, size = [], 0
@@ -123,30 +134,35 @@ def _send(queue: sync.Queue, messages: list[NewMessage]) -> list[Result]:
     return queue.send_many(messages, check=False)
 
 
-def _refusal(results: Sequence[Result], before: int) -> DssError:
-    """Of lines after the first `before`. What follows these was not sent either."""
-    errors = {line: one.error for line, one in enumerate(results, before + 1) if one.error}
+def _refusal(numbers: Sequence[int], results: Sequence[Result], before: int) -> DssError:
+    """Return the batch's first error, extended by the numbers of the lines that were not sent.
+
+    Args:
+        before: the number of messages in earlier batches.
+    """
+    errors = {line: one.error for line, one in zip(numbers, results, strict=True) if one.error}
     unknown = [line for line, error in errors.items() if isinstance(error, Indeterminate)]
     refused = [line for line in errors if line not in unknown]
-    last = before + len(results)
-    parts = _ranges(refused)
+    last = numbers[-1]
+    parts = _ranges(refused, numbers)
     if last in refused:
         parts[-1] = f"{parts[-1].partition('-')[0]} and all that follow"
     else:
         parts.append(f"all after line {last:,}")
-    report = f"lines sent: {last - len(errors):,}; not sent: {', '.join(parts)}"
+    report = f"lines sent: {before + len(results) - len(errors):,}; not sent: {', '.join(parts)}"
     if unknown:
-        report += f"; perhaps sent: {', '.join(_ranges(unknown))}"
+        report += f"; perhaps sent: {', '.join(_ranges(unknown, numbers))}"
     cause = next(iter(errors.values()))
     cause.message = f"{report}. {cause.message}"
     return cause
 
 
-def _ranges(lines: Sequence[int]) -> list[str]:
-    """`line 3`, `line 7-12`."""
+def _ranges(lines: Sequence[int], batch: Sequence[int]) -> list[str]:
+    """Format some of the batch's line numbers as `line 3`, `line 7-12`, spanning blank lines."""
+    following = dict(pairwise(batch))
     found: list[list[int]] = []
     for line in lines:
-        if found and found[-1][1] == line - 1:
+        if found and following[found[-1][1]] == line:
             found[-1][1] = line
         else:
             found.append([line, line])

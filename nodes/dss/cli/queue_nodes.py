@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import argparse
-import json
 import re
 from typing import Any, Final
 
 from dss.base.errors import EXIT_FAILED
 from dss.cli.connect import nodes
 from dss.cli.http import Answer, CliError, Problem, segment
+from dss.cli.json_bodies import dumps
 from dss.cli.suggestions import command
 
 _CREATE: Final = re.compile(r"create it with PUT /v1/queues/(.*)", re.DOTALL)
-_MAKE_ROOM: Final = (("redrive",), ("purge", "--dead"), ("purge",), ("create", "--max-length", "N"))
+_MAKE_ROOM: Final = (
+    ("redrive",),
+    ("purge", "--dead"),
+    ("purge",),
+    ("create", "--max-length", "N"),
+    ("create", "--max-bytes", "N"),
+)
 _NO_SUCH_ROUTE: Final = ("not_found", "unknown_route")
 _NOT_ALLOWED: Final = 405
 
@@ -64,4 +70,4 @@ def body_of(message: dict[str, Any]) -> str:
     if "body" not in message:
         return f"base64:{message.get('body_base64', '')}"
     body = message["body"]
-    return body if isinstance(body, str) else json.dumps(body, ensure_ascii=False)
+    return body if isinstance(body, str) else dumps(body)

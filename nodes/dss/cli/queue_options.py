@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from dss.base.limits import LIST_ITEMS_MAX
-from dss.cli.options import add_group, add_leaf, interval, seconds, whole
+from dss.cli.options import add_group, add_leaf, interval, seconds, size, whole
 
 if TYPE_CHECKING:
     from dss.cli.options import Commands
@@ -62,6 +62,9 @@ def add_queue(commands: Commands) -> None:
     create.add_argument("--max-deliveries", type=int, metavar="N",
                         help="tries before a message becomes a dead letter")  # fmt: skip
     create.add_argument("--max-length", type=int, metavar="N", help="messages it may hold")
+    create.add_argument("--max-bytes", type=_size_or_empty, metavar="SIZE",
+                        help="bytes of bodies and headers it may hold, such as 64MiB; "
+                        "'' unsets it")  # fmt: skip
     create.add_argument("--max-dead-letters", type=int, metavar="N",
                         help="beyond, the oldest dead letters go")  # fmt: skip
     create.add_argument("--dead-letter-queue", metavar="OTHER",
@@ -73,6 +76,9 @@ def add_queue(commands: Commands) -> None:
                         help="one message of a key at a time; only for a new queue")  # fmt: skip
     send.add_argument("body", metavar="BODY", nargs="+",
                       help="JSON, else taken as text; - reads lines of standard input")  # fmt: skip
+    send.add_argument("--format", choices=("auto", "json", "text"), default="auto",
+                      help="json: refuse a body that is not JSON; text: send every body as text; "
+                      "auto (default): JSON if it is valid, else text")  # fmt: skip
     send.add_argument("--key", help="messages of one key keep their order")
     send.add_argument("--priority", type=int, metavar="0…9", help="higher ones come first")
     send.add_argument("--dedup-id", metavar="ID",
@@ -106,3 +112,7 @@ def add_queue(commands: Commands) -> None:
 
 def _seconds_or_empty(text: str) -> float | str:
     return text and seconds(text)
+
+
+def _size_or_empty(text: str) -> int | str:
+    return text and size(text)

@@ -6,7 +6,6 @@ None of it takes a message.
 from __future__ import annotations
 
 import argparse
-import json
 import sys
 import time
 from typing import Any, Final
@@ -14,6 +13,7 @@ from typing import Any, Final
 from dss.base.errors import EXIT_FAILED
 from dss.base.limits import LIST_ITEMS_MAX
 from dss.cli.http import CliError, query
+from dss.cli.json_bodies import dumps
 from dss.cli.output import Output, clipped, duration
 from dss.cli.queue_nodes import QueueNodes, body_of
 from dss.cli.suggestions import command
@@ -65,7 +65,7 @@ def peek(args: argparse.Namespace) -> int:
     if args.dead:
         return _peek_dead(args)
     path = f"/messages{query(limit=args.max, newest='true' if args.newest else None)}"
-    found = QueueNodes(args).ask("GET", args.queue, path).json()
+    found = QueueNodes(args).ask("GET", args.queue, path).json(exact=True)
     rows = [
         (one["id"], _state(one), one["tries"], duration(one["age_ms"]), one.get("key"), _body(one))
         for one in found["items"]
@@ -76,7 +76,8 @@ def peek(args: argparse.Namespace) -> int:
 
 
 def _peek_dead(args: argparse.Namespace) -> int:
-    found = QueueNodes(args).ask("GET", args.queue, f"/dead{query(limit=args.max)}").json()
+    path = f"/dead{query(limit=args.max)}"
+    found = QueueNodes(args).ask("GET", args.queue, path).json(exact=True)
     rows = [
         (one["id"], one.get("cause"), one.get("reason"), one["tries"],
          duration(one.get("dead_ms")), one.get("key"), _body(one))
@@ -94,7 +95,7 @@ def tail(args: argparse.Namespace) -> int:
     limit = args.max
     while True:
         path = f"/messages{query(limit=limit, newest='true')}"
-        found = client.ask("GET", args.queue, path).json()["items"]
+        found = client.ask("GET", args.queue, path).json(exact=True)["items"]
         for one in sorted(found, key=_in_order):
             partition, _, sequence = one["id"].partition("-")
             if int(sequence) > newest.get(partition, -1):
@@ -114,7 +115,7 @@ def _in_order(one: dict[str, Any]) -> tuple[int, int]:
 
 def _print(args: argparse.Namespace, one: dict[str, Any]) -> None:
     if args.json:
-        print(json.dumps(one, ensure_ascii=False))
+        print(dumps(one))
         return
     sent = time.strftime("%H:%M:%S", time.localtime(time.time() - one["age_ms"] / 1_000))
     key = f"{one['key']}: " if one.get("key") else ""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import argparse
-import json
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -12,6 +12,7 @@ from dss.base.errors import EXIT_FAILED, Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, WAIT_MS_MAX
 from dss.cli.http import CliError, Problem
 from dss.cli.output import Output
+from dss.cli.queue_input import Bodies
 from dss.cli.queue_nodes import OlderNode, QueueNodes, body_of
 from dss.cli.suggestions import command
 
@@ -24,6 +25,7 @@ def create(args: argparse.Namespace) -> int:
         visibility_ms=_ms(args.visibility),
         max_deliveries=args.max_deliveries,
         max_length=args.max_length,
+        max_bytes=args.max_bytes,
         max_dead_letters=args.max_dead_letters,
         dead_letter_queue=args.dead_letter_queue,
         ordered=args.ordered,
@@ -66,7 +68,11 @@ def send(args: argparse.Namespace) -> int:
         priority=args.priority,
         dedup_id=args.dedup_id,
     )
-    messages = [{"body": parsed(text), **options} for text in args.body]
+    bodies = Bodies(args)
+    messages = [
+        {"body": bodies.parse(text, f"body {number}"), **options}
+        for number, text in enumerate(args.body, 1)
+    ]
     sent: list[Any] = []
     try:
         for one in _send_all(QueueNodes(args), args.queue, messages):
@@ -137,12 +143,17 @@ def _send(client: QueueNodes, queue: str, message: dict[str, Any]) -> Any:
 def receive(args: argparse.Namespace) -> int:
     """Print what came; nothing within --wait is exit code 0 with no message."""
     client = QueueNodes(args)
-    wait_ms = min(WAIT_MS_MAX, round(args.wait * 1000))
-    request = _given(
-        max=min(args.max, BATCH_ITEMS_MAX), wait_ms=wait_ms, visibility_ms=_ms(args.visibility)
-    )
-    reply = client.ask("POST", args.queue, "/receive", request, wait_ms).json()
-    messages = reply["messages"]
+    request = _given(max=min(args.max, BATCH_ITEMS_MAX), visibility_ms=_ms(args.visibility))
+    left_ms = round(args.wait * 1000)
+    deadline_s = time.monotonic() + args.wait
+    while True:  # a node waits at most WAIT_MS_MAX for each request
+        wait_ms = min(WAIT_MS_MAX, left_ms)
+        body = {**request, "wait_ms": wait_ms}
+        reply = client.ask("POST", args.queue, "/receive", body, wait_ms).json(exact=True)
+        messages = reply["messages"]
+        if messages or wait_ms == left_ms:
+            break
+        left_ms = max(0, round((deadline_s - time.monotonic()) * 1000))
     rows = [(m["id"], m.get("deliveries"), body_of(m), m["receipt"]) for m in messages]
     header = ("id", "deliveries", "body", "receipt")
     Output(args.json).table(reply, header, rows, f'queue "{args.queue}": no message')
@@ -235,17 +246,6 @@ def _settle(
     if bad:
         raise CliError(str(bad[0].get("message", f"{verb}: refused")), EXIT_FAILED)
     return 0
-
-
-def parsed(text: str) -> Any:
-    """JSON when it is JSON that can be sent, else the text itself."""
-    try:
-        value = json.loads(text)
-        # Python also reads NaN, Infinity, 1e999 and half a surrogate pair.
-        json.dumps(value, ensure_ascii=False, allow_nan=False).encode()
-    except (ValueError, RecursionError):
-        return text
-    return value
 
 
 def _given(**values: Any) -> dict[str, Any]:

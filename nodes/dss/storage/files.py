@@ -3,17 +3,25 @@ under the real WAL, snapshot and identity code.
 
 Durability rules that callers rely on (POSIX on Linux): data is durable after `datasync`; a
 created, renamed or removed name is durable after `sync_dir`; an open File survives a rename.
+
+On Windows only `dss backup` uses this module, from one thread.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 from typing import Final, Protocol
 
+try:
+    import fcntl
+except ImportError:  # Windows
+    fcntl = None  # type: ignore[assignment]
+
 _ZEROS: Final = bytes(1 << 20)
+_READ_WRITE: Final = os.O_RDWR | getattr(os, "O_BINARY", 0)
+"""Without O_BINARY, Windows translates line endings. Python sets close-on-exec by itself."""
 
 
 class File(Protocol):
@@ -66,6 +74,20 @@ class Files(Protocol):
         """Names created, renamed and removed before are durable when this returns."""
 
 
+def _pwrite(fd: int, data: bytes | memoryview, offset: int) -> int:
+    if hasattr(os, "pwrite"):
+        return os.pwrite(fd, data, offset)
+    os.lseek(fd, offset, os.SEEK_SET)
+    return os.write(fd, data)
+
+
+def _pread(fd: int, size: int, offset: int) -> bytes:
+    if hasattr(os, "pread"):
+        return os.pread(fd, size, offset)
+    os.lseek(fd, offset, os.SEEK_SET)
+    return os.read(fd, size)
+
+
 class OsFile:
     """A File on a file descriptor."""
 
@@ -73,18 +95,18 @@ class OsFile:
         self._fd = fd
 
     def pwrite(self, data: bytes, offset: int) -> None:
-        written = os.pwrite(self._fd, data, offset)
+        written = _pwrite(self._fd, data, offset)
         while written < len(data):
-            written += os.pwrite(self._fd, memoryview(data)[written:], offset + written)
+            written += _pwrite(self._fd, memoryview(data)[written:], offset + written)
 
     def pread(self, size: int, offset: int) -> bytes:
-        data = os.pread(self._fd, size, offset)
+        data = _pread(self._fd, size, offset)
         if len(data) == size or not data:
             return data
         parts = [data]
         held = len(data)
         while held < size:
-            data = os.pread(self._fd, size - held, offset + held)
+            data = _pread(self._fd, size - held, offset + held)
             if not data:
                 break
             parts.append(data)
@@ -158,7 +180,7 @@ class OsFiles:
         return os.path.join(self._path, name)
 
     def open(self, name: str, create: bool) -> File:
-        flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
+        flags = _READ_WRITE | (os.O_CREAT if create else 0)
         return OsFile(os.open(self._full(name), flags, 0o600))
 
     def exists(self, name: str) -> bool:
@@ -175,7 +197,9 @@ class OsFiles:
         os.remove(self._full(name))
 
     def sync_dir(self) -> None:
-        fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
+        if not hasattr(os, "O_DIRECTORY"):
+            return  # Windows cannot open a directory
+        fd = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             _sync(fd)
         finally:

@@ -299,7 +299,7 @@ def test_one_of_many_messages_is_refused__what_was_sent_is_told_and_why_the_othe
 def test_send_of_no_lines__an_empty_list_of_results(
     serve: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(io.BytesIO())))
     assert dss(serve({}), "queue", "send", "jobs", "-", "--json") == 0
     assert json.loads(capsys.readouterr().out) == {"results": []}
 

@@ -18,7 +18,9 @@ async def dss(setting: Setting, *words: str) -> int:
 
 
 def type_lines(monkeypatch: pytest.MonkeyPatch, text: bytes) -> None:
-    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(text), "utf-8"))
+    monkeypatch.setattr(
+        sys, "stdin", io.TextIOWrapper(io.BufferedReader(io.BytesIO(text)), "utf-8")
+    )
 
 
 def numbers(count: int) -> bytes:
@@ -33,12 +35,12 @@ def test_long_input__a_message_for_each_line_and_few_requests(
         assert await dss(setting, "send", "lines", "-", "--key", "k") == 0
         assert setting.entries() < 20
         _, stats = await setting.get("lines/stats")
-        assert stats["ready"] == 2_503
-        _, newest = await setting.get("lines/messages?newest=true&limit=4")
-        assert {str(one["body"]) for one in newest["items"]} == {"2500", "{'a': 1}", "", "NaN"}
+        assert stats["ready"] == 2_502
+        _, newest = await setting.get("lines/messages?newest=true&limit=3")
+        assert {str(one["body"]) for one in newest["items"]} == {"2500", "{'a': 1}", "NaN"}
 
     run_with_queue_servers(scenario)
-    assert len(set(capsys.readouterr().out.splitlines())) == 2_503
+    assert len(set(capsys.readouterr().out.splitlines())) == 2_502
 
 
 def test_queue_full__which_lines_were_not_sent(

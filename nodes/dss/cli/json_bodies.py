@@ -1,0 +1,39 @@
+"""JSON that keeps its numbers: `19.90` and `1234567890.123456789` never pass through a float."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import msgspec
+
+
+def checked(text: str) -> msgspec.Raw:
+    """Validate JSON text and remove its whitespace.
+
+    Raises:
+        ValueError: the text is not JSON, or a consumer could not decode it (`1e999`).
+    """
+    data = text.encode()
+    try:
+        msgspec.json.decode(data)
+        return msgspec.Raw(msgspec.json.format(data, indent=-1))
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+    except msgspec.DecodeError as error:
+        reason = str(error).removeprefix("JSON is malformed: ")
+        raise ValueError(reason[:1].lower() + reason[1:]) from None
+
+
+def loads(data: bytes) -> Any:
+    """Decode JSON. Fractions and huge integers stay as text, which `dumps` writes back."""
+    return json.loads(data, parse_float=msgspec.Raw, parse_int=_integer)
+
+
+def _integer(text: str) -> int | msgspec.Raw:
+    return int(text) if len(text) < 20 and text != "-0" else msgspec.Raw(text)
+
+
+def dumps(value: Any, indent: int = 0) -> str:
+    """Encode in the layout of `json.dumps`: on one line, unless `indent` is positive."""
+    return msgspec.json.format(msgspec.json.encode(value), indent=indent).decode()

@@ -1,0 +1,161 @@
+"""The input of `dss queue send`: how arguments and lines of standard input become bodies."""
+
+from __future__ import annotations
+
+import argparse
+import codecs
+import io
+import json
+import sys
+from collections.abc import Iterator
+from itertools import chain
+from typing import Final
+
+import msgspec
+
+from dss.base.errors import Invalid
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
+from dss.cli.json_bodies import checked
+
+_BOM: Final = "\ufeff"
+_ENCODING_OF_BOM: Final = {
+    codecs.BOM_UTF8: "utf-8",
+    codecs.BOM_UTF32_LE: "utf-32-le",  # first, because it starts with UTF-16's mark
+    codecs.BOM_UTF32_BE: "utf-32-be",
+    codecs.BOM_UTF16_LE: "utf-16-le",
+    codecs.BOM_UTF16_BE: "utf-16-be",
+}
+_UNDECODABLE: Final = "\udcff"
+"""Replaces bytes that the encoding does not allow, so that the error can name their line."""
+_WARNINGS_MAX: Final = 3
+_STRUCTURED: Final = ("{", "[")
+
+
+class Bodies:
+    """Converts text to message bodies as `--format` says, and warns about likely mistakes."""
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        self._format: str = args.format
+        self._as_json: bool = args.json
+        self._warnings = 0
+        self._first_text = ""
+        """The place of the first body that was sent as text without a warning."""
+        self._has_records = False
+
+    def parse(self, text: str, place: str) -> msgspec.Raw | str:
+        """Return `text` as JSON with its digits unchanged, or as a string.
+
+        Args:
+            place: names the text in messages, such as "line 7".
+
+        Raises:
+            Invalid: the format is `json`, and the text is not JSON.
+        """
+        if self._format == "text":
+            return text
+        structured = text.lstrip().lstrip(_BOM).startswith(_STRUCTURED)
+        try:
+            body = checked(text)
+        except ValueError as error:
+            if self._format == "json":
+                raise Invalid(f"{place} is not JSON: {error}") from None
+            if structured:
+                self._warn(f"{place} looks like JSON but is not: {error}")
+            elif self._has_records:
+                self._warn(f"{place} is not JSON, but other messages are")
+            else:
+                self._first_text = self._first_text or place
+            return text
+        if structured and not self._has_records:
+            self._has_records = True
+            if self._first_text:
+                self._warn(f"{self._first_text} is not JSON, but other messages are")
+        return body
+
+    def _warn(self, problem: str) -> None:
+        self._warnings += 1
+        if self._warnings == 1:
+            message = (
+                f"{problem}. It is sent as text. Use --format json to refuse such input, or "
+                "--format text if it is text. Each message must be on one line (jq -c)"
+            )
+        elif self._warnings <= _WARNINGS_MAX:
+            message = f"{problem}. It is sent as text"
+        elif self._warnings == _WARNINGS_MAX + 1:
+            message = "more messages are not JSON, and are sent as text without a warning"
+        else:
+            return
+        line = json.dumps({"warning": message}) if self._as_json else f"warning: {message}"
+        print(line, file=sys.stderr)
+
+
+def stdin_lines(body_format: str) -> Iterator[tuple[int, str]]:
+    """Yield the number and the text of each line of standard input that is a message.
+
+    In JSON Lines, blank lines are skipped and a lone CR ends a line. In text, both are content.
+    With the format `auto`, the first line that is not blank decides which of the two it is.
+    """
+    lines = _decoded_lines()
+    start: list[str] = []
+    for line in lines:
+        start.append(line if start else line.removeprefix(_BOM))
+        if start[-1].strip() or len(start) == BATCH_ITEMS_MAX:
+            break
+    lines = chain(start, lines)
+    if body_format == "json" or (body_format == "auto" and start and _is_json(start[-1])):
+        for number, line in enumerate(lines, 1):
+            # Concatenated files have a byte order mark at the start of each part.
+            text = line.removeprefix(_BOM).rstrip("\r\n")
+            if text.strip() or len(text) > BODY_BYTES_MAX:
+                yield number, text
+    else:
+        for number, line in enumerate(_joined_at_cr(lines), 1):
+            yield number, line.removesuffix("\n").removesuffix("\r")
+
+
+def check_decoded(text: str, place: str) -> None:
+    """Raise Invalid if a line of `stdin_lines` had bytes that its encoding does not allow."""
+    if _UNDECODABLE in text:
+        raise Invalid(f"{place} of standard input is not {sys.stdin.encoding} text")
+
+
+def _decoded_lines() -> Iterator[str]:
+    """Yield lines with their endings. A line that is too long for a message is cut."""
+    stdin = sys.stdin
+    assert isinstance(stdin, io.TextIOWrapper)
+    head: bytes = stdin.buffer.peek(4)  # type: ignore[attr-defined]
+    if not head:
+        return
+    default = "utf-8" if codecs.lookup(stdin.encoding).name == "ascii" else stdin.encoding
+    marked = (name for mark, name in _ENCODING_OF_BOM.items() if head.startswith(mark))
+    codecs.register_error("dss-mark", _mark_undecodable)
+    stdin.reconfigure(encoding=next(marked, default), errors="dss-mark", newline="")
+    # Two more for the byte order mark and for one character beyond the limit.
+    while line := stdin.readline(BODY_BYTES_MAX + 2):
+        yield line
+
+
+def _mark_undecodable(error: UnicodeError) -> tuple[str, int]:
+    assert isinstance(error, UnicodeDecodeError)
+    return _UNDECODABLE, error.end
+
+
+def _joined_at_cr(lines: Iterator[str]) -> Iterator[str]:
+    parts: list[str] = []
+    size = 0
+    for line in lines:
+        parts.append(line)
+        size += len(line)
+        if not line.endswith("\r") or size > BODY_BYTES_MAX + 1:
+            yield "".join(parts)
+            parts, size = [], 0
+    if parts:
+        yield "".join(parts)
+
+
+def _is_json(text: str) -> bool:
+    try:
+        checked(text)
+    except ValueError:
+        return False
+    return True

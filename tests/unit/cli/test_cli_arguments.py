@@ -1,0 +1,96 @@
+"""Arguments of the `dss` command: words after `--`, sizes, and long waits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from fake_node import Node, dss
+
+from dss.base.limits import WAIT_MS_MAX
+from dss.cli.main import build_parser, main
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("queue send q a -- b", {"body": ["a", "b"]}),
+        ("queue send q a --key k -- -x -- --json", {"body": ["a", "-x", "--", "--json"]}),
+        ("queue send -- -q -", {"queue": "-q", "body": ["-"]}),
+        ("queue redrive q --to r -- 0-1", {"id": ["0-1"], "to": "r"}),
+        ("cache put -- -k --", {"key": "-k", "value": "--"}),
+        ("cache incr k --ttl 5 -- -3", {"by": -3, "ttl": 5}),
+        ("cache rm a -- -b", {"keys": ["a", "-b"]}),
+        ("status --json --", {"json": True}),
+        ("lock run n -- ls -- -l --json", {"command_line": ["ls", "--", "-l", "--json"]}),
+    ],
+)
+def test_words_after_two_dashes__are_arguments(line: str, expected: dict[str, Any]) -> None:
+    parsed = vars(build_parser().parse_args(line.split()))
+    assert {name: parsed[name] for name in expected} == expected
+
+
+def test_body_after_two_dashes__is_sent(serve: Callable[..., Node]) -> None:
+    results = {"results": [{"ok": True, "id": "0-1"}, {"ok": True, "id": "0-2"}]}
+    node = serve({"POST /v1/queues/q/messages": (200, results)})
+    assert dss(node, "queue", "send", "q", "a", "--", "-b") == 0
+    assert [body for _, body in node.requests] == [{"messages": [{"body": "a"}, {"body": "-b"}]}]
+
+
+def test_surplus_word_after_two_dashes__is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["cache", "get", "a", "--", "-b"])
+    assert "unrecognized arguments: -b." in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("typed", "sent"),
+    [("1000", 1_000), ("64MiB", 64 << 20), ("64Mi", 64 << 20), ("1.5 GB", 1_500_000_000),
+     ("2kb", 2_000), ("7B", 7), ("", None)],
+)  # fmt: skip
+def test_max_bytes__is_sent_in_bytes(
+    serve: Callable[..., Node], typed: str, sent: int | None
+) -> None:
+    node = serve({"PATCH /v1/queues/jobs": (200, {"name": "jobs"})})
+    assert dss(node, "queue", "create", "jobs", "--max-bytes", typed) == 0
+    assert node.requests == [("PATCH /v1/queues/jobs", {"max_bytes": sent})]
+
+
+@pytest.mark.parametrize("typed", ["0", "-1", "1.5", "1,5GB", "MiB", "1iB", "1e9", "9" * 30])
+def test_max_bytes_that_is_no_size__is_refused(
+    capsys: pytest.CaptureFixture[str], typed: str
+) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["queue", "create", "jobs", f"--max-bytes={typed}"])
+    assert "expected a size such as" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("settings", "row"),
+    [
+        ({"max_bytes": 64 << 20}, "max bytes 67108864"),
+        ({"max_bytes": None}, "max bytes -"),
+        ({}, ""),
+    ],
+)
+def test_show__lists_max_bytes_if_the_node_has_it(
+    serve: Callable[..., Node],
+    capsys: pytest.CaptureFixture[str],
+    settings: dict[str, Any],
+    row: str,
+) -> None:
+    node = serve({"GET .*/stats": (200, {"dead": 0}), "GET /v1/queues/jobs": (200, settings)})
+    assert dss(node, "queue", "show", "jobs") == 0
+    rows = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
+    assert "".join(each for each in rows if each.startswith("max bytes")) == row
+
+
+def test_receive_with_a_wait_beyond_the_nodes_limit__polls_until_a_message_comes(
+    serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
+) -> None:
+    batches = iter([[], [], [{"id": "0-1", "body": "late", "receipt": "0-1-1"}]])
+    node = serve({"POST .*/receive": lambda _: (200, {"messages": next(batches)})})
+    assert dss(node, "queue", "receive", "jobs", "--wait", "600") == 0
+    assert "late" in capsys.readouterr().out
+    assert [body["wait_ms"] for _, body in node.requests] == [WAIT_MS_MAX] * 3

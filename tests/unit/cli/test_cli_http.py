@@ -1,0 +1,87 @@
+"""The command line's HTTP client: unknown outcomes and unknown routes."""
+
+from __future__ import annotations
+
+import json
+import socket
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from fake_node import Node, dss
+
+from dss.cli.main import main
+
+WRITES = [("cache", "incr", "k"), ("cache", "put", "k", "v"), ("queue", "send", "q", "a", "b")]
+
+
+@pytest.mark.parametrize("words", WRITES, ids=lambda words: words[1])
+@pytest.mark.parametrize(
+    "reply",
+    [(502, b"<h1>Bad Gateway</h1>"), (503, b"upstream reset"), (504, {"code": 504})],
+    ids=lambda reply: str(reply[0]),
+)
+def test_proxy_error_after_a_write__is_indeterminate_and_not_resent(
+    serve: Callable[..., Node],
+    capsys: pytest.CaptureFixture[str],
+    words: tuple[str, ...],
+    reply: Any,
+) -> None:
+    proxy, other = serve({".*": reply}), serve({})
+    assert main([*words, "--json", "--endpoints", f"{proxy.url},{other.url}"]) == 1
+    assert json.loads(capsys.readouterr().err)["code"] == "indeterminate"
+    assert (len(proxy.requests), other.requests) == (1, [])
+
+
+@pytest.mark.parametrize("words", WRITES, ids=lambda words: words[1])
+@pytest.mark.parametrize(
+    "partial",
+    [b"", b"HTTP/1.1 502 Bad Gateway\r\nContent-Length: 99\r\n\r\n<"],
+    ids=["none", "cut"],
+)
+def test_connection_dropped_after_a_write__is_indeterminate_and_not_resent(
+    serve: Callable[..., Node],
+    capsys: pytest.CaptureFixture[str],
+    words: tuple[str, ...],
+    partial: bytes,
+) -> None:
+    other = serve({})
+    with socket.create_server(("127.0.0.1", 0)) as server:
+
+        def drop() -> None:
+            with server.accept()[0] as connection:
+                connection.recv(65_536)
+                connection.sendall(partial)
+
+        thread = threading.Thread(target=drop, daemon=True)
+        thread.start()
+        endpoints = f"http://127.0.0.1:{server.getsockname()[1]},{other.url}"
+        assert main([*words, "--json", "--endpoints", endpoints]) == 1
+        thread.join()
+        server.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            server.accept()
+    assert json.loads(capsys.readouterr().err)["code"] == "indeterminate"
+    assert other.requests == []
+
+
+def test_503_of_a_node__still_means_try_again(serve: Callable[..., Node]) -> None:
+    node = serve({".*": (503, {"code": "stopping", "detail": "cache-1 is stopping"})})
+    assert dss(node, "cache", "incr", "k") == 75
+
+
+@pytest.mark.parametrize(
+    ("body", "code"),
+    [
+        ({"code": "not_found", "detail": "no such key"}, "not_found"),
+        ({"code": "not_found", "detail": "no route GET /x; GET /docs lists them"}, "unknown_route"),
+        (b"<h1>Not Found</h1>", "unknown_route"),
+    ],
+    ids=["miss", "older-node", "proxy"],
+)
+def test_404__is_a_miss_only_if_a_node_says_so_of_the_key(
+    serve: Callable[..., Node], capsys: pytest.CaptureFixture[str], body: Any, code: str
+) -> None:
+    assert dss(serve({".*": (404, body)}), "cache", "get", "k", "--json") == 1
+    assert json.loads(capsys.readouterr().err)["code"] == code
