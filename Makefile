@@ -11,10 +11,10 @@ JOBS ?= auto
 # The tests start hundreds of Python processes. Without cached bytecode, each compiles DSS again.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
 PARALLEL := -n $(JOBS) --dist loadgroup
-OWN_TARGET := sim or fuzz or faults or compose or kube
+OWN_TARGET := sim or fuzz or faults or compose or kube or lowest
 
 .DEFAULT_GOAL := help
-.PHONY: help up install test test-slow test-all lint generate sim sim-long zoo fuzz faults bench bench-locks bench-queues bench-cache e2e-compose e2e-kube e2e-kube-full clean
+.PHONY: help up install test test-slow test-lowest test-all lint generate sim sim-long zoo fuzz faults bench bench-locks bench-queues bench-cache e2e-compose e2e-kube e2e-kube-full clean
 
 help:
 	@echo "make up            start a cluster on this machine: 3 lock, 3 queue, 2 cache nodes"
@@ -23,7 +23,8 @@ help:
 	@echo "make test          the tests to run after every change; needs only Python"
 	@echo "                   (a part, in one process: make test ARGS=tests/unit/core JOBS=0)"
 	@echo "make test-slow     the tests marked slow: more seeds, restarts, backups, split votes"
-	@echo "make test-all      test, test-slow, sim, faults and fuzz: all without Docker or Kubernetes"
+	@echo "make test-lowest   a cluster, the SDK and the CLI with the oldest dependencies allowed"
+	@echo "make test-all      test, test-slow, test-lowest, sim, faults and fuzz"
 	@echo "make lint          ruff, mypy, layers, generated files up to date"
 	@echo "make generate      write the generated files (compose, .env.example, Prometheus)"
 	@echo "make sim           many simulated seeds       make bench   speed, beside etcd"
@@ -53,9 +54,13 @@ test: $(VENV)/.installed-dev
 test-slow: $(VENV)/.installed-dev
 	$(PYTEST) $(PARALLEL) -m "slow and not ($(OWN_TARGET))" $(ARGS)
 
+# Installs into a temporary environment, so it needs the package index.
+test-lowest: $(VENV)/.installed-dev
+	$(PYTEST) -m lowest -s tests/processes/test_lowest_versions.py $(ARGS)
+
 # The suites run one after another, because the fault tests measure time. A failure stops none.
 test-all:
-	$(MAKE) -j1 --keep-going test test-slow sim faults fuzz ARGS=
+	$(MAKE) -j1 --keep-going test test-slow test-lowest sim faults fuzz ARGS=
 
 # FUZZ_CASES (20000) and FUZZ_SEED (1) may be set in the environment.
 fuzz: $(VENV)/.installed-dev

@@ -1,0 +1,67 @@
+"""DSS works with the lowest version of each dependency that pyproject.toml allows."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+
+pytestmark = [
+    pytest.mark.lowest,
+    pytest.mark.skipif(sys.version_info >= (3, 12), reason="the oldest wheels need Python 3.11"),
+]
+
+
+def lowest(*extras: str) -> list[str]:
+    """Return the requirements of DSS and of these extras, pinned to their lower bounds."""
+    optional = [each for extra in extras for each in PROJECT["optional-dependencies"][extra]]
+    pins = [each.replace(">=", "==") for each in (*PROJECT["dependencies"], *optional)]
+    assert all(re.match(r"[\w-]+==\d", pin) for pin in pins), f"a bound is missing: {pins}"
+    return pins
+
+
+def run_tests(venv: Path, requirements: list[str], *tests: str) -> None:
+    python = venv / "bin/python"
+    for command in (
+        [sys.executable, "-m", "venv", venv],
+        [python, "-m", "pip", "install", "-q", "-e", ROOT, "pytest-xdist", "psutil", *requirements],
+        # Old libraries use features that newer ones have deprecated.
+        [python, "-m", "pytest", "-m", "not slow", "-W", "ignore::DeprecationWarning", *tests],
+    ):
+        subprocess.run(command, cwd=ROOT, check=True, timeout=1_200)
+
+
+def test_lowest_versions__run_a_cluster_the_sdk_and_the_command_line(tmp_path: Path) -> None:
+    run_tests(
+        tmp_path,
+        lowest("django", "dramatiq", "s3"),
+        "tests/processes/test_cache.py",
+        "tests/processes/test_queues.py",
+        "tests/processes/test_sdk_locks.py",
+        "tests/unit/api/test_problem.py",
+        "tests/unit/backup/test_archive.py",
+        "tests/unit/cli/test_cli.py",
+        "tests/unit/cli/test_queue_input.py",
+        "tests/unit/client/test_cache_django.py",
+        "tests/unit/client/test_client.py",
+        "tests/unit/client/test_dramatiq.py",
+        "tests/unit/memory/test_cache_redis.py",
+    )
+
+
+def test_lowest_versions__run_the_operator(tmp_path: Path) -> None:
+    # The operator's libraries need newer versions of these than DSS itself does.
+    pins = [pin for pin in lowest("operator") if not pin.startswith(("aiohttp", "pyyaml"))]
+    run_tests(
+        tmp_path,
+        [*pins, "jsonschema", "kmock"],
+        "tests/unit/operator/test_dssbackup.py",
+        "tests/unit/operator/test_reconcile.py",
+    )
