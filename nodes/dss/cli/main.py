@@ -244,7 +244,8 @@ def _add_node(commands: Commands) -> None:
     node = commands.add_parser(
         "node",
         help="run one node, configured by the environment",
-        description="Run one node. Every setting is an environment variable: see .env.example.",
+        description="Run one node. Every setting is an environment variable; `dss config check` "
+        "lists the ones that are missing or wrong.",
     )
     node.set_defaults(run="dss.cli.processes:node")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import difflib
 import re
 import sys
 from collections.abc import Iterable
@@ -12,6 +13,7 @@ from dss.base.errors import EXIT_USAGE
 
 _OPERAND: Final = "\0"
 """Hides the leading dash of a word after `--` from argparse. No real argument contains it."""
+_SYNONYMS: Final = {"list": "ls", "set": "put", "del": "delete", "publish": "send"}
 _SIZE: Final = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,9})?) ?(?:([kmgt])(i?))?b?", re.IGNORECASE)
 
 
@@ -42,7 +44,20 @@ class Parser(argparse.ArgumentParser):
         return parsed, _unmasked(unknown)
 
     def error(self, message: str) -> NoReturn:
-        self.exit(EXIT_USAGE, f"{self.prog}: {message}. Try: {self.prog} --help\n")
+        hint = _command_hint(self.prog, message) or f"Try: {self.prog} --help"
+        self.exit(EXIT_USAGE, f"{self.prog}: {message}. {hint}\n")
+
+
+def _command_hint(program: str, message: str) -> str:
+    """Return advice if argparse's `message` is about an unknown command, else ""."""
+    found = re.search(r"COMMAND: invalid choice: '(.*?)'.* \(choose from (.*)\)", message)
+    if found is None:
+        return ""
+    typed, commands = found[1], re.findall(r"[\w-]+", found[2])
+    if "://" in typed:
+        return f"Options follow the command: {program} COMMAND --endpoints {typed}"
+    close = difflib.get_close_matches(_SYNONYMS.get(typed, typed), commands, n=1, cutoff=0.75)
+    return f"Did you mean: {program} {close[0]}" if close else ""
 
 
 def _unmasked(value: Any) -> Any:

@@ -53,9 +53,9 @@ def config_check(args: argparse.Namespace) -> int:
         try:
             env = read_env_file(args.env_file, os.environ)
         except FileNotFoundError:
-            raise ConfigProblem(
-                f"{what} does not exist. Make one: cp .env.example {what}"
-            ) from None
+            # Only a checkout has the example.
+            hint = f". Make one: cp .env.example {what}" if os.path.exists(".env.example") else ""
+            raise ConfigProblem(f"{what} does not exist{hint}") from None
         except (OSError, ValueError) as error:
             raise ConfigProblem(f"{what}: {getattr(error, 'strerror', None) or error}") from None
         problems = check_env_file(env, os.environ)

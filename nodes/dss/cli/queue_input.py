@@ -123,7 +123,7 @@ def _decoded_lines() -> Iterator[str]:
     """Yield lines with their endings. A line that is too long for a message is cut."""
     stdin = sys.stdin
     assert isinstance(stdin, io.TextIOWrapper)
-    head: bytes = stdin.buffer.peek(4)  # type: ignore[attr-defined]
+    head: bytes = stdin.buffer.peek(4)
     if not head:
         return
     default = "utf-8" if codecs.lookup(stdin.encoding).name == "ascii" else stdin.encoding

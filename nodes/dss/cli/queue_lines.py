@@ -14,7 +14,7 @@ from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.cli.connect import sdk
 from dss.cli.output import Output
 from dss.cli.queue_input import Bodies, check_decoded, stdin_lines
-from dss.cli.queue_nodes import in_commands
+from dss.cli.queue_nodes import announce_created, in_commands
 from dss.cli.queues import check_dedup_id, sent_line
 from dss.client import NewMessage, Result, sync
 
@@ -131,6 +131,7 @@ def _send(queue: sync.Queue, messages: list[NewMessage]) -> list[Result]:
     if not isinstance(results[0].error, NotFound):
         return results
     queue.create()
+    announce_created(queue.name)
     return queue.send_many(messages, check=False)
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import argparse
 import re
+import sys
 from typing import Any, Final
 
 from dss.base.errors import EXIT_FAILED
 from dss.cli.connect import nodes
 from dss.cli.http import Answer, CliError, Problem, segment
 from dss.cli.json_bodies import dumps
+from dss.cli.output import visible
 from dss.cli.suggestions import command
 
 _CREATE: Final = re.compile(r"create it with PUT /v1/queues/(.*)", re.DOTALL)
@@ -62,7 +64,14 @@ def in_commands(message: str, args: argparse.Namespace, queue: str) -> str:
     for words in _MAKE_ROOM:
         theirs = f"(dss queue {' '.join(words)} {queue})"
         message = message.replace(theirs, f"({command(args, 'queue', *words, queue)})")
-    return _CREATE.sub(lambda found: command(args, "queue", "create", found[1]), message)
+    check = f"check the name ({command(args, 'queue', 'ls')}), or create it: "
+    return _CREATE.sub(lambda found: check + command(args, "queue", "create", found[1]), message)
+
+
+def announce_created(queue: str) -> None:
+    """Tell a user at a terminal that a send created the queue, which reveals a mistyped name."""
+    if sys.stderr.isatty():
+        print(visible(f'created queue "{queue}"'), file=sys.stderr)
 
 
 def body_of(message: dict[str, Any]) -> str:

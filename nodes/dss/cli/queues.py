@@ -13,7 +13,7 @@ from dss.base.limits import BATCH_ITEMS_MAX, WAIT_MS_MAX
 from dss.cli.http import CliError, Problem
 from dss.cli.output import Output
 from dss.cli.queue_input import Bodies
-from dss.cli.queue_nodes import OlderNode, QueueNodes, body_of
+from dss.cli.queue_nodes import OlderNode, QueueNodes, announce_created, body_of
 from dss.cli.suggestions import command
 
 _REFUSED: Final = (413, 422, 429)
@@ -137,6 +137,7 @@ def _send(client: QueueNodes, queue: str, message: dict[str, Any]) -> Any:
         if problem.status != 404:
             raise
     _create(client, queue, {})
+    announce_created(queue)
     return client.ask("POST", queue, "/messages", message).json()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -94,3 +95,31 @@ def test_receive_with_a_wait_beyond_the_nodes_limit__polls_until_a_message_comes
     assert dss(node, "queue", "receive", "jobs", "--wait", "600") == 0
     assert "late" in capsys.readouterr().out
     assert [body["wait_ms"] for _, body in node.requests] == [WAIT_MS_MAX] * 3
+
+
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ("cache set k v", "Did you mean: dss cache put"),
+        ("queue list", "Did you mean: dss queue ls"),
+        ("queue recieve jobs", "Did you mean: dss queue receive"),
+        ("--endpoints http://127.0.0.1:1 status", "dss COMMAND --endpoints http://127.0.0.1:1"),
+        ("frobnicate", "Try: dss --help"),
+    ],
+)
+def test_unknown_command__gets_a_hint(
+    capsys: pytest.CaptureFixture[str], line: str, hint: str
+) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        build_parser().parse_args(line.split())
+    assert capsys.readouterr().err.endswith(f"{hint}\n")
+
+
+def test_missing_env_file__the_example_is_suggested_only_where_it_exists(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for hint in ("", ". Make one: cp .env.example .env"):
+        assert main(["config", "check", "--env-file", ".env"]) == 78
+        assert capsys.readouterr().err == f".env does not exist{hint}\n"
+        (tmp_path / ".env.example").touch()

@@ -208,3 +208,19 @@ def test_empty_value__unsets_that_setting_alone() -> None:
             assert (found["dead_letter_queue"], found["expires_ms"]) == (None, expires_ms)
 
     run_with_queue_servers(scenario)
+
+
+@pytest.mark.parametrize("body", ["x", "-"])
+def test_mistyped_queue__receive_suggests_the_list_and_send_says_that_it_created_one(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], body: str
+) -> None:
+    async def scenario(setting: Setting) -> None:
+        assert await dss(setting, "receive", "jbos") == 1
+        assert "check the name (dss queue ls" in capsys.readouterr().err
+        monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+        for expected in (True, False):
+            type_lines(monkeypatch, b"x\n")
+            assert await dss(setting, "send", "jbos", body) == 0
+            assert ('created queue "jbos"' in capsys.readouterr().err) == expected
+
+    run_with_queue_servers(scenario)
