@@ -232,8 +232,9 @@ class RedisMemory(OperationQueue):
             escaped = _GLOB.sub(r"\\\g<0>", wanted.prefix)
             pattern = f"{self._prefix}line:{escaped}*"
             cursor, count = wanted.after or "0", wanted.limit
+            slots = f"{self._prefix}slot:"
             return [
-                ("EVALSHA", sha, 0, f"{self._prefix}slot:", cursor, pattern, count, LOOKED_AT_MAX,
+                ("EVALSHA", sha, 1, f"{slots}0", slots, cursor, pattern, count, LOOKED_AT_MAX,
                  SLOTS)
             ]  # fmt: skip
         if kind == batching.LOOK:

@@ -6,9 +6,10 @@ be unless it is the owner's already (empty: anybody's), else -2. ARGV of the oth
 (owner, epoch, claimed, acknowledged, given; ledger.py says what is decided by it), then the
 version, then now in Unix ms. They answer {status, was the bookkeeping renewed, result}.
 
-The keys' script takes no KEYS. ARGV: how the slots' keys begin, SCAN's cursor and pattern, how many
-lines are wanted and how many may be looked at, how many slots there are. It answers {cursor, lines
-{Redis key, n, x, t}, slots {sequence, floor}}: no slots without lines.
+The keys' script takes the first slot's hash as KEYS, because some hosted services refuse a script
+without keys. ARGV: how the slots' keys begin, SCAN's cursor and pattern, how many lines are wanted
+and how many may be looked at, how many slots there are. It answers {cursor, lines {Redis key, n, x,
+t}, slots {sequence, floor}}: no slots without lines.
 
 Flags (Redis 7): a full Redis refuses a write before it begins; claims, deletes and fences work on,
 or nothing could ever be deleted; reads never write. Redis 6 knows no flags: there the line is left

@@ -47,6 +47,8 @@ class RedisServer:
         self._timeout_s = timeout_s
         self._sentinels = list(place.hosts) if place.service else []
         self._lookups: dict[str, asyncio.Future[list[tuple[Any, ...]]]] = {}
+        self._failed: dict[tuple[str, int], str] = {}
+        """For each host and port, the address that most recently failed to connect."""
 
     def close(self) -> None:
         for lookup in self._lookups.values():
@@ -96,8 +98,28 @@ class RedisServer:
     async def _open(
         self, host: str, port: int, database: int, credentials: Credentials
     ) -> Connection:
+        """Connect to the first address of `host` that accepts, such as IPv4 after IPv6."""
+        addresses = await self._addresses(host, port)
+        # An address that drops packets uses up the whole timeout, so the next call starts after it.
+        if (failed := self._failed.get((host, port))) in addresses:
+            after = addresses.index(failed) + 1
+            addresses = addresses[after:] + addresses[:after]
+        for address in addresses:
+            try:
+                return await self._open_address(host, address, port, database, credentials)
+            except AuthenticationError:
+                raise
+            except BaseException as error:
+                self._failed[host, port] = address
+                if address == addresses[-1] or not isinstance(error, RedisError | OSError):
+                    raise
+        raise OSError(f"{host} has no address")
+
+    async def _open_address(
+        self, host: str, address: str, port: int, database: int, credentials: Credentials
+    ) -> Connection:
         options: dict[str, Any] = {
-            "host": await self._address(host, port),
+            "host": address,
             "port": port,
             "db": database,
             "username": credentials.username,
@@ -111,8 +133,8 @@ class RedisServer:
             connection = Connection(**options)
         else:
             tls: dict[str, Any] = dict(self._place.tls)
-            if "ssl_check_hostname" in tls:
-                tls["ssl_check_hostname"] = tls["ssl_check_hostname"] == "true"
+            # Always passed: the default of redis-py 5 is not to check.
+            tls["ssl_check_hostname"] = tls.get("ssl_check_hostname", "true") == "true"
             if tls.get("ssl_cert_reqs") == "none":
                 tls["ssl_check_hostname"] = False
             connection = _TlsConnection(name=host, **options, **tls)
@@ -123,7 +145,7 @@ class RedisServer:
             raise
         return connection
 
-    async def _address(self, host: str, port: int) -> str:
+    async def _addresses(self, host: str, port: int) -> list[str]:
         """A look-up may outlive the time of one batch, and then serves the next: a resolver whose
         first server is dead needs seconds."""
         lookup = self._lookups.get(host)
@@ -137,7 +159,7 @@ class RedisServer:
         finally:
             if lookup.done():
                 self._lookups.pop(host, None)
-        return str(found[0][4][0])
+        return list(dict.fromkeys(str(each[4][0]) for each in found))
 
 
 def _retrieve(future: asyncio.Future[Any]) -> None:

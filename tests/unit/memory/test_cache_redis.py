@@ -22,7 +22,9 @@ from dss.core.ring.ring import slot_of
 from dss.memory import open_memory, redis_scripts
 from dss.memory import redis as redis_memory
 from dss.memory.ports import Memory, MemoryFull, MemoryUnavailable, MemoryUnknown, Stored
+from dss.memory.redis_server import RedisServer
 from dss.memory.redis_settings import ASKED, warnings_of
+from dss.topology.memory_url import parse_memory_url
 
 
 def stored(version: int, value: bytes = b"x", expires_unix_ms: int = 0) -> Stored:
@@ -105,6 +107,46 @@ def test_failover_by_replicaof__new_primary_found_by_its_name(
         redis_server(tmp_path / "two", port=port, host="127.0.0.2"),
     ):
         asyncio.run(main(port))
+
+
+@pytest.mark.parametrize("first_address", ["refuses", "hangs"])
+def test_name_has_several_addresses__the_one_that_answers_is_used(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first_address: str
+) -> None:
+    async def main(port: int) -> None:
+        async def look_up(host: str, *args: object, **kwargs: object) -> list[object]:
+            addresses = ("127.0.0.2", "127.0.0.1")
+            return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (each, port)) for each in addresses]
+
+        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
+        server = RedisServer(*parse_memory_url(f"redis://redis.example:{port}/1"), 60)
+        with socket.socket() as silent:
+            if first_address == "hangs":
+                silent.bind(("127.0.0.2", port))
+                silent.listen()
+                with pytest.raises(TimeoutError):
+                    async with asyncio.timeout(0.3):
+                        await server.connect()
+            connection = await server.connect()
+        assert connection.host == "127.0.0.1"
+        await connection.disconnect()
+
+    with redis_server(tmp_path) as port:
+        run(main(port))
+
+
+def test_listing_keys__its_script_names_a_key(tmp_path: Path) -> None:
+    """ElastiCache Serverless refuses scripts without keys."""
+    with redis_server(tmp_path) as port, admin(port) as client:
+
+        async def scenario(memory: Memory, begin: int) -> None:
+            client.config_set("slowlog-log-slower-than", 0)
+            await memory.keys("", "", 10)
+            commands = [entry["command"].split() for entry in client.slowlog_get(100)]
+            (script,) = (words for words in commands if words[0] == b"EVALSHA")
+            assert script[2:4] == [b"1", b"dss:{test}:slot:0"]
+
+        run_with_claimed_slot(port, scenario)
 
 
 def test_full__writes_say_so_and_all_else_goes_on(tmp_path: Path) -> None:

@@ -6,12 +6,14 @@ import asyncio
 import shutil
 import subprocess
 from contextlib import ExitStack
+from functools import partialmethod
 from pathlib import Path
 
 import pytest
 import redis
 from free_ports import free_port
 from memory_servers import redis_server, run_with_memory, sentinel
+from redis.asyncio import SSLConnection
 from waiting import until
 
 from dss.memory import AnotherMemory, follow_url, open_memory
@@ -68,8 +70,10 @@ def certificate(tmp_path: Path) -> Path:
 
 
 def test_tls__the_server_must_be_who_its_name_says(
-    tmp_path: Path, certificate: Path, named: None
+    tmp_path: Path, certificate: Path, named: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    unchecked = partialmethod(SSLConnection.__init__, ssl_check_hostname=False)
+    monkeypatch.setattr(SSLConnection, "__init__", unchecked)  # the default of redis-py 5
     port = free_port()
     options = ("--port", "0", "--tls-port", str(port), "--tls-auth-clients", "no",
                "--tls-cert-file", str(certificate),
