@@ -37,7 +37,6 @@ from dss.core.mesi.effects import (
 from dss.core.mesi.handover import Stage
 from dss.core.mesi.messages import CacheMessage
 from dss.core.mesi.node import CacheNode
-from dss.core.mesi.states import IllegalTransition
 from dss.core.ring.ring import Ring, slot_of
 from dss.memory.ports import Memory
 from dss.services.cache.agreement import LOOK_S, Agreement, list_of
@@ -384,11 +383,10 @@ class CacheProcess:
         if now_ms >= self.core.next_deadline_ms():
             events.append(Tick())
         try:
-            effects = self.core.step(events, now_ms)
-        except (IllegalTransition, AssertionError) as error:
+            self._carry_out(self.core.step(events, now_ms), now_ms)
+        except Exception as error:
             self._fail(error)
             return
-        self._carry_out(effects, now_ms)
         self._arm(now_ms)
         stays = self.core.handover.stage is Stage.STAYS
         if self.core.directory.withdrawn and stays and self._coming_back is None:
@@ -430,10 +428,11 @@ class CacheProcess:
         self._timer_ms = FOREVER_MS
         self._schedule()
 
-    def _fail(self, error: AssertionError) -> None:
-        """A defect of the core."""
+    def _fail(self, error: Exception) -> None:
+        """Stop serving after a defect: the cycle's events and effects are partly lost."""
         log.critical("coherence core: %s", error, exc_info=error)
-        self._end(f"the cache has stopped after an internal error: {error}".split("\n")[0])
+        cause = f"{type(error).__name__}: {error}".split("\n")[0]
+        self._end(f"the cache has stopped after an internal error: {cause}")
 
     def _end(self, why: str) -> None:
         """Serve nothing more rather than something wrong."""

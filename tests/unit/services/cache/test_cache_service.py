@@ -12,7 +12,7 @@ import pytest
 from cache_cluster import LEASE_MS, Cluster, cluster
 from free_ports import free_port
 from msgspec.structs import replace
-from waiting import until
+from waiting import run, until
 
 from dss.core.mesi.effects import Answer
 from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH
@@ -335,3 +335,18 @@ def test_cache_has_stopped_after_a_defect__keeps_nothing_of_what_peers_send(tmp_
             assert "planted" in (one.readiness() or "")
 
     asyncio.run(main())
+
+
+def test_core_raises_any_exception__the_node_stops_serving(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        async with cluster(tmp_path) as made:
+            one = made.nodes["cache-1"].service
+            await put(one, "copy", b"v")
+            monkeypatch.setattr(one.core, "step", lambda events, now_ms: {}["planted"])
+            assert (await put(one, "k", b"v")).status == 504
+            assert "KeyError: 'planted'" in (one.readiness() or "")
+            assert one.lookup("copy") is None
+
+    run(main())
