@@ -92,6 +92,10 @@ _PUT_QUERY: Final = {
     "ttl_ms": f"Life of the value in ms, {limits.CACHE_TTL_MS_MIN:,} to "
     f"{limits.CACHE_TTL_MS_MAX:,}, or 0: gone at once; default: for ever",
 }
+_DELETE_QUERY: Final = {
+    "claim": "What `cache:claim` gave, if the value will not come",
+    "failed": "With `claim`. `true`: the load produced no value, so all waiters stop waiting",
+}
 _lifelike = re.compile("ttl|expir", re.IGNORECASE)
 """Query parameters that can only mean `ttl_ms`: ignored, the value would never end."""
 
@@ -164,7 +168,7 @@ def routes(service: CacheService) -> list[Route]:
             summary="Add to an integer, atomically",
             request=Increment,
             response=Counted,
-            errors=_AWAY,
+            errors=(404, *_AWAY),
         ),
         Route(
             method="POST",
@@ -283,7 +287,7 @@ class _CacheApi:
                 handler=self.delete,
                 summary="Delete a value; or give a claim back, and delete nothing",
                 status=204,
-                query=query | {"claim": "What `cache:claim` gave, if the value will not come"},
+                query=query | _DELETE_QUERY,
                 headers=CONDITIONS,
                 errors=(404, 412, *_AWAY),
             ),
@@ -335,7 +339,8 @@ class _CacheApi:
         key = key_of(request)
         wanted, unwanted = _conditions(request)
         if "claim" in request.query:
-            answer = await give_back(self._service, key, request.query["claim"])
+            failed = request.query.get("failed", "").lower() == "true"
+            answer = await give_back(self._service, key, request.query["claim"], failed=failed)
         else:
             answer = await self._service.write(key, DELETE, if_match=wanted, if_none_match=unwanted)
         if answer.status >= 400:

@@ -28,7 +28,7 @@ from dss.base import limits
 from dss.base.errors import Indeterminate
 from dss.core.mesi.effects import Answer
 from dss.core.mesi.lines import Line
-from dss.core.mesi.messages import DELETE, INCR, PUT, TOUCH
+from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH
 from dss.services.cache.service import CacheService
 
 ROUNDS_MAX: Final = 8
@@ -141,7 +141,7 @@ def count(service: CacheService, wanted: Increment) -> asyncio.Future[Answer]:
     life_ms = limits.CACHE_TTL_MS_MIN if gone else wanted.ttl_ms or 0
     keep_end = wanted.ttl_from == "created"
     write = partial(service.write, wanted.key, INCR, ttl_ms=life_ms, keep_end=keep_end)
-    add = partial(write, delta=wanted.delta)
+    add = partial(write, delta=wanted.delta, if_match=None if wanted.create else (ANY_VERSION,))
     return asyncio.ensure_future(_count(service, wanted.key, add, add(), gone=gone))
 
 
@@ -157,6 +157,8 @@ async def _count(
             break
         await drop_forgotten(service, key)
         answer = await add()
+    if answer.code == "precondition_failed":  # the only condition is that the counter exists
+        return Answer(answer.ref, 404, "not_found", f"cache key {key!r}: no such key")
     if gone and answer.status < 400:
         await service.write(key, DELETE, if_match=(answer.version,))
     return answer
@@ -201,6 +203,8 @@ async def claim(service: CacheService, wanted: ClaimValue) -> tuple[Answer, str]
     return visible, claim_text(number, generations)
 
 
-def give_back(service: CacheService, key: str, claim: str) -> asyncio.Future[Answer]:
-    """The value will not come: the next one in line gets the claim. Raises Invalid."""
-    return service.write(key, DELETE, claim=claim_of(claim)[0])
+def give_back(
+    service: CacheService, key: str, claim: str, *, failed: bool = False
+) -> asyncio.Future[Answer]:
+    """Release a claim: to the next waiter, or to nobody if its load `failed`. Raises Invalid."""
+    return service.write(key, DELETE, claim=claim_of(claim)[0], failed=failed)

@@ -1,7 +1,11 @@
 """Keys by how they begin: told page by page, and deleted page by page.
 
-The names come out of main memory; a value is deleted by its home, like any other. What main
-memory has evicted may live on in copies: so the last pages of a deletion come from the nodes.
+A deletion has three phases, and each key is deleted by its home like any other:
+
+1. Keys that are being loaded. This comes first, because a load that was still running could store
+   its old value behind the scan of the second phase.
+2. Keys in the backing store.
+3. Keys that nodes have copies of, because a copy can outlive an eviction from the backing store.
 """
 
 from __future__ import annotations
@@ -100,14 +104,26 @@ async def delete_prefix(service: CacheService, wanted: DeletePrefix) -> DeletedP
         DssError: some are still there; the same request again deletes them.
     """
     deleted, after = 0, wanted.after
+    if not after:
+        deleted += await _invalidate_loads(service, wanted.prefix)
     if not after.startswith(COPIES):
         page = await service.memory.keys(wanted.prefix, after, limits.BATCH_ITEMS_MAX)
-        deleted, after = await _delete(service, _values(page)), COPIES
+        deleted, after = deleted + await _delete(service, _values(page)), COPIES
         if page.after:
             return DeletedPage(deleted, page.after)
     page = await service.copies(wanted.prefix, after.removeprefix(COPIES))
     deleted += await _delete(service, _values(page))
     return DeletedPage(deleted, COPIES + page.after if page.after else None)
+
+
+async def _invalidate_loads(service: CacheService, prefix: str) -> int:
+    """Delete the keys that are being loaded; CACHE_CLAIMS_MAX bounds their number at each home."""
+    deleted, after = 0, ""
+    while True:
+        page = await service.loads(prefix, after)
+        deleted += await _delete(service, _values(page))
+        if not (after := page.after):
+            return deleted
 
 
 async def _delete(service: CacheService, page: Names) -> int:

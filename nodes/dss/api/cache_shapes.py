@@ -67,6 +67,8 @@ class Increment(msgspec.Struct, forbid_unknown_fields=True):
     ttl_ms: Ttl | None = None
     ttl_from: Literal["now", "created"] = "now"
     """`created`: the end that a counter has stays, and `ttl_ms` is for one that begins."""
+    create: bool = True
+    """False: a missing counter is 404 `not_found`, and is not created."""
 
 
 class Touch(msgspec.Struct, forbid_unknown_fields=True):

@@ -5,10 +5,10 @@
 | get | `key`, conditions | 200 `{value, version, content_type, ttl_ms}`; 304 `{version}` |
 | set | `key`, `value`, `content_type`, `ttl_ms`, `tags`, `claim`, conditions | `{version}` |
 | claim | `key`, `load_ms`, `wait_ms`, `stale_ms`, `tags` | 200 as get, and `claim` |
-| claim_back | `key`, `claim` | 204 |
+| claim_back | `key`, `claim`, `failed` | 204 |
 | touch | `key`, `ttl_ms` | 200 `{version}` |
 | delete | `key`, conditions | 204 |
-| incr | `key`, `delta`, `ttl_ms`, `ttl_from` | 200 `{value, version}` |
+| incr | `key`, `delta`, `ttl_ms`, `ttl_from`, `create` | 200 `{value, version}` |
 | forget | `tags` | 200 `{}` |
 | get_many | `keys` | 200 `{results}`, each with its value |
 | set_many | `items`: `key`, `value`, `content_type`, `ttl_ms`, `tags` | 200 `{results}` |
@@ -122,6 +122,7 @@ class SetArgs(Put, forbid_unknown_fields=True):
 class ClaimBackArgs(msgspec.Struct, forbid_unknown_fields=True):
     key: str
     claim: ClaimText
+    failed: bool = False
 
 
 class SetManyArgs(msgspec.Struct, forbid_unknown_fields=True):
@@ -226,7 +227,8 @@ class CacheStream(StreamCalls):
 
     def _claim_back(self, request_id: int, args: ClaimBackArgs, size: int) -> bool:
         check_key(args.key)
-        return self.when_done(request_id, give_back(self._service, args.key, args.claim), _deleted)
+        answer = give_back(self._service, args.key, args.claim, failed=args.failed)
+        return self.when_done(request_id, answer, _deleted)
 
     def _touch(self, request_id: int, args: Touch, size: int) -> bool:
         check_key(args.key)

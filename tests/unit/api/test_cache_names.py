@@ -9,6 +9,8 @@ import pytest
 from cache_streams import Setting, run_with_cache_streams
 from raw_stream import RawStream
 
+from dss.base import limits
+
 
 async def put(stream: RawStream, *keys: str, **more: Any) -> None:
     answers = await stream.ask(*[("set", {"key": key, "value": b"1", **more}) for key in keys])
@@ -106,5 +108,36 @@ def test_wrong_request__names_the_field(
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         status, problem = await one.one(op, **args)
         assert (status, problem["code"], problem["field"]) == (422, "invalid", field)
+
+    run_with_cache_streams(tmp_path, scenario)
+
+
+def test_delete_prefix__ends_the_claims_of_its_keys_at_every_home(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        keys = [*(f"row/{n}" for n in range(20)), "other"]
+        claims = await one.ask(*[("claim", {"key": key}) for key in keys])
+        monkeypatch.setattr(limits, "BATCH_ITEMS_MAX", 3)
+        assert await pages(two, "delete_prefix", prefix="row/") == [{"deleted": 0, "next": None}]
+        writes = [
+            ("set", {"key": key, "value": b"old", "claim": body["claim"]})
+            for key, (_, body) in zip(keys, claims, strict=True)
+        ]
+        assert [status for status, _ in await one.ask(*writes)] == [412] * 20 + [201]
+
+    run_with_cache_streams(tmp_path, scenario)
+
+
+def test_incr_without_create__a_missing_or_forgotten_counter_is_404(tmp_path: Path) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        await put(one, "n", tags=["t"])
+        assert (await two.one("incr", key="n", create=False))[1]["value"] == 2
+        await one.one("forget", tags=["t"])
+        url = f"{setting.urls[1]}/v1/cache:incr"
+        for key in ("n", "none"):
+            async with setting.http.post(url, json={"key": key, "create": False}) as got:
+                assert (got.status, (await got.json())["code"]) == (404, "not_found")
+            assert (await one.one("get", key=key))[0] == 404
 
     run_with_cache_streams(tmp_path, scenario)

@@ -93,7 +93,7 @@ class Claiming:
         self._agent.on_loading(event.key, 0)
         node = self._node_of(event.key)
         if node:
-            self._end_claim(node, event.key, event.claim)
+            self._end_claim(node, event.key, event.claim, failed=event.failed)
 
     # --- events -----------------------------------------------------------------------------
 
@@ -204,6 +204,6 @@ class Claiming:
         node = routes.node_of(self._home_of(key))
         return node if routes.reachable.get(node) and not routes.is_older(node) else ""
 
-    def _end_claim(self, node: str, key: str, claim: int) -> None:
+    def _end_claim(self, node: str, key: str, claim: int, *, failed: bool = False) -> None:
         agent = self._agent
-        self._agent.emit(Send(node, EndClaim(key, agent.epoch, agent.routes.boots[node], claim)))
+        agent.emit(Send(node, EndClaim(key, agent.epoch, agent.routes.boots[node], claim, failed)))

@@ -4,7 +4,7 @@ One claim is open for a key, and others who want it wait, in order. It is a numb
 sequence, used up without a write, so it is never given twice. It ends
 
 * with any write or delete of the key, from the moment when that begins: whoever waits reads again;
-* when it is given back: the next one gets it;
+* when it is given back: the next waiter gets it, or, after a failed load, no waiter does;
 * when the home cannot tell whether it has been replaced (tenure.py);
 * with this directory: when the home stops, or another process or a stand-in serves its keys.
 
@@ -30,6 +30,7 @@ OVERDUE_MS = 600_000
 """For so long what comes late is still stored: the longest time that a load may have."""
 TOO_MANY = "too many values are being loaded at once: this one is not stored"
 TOO_MANY_WAIT = "too many wait for this value at once: load it without storing it"
+LOAD_FAILED = "the load that this request waited for produced no value"
 
 
 class Claims:
@@ -110,10 +111,20 @@ class Claims:
             for waiter in list(claim.waiters):
                 self._look_again(claim, waiter)
 
-    def given_back(self, entry: Entry, number: int, now_ms: int) -> None:
-        """Nothing happens unless that claim is open."""
-        if entry.claim is not None and entry.claim.number == number:
-            self._pass_on(entry.claim, now_ms)
+    def given_back(self, entry: Entry, number: int, now_ms: int, *, failed: bool = False) -> None:
+        """Release the claim, if it is still open, and pass it to the first waiter.
+
+        After a failed load, all waiters return without a claim instead. The next load would
+        probably fail too, and the last waiter would have to sit through one failure per waiter.
+        """
+        claim = entry.claim
+        if claim is None or claim.number != number:
+            return
+        if failed:
+            for waiter in list(claim.waiters):
+                self._remove(claim, waiter)
+                self.reply(waiter.peer, waiter.boot, waiter.message, why=LOAD_FAILED)
+        self._pass_on(claim, now_ms)
 
     def gone(self, peer: str) -> None:
         """No link to `peer`: whoever waited there asks again, if anybody is left."""

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from dss.base import limits
 from dss.core.mesi.conditions import INTEGER_MAX
 from dss.core.mesi.effects import Answer, Read, Write
-from dss.core.mesi.messages import INCR, PUT, Grant
+from dss.core.mesi.messages import ANY_VERSION, INCR, PUT, Grant
 
 
 class Asking:
@@ -86,9 +86,15 @@ def _joined(before: Read | Write, op: Write) -> Write | None:
         return op
     delta = before.delta + op.delta
     fits = (before.delta < 0) == (op.delta < 0) and abs(delta) <= INTEGER_MAX
-    ends = before.ttl_ms == op.ttl_ms and before.keep_end == op.keep_end
-    return replace(op, delta=delta) if op.op == INCR and fits and ends else None
+    alike = (before.ttl_ms, before.keep_end, before.if_match) == (
+        op.ttl_ms,
+        op.keep_end,
+        op.if_match,
+    )
+    return replace(op, delta=delta) if op.op == INCR and fits and alike else None
 
 
 def _is_plain(op: Write) -> bool:
-    return op.if_match is None and op.if_none_match is None and not op.claim
+    """Return True if the write has no condition that an earlier write of its kind could change."""
+    needs_counter = op.op == INCR and op.if_match == (ANY_VERSION,)
+    return (op.if_match is None or needs_counter) and op.if_none_match is None and not op.claim

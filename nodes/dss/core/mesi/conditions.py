@@ -42,10 +42,11 @@ def why_no_sum(record: Record | None, delta: int) -> str:
     return "" if fits else f"the sum of {number} and {delta} does not fit in 64 bits"
 
 
-def tags_of(content_type: str) -> str:
-    """The end of a stored content type that a counter keeps."""
-    _, mark, tags = content_type.partition(TAGS)
-    return mark + tags
+def counter_type(stored_type: str) -> str:
+    """Return the content type of a sum. A JSON number stays JSON, and the tags are kept."""
+    plain, mark, tags = stored_type.partition(TAGS)
+    is_json = plain.partition(";")[0].strip() == "application/json"
+    return (plain if is_json else "text/plain; charset=utf-8") + mark + tags
 
 
 def unknown_to_older(op: Write) -> str:

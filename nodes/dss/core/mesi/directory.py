@@ -38,7 +38,7 @@ from typing import Any, Final
 from dss.base import limits
 from dss.core.mesi.agent import BUSY_KEY, CLAIM_ENDED, RETRY_AFTER_MS
 from dss.core.mesi.claims import Claims
-from dss.core.mesi.conditions import condition_text, conditions_hold, tags_of, why_no_sum
+from dss.core.mesi.conditions import condition_text, conditions_hold, counter_type, why_no_sum
 from dss.core.mesi.effects import (
     FOREVER_MS,
     Claimed,
@@ -199,6 +199,14 @@ class Directory:
     def entry_count(self) -> int:
         return len(self._entries)
 
+    def loading_keys(self) -> list[str]:
+        """Return the keys under which a value that is being loaded now may still be stored.
+
+        A claim ends when its write begins, before the backing store has the value. Such a write
+        counts too: a scan of the store could miss it.
+        """
+        return [key for key, entry in self._entries.items() if _is_loading(entry)]
+
     def take_effects(self) -> list[Effect]:
         effects, self._out = self._out, []
         return effects
@@ -294,7 +302,7 @@ class Directory:
         if entry is None:
             return
         if kind is EndClaim:
-            self.claims.given_back(entry, message.claim, now_ms)
+            self.claims.given_back(entry, message.claim, now_ms, failed=message.failed)
             return
         if kind is Evict:
             if entry.sharers.get(event.peer, (0, 0))[0] == message.txn:
@@ -466,7 +474,7 @@ class Directory:
         if message.op == INCR:
             old = txn.record
             value = b"%d" % (int(old.value if old else b"0") + message.delta)
-            kind = "text/plain; charset=utf-8" + (tags_of(old.content_type) if old else "")
+            kind = counter_type(old.content_type if old else "")
             if old and (message.keep_end or not message.ttl_ms):
                 expires_ms = old.expires_ms
         elif message.op == TOUCH:
@@ -900,6 +908,11 @@ class Directory:
                 assert len(entry.sharers) == 1, (entry.key, entry.state, entry.sharers)
             assert (entry.state is State.I) == (not entry.sharers), (entry.key, entry.state)
             assert not entry.sharers or entry.known, (entry.key, entry.sharers)
+
+
+def _is_loading(entry: Entry) -> bool:
+    message = entry.txn.message if entry.txn is not None else None
+    return entry.claim is not None or (type(message) is GetExclusive and message.claim > 0)
 
 
 def _has_conditions(message: GetExclusive) -> bool:

@@ -78,10 +78,11 @@ class ReadOrLoad(msgspec.Struct, frozen=True, gc=False):
 
 
 class GiveBack(msgspec.Struct, frozen=True, gc=False):
-    """A client that has a claim will not load."""
+    """A client releases its claim. `failed`: its load ran and produced no value to store."""
 
     key: str
     claim: int
+    failed: bool = False
 
 
 class Claimed(msgspec.Struct, frozen=True, gc=False):

@@ -333,12 +333,13 @@ class ClaimReply(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=False)
 
 
 class EndClaim(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
-    """Whoever has the claim will not load: the next one may."""
+    """The holder releases its claim. See GiveBack for `failed`, which older homes ignore."""
 
     key: str
     epoch: int
     home_boot: str
     claim: int
+    failed: bool = False
 
 
 Request = GetShared | GetExclusive | GetClaim

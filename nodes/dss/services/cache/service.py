@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import msgspec
@@ -36,6 +36,9 @@ LINE_CALL: Final = "cache.line"
 LINE_TIMEOUT_MS: Final = 1_000
 COPIES_CALL: Final = "cache.copies"
 COPIES_TIMEOUT_MS: Final = 3_000
+_LOADS: Final = "\U0010ffff" * (limits.NAME_BYTES_MAX // 4 + 1)
+"""In front of the cursor of a COPIES_CALL: list the keys that are being loaded instead of the
+copies. It sorts after every key, so a node of an older release returns an empty page."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -130,6 +133,7 @@ class CacheService(CacheProcess):
         *,
         keep_end: bool = False,
         claim: int = 0,
+        failed: bool = False,
     ) -> asyncio.Future[Answer]:
         """Put, delete, add or touch (`op` of core/mesi/messages); `status` tells errors.
 
@@ -137,9 +141,10 @@ class CacheService(CacheProcess):
             keep_end: `ttl_ms` counts only if this makes the counter; else it keeps its end.
             claim: store only while this claim is open, else 412 `claim_ended`. With DELETE: give
                 the claim back, and delete nothing.
+            failed: the claim is given back because its load produced no value to store.
         """
         if claim and op == DELETE:
-            self._put(GiveBack(key, claim))
+            self._put(GiveBack(key, claim, failed))
             given_back: asyncio.Future[Answer] = self._loop.create_future()
             given_back.set_result(Answer(0, 204))
             return given_back
@@ -210,6 +215,10 @@ class CacheService(CacheProcess):
         last = keys[-1] if len(keys) == limits.BATCH_ITEMS_MAX else ""
         return Names([Named(key, found[key]) for key in keys], last)
 
+    async def loads(self, prefix: str, after: str) -> Names:
+        """Return the next keys that are being loaded, in order. Raises as `copies`."""
+        return await self.copies(prefix, _LOADS + after)
+
     def stats(self) -> CacheStats:
         """Counters since start. Walks all lines: not for every request."""
         counters, agent = self._agent.counters, self._agent
@@ -243,7 +252,12 @@ class CacheService(CacheProcess):
 
     def _copies_here(self, prefix: str, after: str) -> dict[str, str]:
         """Key -> content type, of one page. Walks all lines."""
-        keys, now_ms = self._agent.keys(), self._clock_ms()
+        keys: Iterable[str] = self._agent.keys()
+        if after.startswith(_LOADS):
+            after = after.removeprefix(_LOADS)
+            directories = (self.core.directory, *self.core.handover.stand_ins.values())
+            keys = (key for directory in directories for key in directory.loading_keys())
+        now_ms = self._clock_ms()
         wanted = (key for key in keys if key > after and key.startswith(prefix))
         page = heapq.nsmallest(limits.BATCH_ITEMS_MAX, wanted)
         lines = {key: self._agent.peek(key, now_ms) for key in page}

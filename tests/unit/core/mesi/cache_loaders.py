@@ -19,7 +19,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from dss.core.mesi import effects as fx
-from dss.core.mesi.messages import DELETE, INCR, PUT
+from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT
 
 if TYPE_CHECKING:
     from cache_world import SimNode, World
@@ -61,9 +61,11 @@ class Loaders:
         newest = max(self.heard, default=0)
         self.unknown += 1  # until it is answered, if it ever is
         self.counts += 1
+        if_match = (ANY_VERSION,) if self.counts // 16 % 2 else None  # as `create: false` does
 
         def done(answer: fx.Answer) -> None:
-            assert answer.status in (200, 201, 429, 503, 504), answer
+            assert answer.status in (200, 201, 412, 429, 503, 504), answer
+            assert answer.status != 412 or (if_match and (not newest or self.world.forgetful))
             self.unknown -= answer.status != 504
             if answer.status in (200, 201):
                 number = int(answer.value)
@@ -73,7 +75,7 @@ class Loaders:
                     assert newest < number, (newest, number)
                 self.heard.add(number)
 
-        node.ask(lambda ref: fx.Write(ref, COUNTER, INCR, delta=1), done)
+        node.ask(lambda ref: fx.Write(ref, COUNTER, INCR, delta=1, if_match=if_match), done)
 
     def judge(self) -> None:
         """When all is quiet."""
@@ -128,7 +130,7 @@ class Loaders:
             return  # the client is gone
 
         def give_back() -> None:
-            self.anybody(lambda node: node.feed(fx.GiveBack(ROW, claim)))
+            self.anybody(lambda node: node.feed(fx.GiveBack(ROW, claim, failed=fate < 0.15)))
 
         def load() -> None:
             value = b"%d" % self.row

@@ -107,6 +107,52 @@ def test_claim_given_back__the_next_one_gets_it_and_no_value_is_deleted(tmp_path
     asyncio.run(main())
 
 
+def test_claim_given_back_after_a_failed_load__all_waiters_return_without_one(
+    tmp_path: Path,
+) -> None:
+    async def main() -> None:
+        async with cluster(tmp_path) as made:
+            one, two = (node.service for node in made.nodes.values())
+            for home in made.configs:
+                key = made.key_at(home)
+                first = await claim(one, key)
+                waiters = asyncio.gather(claim(one, key), claim(two, key), claim(two, key))
+                await until(lambda: waiting(made) == 3)
+                await one.write(key, DELETE, claim=first.claim, failed=True)
+                assert {(answer.status, answer.claim) for answer in await waiters} == {(404, 0)}
+                assert (await claim(two, key)).claim
+
+    asyncio.run(main())
+
+
+def test_loaded_value_is_being_written_at_a_stand_in__its_key_still_counts_as_loading(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        async with cluster(tmp_path) as made:
+            key = made.key_at("cache-1")
+            await made.nodes["cache-1"].service.hand_over()
+            await made.stop("cache-1")
+            two = made.nodes["cache-2"].service
+            number = (await claim(two, key)).claim
+            writing, go, write = asyncio.Event(), asyncio.Event(), two.memory.write
+
+            async def slow_write(*args: Any) -> bool:
+                writing.set()
+                await go.wait()
+                return await write(*args)
+
+            monkeypatch.setattr(two.memory, "write", lambda *a: asyncio.create_task(slow_write(*a)))
+            stored = two.write(key, PUT, b"old", claim=number)
+            await writing.wait()
+            assert [name.key for name in (await two.loads("", "")).names] == [key]
+            go.set()
+            assert (await stored).status == 201
+            assert (await two.loads("", "")).names == []
+
+    asyncio.run(main())
+
+
 def test_loader_is_late__the_next_one_loads_too_and_whoever_comes_first_stores(
     tmp_path: Path,
 ) -> None:

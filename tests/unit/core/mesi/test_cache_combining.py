@@ -69,6 +69,14 @@ def test_waiting_puts__only_the_last_value_is_kept_and_each_has_its_version() ->
     assert (line.value, line.version) == (b"4", 10)
 
 
+def test_additions_that_need_an_existing_counter__join_only_each_other() -> None:
+    agent = waiting_agent()
+    for ref, if_match in ((2, (ANY_VERSION,)), (3, (ANY_VERSION,)), (4, None)):
+        agent.on_operation(fx.Write(ref, "k", INCR, delta=1, if_match=if_match), 101)
+    (write,) = writes(granted(agent, 1, 7))
+    assert (write.delta, write.if_match) == (2, (ANY_VERSION,))
+
+
 def test_waiting_additions__each_hears_its_own_sum() -> None:
     agent = waiting_agent()
     for ref, delta in ((2, 5), (3, 1), (4, 10)):
