@@ -17,6 +17,7 @@ from dss.client.http_shapes import BYTES_TYPE, TEXT_TYPE
 from dss.client.json_text import json_text
 
 _JSON: Final = "application/json"
+_CHARSET: Final = re.compile(r';\s*charset="?([\w.:-]+)', re.IGNORECASE)
 _VERSION: Final = re.compile(r'"(\d{1,19})"')
 
 
@@ -63,20 +64,29 @@ def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
         if content_type == BYTES_TYPE:
             return data
     kind = content_type.partition(";")[0].strip()
-    if type is bytes and kind != _JSON:
+    if kind == _JSON and type is None:
+        return msgspec.json.decode(data)
+    if kind != _JSON and type is bytes:
         return data
+    plain = _text_of(data, content_type) if kind == "text/plain" else data
     if type is None:
-        if kind == _JSON:
-            return msgspec.json.decode(data)
-        return data.decode() if kind == "text/plain" else data
+        return plain
     try:
         if kind == _JSON:
             return msgspec.json.decode(data, type=type)
-        plain = data.decode() if kind == "text/plain" else data
-        # Not strict: a counter is text, and may be asked for as an int.
+        # Not strict: a counter that `incr` created is text, and may be read as an int.
         return msgspec.convert(plain, type, strict=isinstance(plain, bytes))
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise Misfit(str(error)) from None
+
+
+def _text_of(data: bytes, content_type: str) -> str | bytes:
+    """Decode text by its charset. Return the bytes if they are not text in that charset."""
+    charset = _CHARSET.search(content_type)
+    try:
+        return data.decode(charset[1] if charset else "utf-8")
+    except (LookupError, ValueError):
+        return data
 
 
 def entry_of(body: dict[str, Any], type: Any = None) -> Entry:

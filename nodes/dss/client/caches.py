@@ -39,7 +39,7 @@ _log = logging.getLogger("dss.client")
 
 
 class Cache:
-    """The cluster's cache. A value comes back as it was put: bytes, str, or a JSON value.
+    """The cluster's cache. bytes and str come back as they were put, anything else as plain JSON.
 
     `type` names what JSON is decoded to instead, such as a dataclass. A value that does not fit it
     counts as missing.
@@ -176,6 +176,13 @@ class Cache:
                 args["ttl_from"] = ttl_from
         return int((await self._calls.ask("incr", args))[1]["value"])
 
+    async def _incr_existing(self, key: str, by: int) -> int | None:
+        """Add to a counter and keep its TTL; return None if it is missing. For `dss.django`."""
+        status, body = await self._calls.ask(
+            "incr", {"key": key, "delta": by, "create": False}, (404,)
+        )
+        return None if status == 404 else int(body["value"])
+
     # --- loaded when it is missing --------------------------------------------------------
 
     async def get_or_load(
@@ -199,18 +206,20 @@ class Cache:
             ttl: seconds until it is loaded again.
             stale: for so many seconds more, one caller loads it while others get the old value.
             type: what to decode it to. A value that does not fit any more is loaded again.
-            load_time: seconds that others wait for a load, 0.1 to 600.
+            load_time: seconds until a waiter takes over from a loader that has died or hangs, 0.1
+                to 600. A caller waits twice as long at most.
         """
         wanted = Wanted.of(key, ttl, stale, tags, type, load_time)
         entry, claim = await self.loads.find(wanted)
         if entry is not None:
             return entry.value
         try:
-            value = load()
-            if inspect.isawaitable(value):
-                value = await value
-        except BaseException:
-            self.loads.give_up(key, claim)
+            with wanted.loading():
+                value = load()
+                if inspect.isawaitable(value):
+                    value = await value
+        except BaseException as error:
+            self.loads.give_up(key, claim, error)
             raise
         return await self.loads.fill(wanted, claim, value)
 
@@ -229,9 +238,10 @@ class Cache:
 
         Args:
             key: such as "item/{item_id}"; `{user.id}` names an attribute.
-            tags: likewise, such as ["shop/{shop}"].
+            tags: likewise, such as ["shop/{shop}"]. Calls that differ only in a tag's argument
+                never share a result, but they replace each other's under the one key.
             type: what to decode results to, instead of the function's return annotation.
-            ignore: arguments that do not change the result.
+            ignore: arguments that do not change the result, `self` among them.
         """
         how = How.of(key, tags, ignore, ttl=ttl, stale=stale, type=type, load_time=load_time)
         return lambda function: Cached(function, how, self.get_or_load, self.delete)
@@ -273,7 +283,7 @@ class Cache:
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """The values of those that there are, by key."""
         found: dict[str, Any] = {}
-        parts = [*slices(list(keys))][::-1]
+        parts = [*slices(_key_list(keys))][::-1]
         while parts:
             part = parts.pop()
             try:
@@ -326,7 +336,7 @@ class Cache:
         request = Request(
             "delete_many", "keys", lambda key: (key, 0), _deleted, self.delete, again=True
         )
-        return sum((await many(self._calls, request, list(keys))).values())
+        return sum((await many(self._calls, request, _key_list(keys))).values())
 
     # --- groups ---------------------------------------------------------------------------
 
@@ -342,7 +352,7 @@ class Cache:
                 yield key
 
     async def delete_prefix(self, prefix: str) -> int:
-        """Remove all keys that begin so; how many."""
+        """Delete all keys with this prefix, and invalidate their running loads; how many."""
         return sum([int(page["deleted"]) async for page in self._pages("delete_prefix", prefix)])
 
     async def _pages(self, op: str, prefix: str) -> AsyncIterator[dict[str, Any]]:
@@ -358,6 +368,13 @@ class Cache:
     async def clear(self) -> int:
         """Remove all keys of the whole cluster; how many."""
         return await self.delete_prefix("")
+
+
+def _key_list(keys: Iterable[str]) -> list[str]:
+    """Raises Invalid for one str or bytes, whose characters would be taken for keys."""
+    if isinstance(keys, str | bytes | bytearray):
+        raise Invalid(f"keys takes a list of texts, not one {type(keys).__name__}: [{keys!r:.60}]")
+    return list(keys)
 
 
 def _item(value: Any, ttl_ms: int | None, tags: Iterable[str]) -> dict[str, Any]:

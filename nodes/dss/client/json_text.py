@@ -28,7 +28,7 @@ def json_text(value: Any, what: str = "body") -> bytes:
         what: its name in errors.
 
     Raises:
-        ValueError: NaN or Infinity is in it.
+        ValueError: NaN or Infinity is in it, or two keys of a dict would become one.
         TypeError: bytes are in it, or what has no form in JSON.
     """
     try:
@@ -73,6 +73,13 @@ def _check(value: Any) -> None:
                 raise _Unfit(TypeError, f"has the key {name!r:.60}: JSON has only texts as keys")
             if type(part) not in _SAFE:
                 _check_part(part, f"[{name!r:.60}]")
+        if not _NAMES.issuperset(map(type, value)):
+            names = msgspec.json.decode(msgspec.json.encode(dict.fromkeys(value)))
+            if len(names) < len(value):
+                raise _Unfit(
+                    ValueError,
+                    'has keys that become the same text in JSON, as 1 and "1" do: use str keys',
+                )
     elif kind is list or kind is tuple:
         for at, part in enumerate(value):
             if type(part) not in _SAFE:

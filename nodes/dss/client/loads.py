@@ -1,20 +1,24 @@
-"""One load for the whole cluster: what a miss comes to.
+"""Single-flight loading: one caller in the whole cluster loads a missing value.
 
-Who misses first gets the key's claim, loads the value and stores it. All others wait for it. What
-was loaded is not stored if the key was written or deleted since: that has ended the claim.
+The first caller to miss gets the key's claim, loads the value and stores it. The others wait: one
+per client at the key's home, and the rest here, behind that one. A write or delete of the key ends
+the claim, so that a value loaded before it is not stored.
 
-A load that gives nothing to store, because it failed or came to None, is nobody else's answer. Who
-has waited for it loads without a claim, so that callers do not stand in line for one failure each.
+If the loader is cancelled, killed, late or invalidated, one waiter takes over. If the load itself
+produces nothing to store (an exception, None), the waiters load concurrently instead: the next load
+would probably end the same way, and they must not queue up for one failure each.
 
-What must not live here: the load itself, which runs where its caller is (caches.py, sync_cache.py).
+The load itself runs in its caller's task or thread (caches.py, sync_cache.py).
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
 from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, TooLarge
@@ -23,12 +27,47 @@ from dss.client.cache_calls import AWAY, CacheCalls
 from dss.client.cache_values import Entry, Misfit, check_ttl, entry_of, stored, value_of
 from dss.client.clock import clock_s
 from dss.client.errors import REPEATABLE
+from dss.client.older_nodes import OlderNode
 
 LOAD_S_MIN: Final = 0.1
 LOAD_S_MAX: Final = 600.0
+LOAD_TIMES_WAITED: Final = 2
+"""A caller waits this many times `load_time`: for a loader that has died, and for its successor."""
+LOADS_AWAITED_MAX: Final = 3
+"""Completed loads that a caller waits for. A key that is invalidated faster than it can be loaded
+would otherwise serve its callers one by one."""
+_VARIANT: Final = "; dss-variant="
+"""In a content type, followed by `Variant.digest`."""
 _NOT_STORED: Final = ("claim_ended", "feature_level")
 """The key was written or deleted meanwhile; a node is of an older release."""
 _log = logging.getLogger("dss.client")
+_running: Final[ContextVar[tuple[set[str], ...]]] = ContextVar("dss_loads", default=())
+"""The keys of the loads that enclose the running code. Each is in a set that is emptied when its
+load ends, because a task that the load has started keeps a copy of the context."""
+
+
+class Variant(NamedTuple):
+    """Passed as `type` for a result that depends on more than its key.
+
+    The digest is stored with the value, and a value with another digest counts as missing. The key
+    does not change, so deleting it invalidates every variant.
+    """
+
+    type: Any
+    digest: str
+    on_conflict: Callable[[], None]
+    """Called when the key holds another variant."""
+
+
+class _Outcome(Enum):
+    """What the waiters in this client learn from the caller that they waited for."""
+
+    COMPLETED = auto()
+    """A value was stored, or invalidated before it could be."""
+    ABANDONED = auto()
+    """The caller was cancelled or is late."""
+    FAILED = auto()
+    """There is no value to wait for."""
 
 
 class Wanted(NamedTuple):
@@ -44,6 +83,7 @@ class Wanted(NamedTuple):
     tags: list[str]
     type: Any
     """What to decode it to; None: as it was stored."""
+    variant: Variant | None = None
 
     @staticmethod
     def of(
@@ -64,7 +104,31 @@ class Wanted(NamedTuple):
             low, high = LOAD_S_MIN, LOAD_S_MAX
             raise Invalid(f"load_time is {low:g} to {high:g} seconds, not {load_time:g}")
         load_ms = round(1_000 * load_time)
-        return Wanted(key, ttl_ms, stale_ms, load_ms, checked_tags(tags), type)
+        variant = type if isinstance(type, Variant) else None
+        decoded_as = type if variant is None else variant.type
+        return Wanted(key, ttl_ms, stale_ms, load_ms, checked_tags(tags), decoded_as, variant)
+
+    def entry_of(self, body: dict[str, Any]) -> Entry:
+        """Decode a response with a value. Raises Misfit for another type or variant."""
+        if self.variant is not None:
+            digest = body["content_type"].partition(_VARIANT)[2]
+            if digest != self.variant.digest:
+                if digest:
+                    self.variant.on_conflict()
+                raise Misfit("it was not loaded for these arguments")
+        return entry_of(body, self.type)
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """Enclose the load, so that a nested call for the same key does not wait for it."""
+        keys = {self.key}
+        token = _running.set((*filter(None, _running.get()), keys))
+        try:
+            yield
+        finally:
+            keys.clear()
+            with suppress(ValueError):  # the garbage collector closes coroutines in any context
+                _running.reset(token)
 
     def is_stale(self, entry: Entry) -> bool:
         """Whether one caller is to load it anew."""
@@ -86,7 +150,7 @@ class Loads:
 
     def __init__(self, calls: CacheCalls) -> None:
         self._calls = calls
-        self._ends: dict[str, asyncio.Future[None]] = {}
+        self._ends: dict[str, asyncio.Future[_Outcome]] = {}
         """Of the keys that a caller here loads, or waits for: the others wait for that one."""
         self._claims: dict[tuple[str, str], asyncio.TimerHandle] = {}
         """Those that `find` gave, by key and claim: when a load has taken too long, the next caller
@@ -94,6 +158,11 @@ class Loads:
 
     async def find(self, wanted: Wanted) -> tuple[Entry | None, str]:
         """The value, or None and the claim with which the caller is to load it."""
+        if any(wanted.key in keys for keys in _running.get()):
+            return (
+                None,
+                "",
+            )  # not even a stale value: the enclosing load would build on its own result
         try:
             return await self._find(wanted)
         except REPEATABLE as error:
@@ -108,66 +177,69 @@ class Loads:
         return None, ""
 
     async def _find(self, wanted: Wanted) -> tuple[Entry | None, str]:
-        entry = await self._read(wanted)
-        if entry is not None and not wanted.is_stale(entry):
-            return entry, ""
-        end = self._ends.get(wanted.key)
-        if end is None:
-            return await self._claimed(wanted)
-        if entry is None:
-            await asyncio.wait([end], timeout=wanted.load_ms / 1_000)
-            # Not what that one has got: the key may have been written since.
+        deadline_s = clock_s() + LOAD_TIMES_WAITED * wanted.load_ms / 1_000
+        loads_left = LOADS_AWAITED_MAX
+        while True:
+            # A waiter reads for itself: the key may have been written since the loader stored it.
             entry = await self._read(wanted)
-        return entry, ""
+            if entry is not None and not wanted.is_stale(entry):
+                return entry, ""
+            wait_s = deadline_s - clock_s() if loads_left else 0
+            end = self._ends.get(wanted.key)
+            if end is None:
+                return await self._claimed(wanted, wait_s)
+            if entry is not None or wait_s <= 0:
+                return entry, ""
+            await asyncio.wait([end], timeout=wait_s)
+            if not end.done() or end.result() is _Outcome.FAILED:
+                loads_left = 0
+            elif end.result() is _Outcome.COMPLETED:
+                loads_left -= 1
 
     async def _read(self, wanted: Wanted) -> Entry | None:
         status, body = await self._calls.read(wanted.key)
         if status == 404:
             return None
         try:
-            return entry_of(body, wanted.type)
-        except Misfit as misfit:  # a deployment has changed its type
+            return wanted.entry_of(body)
+        except Misfit as misfit:
             _log.debug("cache key %r counts as a miss: %s", wanted.key, misfit)
         outdated = {"key": wanted.key, "if_match": [body["version"]]}
         await self._calls.ask("delete", outdated, (404, 412))
         return None
 
-    async def _claimed(self, wanted: Wanted) -> tuple[Entry | None, str]:
-        """As `find`, of the cluster: other processes may load the value, too."""
-        loop = asyncio.get_running_loop()
-        self._ends[wanted.key] = loop.create_future()
-        claim = ""
+    async def _claimed(self, wanted: Wanted, wait_s: float) -> tuple[Entry | None, str]:
+        """Request the claim, and wait for other processes, on behalf of this client's callers."""
+        loop, key = asyncio.get_running_loop(), wanted.key
+        self._ends[key] = loop.create_future()
         try:
             body = await self._claim(wanted, wait_ms=0)
-            if not body["claim"] and not body["version"]:
-                body = await self.claim(wanted, wanted.load_ms / 1_000)
-                if body["claim"]:  # the load that it waited for gave nothing
-                    self._give_back(wanted.key, body["claim"])
-                    return None, ""
-            claim = body["claim"]
-        finally:
-            if claim:
-                late = loop.call_later(wanted.load_ms / 1_000, self._end, wanted.key, claim)
-                self._claims[wanted.key, claim] = late
-            else:
-                self._wake(wanted.key)
-        if claim or not body["version"]:
+            if not body["claim"] and not body["version"] and wait_s > 0:
+                body = await self.claim(wanted, wait_s)
+        except BaseException as error:
+            self._wake(key, _outcome_of(error))
+            raise
+        if claim := body["claim"]:
+            load_s = wanted.load_ms / 1_000
+            self._claims[key, claim] = loop.call_later(
+                load_s, self._end, key, claim, _Outcome.ABANDONED
+            )
             return None, claim
+        self._wake(key, _Outcome.COMPLETED if body["version"] else _Outcome.FAILED)
         try:
-            return entry_of(body, wanted.type), ""
+            return wanted.entry_of(body) if body["version"] else None, ""
         except Misfit:
             return None, ""
 
-    def _end(self, key: str, claim: str) -> None:
-        """Of a load: it is done, or has taken too long."""
+    def _end(self, key: str, claim: str, outcome: _Outcome) -> None:
+        """End a load, unless its time has run out already."""
         late = self._claims.pop((key, claim), None)
         if late is not None:
             late.cancel()
-            self._wake(key)
+            self._wake(key, outcome)
 
-    def _wake(self, key: str) -> None:
-        """Nobody here waits any more for who came first."""
-        self._ends.pop(key).set_result(None)
+    def _wake(self, key: str, outcome: _Outcome) -> None:
+        self._ends.pop(key).set_result(outcome)
 
     async def claim(self, wanted: Wanted, wait_s: float) -> dict[str, Any]:
         """An answer with a value, or a claim; with neither when somebody loads for all of `wait_s`.
@@ -206,6 +278,7 @@ class Loads:
         """
         try:
             if value is None:
+                self.give_up(wanted.key, claim)
                 return None
             data, content_type = stored(value)
             try:
@@ -216,42 +289,61 @@ class Loads:
                     f"cache key {wanted.key!r}: what was loaded, of type {kind}, does not come "
                     f"back as {wanted.type}: {misfit}"
                 ) from None
-            if claim and wanted.ttl_ms != 0:
-                args: dict[str, Any] = {
-                    "key": wanted.key, "value": data, "content_type": content_type, "claim": claim
-                }  # fmt: skip
-                if wanted.ttl_ms is not None:
-                    args["ttl_ms"] = wanted.ttl_ms + wanted.stale_ms
-                if await self._store(args):
-                    self._end(wanted.key, claim)
-                    claim = ""
-            return value
-        finally:
-            self.give_up(wanted.key, claim)
+            if (
+                claim
+                and wanted.ttl_ms != 0
+                and await self._store(wanted, claim, data, content_type)
+            ):
+                self._end(wanted.key, claim, _Outcome.COMPLETED)
+            else:
+                self.give_up(wanted.key, claim)
+        except BaseException as error:
+            self.give_up(wanted.key, claim, error)
+            raise
+        return value
 
-    async def _store(self, args: dict[str, Any]) -> bool:
-        """Whether it did. The caller has the value in any case."""
+    async def _store(self, wanted: Wanted, claim: str, data: bytes, content_type: str) -> bool:
+        """Write the value. Return True if the claim has ended, by this write or an earlier one."""
+        if wanted.variant is not None:
+            content_type += _VARIANT + wanted.variant.digest
+        args: dict[str, Any] = {
+            "key": wanted.key, "value": data, "content_type": content_type, "claim": claim
+        }  # fmt: skip
+        if wanted.ttl_ms is not None:
+            args["ttl_ms"] = wanted.ttl_ms + wanted.stale_ms
         try:
             await self._calls.ask("set", args)
             return True
         except TooLarge as error:
-            _log.warning("cache key %r is loaded each time: %s", args["key"], error.message)
+            _log.warning("cache key %r is loaded each time: %s", wanted.key, error.message)
         except AWAY as error:
-            _log.debug("cache key %r was not stored: %s", args["key"], error.message)
+            _log.debug("cache key %r was not stored: %s", wanted.key, error.message)
         except Conflict as error:
             if error.code not in _NOT_STORED:
                 raise
+            return error.code == "claim_ended"
         return False
 
-    def give_up(self, key: str, claim: str) -> None:
-        """Nothing is stored with this claim: others need not wait for its end."""
+    def give_up(self, key: str, claim: str, error: BaseException | None = None) -> None:
+        """Release a claim under which nothing is stored. `error` is what ended the load, if any."""
         if claim:
-            self._end(key, claim)
-            self._give_back(key, claim)
+            outcome = _outcome_of(error)
+            self._give_back(key, claim, failed=outcome is _Outcome.FAILED)
+            self._end(key, claim, outcome)
 
-    def _give_back(self, key: str, claim: str) -> None:
-        async def tell() -> None:
-            with suppress(DssError):  # it ends by itself
-                await self._calls.ask("claim_back", {"key": key, "claim": claim}, (404, 412))
+    def _give_back(self, key: str, claim: str, *, failed: bool = False) -> None:
+        async def release() -> None:
+            args = {"key": key, "claim": claim}
+            with suppress(DssError):  # the claim expires by itself
+                if failed:
+                    with suppress(Invalid, OlderNode):  # older nodes do not know `failed`
+                        await self._calls.ask("claim_back", args | {"failed": True}, (404, 412))
+                        return
+                await self._calls.ask("claim_back", args, (404, 412))
 
-        self._calls.calls.before_close(tell())
+        self._calls.calls.before_close(release())
+
+
+def _outcome_of(error: BaseException | None) -> _Outcome:
+    """A cancellation, KeyboardInterrupt or SystemExit says nothing about the value's source."""
+    return _Outcome.FAILED if isinstance(error, Exception | None) else _Outcome.ABANDONED

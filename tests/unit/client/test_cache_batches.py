@@ -21,7 +21,7 @@ def found(keys: str) -> tuple[int, Any]:
 def test_more_than_one_answer_holds__each_half_is_asked_for_in_turn() -> None:
     async def scenario(node: FakeNode, calls: Calls) -> None:
         node.answers = [TOO_LARGE, found("ab"), TOO_LARGE, found("c"), found("de")]
-        assert list(await Cache(calls).get_many("abcde")) == [*"abcde"]
+        assert list(await Cache(calls).get_many([*"abcde"])) == [*"abcde"]
         asked = ["abcde", "ab", "cde", "c", "de"]
         assert node.asked == [("get_many", {"keys": [*keys]}) for keys in asked]
 

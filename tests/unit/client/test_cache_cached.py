@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import inspect
+import os
+import pickle
+import shutil
+import subprocess
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -9,11 +15,14 @@ from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, TypedDict
+from unittest import mock
 
 import pytest
 from cache_client import run_blocking, run_with_cache_clients
 
+import dss
 from dss.base.errors import Invalid
 from dss.client import Client, caches, sync, sync_cache
 from dss.client.cached import Cached, How
@@ -171,10 +180,214 @@ def test_return_annotation_that_json_cannot_carry__is_refused_at_once() -> None:
     def look_up() -> Path:
         return Path()
 
+    with pytest.raises(Invalid, match=r"look_up: .*by type="):
+        cached(look_up, "k")
+    assert cached(look_up, "k", type=str).key() == "k"
+
+
+def test_return_annotation_that_never_resolves__is_refused_at_the_first_call() -> None:
     def unknown() -> Nowhere:  # type: ignore[name-defined]  # noqa: F821
         return 1
 
-    for function in (look_up, unknown):
-        with pytest.raises(Invalid, match=f"{function.__name__}: .*by type="):
-            cached(function, "k")
-        assert cached(function, "k", type=str).key() == "k"
+    function = cached(unknown, "k")
+    with pytest.raises(Invalid, match=r"unknown: .*'Nowhere' is not defined.*by type="):
+        function()
+    assert cached(unknown, "k", type=int)() == 1
+
+
+def test_method_returns_its_own_class__results_are_decoded_to_it(tmp_path: Path) -> None:
+    def scenario(client: sync.Client) -> None:
+        @dataclass
+        class Product:
+            id: int
+
+            @classmethod
+            @client.cache.cached("product/{id}", ignore=["cls"])
+            def find(cls, id: int) -> list[Product]:
+                return [cls(id)]
+
+        assert [Product.find(7), Product.find(7)] == [[Product(7)]] * 2
+        assert Product.find.forget(7)
+
+    run_blocking(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("over_http", [False, True])
+def test_argument_that_only_a_tag_names__separates_results_under_one_key(
+    tmp_path: Path, over_http: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        calls = []
+
+        @one.cache.cached("invoice/{number}", tags=["customer/{customer}"])
+        async def invoice(customer: str, number: int) -> str:
+            calls.append(customer)
+            await asyncio.sleep(0.01)
+            return f"{number} of {customer}"
+
+        await two.cache.put("invoice/1", "stored without its customer")
+        for _ in range(2):
+            assert await invoice("north", 1) == "1 of north"
+        assert (calls, caplog.messages) == (["north"], [])
+        customers = ["south", "north", "east"] * 5
+        found = await asyncio.gather(*(invoice(each, 1) for each in customers))
+        assert found == [f"1 of {each}" for each in customers]
+        (warning,) = caplog.messages
+        assert "Put {customer} into the key" in warning
+        assert await invoice("south", 1) == await two.cache.get("invoice/1") == "1 of south"
+        assert await invoice.forget(number=1)
+
+    run_with_cache_clients(tmp_path, scenario, over_http=over_http)
+
+
+def test_attribute_that_only_a_tag_names__separates_results_unless_ignored(tmp_path: Path) -> None:
+    def scenario(client: sync.Client) -> None:
+        def shop_of(order: Any, shop: int = 0) -> list[int]:
+            return [order.shop, shop]
+
+        tags = ["shop/{order.shop}", "via/{shop}"]
+        function = client.cache.cached("order/{order.id}", tags=tags, ignore=["shop"])(shop_of)
+        assert function(SimpleNamespace(id=1, shop=1)) == [1, 0]
+        assert function(SimpleNamespace(id=1, shop=2)) == [2, 0]
+        assert function(SimpleNamespace(id=1, shop=2), shop=9) == [2, 0]
+
+    run_blocking(tmp_path, scenario)
+
+
+def test_self_or_cls_is_not_in_the_key__warns_at_the_decorator(tmp_path: Path) -> None:
+    def scenario(client: sync.Client) -> None:
+        def method(self: Any, year: int) -> None: ...
+        def class_method(cls: Any, year: int) -> None: ...
+
+        for function, name in ((method, "self"), (class_method, "cls")):
+            with pytest.warns(UserWarning, match=rf"ignore=\['{name}'\]") as caught:
+                client.cache.cached("{year}")(function)
+            assert caught[0].filename == __file__
+            client.cache.cached("{year}", ignore=[name])(function)
+
+    run_blocking(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("value", [Kind.A, "ann@example.org", None, datetime(2026, 1, 2, 3)])
+def test_tag__is_forgotten_as_a_key_spells_it_and_as_an_f_string_does(
+    tmp_path: Path, value: Any
+) -> None:
+    def scenario(client: sync.Client) -> None:
+        @client.cache.cached("plan/{plan}", tags=["plan/{plan}"])
+        def price(plan: Any) -> int:
+            return 7
+
+        for tag in (price.key(value), f"plan/{value}"):
+            price(value)
+            assert client.cache.get(price.key(value)) == 7
+            client.cache.forget(tag)
+            assert client.cache.get(price.key(value)) is None
+
+    run_blocking(tmp_path, scenario)
+
+
+def test_tags_that_cannot_be_spelled_as_in_a_key__still_work_and_are_logged_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def scenario(client: sync.Client) -> None:
+        @client.cache.cached("k", tags=[f"{n}/{{path}}" for n in range(8)])
+        def name(path: Path) -> str:
+            return path.name
+
+        assert [name(Path("/a")), name(Path("/a"))] == ["a", "a"]
+        client.cache.forget("7//a")
+        assert client.cache.get("k") is None
+        assert sum("Name an attribute" in each for each in caplog.messages) == 1
+        assert sum("'7/{path}' can only be forgotten" in each for each in caplog.messages) == 1
+
+    run_blocking(tmp_path, scenario)
+
+
+def test_cached_function_of_the_asyncio_client__is_a_coroutine_function(tmp_path: Path) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        class Bank:
+            @one.cache.cached("rate/{currency}", ignore=["self"])
+            async def rate(self, currency: str) -> int:
+                return 7
+
+        plain = one.cache.cached("plain")(lambda: 5)
+        for function in (Bank.rate, Bank().rate, plain):
+            assert inspect.iscoroutinefunction(function)
+        assert list(inspect.signature(Bank.rate).parameters) == ["self", "currency"]
+        assert list(inspect.signature(Bank().rate).parameters) == ["currency"]
+        with mock.patch.object(Bank, "rate", return_value=8):
+            assert await Bank().rate("eur") == 8
+        assert [await Bank().rate("eur"), await plain()] == [7, 5]
+
+    run_with_cache_clients(tmp_path, scenario)
+
+
+def square(n: int) -> int:
+    return n * n
+
+
+square = cached(square, "{n}")
+
+
+@dataclass
+class Account:
+    id: int
+
+    def number(self) -> int:
+        return self.id
+
+    number = cached(number, "{self.id}")
+
+
+def test_cached_function_or_method__is_pickled_by_name() -> None:
+    assert pickle.loads(pickle.dumps(square)) is square
+    assert pickle.loads(pickle.dumps(Account(5).number))() == 5
+    assert not inspect.iscoroutinefunction(square)
+
+
+def test_decorator_is_misused__the_error_shows_the_right_form() -> None:
+    async def rate() -> None: ...
+
+    with pytest.raises(Invalid, match=r'not a function: write @client.cache.cached\("item'):
+        caches.Cache.cached(None, rate)
+    with pytest.raises(Invalid, match="the blocking client cannot await"):
+        cached(rate, "k")
+
+
+LAZY_ANNOTATIONS = """
+import inspect
+from dataclasses import dataclass
+from dss.client.cached import Cached, How
+
+def cached(key, **options):
+    async def get_or_load(key, load, *, type, tags):
+        return type
+    return lambda function: Cached(function, How.of(key, (), **options), get_or_load, str)
+
+def scope():
+    @dataclass
+    class Product:
+        id: int
+
+        @classmethod
+        @cached("product/{id}", ignore=["cls", "request"])
+        async def find(cls, id: int, request: OnlyForTypeCheckers = None) -> list[Product]: ...
+
+    assert inspect.iscoroutinefunction(Product.find)
+    assert Product.find.key(7) == "product/7"
+    import asyncio
+    assert asyncio.run(Product.find(7)) == list[Product]
+
+scope()
+"""
+
+
+def test_python_3_14__lazy_annotations_and_classmethod_work() -> None:
+    python = shutil.which("python3.14")
+    if python is None:
+        pytest.skip("python3.14 is not on PATH")
+    if subprocess.run([python, "-c", "import aiohttp, msgspec"], capture_output=True).returncode:
+        pytest.skip("python3.14 lacks aiohttp or msgspec")
+    env = os.environ | {"PYTHONPATH": str(Path(dss.__file__).parents[1])}
+    done = subprocess.run([python, "-c", LAZY_ANNOTATIONS], env=env, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr

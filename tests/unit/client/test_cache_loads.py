@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -105,7 +106,7 @@ def test_load_takes_longer_than_a_node_holds_a_request_back__others_wait_on(
     run_with_cache_clients(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("change", ["delete", "put", "forget"])
+@pytest.mark.parametrize("change", ["delete", "put", "forget", "delete_prefix", "clear"])
 def test_key_changes_during_the_load__what_was_loaded_is_not_stored(
     tmp_path: Path, change: str
 ) -> None:
@@ -116,7 +117,8 @@ def test_key_changes_during_the_load__what_was_loaded_is_not_stored(
         if change == "put":
             await two.cache.put("row", "new")
         else:
-            await (two.cache.forget("t") if change == "forget" else two.cache.delete("row"))
+            arguments = {"delete": ["row"], "forget": ["t"], "delete_prefix": ["ro"], "clear": []}
+            await getattr(two.cache, change)(*arguments[change])
         source.go.set()
         assert await late == "old"
         source.value = "new"
@@ -144,13 +146,118 @@ def test_load_fails_or_is_cancelled__the_next_one_loads_at_once(tmp_path: Path) 
     run_with_cache_clients(tmp_path, scenario)
 
 
+def start_waiters(
+    clients: list[Client], load: Callable[[], Any], **options: Any
+) -> asyncio.Future[list[Any]]:
+    """Start ten callers in each client."""
+    return asyncio.gather(
+        *(client.cache.get_or_load("k", load, **options) for client in clients for _ in range(10))
+    )
+
+
+@pytest.mark.parametrize("fate", ["cancelled", "invalidated", "killed"])
+@pytest.mark.parametrize("waiters_in", ["the same client", "another client", "both"])
+def test_loader_is_lost__exactly_one_waiter_takes_over_and_stores(
+    tmp_path: Path, fate: str, waiters_in: str
+) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        load_time = 1.5 if fate == "killed" else 600
+        lost, source = Source("old", waits=True), Source("new", waits=True)
+        first = asyncio.create_task(one.cache.get_or_load("k", lost.load, load_time=load_time))
+        await lost.began.wait()
+        clients = {"the same client": [one], "another client": [two], "both": [one, two]}
+        waiters = start_waiters(clients[waiters_in], source.load, load_time=load_time)
+        await asyncio.sleep(0.1)
+        if fate == "cancelled":
+            first.cancel()
+        elif fate == "invalidated":
+            await two.cache.delete("k")
+            lost.go.set()
+        await source.began.wait()  # a killed loader just stays silent
+        await asyncio.sleep(0.2)
+        source.go.set()
+        assert set(await waiters) == {"new"}
+        assert (source.loads, await two.cache.get("k")) == (1, "new")
+        first.cancel()
+
+    run_with_cache_clients(tmp_path, scenario)
+
+
+def test_load_raises__waiters_in_all_clients_load_concurrently(
+    tmp_path: Path, claim_requests: Mock
+) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        failing, source = Source(waits=True), Source(waits=True)
+
+        async def fail() -> None:
+            await failing.load()
+            raise ZeroDivisionError
+
+        first = asyncio.create_task(one.cache.get_or_load("k", fail, load_time=600))
+        await failing.began.wait()
+        waiters = start_waiters([one, two], source.load, load_time=600)
+        await until(lambda: claim_requests.call_count == 3)
+        for client in (one, two):
+            await client.cache.get("k")  # the waiters' own reads have been answered by now
+        failing.go.set()
+        with pytest.raises(ZeroDivisionError):
+            await first
+        await until(lambda: source.loads == 20)
+        source.go.set()
+        assert set(await waiters) == {"loaded"}
+        assert await two.cache.get("k") == "loaded"
+
+    run_with_cache_clients(tmp_path, scenario)
+
+
+def test_key_is_invalidated_during_every_load__callers_are_not_served_one_by_one(
+    tmp_path: Path,
+) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        together = asyncio.Barrier(10 - loads.LOADS_AWAITED_MAX)
+        order = itertools.count(1)
+
+        async def load() -> int:
+            if next(order) > loads.LOADS_AWAITED_MAX:
+                await together.wait()  # ends only if all remaining callers load concurrently
+            await two.cache.delete("k")
+            return 1
+
+        assert await start_waiters([one], load, load_time=600) == [1] * 10
+
+    run_with_cache_clients(tmp_path, scenario)
+
+
+def test_load_asks_for_its_own_key__the_inner_call_bypasses_the_cache(tmp_path: Path) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        options: dict[str, Any] = {"ttl": 0.1, "stale": 3_600, "load_time": 600}
+        finished = asyncio.Event()
+        background = []
+
+        async def read_later() -> Any:
+            await finished.wait()
+            return await one.cache.get_or_load("k", lambda: "not from the cache")
+
+        async def outer() -> list[str]:
+            background.append(asyncio.create_task(read_later()))
+            inner = asyncio.create_task(one.cache.get_or_load("k", lambda: ["tea"], **options))
+            return [*await inner, "punch"]
+
+        for _ in range(2):  # the second time, there is a stale value
+            assert await one.cache.get_or_load("k", outer, **options) == ["tea", "punch"]
+            await asyncio.sleep(0.2)
+        finished.set()
+        assert await asyncio.gather(*background) == [["tea", "punch"]] * 2
+
+    run_with_cache_clients(tmp_path, scenario)
+
+
 def test_load_hangs__its_key_is_loaded_and_stored_by_the_next_one(tmp_path: Path) -> None:
     async def scenario(one: Client, two: Client) -> None:
         hung, source = Source("old", waits=True), Source("new")
         late = asyncio.create_task(one.cache.get_or_load("k", hung.load, load_time=0.1))
         await hung.began.wait()
-        for _ in range(5):  # who has waited for it loads and does not store
-            assert await one.cache.get_or_load("k", source.load, load_time=5) == "new"
+        assert await one.cache.get_or_load("k", source.load, load_time=5) == "new"
         assert await two.cache.get("k") == "new"
         hung.go.set()
         assert await late == "old"
@@ -192,7 +299,7 @@ def test_nothing_is_found__callers_do_not_stand_in_line_for_it(
 
         later = [two.cache.get_or_load("none", load) for _ in range(3)]
         waiting = asyncio.gather(*later)
-        await until(lambda: claim_requests.call_count > 1)
+        await until(lambda: claim_requests.call_count > 2)
         source.go.set()
         assert [await first, *await waiting] == [None] * 4
         assert await one.cache.get("none", "nothing") == "nothing"

@@ -64,10 +64,10 @@ def test_delete__what_may_have_been_done_is_repeated_and_never_told_as_not_done(
     async def scenario(node: FakeNode, calls: Calls) -> None:
         batch = (200, {"results": [done(1), MISSING, LOST]})
         node.answers = [batch, (204, None)]
-        assert await Cache(calls).delete_many("abc") == 2
+        assert await Cache(calls).delete_many([*"abc"]) == 2
         node.answers = [batch, NOT_NOW]
         with pytest.raises(Indeterminate) as lost:
-            await Cache(calls).delete_many("abc")
+            await Cache(calls).delete_many([*"abc"])
         assert lost.value.extra["failed"] == ["c"]
 
     run_with_fake_node(scenario, "cache")
@@ -87,7 +87,7 @@ def test_node_of_a_release_without_it__asked_key_by_key() -> None:
     async def scenario(node: FakeNode, calls: Calls) -> None:
         unknown = (422, {"code": "invalid", "message": "unknown op 'delete_many'; known: get"})
         node.answers = [unknown, (204, None), (404, MISSING)]
-        assert await Cache(calls).delete_many("ab") == 1
+        assert await Cache(calls).delete_many([*"ab"]) == 1
 
     run_with_fake_node(scenario, "cache")
 

@@ -190,11 +190,11 @@ def test_tag__forgets_what_has_it(tmp_path: Path, over_http: bool) -> None:
         await one.cache.put("a", 1, ttl=60, tags=["shop/1", "red & blue"])
         await two.cache.put_many({"b": 2, "c": 3}, tags=["shop/2"])
         await one.cache.add("d", 4, tags=["shop/2"])
-        assert await two.cache.get_many("abcd") == {"a": 1, "b": 2, "c": 3, "d": 4}
+        assert await two.cache.get_many([*"abcd"]) == {"a": 1, "b": 2, "c": 3, "d": 4}
         await two.cache.forget("red & blue")
-        assert await one.cache.get_many("abcd") == {"b": 2, "c": 3, "d": 4}
+        assert await one.cache.get_many([*"abcd"]) == {"b": 2, "c": 3, "d": 4}
         await two.cache.forget("shop/2", "shop/1")
-        assert await one.cache.get_many("abcd") == {}
+        assert await one.cache.get_many([*"abcd"]) == {}
         assert await one.cache.add("d", 5)
 
     run_with_cache_clients(tmp_path, scenario, over_http=over_http)
@@ -211,7 +211,7 @@ def test_blocking_client__has_all_of_it(tmp_path: Path) -> None:
         assert cache.touch("a", 50)
         assert cache.incr("a", 2) == 5
         assert sorted(cache.keys()) == ["a", "b"]
-        assert cache.get_many("ab") == {"a": "5", "b": 2}
+        assert cache.get_many([*"ab"]) == {"a": 5, "b": 2}
         cache.put("t", 1, tags=["x"])
         cache.forget("x")
         assert cache.get("t") is None
@@ -219,3 +219,29 @@ def test_blocking_client__has_all_of_it(tmp_path: Path) -> None:
         assert cache.delete_prefix("b") == 1
 
     run_blocking(tmp_path, scenario)
+
+
+def test_incr__a_json_number_stays_a_number_and_text_stays_text(tmp_path: Path) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        await one.cache.put_many({"number": 5, "text": "5"}, tags=["t"])
+        for key in ("number", "text", "new"):
+            await two.cache.incr(key, -5)
+        found = await one.cache.get_many(["number", "text", "new"])
+        assert found == {"number": 0, "text": "0", "new": "-5"}
+        await two.cache.forget("t")
+        assert await one.cache.get("number") is None
+
+    run_with_cache_clients(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("keys", ["ab", b"ab"])
+def test_one_string_as_a_list_of_keys__is_refused(tmp_path: Path, keys: Any) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        values = {"a": 1, "b": 2, "ab": 3}
+        await one.cache.put_many(values)
+        for call in (one.cache.get_many, one.cache.delete_many):
+            with pytest.raises(Invalid, match="keys takes a list of texts, not one"):
+                await call(keys)
+        assert await two.cache.get_many(values) == values
+
+    run_with_cache_clients(tmp_path, scenario)

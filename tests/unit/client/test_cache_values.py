@@ -60,3 +60,21 @@ def test_version__what_it_may_be_is_said(version: Any) -> None:
     assert version_number('"17"') == version_number(17) == 17
     with pytest.raises(Invalid, match="use add"):
         version_number(version)
+
+
+@pytest.mark.parametrize(
+    ("data", "content_type", "value"),
+    [
+        (b"caf\xe9", "text/plain; charset=iso-8859-1", "café"),
+        ("café".encode("utf-16"), 'text/plain;CHARSET="UTF-16"; format=flowed', "café"),
+        ("café".encode(), "text/plain", "café"),
+        (b"caf\xe9", "text/plain", b"caf\xe9"),
+        (b"cafe", "text/plain; charset=unknown", b"cafe"),
+        (b"cafe", "text/plain; charset=hex", b"cafe"),
+    ],
+)
+def test_text__is_decoded_by_its_charset_or_stays_bytes(
+    data: bytes, content_type: str, value: str | bytes
+) -> None:
+    assert value_of(data, content_type) == value
+    assert value_of(data, content_type, type(value)) == value

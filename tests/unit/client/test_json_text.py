@@ -42,6 +42,8 @@ def test_value__as_json(value: Any, text: bytes) -> None:
         (Order(b"x"), TypeError, r"value\['price'\] is bytes"),
         ([bytearray(b"x")], TypeError, r"value\[0\] is bytearray"),
         ({"a": {b"k": 1}}, TypeError, r"value\['a'\] has the key b'k'"),
+        ([{1: "a", "1": "b"}], ValueError, r"value\[0\] has keys that become the same text"),
+        ({UUID(int=7): 1, str(UUID(int=7)): 2}, ValueError, "become the same text"),
     ],
 )
 def test_what_json_would_change__refused_with_its_place(

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 from aiohttp import web
 from stream_node import FakeNode, run_with_fake_node
+from waiting import until
 
 from dss.base.errors import Conflict
 from dss.client import connect
@@ -22,6 +23,17 @@ def test_load__happens_and_is_not_stored() -> None:
         node.answers = [MISSING, UNKNOWN_OP]
         assert await Cache(calls).get_or_load("k", lambda: 5) == 5
         assert [op for op, _ in node.asked] == ["get", "claim"]
+
+    run_with_fake_node(scenario, "cache")
+
+
+def test_load_fails__its_claim_is_released_without_the_unknown_field() -> None:
+    async def scenario(node: FakeNode, calls: Calls) -> None:
+        unknown = {"code": "invalid", "message": "unknown field `failed`", "field": "failed"}
+        node.answers = [MISSING, (200, {"claim": "7", "version": 0}), (422, unknown), (204, None)]
+        assert await Cache(calls).get_or_load("k", lambda: None) is None
+        await until(lambda: len(node.asked) == 4)
+        assert node.asked[-1] == ("claim_back", {"key": "k", "claim": "7"})
 
     run_with_fake_node(scenario, "cache")
 
