@@ -1,6 +1,7 @@
 """`DssCache`: the cluster's cache as Django's, also for sessions.
 
     CACHES = {"default": {"BACKEND": "dss.django.DssCache", "LOCATION": "http://127.0.0.1:8021"}}
+    SESSION_ENGINE = "dss.django"
 
 Whole numbers are stored as they are, so that `incr` adds to them where they are. All else is
 pickled, as Django's other caches do. To unpickle is to run what the text says, so each pickle is
@@ -10,27 +11,41 @@ This is the one place where DSS unpickles what came over a network.
 
 from __future__ import annotations
 
+import copy
 import hmac
 import logging
 import pickle
 import re
+import time
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import quote
 
-from asgiref.sync import sync_to_async
-from django.conf import settings
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
-from django.core.exceptions import ImproperlyConfigured
-from django.utils.crypto import salted_hmac
+try:
+    from asgiref.sync import sync_to_async
+    from django.conf import settings
+    from django.contrib.sessions.backends import cache as cache_sessions
+    from django.core.cache import caches
+    from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+    from django.core.exceptions import ImproperlyConfigured
+    from django.utils.crypto import salted_hmac
+except ModuleNotFoundError as error:
+    if (error.name or "").partition(".")[0] not in ("asgiref", "django"):
+        raise
+    raise ModuleNotFoundError(
+        "dss.django needs Django, which is not installed here: pip install 'dss-sync[django]'",
+        name="django",
+    ) from error
 
-from dss.base.errors import TooLarge
+from dss.base.errors import Conflict, Invalid, TooLarge
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN
 from dss.client.cache_calls import AWAY
 from dss.client.cache_values import fitting_key
+from dss.client.older_nodes import OlderNode
 from dss.client.sync import Cache, Client, connect
 
-__all__ = ["DssCache"]
+__all__ = ["DssCache", "SessionStore"]
 
 _OPTIONS: Final = {
     "token": "token", "name": "name", "headers": "headers",
@@ -38,6 +53,9 @@ _OPTIONS: Final = {
 }  # fmt: skip
 """Those of CACHES, and what `connect` calls them."""
 _DJANGO_OPTIONS: Final = ("MAX_ENTRIES", "CULL_FREQUENCY")
+_IMPATIENT: Final = ("cache_wait", "cache_on_error")
+"""The arguments of `connect` that make a call give up during a failover."""
+_TTL_S_MIN: Final = CACHE_TTL_MS_MIN / 1_000
 _SALT: Final = "dss.django.DssCache"
 _SIGNATURE_BYTES: Final = 32
 _COUNTER: Final = re.compile(r"-?[0-9]{1,19}")
@@ -66,7 +84,8 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
             raise ImproperlyConfigured(
                 f"CACHES: DssCache has no option {unknown[0]!r}; it has: {', '.join(_OPTIONS)}"
             )
-        endpoints = location if isinstance(location, str) else list(location)
+        # Django's own backends accept both ";" and "," between servers.
+        endpoints = location.replace(";", ",") if isinstance(location, str) else list(location)
         self._connect: dict[str, Any] = {"endpoints": endpoints or None}
         self._connect |= {_OPTIONS[name]: value for name, value in given.items()}
         self._passes_over = given.get("on_error") == "miss"
@@ -80,6 +99,10 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
     @property
     def _cache(self) -> Cache:
+        return self._client.cache
+
+    @property
+    def _client(self) -> Client:
         key = repr(sorted(self._connect.items()))
         client = _clients.get(key)
         if client is None:
@@ -87,7 +110,16 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
             client = _clients.setdefault(key, made)
             if client is not made:  # another thread was faster
                 made.close()
-        return client.cache
+            elif "cache_wait" in self._connect:
+                _warn_of_logouts()
+        return client
+
+    def _strict(self) -> DssCache:
+        """Return the same cache without `wait` and `on_error`: it reports no outage as a miss."""
+        strict = copy.copy(self)
+        strict._connect = {k: v for k, v in self._connect.items() if k not in _IMPATIENT}
+        strict._passes_over = False
+        return strict
 
     def _key(self, key: Any, version: int | None) -> str:
         return fitting_key(self._start + self.make_and_validate_key(key, version=version))
@@ -97,8 +129,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         """A timeout as the cluster takes it: 0 is gone at once, None has no end."""
         if timeout is None:
             return None
-        low, high = CACHE_TTL_MS_MIN / 1_000, CACHE_TTL_MS_MAX / 1_000
-        return min(max(timeout, low), high) if timeout > 0 else 0
+        return min(max(timeout, _TTL_S_MIN), CACHE_TTL_MS_MAX / 1_000) if timeout > 0 else 0
 
     def _ttl(self, timeout: Any) -> float | None:
         return self._seconds(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
@@ -126,11 +157,30 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
         ttl = self._ttl(timeout)
         value = _loaded(key, self._cache.get_or_load(key, load, ttl=ttl))
-        if value is _NOTHING:  # signed by somebody else
-            raw = load()
-            self._put({key: raw}, ttl)
-            value = _loaded(key, raw)
+        if value is _NOTHING:
+            with suppress(*(AWAY if self._passes_over else ())):
+                self._delete_unreadable(key)
+            value = _loaded(key, self._cache.get_or_load(key, load, ttl=ttl))
+        if value is _NOTHING:  # a process with another secret was faster
+            return default() if callable(default) else default
         return value
+
+    def _delete_unreadable(self, key: str) -> bool:
+        """Delete a value that `get` treats as missing. Return False if the key has another one."""
+        entry = self._cache.entry(key)
+        if entry is None:
+            return True
+        return _loaded(key, entry.value) is _NOTHING and self._replace(key, entry.version, b"", 0)
+
+    def _replace(self, key: str, version: str, raw: int | bytes, ttl: float | None) -> bool:
+        """Compare-and-swap; a `ttl` of 0 deletes. Return False if the key has changed."""
+        try:
+            self._cache.put(key, raw, ttl=ttl, if_version=version)
+        except Conflict as error:
+            if error.code != "precondition_failed":
+                raise
+            return False
+        return True
 
     def set(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -164,20 +214,45 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         key = self._key(key, version)
-        return self._cache.add(key, _stored(key, value), ttl=self._ttl(timeout))
+        raw, ttl = _stored(key, value), self._ttl(timeout)
+        if self._cache.add(key, raw, ttl=ttl):
+            return True
+        return self._delete_unreadable(key) and self._cache.add(key, raw, ttl=ttl)
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         return self._cache.touch(self._key(key, version), self._ttl(timeout))
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
-        value = self.get(key, _NOTHING, version)
-        if value is _NOTHING:
+        """Add to a value atomically and keep its expiry. ValueError never means an outage."""
+        total = self._incr(self._key(key, version), delta)
+        if total is None:
             raise ValueError(f"Key {key!r} not found")
-        if not (_is_counted(value) and _is_counted(delta)):
-            return super().incr(key, delta, version)
-        # If it ends right now, the one that begins has an end, too.
-        ttl = self._ttl(DEFAULT_TIMEOUT) or None
-        return self._cache.incr(self._key(key, version), delta, ttl=ttl, ttl_from="created")
+        return total
+
+    def _incr(self, key: str, delta: Any) -> Any:
+        """Return the sum, or None if the key is missing."""
+        if _is_counted(delta):
+            # Invalid: the value or the sum is no 64-bit integer, or the node is an older one.
+            with suppress(Invalid, OlderNode):
+                return self._client.run(lambda client: client.cache._incr_existing(key, delta))
+        while True:
+            began_s = time.monotonic()
+            entry = self._cache.entry(key)
+            if entry is None or (value := _loaded(key, entry.value)) is _NOTHING:
+                return None
+            total = value + delta
+            ttl = None if entry.ttl is None else entry.ttl - (time.monotonic() - began_s)
+            if ttl is not None and ttl < _TTL_S_MIN:
+                # Rounding up to the shortest TTL would keep a busy counter alive for ever.
+                if self._replace(key, entry.version, b"", 0):
+                    return None
+            elif all(map(_is_counted, (value, delta, total))):  # on an older node
+                return self._cache.incr(key, delta, ttl=ttl, ttl_from="created")
+            elif self._replace(key, entry.version, _stored(key, total), ttl):
+                return total
+
+    def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        return BaseCache.incr_version(self._strict(), key, delta, version)
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         return self._cache.delete(self._key(key, version))
@@ -189,7 +264,20 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         """All that was set with this KEY_PREFIX, and nothing else in the cluster."""
         self._cache.delete_prefix(self._start)
 
-    # Django has all others: each in a thread, as what it pickles may ask the database.
+    # Django builds these from several simpler calls, which loses their guarantees. Its other async
+    # methods run the blocking ones. All run in a thread, because pickling may query the database.
+
+    async def aget_or_set(
+        self,
+        key: Any,
+        default: Any,
+        timeout: Any = DEFAULT_TIMEOUT,  # noqa: ASYNC109 (Django's name)
+        version: int | None = None,
+    ) -> Any:
+        return await sync_to_async(self.get_or_set)(key, default, timeout, version)
+
+    async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        return await sync_to_async(self.incr_version)(key, delta, version)
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         return await sync_to_async(self.get_many)(keys, version)
@@ -207,6 +295,48 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         await sync_to_async(self.delete_many)(keys, version)
+
+
+# --- sessions -----------------------------------------------------------------------------
+
+
+class SessionStore(cache_sessions.SessionStore):  # type: ignore[misc] # Django has no types
+    """Sessions in a `DssCache`, for `SESSION_ENGINE = "dss.django"`.
+
+    Django's cache engine takes any error for a missing session and deletes the visitor's cookie.
+    This engine waits for a failover, and fails the request if the outage lasts longer. Both store
+    sessions under the same keys.
+    """
+
+    def __init__(self, session_key: str | None = None) -> None:
+        super().__init__(session_key)
+        cache = caches[settings.SESSION_CACHE_ALIAS]
+        if not isinstance(cache, DssCache):
+            raise ImproperlyConfigured(
+                f'SESSION_ENGINE "dss.django" needs a DssCache, and the cache '
+                f"{settings.SESSION_CACHE_ALIAS!r} is none: set SESSION_CACHE_ALIAS"
+            )
+        self._cache = cache._strict()
+
+    def load(self) -> Any:
+        data = self._cache.get(self.cache_key)
+        if data is None:
+            self._session_key = None
+            return {}
+        return data
+
+    async def aload(self) -> Any:
+        return await sync_to_async(self.load)()
+
+
+def _warn_of_logouts() -> None:
+    """Log a warning if a short failover would end sessions."""
+    cache = settings.CACHES.get(settings.SESSION_CACHE_ALIAS, {})
+    if cache_sessions.__name__ == settings.SESSION_ENGINE and "wait" in cache.get("OPTIONS", {}):
+        _log.warning(
+            'the cache of sessions has the option "wait", so visitors are logged out when a cache '
+            'node fails: set SESSION_ENGINE = "dss.django"'
+        )
 
 
 # --- values -------------------------------------------------------------------------------

@@ -3,6 +3,8 @@
 from django.test import override_settings
 from sessions_tests import tests
 
+from dss.django import SessionStore
+
 CACHES = {"default": {"BACKEND": "dss.django.DssCache"}}
 
 
@@ -14,3 +16,9 @@ class DssCacheSessionTests(tests.CacheSessionTests):
 @override_settings(CACHES=CACHES)
 class DssCacheDBSessionTests(tests.CacheDBSessionTests):
     pass
+
+
+@override_settings(CACHES=CACHES)
+class DssSessionTests(tests.CacheSessionTests):
+    backend = SessionStore
+    test_non_default_cache = None  # it stores sessions in a LocMemCache

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import pickle
+import subprocess
+import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -20,9 +24,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
 from dss import django as dss_django
-from dss.base.errors import Unavailable
-from dss.client import sync
-from dss.django import DssCache
+from dss.base.errors import DssError, Invalid, Unavailable
+from dss.client import cache_calls, caches, sync
+from dss.django import DssCache, SessionStore
 
 if not settings.configured:
     settings.configure(SECRET_KEY="first")
@@ -239,3 +243,152 @@ def test_key_prefix_is_too_long__is_said() -> None:
 def test_option_that_it_does_not_have__is_named() -> None:
     with pytest.raises(ImproperlyConfigured, match="no option 'time'; it has: token"):
         DssCache("", {"OPTIONS": {"time": 5, "MAX_ENTRIES": 30}})
+
+
+@pytest.fixture(params=["current nodes", "older nodes"])
+def either_release(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Older nodes refuse the field `create` of `incr`."""
+
+    async def refuse(*args: Any) -> None:
+        raise Invalid("unknown field `create`", field="create")
+
+    if request.param == "older nodes":
+        monkeypatch.setattr(caches.Cache, "_incr_existing", refuse)
+
+
+@pytest.mark.usefixtures("either_release")
+@pytest.mark.parametrize("delta", [1, 0.5, Decimal(2), 2**63])
+def test_incr__is_atomic_and_keeps_the_expiry(tmp_path: Path, delta: Any) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        cache.set("hour", 1, 3_600)
+        cache.set("never", 1, None)
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(lambda key: cache.incr(key, delta), ["hour", "never"] * 8))
+        assert cache.get("hour") == cache.get("never") == 1 + 8 * delta
+        assert 3_000 < others.entry(cache._key("hour", None)).ttl < 3_601
+        assert others.entry(cache._key("never", None)).ttl is None
+
+    run_with_backend(tmp_path, scenario)
+
+
+@pytest.mark.usefixtures("either_release")
+@pytest.mark.parametrize("delta", [1, 0.5])
+def test_incr_without_a_pause__the_counter_expires_and_stays_gone(
+    tmp_path: Path, delta: Any
+) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        def count_for_ten_seconds() -> None:
+            until_s = time.monotonic() + 10
+            while time.monotonic() < until_s:
+                cache.incr("n", delta)
+
+        cache.set("n", 0, 0.3)
+        with pytest.raises(ValueError, match="Key 'n' not found"):
+            count_for_ten_seconds()
+        assert cache.get("n") is None
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_value_of_another_secret__add_and_get_or_set_replace_it(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        def invalidated_load() -> str:
+            cache.delete("late")
+            return "stale"
+
+        cache.set_many({"flag": "old", "late": "old"})
+        with override_settings(SECRET_KEY="second"):
+            assert [cache.add("flag", "new"), cache.add("flag", "newer")] == [True, False]
+            assert cache.get_or_set("late", invalidated_load) == "stale"
+            assert cache.get_many(["flag", "late"]) == {"flag": "new"}
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_aget_or_set__loads_once_and_stores_no_invalidated_value(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        loads = []
+
+        def load() -> int:
+            loads.append(1)
+            return 7
+
+        def invalidated_load() -> str:
+            others.delete(cache._key("late", None))
+            return "stale"
+
+        async def main() -> None:
+            found = await asyncio.gather(*(cache.aget_or_set("k", load) for _ in range(8)))
+            assert (found, loads) == ([7] * 8, [1])
+            assert await cache.aget_or_set("late", invalidated_load) == "stale"
+            assert await cache.aget("late") is None
+            assert len(await cache.aget_or_set("large", "x" * 2_000_000)) == 2_000_000
+
+        asyncio.run(main())
+
+    run_with_backend(tmp_path, scenario)
+
+
+@pytest.fixture
+def outage(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
+    """Yield the settings of an impatient cache that no node serves."""
+    monkeypatch.setattr(cache_calls, "RETRY_S", 0.1)
+    yield {
+        "BACKEND": "dss.django.DssCache",
+        "LOCATION": f"http://127.0.0.1:{free_port()}",
+        "OPTIONS": {"wait": 0.1, "on_error": "miss"},
+    }
+    while dss_django._clients:
+        dss_django._clients.popitem()[1].close()
+
+
+def test_outage__is_not_reported_as_a_missing_key(outage: dict[str, Any]) -> None:
+    cache = DssCache(outage["LOCATION"], outage)
+    for call in (
+        lambda: cache.incr("n"),
+        lambda: cache.decr("n", 0.5),
+        lambda: cache.incr_version("n"),
+        lambda: asyncio.run(cache.adecr("n")),
+        lambda: asyncio.run(cache.adecr_version("n")),
+    ):
+        with pytest.raises(DssError):
+            call()
+    assert asyncio.run(cache.aget_or_set("k", "loaded")) == "loaded"
+
+
+def test_outage__the_session_engine_raises_and_keeps_the_session(outage: dict[str, Any]) -> None:
+    with override_settings(CACHES={"default": outage}):
+        session = SessionStore("a" * 32)
+        for load in (session.load, lambda: asyncio.run(session.aload())):
+            with pytest.raises(Unavailable):
+                load()
+        assert not session.is_empty(), "the middleware deletes the cookie of an empty session"
+
+
+@pytest.mark.parametrize("engine", ["dss.django", "django.contrib.sessions.backends.cache"])
+def test_djangos_session_engine_with_wait__is_warned_of(
+    outage: dict[str, Any], engine: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with override_settings(CACHES={"default": outage}, SESSION_ENGINE=engine):
+        DssCache(outage["LOCATION"], outage).get("k")
+    assert ("visitors are logged out" in caplog.text) == (engine != "dss.django")
+
+
+def test_session_engine_over_another_backend__is_refused() -> None:
+    with pytest.raises(ImproperlyConfigured, match="needs a DssCache"):
+        SessionStore()
+
+
+def test_location__may_separate_urls_by_semicolons(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        cache.set("k", 1)
+        urls = f"http://127.0.0.1:{free_port()};{cache._connect['endpoints']}"
+        assert DssCache(urls, {}).get("k") == 1
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_import_without_django__names_the_extra() -> None:
+    program = "import sys; sys.modules['asgiref'] = None; import dss.django"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert "pip install 'dss-sync[django]'" in done.stderr.splitlines()[-1]
