@@ -19,12 +19,14 @@ from waiting import wait_until
 from dss.client import sync
 
 PROGRAM = """
-import os, pathlib, sys, threading, time
-from dss.client import leases, sync
+import ctypes, multiprocessing, os, pathlib, subprocess, sys, threading, time
+from dss.client import sync
 
-endpoints, queue, gate, grace, lease = sys.argv[1:]
-leases.LEASE_S = float(lease)
-worker = sync.Worker(sync.connect(endpoints), queue=queue, processes=2, grace=float(grace))
+endpoints, queue, gate, grace, lease, processes = sys.argv[1:]
+worker = sync.Worker(
+    sync.connect(endpoints), queue=queue, grace=float(grace), lease=float(lease),
+    processes=int(processes) or None,
+)
 
 @worker.task("wait")
 def wait():
@@ -36,6 +38,27 @@ def wait():
 def linger():
     threading.Thread(target=time.sleep, args=(600,), daemon=False).start()
     wait()
+
+@worker.task("hold the GIL", retries=0)
+def hold():
+    wait()
+    ctypes.PyDLL(None).sleep(2 * round(float(lease)))
+
+@worker.task("terminate children", retries=0)
+def terminate_children():
+    wait()
+    fork = multiprocessing.get_context("fork")
+    for delay in (0, 0, 0, 0.1):  # without a delay, the signal precedes the child's fork hooks
+        child = fork.Process(target=time.sleep, args=(600,))
+        child.start()
+        time.sleep(delay)
+        child.terminate()
+        child.join()
+        assert child.exitcode == -15
+
+@worker.task("subprocess")
+def run_subprocess():
+    subprocess.run(["sh", "-c", "sleep 600 & echo begun $$ 1 >&2; wait"])
 
 worker.task("stop")(worker.stop)
 worker.run()
@@ -50,11 +73,13 @@ class Program:
         self.queue = client.queue(self.name)
         self.log, self.gate = folder / "log", folder / "gate"
 
-    def start(self, *tasks: str, grace: float = 600, lease: float = 600) -> list[int]:
+    def start(
+        self, *tasks: str, grace: float = 600, lease: float = 600, processes: int = 2
+    ) -> list[int]:
         """The children's pids, once each is in a task."""
         self.queue.create()
         self.queue.send_many([{"task": task} for task in tasks])
-        words = [self.endpoints, self.name, str(self.gate), str(grace), str(lease)]
+        words = [self.endpoints, self.name, str(self.gate), str(grace), str(lease), str(processes)]
         with self.log.open("ab") as log:
             self.parent = subprocess.Popen(
                 [sys.executable, "-c", PROGRAM, *words],
@@ -140,7 +165,7 @@ def test_task_calls_stop__all_processes_end(program: Program) -> None:
 def test_parent_killed__no_child_stays_not_even_with_a_thread_that_goes_on(
     program: Program,
 ) -> None:
-    program.start("wait", "linger")
+    program.start("wait", "linger", lease=3)
     program.parent.kill()
     program.ended()
     program.left(ready=2, leased=0)
@@ -152,6 +177,32 @@ def test_child_stands_still__killed_after_the_grace(program: Program) -> None:
     program.parent.terminate()
     assert program.ended() == 0
     program.says(f"{children[0]} does not end, and is killed", 1)
+    program.left(ready=2, leased=0)
+
+
+@pytest.mark.slow
+def test_task_holds_the_gil_for_two_leases__the_parent_keeps_its_lease(program: Program) -> None:
+    program.gate.touch()
+    program.start("hold the GIL", "hold the GIL", lease=3)
+    program.left(acked=2, expired=0)
+
+
+@pytest.mark.parametrize("processes", [0, 2])
+def test_task_terminates_its_children__they_exit(program: Program, processes: int) -> None:
+    program.gate.touch()
+    program.start("terminate children", "terminate children", processes=processes)
+    program.left(acked=2)
+    assert "stopping" not in program.log.read_text()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.parametrize("processes", [0, 2])
+def test_task_is_cut_off__its_subprocesses_end_with_the_worker(
+    program: Program, processes: int
+) -> None:
+    program.start("subprocess", "subprocess", grace=0.1, processes=processes)
+    program.parent.terminate()
+    assert program.ended() == 0  # a surviving `sleep` would keep the output open
 
 
 def test_queue_deleted__run_raises_and_nobody_is_replaced(program: Program) -> None:
@@ -161,6 +212,12 @@ def test_queue_deleted__run_raises_and_nobody_is_replaced(program: Program) -> N
     assert program.ended() == 1
     assert "NotFound" in program.log.read_text().splitlines()[-1]
     assert "takes its place" not in program.log.read_text()
+
+
+def test_platform_without_fork__processes_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "fork")
+    with pytest.raises(sync.Invalid, match=r"processes needs os\.fork"):
+        sync.Worker(processes=2)
 
 
 @pytest.mark.parametrize("processes", [0, -1, 257, 2.0, "2", True])

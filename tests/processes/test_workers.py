@@ -13,11 +13,10 @@ from dss.client import sync
 
 PROGRAM = """
 import os, pathlib, sys, time
-from dss.client import Worker, leases
+from dss.client import Worker
 
-leases.LEASE_S = 3.0
 queue, log, gate = sys.argv[1:]
-worker = Worker(queue=queue, concurrency=3)
+worker = Worker(queue=queue, concurrency=3, lease=3)
 written = os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
 @worker.task("write", retries=20)
@@ -65,3 +64,39 @@ def test_sigterm__ends_what_it_has_begun_and_the_rest_is_untried(
         while len(rest) < 10 - len(begun):
             rest |= {one.body["args"][0]: one.tries for one in queue.receive(10, wait=10)}
         assert rest == {number: 1 for number in range(10) if number not in begun}
+
+
+IN_THREAD = """
+import asyncio, sys, time
+from dss.client import Worker
+
+worker = Worker(queue=sys.argv[1], grace=0, lease=600)
+
+@worker.task("sleep")
+async def sleep():
+    await asyncio.to_thread(lambda: (print("begun", file=sys.stderr), time.sleep(600)))
+
+worker.main()
+"""
+
+
+def test_task_in_to_thread__stays_leased_and_a_second_signal_ends_the_process(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    log = tmp_path / "log"
+    env = environment() | {"DSS_ENDPOINTS": cluster.endpoints()}
+    with sync.connect(cluster.endpoints()) as client, log.open("w") as stderr:
+        queue = client.queue("in-a-thread")
+        queue.create()
+        queue.send({"task": "sleep"})
+        command = [sys.executable, "-c", IN_THREAD, queue.name]
+        worker = subprocess.Popen(command, env=env, stderr=stderr)
+        try:
+            for text in ("begun", "waiting for the threads"):
+                wait_until(text, lambda text=text: text in log.read_text(), 60)
+                worker.terminate()
+            assert worker.wait(60) == 0
+        finally:
+            worker.kill()
+            worker.wait()
+        assert queue.stats()["leased"] == 1

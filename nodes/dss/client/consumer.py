@@ -20,13 +20,11 @@ from dss.client.checks import check_seconds
 from dss.client.clock import clock_s
 from dss.client.leases import Leases, patiently
 from dss.client.messages import Message
+from dss.client.poison import ALONE_FROM_TRY
 
 if TYPE_CHECKING:
     from dss.client.queues import Queue
 
-ALONE_FROM_TRY: Final = 3
-"""From this try on, and on its last one, a message does not wait here, nor does any behind it. A
-process that dies costs all its messages a try, and they come back together."""
 END_S: Final = 5.0
 """How long a loop's end waits for nodes that do not answer."""
 TURN_S: Final = 0.001

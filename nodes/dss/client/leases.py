@@ -8,14 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from dss.base.errors import DssError, Indeterminate
+import msgspec
+
+from dss.base.errors import DssError, Indeterminate, Invalid
+from dss.base.limits import VISIBILITY_MS_MAX
 from dss.client.batches import Result
+from dss.client.checks import check_seconds
 from dss.client.clock import clock_s
-from dss.client.errors import REPEATABLE
+from dss.client.errors import REPEATABLE, Closed
 from dss.client.messages import Message
 
 if TYPE_CHECKING:
@@ -24,11 +28,15 @@ if TYPE_CHECKING:
 LEASE_S: Final = 15.0
 """How soon others get what a dead process had. It also bounds for how long an event loop may stand
 still before it loses what it has: two thirds of this."""
+LEASE_S_MIN: Final = 1.0
+"""A shorter lease would expire during an ordinary network delay."""
 ROUNDS: Final = 3
 """Extensions in each lease: one may be lost on its way. So long before its end a lease counts as
 over, since it began before its message was here."""
 OUTAGE_S: Final = 1.0
 """Between two tries while no node answers."""
+POSTPONED_MAX: Final = 5_000
+"""Messages that wait for `release_later`: five requests extend them all."""
 
 _OUTAGE: Final = (Indeterminate, *REPEATABLE)
 """Errors that pass by themselves."""
@@ -38,13 +46,32 @@ T = TypeVar("T")
 _log = logging.getLogger("dss.client")
 
 
+def lease_seconds(lease: float | None) -> float:
+    """Return the lease length for a `lease` option, or raise Invalid."""
+    if lease is None:
+        return LEASE_S
+    if not 1_000 * LEASE_S_MIN <= check_seconds("lease", lease) <= VISIBILITY_MS_MAX:
+        raise Invalid(f"lease is {LEASE_S_MIN:g} to {VISIBILITY_MS_MAX // 1_000} s, not {lease:g}")
+    return lease
+
+
 async def patiently(queue: Queue, ask: Callable[[], Awaitable[T]]) -> T:
-    """Its answer, however long the queue's nodes are away."""
+    """Return the result of `ask`, retrying for as long as the queue's nodes are unavailable.
+
+    A full queue is not an outage: the caller may be the consumer that has to drain it.
+    """
     while True:
         try:
             return await ask()
         except _OUTAGE as error:
+            if is_full(error):
+                raise
             await _wait_out(queue, error)
+
+
+def is_full(error: BaseException | None) -> bool:
+    """Return True if a send was refused for lack of capacity."""
+    return isinstance(error, DssError) and error.code in ("queue_full", "dedup_full")
 
 
 async def _wait_out(queue: Queue, outage: DssError) -> None:
@@ -59,38 +86,64 @@ class Leases:
 
     Args:
         queue: where the messages come from.
+        seconds: the length of a lease; default: LEASE_S.
     """
 
-    def __init__(self, queue: Queue) -> None:
-        self.seconds = LEASE_S
-        self._queue = queue
+    def __init__(self, queue: Queue, seconds: float | None = None) -> None:
+        self.seconds = seconds or LEASE_S
+        self.queue = queue
         self._held: dict[str, Message] = {}
         self._sure_s = self.seconds * (1 - 1 / ROUNDS)
         self._until_s: dict[str, float] = {}
         """By receipt: before this a lease does not end by itself."""
         self._settling: dict[str, Callable[[Message], Awaitable[Any]]] = {}
         """By receipt, what its node has yet to be told."""
-        self._keeping: asyncio.Task[None] | None = None
+        self._postponed: dict[str, asyncio.TimerHandle] = {}
+        """By receipt, the timers of `release_later`."""
+        self._releasing: set[asyncio.Task[None]] = set()
+        # A timer drives the extensions, so that no task is left pending if the event loop closes
+        # while leases outlast `end`.
+        self._timer: asyncio.TimerHandle | None = None
+        self._due_s = 0.0
+        self._stalls = 0
+        """How often the timer was late by a whole interval."""
+        self._extending: asyncio.Task[Any] | None = None
+        self._ended = False
 
     def begin(self) -> None:
-        """Extend from now on what is added."""
-        self._keeping = asyncio.create_task(self._keep(), name="dss-leases")
+        """Start extending the leases of received messages."""
+        interval_s = self.seconds / ROUNDS
+        self._due_s = clock_s() + interval_s
+        self._timer = asyncio.get_running_loop().call_later(interval_s, self._on_timer)
 
-    async def end(self) -> None:
-        """Say once more what no node has answered; others may have at once what is left."""
-        if self._keeping is not None:
-            self._keeping.cancel()
-            await asyncio.wait([self._keeping])
+    async def end(self, running: Collection[str] = ()) -> None:
+        """Retry unconfirmed settlements once, and release the other messages.
+
+        Args:
+            running: receipts of messages whose work could not be stopped. Their leases are extended
+                until they are settled or the client is closed.
+        """
+        self._ended = True
+        if not running:
+            if self._timer is not None:
+                self._timer.cancel()
+            if self._extending is not None:
+                self._extending.cancel()
+                await asyncio.wait([self._extending])
         held = self._held
         late = [(held[receipt], ask(held[receipt])) for receipt, ask in self._settling.items()]
-        rest = [one for one in self._held.values() if not self.settles(one)]
-        await asyncio.gather(self.release(*rest), *[self._settled(*each) for each in late])
+        rest = [one for one in held.values() if not (self.settles(one) or one.receipt in running)]
+        await asyncio.gather(
+            self.release(*rest), *[self._settled(*each) for each in late], *self._releasing
+        )
 
     async def receive(self, max: int, wait: float | None) -> list[Message]:
         """As `Queue.receive`. With `wait=None` it waits until nodes answer again, too."""
-        ask = partial(self._queue.receive, max, wait=wait, visibility=self.seconds)
-        messages = await (patiently(self._queue, ask) if wait is None else ask())
-        until_s = clock_s() + self._sure_s
+        ask = partial(self.queue.receive, max, wait=wait, visibility=self.seconds)
+        stalls = self._stalls
+        messages = await (patiently(self.queue, ask) if wait is None else ask())
+        # If the process stalled, the response may have waited for longer than the lease.
+        until_s = clock_s() + self._sure_s if stalls == self._stalls else 0.0
         for message in messages:
             self._held[message.receipt] = message
             self._until_s[message.receipt] = until_s
@@ -123,18 +176,40 @@ class Leases:
             self._held.pop(message.receipt, None)
             self._until_s.pop(message.receipt, None)
             self._settling.pop(message.receipt, None)
+            if self._postponed and message.receipt in self._postponed:
+                self._postponed.pop(message.receipt).cancel()
 
     async def release(self, *messages: Message) -> None:
         """Others may have these at once, and it is no try."""
         self.drop(*messages)
         if not messages:
             return
-        refused = _refused(await self._queue.release(*messages, check=False))
+        refused = _refused(await self.queue.release(*messages, check=False))
         if refused:
             _log.warning(
                 "%d messages of queue %r not handed back, so others get them in %g s: %s",
-                len(refused), self._queue.name, self.seconds, next(iter(refused.values())),
+                len(refused), self.queue.name, self.seconds, next(iter(refused.values())),
             )  # fmt: skip
+
+    def release_later(self, message: Message, delay_s: float) -> bool:
+        """Release the message after `delay_s`, or at `end`.
+
+        Returns False and does nothing if too many messages are waiting, or if the nodes are so old
+        that a release counts as an attempt.
+        """
+        if message.token is None or len(self._postponed) >= POSTPONED_MAX:
+            return False
+        if message.receipt in self._held:
+            bare = msgspec.structs.replace(message, body=None, body_bytes=None, headers={})
+            self._held[bare.receipt] = bare
+            loop = asyncio.get_running_loop()
+            self._postponed[bare.receipt] = loop.call_later(delay_s, self._start_release, bare)
+        return True
+
+    def _start_release(self, message: Message) -> None:
+        releasing = asyncio.create_task(self.release(message))
+        self._releasing.add(releasing)
+        releasing.add_done_callback(self._releasing.discard)
 
     async def settle(
         self, settle: Callable[..., Awaitable[Any]], message: Message, **more: Any
@@ -145,13 +220,13 @@ class Leases:
         """
         if message.receipt in self._held:
             ask = self._settling[message.receipt] = partial(settle, **more)
-            await self._settled(message, patiently(self._queue, partial(ask, message)))
+            await self._settled(message, patiently(self.queue, partial(ask, message)))
 
     async def acknowledge(self, messages: Sequence[Message]) -> None:
         """As `settle` with `ack`, of many by one request."""
         while held := {one.receipt: one for one in messages if one.receipt in self._held}:
-            self._settling.update(dict.fromkeys(held, self._queue.ack))
-            results = await self._queue.ack(*held.values(), check=False)
+            self._settling.update(dict.fromkeys(held, self.queue.ack))
+            results = await self.queue.ack(*held.values(), check=False)
             self.drop(*[result.item for result in results if result.error is None])
             away = None
             for result in results:
@@ -163,7 +238,7 @@ class Leases:
                     self._was_refused(result.item, result.error)
             if away is None:
                 return
-            await _wait_out(self._queue, away)
+            await _wait_out(self.queue, away)
 
     def settles(self, message: Message) -> bool:
         """Whether work on it has ended, and its node has yet to say so."""
@@ -181,7 +256,7 @@ class Leases:
         if _is_over(error):
             self._let_go([message])
             return
-        _log.error("message %s of queue %r comes again: %s", message.id, self._queue.name, error)
+        _log.error("message %s of queue %r comes again: %s", message.id, self.queue.name, error)
         self.drop(message)
 
     def _let_go(self, messages: Sequence[Message]) -> None:
@@ -194,24 +269,36 @@ class Leases:
         self.drop(*messages)
         if lost:
             _log.warning(
-                "%d messages of queue %r are somebody else's now, such as %s: this process did not "
-                "extend their leases for %g s. If its code blocks the event loop, send that to a "
-                "thread: await asyncio.to_thread(…)",
-                len(lost), self._queue.name, lost[0].id, self.seconds,
+                "%d messages of queue %r, such as %s, may be redelivered: this process did not "
+                "extend their leases for %g s. Move code that blocks the event loop to a thread "
+                "with asyncio.to_thread. For a task that holds the GIL, use the worker's "
+                "`processes` option or a longer `lease`",
+                len(lost), self.queue.name, lost[0].id, self.seconds,
             )  # fmt: skip
 
+    def _on_timer(self) -> None:
+        if self._ended and not self._held:
+            return
+        if clock_s() > self._due_s + self.seconds / ROUNDS:
+            self._stalls += 1
+        self.begin()
+        if self._held and (self._extending is None or self._extending.done()):
+            self._extending = asyncio.create_task(self._keep(), name="dss-leases")
+
     async def _keep(self) -> None:
-        while True:
-            began_s = clock_s()
-            if self._held:
-                await self._extend()
-            await asyncio.sleep(max(0.0, began_s + self.seconds / ROUNDS - clock_s()))
+        while self._held:
+            due_s = self._due_s
+            refused = await self._extend()
+            if self._ended and any(isinstance(error, Closed) for error in refused.values()):
+                self.drop(*self._held.values())
+            if due_s == self._due_s:  # otherwise the next extension became due meanwhile
+                return
 
     async def _extend(self) -> dict[str, DssError]:
         """All of them, from now on; why not, by receipt."""
         until_s = clock_s() + self._sure_s
         held = list(self._held.values())
-        results = await self._queue.extend(*held, visibility=self.seconds, check=False)
+        results = await self.queue.extend(*held, visibility=self.seconds, check=False)
         for result in results:
             if result.ok and result.item.receipt in self._held:
                 self._until_s[result.item.receipt] = until_s
@@ -220,7 +307,7 @@ class Leases:
         if refused:
             _log.warning(
                 "%d leases of queue %r not extended: %s",
-                len(refused), self._queue.name, next(iter(refused.values())),
+                len(refused), self.queue.name, next(iter(refused.values())),
             )  # fmt: skip
         return refused
 

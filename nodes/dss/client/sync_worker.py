@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import closing, nullcontext
+from contextlib import closing, nullcontext, suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, Protocol, TypeVar
@@ -12,8 +13,11 @@ from dss.base.errors import Invalid
 from dss.base.limits import WORKER_PROCESSES_MAX
 from dss.client import consumer
 from dss.client.client import Client
+from dss.client.deferrals import UNKNOWN_RETRIES
+from dss.client.errors import Closed
 from dss.client.loop_thread import LoopThread
 from dss.client.messages import Message
+from dss.client.shared_leases import LeaseKeeper, SharedLeases
 from dss.client.stop_signals import stopped_by_signals
 from dss.client.tasks import PAUSE_S, PAUSE_S_MAX, RETRIES, P, R, Rules, TaskBase
 from dss.client.worker_base import (
@@ -25,6 +29,7 @@ from dss.client.worker_base import (
     send_task,
 )
 from dss.client.worker_processes import Parent, Processes
+from dss.client.worker_run import cut_off_reason
 
 T = TypeVar("T")
 
@@ -135,6 +140,8 @@ class Worker(WorkerBase[BlockingClient]):
         concurrency: int | None = None,
         grace: float = GRACE_S,
         processes: int | None = None,
+        lease: float | None = None,
+        unknown_retries: int = UNKNOWN_RETRIES,
     ) -> None:
         if processes is not None and not (
             type(processes) is int and 1 <= processes <= WORKER_PROCESSES_MAX
@@ -143,10 +150,18 @@ class Worker(WorkerBase[BlockingClient]):
                 f"processes is 1 to {WORKER_PROCESSES_MAX}, not {processes!r:.60}: take "
                 "os.cpu_count(), or leave it out for threads in this process"
             )
+        if processes is not None and not hasattr(os, "fork"):
+            raise Invalid(
+                "processes needs os.fork, which this platform (Windows) does not have: leave it "
+                "out, and start the worker's program once for each core"
+            )
         if concurrency is None:
             # With more, one process would take all tasks while the other cores have none.
             concurrency = 1 if processes else CONCURRENCY
-        super().__init__(client, queue=queue, concurrency=concurrency, grace=grace)
+        super().__init__(
+            client, queue=queue, concurrency=concurrency, grace=grace, lease=lease,
+            unknown_retries=unknown_retries,
+        )  # fmt: skip
         self._processes = processes
 
     def task(
@@ -157,11 +172,12 @@ class Worker(WorkerBase[BlockingClient]):
         pause: float = PAUSE_S,
         pause_max: float = PAUSE_S_MAX,
         timeout: float | None = None,
+        convert: bool = False,
     ) -> Callable[[Callable[P, R]], Task[P, R]]:
         """`@worker.task("resize")`: call this function when a message asks for `name`."""
 
         def add(function: Callable[P, R]) -> Task[P, R]:
-            task = Task(name, function, Rules(retries, pause, pause_max, timeout), self)
+            task = Task(name, function, Rules(retries, pause, pause_max, timeout, convert), self)
             if task.is_async:
                 raise Invalid(
                     f"task {name!r} is `async def`, and this is the client for code that blocks: "
@@ -182,22 +198,29 @@ class Worker(WorkerBase[BlockingClient]):
                 self._work_as_parent(self._processes)
 
     def _work_as_parent(self, count: int) -> None:
-        async def check(client: Client) -> None:
-            """A closed client is told here, where it would end one child after the other."""
-            client.queue(self.queue)
+        async def begin(client: Client) -> LeaseKeeper:
+            # A closed client raises here, instead of ending one child after another.
+            queue = client.queue(self.queue)
             self._check_idle()
             self._stop = processes.stop
+            return LeaseKeeper(queue, self._lease, processes.receipts)
 
-        processes = Processes(self._work_as_child, count, self._grace)
-        self.connected().run(check)
+        processes = Processes(self._work_as_child, count, self._concurrency, self._grace)
+        blocking = self.connected()
+        keeper = blocking.run(begin)
         try:
             processes.run()
         finally:
             self._stop = None
+            with suppress(Closed):
+                blocking.run(
+                    lambda _: keeper.end(processes.unfinished, cut_off_reason(self._grace))
+                )
 
     def _work_as_child(self, parent: Parent) -> None:
         async def work(client: Client) -> None:
-            await parent.direct(self._new_run(client))
+            leases = SharedLeases(client.queue(self.queue), self._lease, parent.table)
+            await parent.direct(self._new_run(leases))
 
         self._stop = parent.tell
         with closing(self.connected()) as blocking:  # a forked child runs no `atexit`

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import inspect
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar
+
+import msgspec
 
 from dss.base.errors import Invalid
 from dss.base.limits import QUEUE_DELIVERIES_MAX
 from dss.client.checks import check_seconds
+from dss.client.json_text import json_text
+from dss.client.signatures import signature_of
+from dss.client.task_arguments import ArgumentConverter
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -28,6 +33,7 @@ class Rules(NamedTuple):
     pause: float
     pause_max: float
     timeout: float | None
+    convert: bool = False
 
     def check(self, name: str, function: Callable[..., Any]) -> None:
         """Raises Invalid."""
@@ -65,7 +71,8 @@ class TaskBase(Generic[P, R]):
         self.rules = rules
         self.is_async = inspect.iscoroutinefunction(function)
         self._may_await = may_await
-        self._signature = inspect.signature(function)
+        self._signature = signature_of(function)
+        self._converter = ArgumentConverter(name, function, self._signature)
         self.__doc__ = function.__doc__
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -75,12 +82,19 @@ class TaskBase(Generic[P, R]):
     def __repr__(self) -> str:
         return f"<task {self.name!r}{self._signature}>"
 
-    def check(self, *args: Any, **kwargs: Any) -> None:
+    def check(self, /, *args: Any, **kwargs: Any) -> None:
         """Raises Invalid unless the function can be called so."""
         try:
             self._signature.bind(*args, **kwargs)
         except TypeError as error:
             raise Invalid(f"task {self.name}{self._signature}: {error}") from None
+
+    def arguments(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        """Return the function's arguments for those of a message, or raise Invalid."""
+        self.check(*args, **kwargs)
+        return self._converter.convert(args, kwargs) if self.rules.convert else (args, kwargs)
 
     async def finish(self, result: Any) -> None:
         """What its function has returned may be the work itself, as under a plain decorator.
@@ -104,5 +118,7 @@ class TaskBase(Generic[P, R]):
     def body(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """The message that asks for it. Raises Invalid."""
         self.check(*args, **kwargs)
+        if self.rules.convert:  # refuse now what the worker would refuse
+            self._converter.convert(*msgspec.json.decode(json_text([args, kwargs])))
         body: dict[str, Any] = {"task": self.name, "args": args}
         return {**body, "kwargs": kwargs} if kwargs else body

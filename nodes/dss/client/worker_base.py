@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from datetime import timedelta
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from dss.base.errors import Invalid, NotFound
 from dss.base.limits import BATCH_ITEMS_MAX
+from dss.client.attempts import current_attempt
 from dss.client.checks import check_seconds
 from dss.client.client import Client
+from dss.client.deferrals import UNKNOWN_RETRIES, check_unknown_retries
+from dss.client.leases import Leases, lease_seconds
 from dss.client.messages import Message
 from dss.client.tasks import TaskBase
-from dss.client.worker_run import Run, current
+from dss.client.worker_run import Run
 
 QUEUE: Final = "tasks"
 CONCURRENCY: Final = 16
@@ -34,6 +38,8 @@ class WorkerBase(Generic[C]):
         queue: str = QUEUE,
         concurrency: int = CONCURRENCY,
         grace: float = GRACE_S,
+        lease: float | None = None,
+        unknown_retries: int = UNKNOWN_RETRIES,
     ) -> None:
         if not 1 <= concurrency <= BATCH_ITEMS_MAX:
             raise Invalid(f"concurrency is 1 to {BATCH_ITEMS_MAX}, not {concurrency}")
@@ -42,6 +48,8 @@ class WorkerBase(Generic[C]):
         self.queue = queue
         self._concurrency = concurrency
         self._grace = grace
+        self._lease = lease_seconds(lease)
+        self._unknown_retries = check_unknown_retries(unknown_retries)
         self._tasks: dict[str, TaskBase[..., Any]] = {}
         self._stop: Callable[[], object] | None = None
 
@@ -63,10 +71,10 @@ class WorkerBase(Generic[C]):
     @property
     def message(self) -> Message:
         """Of the task that runs here: its `id` stays the same when it is tried again."""
-        message = current.get()
-        if message is None:
+        attempt = current_attempt.get()
+        if attempt is None:
             raise Invalid("no task runs here: worker.message is for functions that a worker calls")
-        return message
+        return attempt.message
 
     def stop(self) -> None:
         """End `run` as SIGTERM does; from any thread. Twice ends it at once."""
@@ -77,12 +85,12 @@ class WorkerBase(Generic[C]):
         if self._stop is not None:
             raise Invalid("this worker runs already: make another one")
 
-    def _new_run(self, client: Client) -> Run:
-        return Run(client.queue(self.queue), self._tasks, self._concurrency, self._grace)
+    def _new_run(self, leases: Leases) -> Run:
+        return Run(leases, self._tasks, self._concurrency, self._grace, self._unknown_retries)
 
     async def _work(self, client: Client) -> None:
         self._check_idle()
-        run = self._new_run(client)
+        run = self._new_run(Leases(client.queue(self.queue), self._lease))
         stopping, hurrying = asyncio.Event(), asyncio.Event()
 
         def stop() -> None:
@@ -98,8 +106,13 @@ class WorkerBase(Generic[C]):
 async def send_task(
     queue: str, body: dict[str, Any], options: Mapping[str, Any], client: Client
 ) -> str:
-    """The message's id. Makes the queue when it is new."""
-    tasks = client.queue(queue)
+    """Send a task message and return its id. Create the queue if it does not exist."""
+    options = dict(options)
+    tasks = client.queue(options.pop("queue", queue))
+    if isinstance(options.get("delay"), timedelta):
+        options["delay"] = options["delay"].total_seconds()
+    if isinstance(options.get("delay"), int | float) and options["delay"] < 0:
+        options["delay"] = 0  # a time in the past means now
     try:
         return await tasks.send(body, **options)
     except NotFound:

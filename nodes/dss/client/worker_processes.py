@@ -6,6 +6,8 @@ between processes. The pipe between the parent and a child carries only this:
 * down: STOP, and the child has its grace. When the pipe closes, the child ends at once: that is the
   second stop, and also what the parent's death looks like.
 * up: STOP when a task has called `worker.stop()`, or as JSON the error that ended the child's run.
+
+The parent also extends the children's leases: see shared_leases.py.
 """
 
 from __future__ import annotations
@@ -24,8 +26,11 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import DssError
+from dss.client.attempts import kill_abandoned_subprocesses
 from dss.client.errors import error_of
 from dss.client.forks import in_child
+from dss.client.shared_leases import ReceiptTable
+from dss.client.stop_signals import stopped_by_signals
 from dss.client.worker_run import Run
 
 STOP: Final = b"stop"
@@ -41,29 +46,26 @@ _log = logging.getLogger("dss.worker")
 
 
 class Parent:
-    """As a child sees it. Made in the child's main thread, whose signals it takes."""
+    """The parent, as a child sees it."""
 
-    def __init__(self, pipe: Connection) -> None:
+    def __init__(self, pipe: Connection, table: ReceiptTable) -> None:
+        self.table = table
         self._pipe = pipe
         self._stopped = False
         self._stop_now: Callable[[], object] = lambda: None
-        signal.set_wakeup_fd(-1)  # it would be that of the parent's event loop
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, self._signalled)
 
-    def _signalled(self, *_: object) -> None:
-        # Not counted: Ctrl-C comes from the terminal and from the parent, and is one stop.
-        self._stop()
+    def stop_child(self) -> None:
+        """Start no further task in this process. Safe in any thread and in a signal handler.
 
-    def _stop(self) -> None:
-        """From any thread: no further task begins here."""
+        Calls are not counted: one Ctrl-C arrives both from the terminal and from the parent.
+        """
         self._stopped = True
         with suppress(RuntimeError):  # its loop has ended
             self._stop_now()
 
     def tell(self, news: bytes = STOP) -> None:
         """Have it stop all children."""
-        self._stop()
+        self.stop_child()
         with suppress(OSError):  # it has stopped them, or is dead
             self._pipe.send_bytes(news)
 
@@ -100,11 +102,20 @@ def _die_soon() -> None:
 class _Child:
     """As the parent sees it."""
 
-    def __init__(self, work: Callable[[Parent], None]) -> None:
+    def __init__(self, work: Callable[[Parent], None], concurrency: int) -> None:
         def main() -> None:
             signal.signal(signal.SIGALRM, signal.SIG_DFL)  # for `_die_soon`
-            work(Parent(theirs))
+            signal.set_wakeup_fd(-1)  # it would be that of the parent's event loop
+            parent = Parent(theirs, self.table)
+            with stopped_by_signals(parent.stop_child):
+                try:
+                    work(parent)
+                finally:
+                    kill_abandoned_subprocesses()
 
+        self.table = ReceiptTable(concurrency)
+        self.alive = True
+        """As of the parent's last check. Unlike `process.is_alive`, other threads may read it."""
         self.began_s = time.monotonic()
         self.pipe, theirs = multiprocessing.Pipe()
         in_child(self.pipe.close)  # a copy in any child would keep it open
@@ -133,7 +144,12 @@ class Processes:
         grace: seconds that tasks have to end in after a stop.
     """
 
-    def __init__(self, work: Callable[[Parent], None], count: int, grace: float) -> None:
+    def __init__(
+        self, work: Callable[[Parent], None], count: int, concurrency: int, grace: float
+    ) -> None:
+        self.unfinished: list[str] = []
+        """After `run`, the receipts that the stopped children did not settle."""
+        self._concurrency = concurrency
         self._work = work
         self._count = count
         self._grace = grace
@@ -145,6 +161,10 @@ class Processes:
         """From any thread, or a signal's handler. Twice ends all at once."""
         self._stops += 1
 
+    def receipts(self) -> list[str]:
+        """Return the receipts that live children hold. Safe in any thread."""
+        return [one for child in list(self._children) if child.alive for one in child.table.read()]
+
     def run(self) -> None:
         """Keep `count` children until `stop`; none is left afterwards.
 
@@ -154,7 +174,7 @@ class Processes:
         try:
             while not self._stops and self._error is None:
                 while len(self._children) < self._count:
-                    self._children.append(_Child(self._work))
+                    self._children.append(_Child(self._work, self._concurrency))
                 time.sleep(TICK_S)
                 self._drop_ended()
             self._give_grace()
@@ -165,6 +185,8 @@ class Processes:
 
     def _drop_ended(self) -> None:
         ended = [child for child in self._children if not child.process.is_alive()]
+        for child in ended:
+            child.alive = False  # its leases expire, which marks its tasks as possible poison
         self._hear()  # after that look, so that no last word is missed
         if self._stops or self._error is not None:
             return
@@ -205,3 +227,4 @@ class Processes:
                 _log.warning("worker process %s does not end, and is killed", child.process.pid)
                 child.process.kill()
             child.process.join()
+            self.unfinished += child.table.read()

@@ -388,7 +388,7 @@ def test_event_loop_stood_still__what_others_have_is_not_begun(
 
     with caplog.at_level(logging.WARNING, "dss.client"):
         run_with_queue_servers(scenario)
-    assert any("are somebody else's now" in message for message in caplog.messages)
+    assert any("may be redelivered" in message for message in caplog.messages)
 
 
 def test_queue_deleted_under_what_waits_here__the_loop_ends_with_that(

@@ -6,7 +6,7 @@ import asyncio
 import contextvars
 import functools
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -14,27 +14,13 @@ from free_ports import free_port
 from queue_servers import Setting, run_with_queue_servers
 from queue_stats import counter, counts
 from waiting import until
+from worker_scenarios import letters, with_worker
 
 from dss.base.errors import Invalid, NotFound
 from dss.client import Queue, Worker, connect, leases, sync, worker_run
 
 NEVER_S = 60.0
 """Longer than a test takes."""
-
-
-def with_worker(scenario: Callable[[Worker, Queue], Awaitable[None]], **options: Any) -> None:
-    """`scenario(worker, its queue)`."""
-
-    async def whole(setting: Setting) -> None:
-        async with connect(setting.urls) as client:
-            await scenario(Worker(client, **options), client.queue("tasks"))
-
-    run_with_queue_servers(whole)
-
-
-async def letters(queue: Queue) -> dict[str, str]:
-    """The reasons of the dead letters, by task."""
-    return {str(one.body["task"]): str(one.reason) async for one in queue.dead_letters()}
 
 
 def test_tasks__called_with_their_arguments_on_the_loop_or_in_threads() -> None:
@@ -214,8 +200,9 @@ def test_what_cannot_be_called__a_dead_letter_that_says_why() -> None:
         assert "dss queue redrive tasks" in found["mail"]
         assert "missing a required argument: 'path'" in found["resize"]
         assert '{"task": "name"' in found["7"]
+        await counts(queue, released=4, nacked=0)  # the malformed message is not retried
 
-    with_worker(scenario)
+    with_worker(scenario, unknown_retries=2)
 
 
 def test_worker_died_in_the_last_try__the_task_is_not_begun_again() -> None:
@@ -232,7 +219,7 @@ def test_worker_died_in_the_last_try__the_task_is_not_begun_again() -> None:
         await counts(queue, dead=1)
         worker.stop()
         await working
-        assert "fell silent in the last of 2 tries" in (await letters(queue))["crash"]
+        assert "lost the lease in the last of 2 attempts" in (await letters(queue))["crash"]
 
     with_worker(scenario)
 
@@ -470,6 +457,9 @@ def test_blocking_worker__the_same_from_a_plain_program() -> None:
     [
         (lambda: Worker(concurrency=0), "concurrency is 1 to 1000"),
         (lambda: Worker(grace=-1), "grace"),
+        (lambda: Worker(lease=0.1), "lease is 1 to 43200 s"),
+        (lambda: sync.Worker(lease=50_000), "lease is 1 to 43200 s"),
+        (lambda: sync.Worker(unknown_retries=-1), "unknown_retries is 0 to 1000"),
         (lambda: Worker().task("a", retries=1_000)(print), "retries is 0 to 999"),
         (lambda: Worker().task("a", timeout=5)(lambda: None), "a thread cannot be stopped"),
         (lambda: Worker().task(print)(print), "@worker.task"),  # type: ignore[arg-type]

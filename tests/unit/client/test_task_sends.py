@@ -1,0 +1,116 @@
+"""Sending tasks: from threads, with options, and with converted arguments."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import date, timedelta
+from decimal import Decimal
+from typing import Any
+
+import pytest
+from queue_stats import counts
+from worker_scenarios import letters, running, with_worker
+
+from dss.client import Invalid, Queue, Worker
+
+
+@pytest.mark.parametrize("how", ["called", "returned", "from a pool", "handed to the loop"])
+def test_send_in_a_def_task__sends_once(how: str) -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        loop, sent, received = asyncio.get_running_loop(), [], []
+
+        @worker.task("mail")
+        def mail(user: int) -> None:
+            received.append(worker.message.id)
+
+        send = mail.send
+
+        @worker.task("newsletter", retries=0)
+        def newsletter() -> Any:
+            if how == "from a pool":
+                with ThreadPoolExecutor() as pool:
+                    sent.extend(pool.map(send, [7]))
+            elif how == "handed to the loop":
+                sent.append(asyncio.run_coroutine_threadsafe(send(7), loop).result())
+            else:
+                sent.append(send(7))
+            return sent[0] if how == "returned" else None
+
+        await newsletter.send()
+        async with running(worker):
+            await counts(queue, acked=2, ready=0, leased=0, dead=0)
+        assert received == sent
+
+    with_worker(scenario)
+
+
+def test_send_in_a_def_task_is_refused__the_task_fails() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        other = Worker(worker.client, queue="other").task("mail")(lambda text: None)
+
+        @worker.task("newsletter", retries=0)
+        def newsletter() -> None:
+            other.send("short")
+            other.send()
+
+        await newsletter.send()
+        async with running(worker):
+            await counts(queue, dead=1)
+        await counts(worker.connected().queue("other"), ready=1)
+        assert "missing a required argument" in (await letters(queue))["newsletter"]
+
+    with_worker(scenario)
+
+
+def test_send__is_a_coroutine_function_for_frameworks() -> None:
+    assert inspect.iscoroutinefunction(Worker().task("mail")(lambda: None).send)
+
+
+def test_with_options__takes_a_new_queue_a_timedelta_and_a_delay_in_the_past() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        task = worker.task("mail")(lambda: None).with_options(queue="urgent")
+        await task.with_options(delay=timedelta(hours=1)).send()
+        await task.with_options(delay=-20).send()
+        await counts(worker.connected().queue("urgent"), delayed=1, ready=1)
+
+    with_worker(scenario)
+
+
+@dataclass
+class Line:
+    price: Decimal
+    due: date
+
+
+def test_convert__arguments_arrive_with_their_annotated_types() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        received = []
+
+        @worker.task("bill", convert=True)
+        def bill(line: Line, plain, *days: date, stock: dict[int, int], **rates: Decimal) -> None:
+            received.append((line, plain, days, stock, rates))
+
+        line = Line(Decimal("19.90"), date(2030, 1, 2))
+        await bill.send(line, (1,), line.due, stock={1: 2}, vat=Decimal("0.2"))
+        with pytest.raises(Invalid, match="argument 'stock': Expected `int`, got `str`"):
+            await bill.send(line, 1, stock={1: "many"})
+        await queue.send({"task": "bill", "args": [7, 7], "kwargs": {"stock": {}}})
+        async with running(worker):
+            await counts(queue, acked=1, dead=1)
+        assert received == [(line, [1], (line.due,), {1: 2}, {"vat": Decimal("0.2")})]
+        assert "argument 'line'" in (await letters(queue))["bill"]
+
+    with_worker(scenario, unknown_retries=0)
+
+
+def test_convert_with_an_unresolvable_annotation__send_says_what_to_do() -> None:
+    class Local: ...
+
+    @Worker().task("work", convert=True)
+    def work(value: Local) -> None: ...
+
+    with pytest.raises(Invalid, match=r"top level of the module.*Local"):
+        work.body((1,), {})

@@ -1,0 +1,39 @@
+"""Run a scenario with a `Worker` on three queue nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+from queue_servers import Setting, run_with_queue_servers
+
+from dss.client import Queue, Worker, connect
+
+
+@asynccontextmanager
+async def running(worker: Worker) -> AsyncIterator[asyncio.Task[None]]:
+    """Run the worker inside the block, and stop it afterwards."""
+    task = asyncio.create_task(worker.run(signals=False))
+    await asyncio.sleep(0)
+    try:
+        yield task
+    finally:
+        worker.stop()
+        await task
+
+
+def with_worker(scenario: Callable[[Worker, Queue], Awaitable[None]], **options: Any) -> None:
+    """`scenario(worker, its queue)`."""
+
+    async def whole(setting: Setting) -> None:
+        async with connect(setting.urls) as client:
+            await scenario(Worker(client, **options), client.queue("tasks"))
+
+    run_with_queue_servers(whole)
+
+
+async def letters(queue: Queue) -> dict[str, str]:
+    """The reasons of the dead letters, by task."""
+    return {str(one.body["task"]): str(one.reason) async for one in queue.dead_letters()}
