@@ -1,35 +1,47 @@
-"""Dramatiq's broker and consumer. Import them from `dss.dramatiq`.
+"""Dramatiq's broker. Import it from `dss.dramatiq`.
 
-Delays are the nodes' work, so there are no delay queues, and nothing waits in a worker's memory.
-What a worker has received stays leased until it is acknowledged: of a dead worker others get it
-within seconds.
+The nodes implement delays, so there are no delay queues. A received message stays leased until it
+is acknowledged, so the messages of a dead worker are redelivered within seconds.
+
+Dramatiq's middleware sends retries, pipeline steps and callbacks after the actor has returned.
+Dramatiq only logs an error from such a send, and then acknowledges the message. The broker
+therefore records the failure on the message, and the consumer redelivers or rejects it instead.
 """
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, TypeVar
 from uuid import uuid4
 
 from dramatiq import Message, Middleware
-from dramatiq.broker import Broker, Consumer, MessageProxy
-from dramatiq.errors import ConnectionClosed, DecodeError, QueueJoinTimeout, QueueNotFound
+from dramatiq.broker import Broker, Consumer
+from dramatiq.errors import ConnectionClosed, QueueJoinTimeout, QueueNotFound
 from dramatiq.worker import WorkerThread
 
-from dss.base.errors import Indeterminate, NotFound
+from dss.base.errors import DssError, Indeterminate, NotFound, TooLarge
+from dss.base.limits import DELAY_MS_MAX
 from dss.client import Client, sync
-from dss.client import messages as dss_messages
+from dss.client.clock import clock_s
 from dss.client.consumer import reason_of
+from dss.client.deferrals import check_unknown_retries
+from dss.client.dramatiq_consumer import DssConsumer, InFlight, Received, Redelivery, Subscription
 from dss.client.errors import REPEATABLE
-from dss.client.leases import Leases, patiently
+from dss.client.leases import OUTAGE_S, Leases, is_full, lease_seconds, patiently
+from dss.client.poison import PoisonDetector
 from dss.client.queues import Queue
 
 HELD: Final = ("ready", "leased", "delayed", "behind")
 """In `stats`: what is still to be done."""
+FULL_S: Final = 30.0
+"""How long a worker thread waits for capacity in a full queue, and how long retries use a nack
+after one was refused. The wait is bounded because only these threads may be able to drain it."""
+TRACEBACK_CHARS: Final = 2_000
+"""What a retry keeps of its traceback if it is too large otherwise."""
 
 T = TypeVar("T")
 
@@ -40,27 +52,63 @@ class DssBroker(Broker):
     Args:
         client: of `dss.client.sync`; default: `sync.connect()`.
         middleware: as every Dramatiq broker takes it.
+        lease: seconds until the messages of a crashed or stalled worker are redelivered;
+            default: 15.
+        unknown_retries: how often a message for an unknown actor is offered to other workers
+            before it becomes a dead letter. 100 lasts about half an hour.
     """
 
     def __init__(
-        self, client: sync.Client | None = None, *, middleware: list[Middleware] | None = None
+        self,
+        client: sync.Client | None = None,
+        *,
+        middleware: list[Middleware] | None = None,
+        lease: float | None = None,
+        unknown_retries: int = 0,
     ) -> None:
+        self._lease = lease_seconds(lease)
+        self._unknown_retries = check_unknown_retries(unknown_retries)
+        self._in_flight = InFlight()
+        self._thread = threading.local()
+        """`finishing` is the message whose `after_process_message` hooks run in this thread."""
         super().__init__(middleware=middleware)
         self.client = client or sync.connect(name="dramatiq")
         self.queues: set[str] = set()
         self._own_client = client is None
-        self._leases: dict[str, Leases] = {}
-        """By queue. A consumer that is made anew goes on with what the one before has received."""
+        self._subscriptions: dict[str, Subscription] = {}
+        self._full_until_s: dict[str, float] = {}
+        """By queue: a circuit breaker, because the client retries each refused send for seconds."""
+
+    def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        """Run the middleware's hooks, and note which messages have started."""
+        if signal == "process_message" and args and isinstance(args[0], Received):
+            with self._in_flight.changed:
+                self._in_flight.running.add(args[0].delivery)
+        super().emit_before(signal, *args, **kwargs)
+
+    def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        """Run the middleware's hooks, and tell `enqueue` on which message's behalf they send."""
+        outer = getattr(self._thread, "finishing", None)
+        if signal in ("process_message", "skip_message") and args and isinstance(args[0], Received):
+            self._thread.finishing = args[0]
+        try:
+            super().emit_after(signal, *args, **kwargs)
+        finally:
+            self._thread.finishing = outer
 
     def close(self) -> None:
-        """Hand back what is not done, and disconnect, unless the client is somebody else's."""
+        """Release the messages that no actor runs, and close the client if the broker made it."""
+        with self._in_flight.changed:
+            running = list(self._in_flight.running)
 
-        async def hand_back(_: Client) -> None:
-            for leases in self._leases.values():
-                await leases.end()
+        async def end(_: Client) -> None:
+            for name, subscription in self._subscriptions.items():
+                receipts = {one.receipt for one in running if one.queue_name == name}
+                await subscription.leases.end(receipts)
 
-        self.client.run(hand_back)
-        self._leases = {}
+        self.client.run(end)
+        self._in_flight = InFlight()
+        self._subscriptions = {}
         if self._own_client:
             self.client.close()
 
@@ -76,41 +124,107 @@ class DssBroker(Broker):
         return set(self.queues)
 
     def enqueue(self, message: Message[Any], *, delay: int | None = None) -> Message[Any]:
-        """Send it; `delay` is in milliseconds, up to a year.
+        """Send the message. `delay` is in milliseconds, up to a year; a negative one means now.
 
         Raises:
-            ConnectionClosed: no node answers. A worker waits for them instead, since Dramatiq would
-                forget the retry that it sends.
+            ConnectionClosed: no node answers, or the queue is full. The message may have been
+                stored if the connection was lost. A worker thread waits for the nodes instead.
         """
         self.emit_before("enqueue", message, delay)
-
-        async def send(queue: Queue) -> None:
-            body, headers = message.encode(), {"actor": message.actor_name}
-            ask = partial(
-                queue.send, body, delay=(delay or 0) / 1_000, headers=headers, dedup_id=once
-            )
-            await (patiently(queue, ask) if in_worker else ask())
-
-        once = uuid4().hex  # a repeat after a lost answer adds nothing
-        in_worker = isinstance(threading.current_thread(), WorkerThread)
-        self.ask(message.queue_name, send)
+        delay_s = max(0, delay or 0) / 1_000
+        finishing: Received | None = getattr(self._thread, "finishing", None)
+        if finishing is None:
+            self._send(message, delay_s, FULL_S)
+        elif (message.message_id, message.queue_name) == (
+            finishing.message_id,
+            finishing.queue_name,
+        ):
+            self._retry(finishing, message, delay_s)
+        else:
+            self._follow_up(finishing, message, delay_s)
         self.emit_after("enqueue", message, delay)
         return message
+
+    def _retry(self, failed: Received, retry: Message[Any], delay_s: float) -> None:
+        """Send a retry. If the queue is full, redeliver the failed message in its place."""
+        cause = "" if failed._exception is None else f"; {reason_of(failed._exception)}"
+        # Set beforehand, because Dramatiq's time limit can interrupt this thread anywhere.
+        failed.redelivery = Redelivery(
+            min(delay_s, DELAY_MS_MAX / 1_000), f"its retry could not be sent{cause}"
+        )
+        if clock_s() < self._full_until_s.get(retry.queue_name, 0.0):
+            return
+        try:
+            try:
+                self._send(retry, delay_s, 0.0)
+            except TooLarge:
+                traceback = str(retry.options.get("traceback", ""))[:TRACEBACK_CHARS]
+                self._send(retry.copy(options={"traceback": traceback}), delay_s, 0.0)
+        except Exception as error:
+            if not is_full(error.__cause__):
+                self._not_sent(failed, "its retry", error)
+                raise
+            self.logger.warning("Retrying by redelivery for %g s: %s", FULL_S, error)
+            self._full_until_s[retry.queue_name] = clock_s() + FULL_S
+        else:
+            failed.redelivery, failed.retried = None, True
+
+    def _follow_up(self, finishing: Received, message: Message[Any], delay_s: float) -> None:
+        """Send a pipeline's next step or a callback. If that fails, `finishing` is not done."""
+        try:
+            self._send(message, delay_s, FULL_S)
+        except BaseException as error:
+            if not finishing.retried and finishing.redelivery is None:
+                self._not_sent(finishing, f"its message to {message.actor_name}", error)
+            raise
+
+    def _not_sent(self, finishing: Received, what: str, error: BaseException) -> None:
+        """Redeliver the message if the error can pass, and otherwise make it a dead letter."""
+        reason = f"{what} could not be sent ({reason_of(error):.400})"
+        if isinstance(error, ConnectionClosed) or not isinstance(error, Exception):
+            finishing.redelivery = Redelivery(FULL_S, reason)
+        else:
+            finishing.rejection = reason
+            finishing.fail()
+
+    def _send(self, message: Message[Any], delay_s: float, full_s: float) -> None:
+        """In a worker thread, wait out an outage, and wait up to `full_s` for capacity."""
+        body, headers = message.encode(), {"actor": message.actor_name}
+        dedup_id = uuid4().hex  # makes it safe to retry after a lost response
+        in_worker = isinstance(threading.current_thread(), WorkerThread)
+        deadline_s = clock_s() + full_s
+
+        async def send(queue: Queue) -> str:
+            attempt = partial(queue.send, body, delay=delay_s, headers=headers, dedup_id=dedup_id)
+            while in_worker:
+                try:
+                    return await patiently(queue, attempt)
+                except DssError as error:
+                    if not is_full(error) or clock_s() >= deadline_s:
+                        raise
+                await asyncio.sleep(OUTAGE_S)
+            return await attempt()
+
+        self.ask(message.queue_name, send)
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 5_000) -> Consumer:
         """Its messages, up to `prefetch` at a time; None after `timeout` ms without one."""
         if queue_name not in self.queues:
             raise QueueNotFound(queue_name)
 
-        async def begin(queue: Queue) -> Leases:
+        async def subscribe(queue: Queue) -> Subscription:
             await queue.create()
-            leases = Leases(queue)
+            max_deliveries = (await queue.settings())["max_deliveries"]
+            leases = Leases(queue, self._lease)
             leases.begin()
-            return leases
+            return Subscription(leases, PoisonDetector(queue), max_deliveries)
 
-        if queue_name not in self._leases:
-            self._leases[queue_name] = self.ask(queue_name, begin)
-        return _Consumer(self, queue_name, self._leases[queue_name], prefetch, timeout / 1_000)
+        if queue_name not in self._subscriptions:
+            self._subscriptions[queue_name] = self.ask(queue_name, subscribe)
+        return DssConsumer(
+            self, partial(self.ask, queue_name), self._subscriptions[queue_name], self._in_flight,
+            prefetch=prefetch, timeout_s=timeout / 1_000, unknown_retries=self._unknown_retries,
+        )  # fmt: skip
 
     def flush(self, queue_name: str) -> None:
         """Delete its messages and dead letters; what a worker has received stays."""
@@ -157,88 +271,3 @@ class DssBroker(Broker):
             return self.client.run(made)
         except (Indeterminate, *REPEATABLE) as error:
             raise ConnectionClosed(str(error)) from error
-
-
-class _Received(MessageProxy):
-    def __init__(self, received: dss_messages.Message) -> None:
-        super().__init__(Message.decode(received.data))
-        self.received = received
-
-
-class _Consumer(Consumer):
-    """Dramatiq asks for the next message in one thread, and settles them in others."""
-
-    def __init__(
-        self, broker: DssBroker, queue_name: str, leases: Leases, prefetch: int, timeout_s: float
-    ) -> None:
-        self._broker = broker
-        self._queue_name = queue_name
-        self._leases = leases
-        self._prefetch = prefetch
-        self._timeout_s = timeout_s
-        self._waiting: deque[dss_messages.Message] = deque()
-        self._under_way: set[str] = set()
-        """Receipts of what Dramatiq has."""
-        self._settled = threading.Condition()
-
-    def __next__(self) -> MessageProxy | None:
-        if not self._waiting:
-            with self._settled:
-                if not self._settled.wait_for(self._has_room, self._timeout_s):
-                    return None
-                room = self._prefetch - len(self._under_way)
-            receive = partial(self._leases.receive, room, self._timeout_s)
-            self._waiting.extend(self._broker.ask(self._queue_name, lambda _: receive()))
-            if not self._waiting:
-                return None
-        received = self._waiting.popleft()
-        try:
-            message = _Received(received)
-        except DecodeError as error:
-            reason = f"no message of Dramatiq: {reason_of(error.error)}"
-            self._settle(received, lambda queue: partial(queue.reject, reason=reason))
-            return None
-        with self._settled:
-            self._under_way.add(received.receipt)
-        return message
-
-    def _has_room(self) -> bool:
-        return len(self._under_way) < self._prefetch
-
-    def ack(self, message: MessageProxy) -> None:
-        """It is done. A message that no consumer gave out has no lease, and nothing happens."""
-        if hasattr(message, "received"):
-            self._settle(message.received, lambda queue: queue.ack)
-
-    def nack(self, message: MessageProxy) -> None:
-        """It is a dead letter, with the actor's exception as its reason; else as `ack`."""
-        if not hasattr(message, "received"):
-            return
-        error = message._exception
-        reason = "it was rejected" if error is None else reason_of(error)
-        self._settle(message.received, lambda queue: partial(queue.reject, reason=reason))
-
-    def _settle(
-        self, received: dss_messages.Message, how: Callable[[Queue], Callable[..., Any]]
-    ) -> None:
-        async def settle(queue: Queue) -> None:
-            await self._leases.settle(how(queue), received)
-
-        self._broker.ask(self._queue_name, settle)
-        self._ended([received])
-
-    def requeue(self, messages: Iterable[Any]) -> None:
-        """Others may have these, which no actor has begun with."""
-        received = [message.received for message in messages if hasattr(message, "received")]
-        self._broker.ask(self._queue_name, lambda _: self._leases.release(*received))
-        self._ended(received)
-
-    def _ended(self, received: Iterable[dss_messages.Message]) -> None:
-        with self._settled:
-            self._under_way -= {one.receipt for one in received}
-            self._settled.notify_all()
-
-    def close(self) -> None:
-        """What Dramatiq has not seen yet goes back."""
-        waiting, self._waiting = self._waiting, deque()
-        self._broker.ask(self._queue_name, lambda _: self._leases.release(*waiting))

@@ -9,7 +9,6 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
 from contextlib import closing
 from typing import Any
 
@@ -18,6 +17,7 @@ import pytest
 from aiohttp import web
 from dramatiq.broker import MessageProxy
 from dramatiq.errors import ConnectionClosed, QueueJoinTimeout, QueueNotFound
+from dramatiq_scenarios import Working, letters, stats, with_broker
 from free_ports import free_port
 from queue_servers import Setting, run_with_queue_servers
 from waiting import until, wait_until
@@ -25,55 +25,10 @@ from waiting import until, wait_until
 import dss.dramatiq
 from dss.api.app import KEEP_ALIVE_S
 from dss.api.connections import Site
-from dss.client import DeadLetter, calls, leases, sync
+from dss.client import calls, leases, sync
 from dss.dramatiq import DssBroker
 
 WEEK_MS = 7 * 24 * 3_600_000
-
-
-def with_broker(scenario: Callable[[DssBroker], None]) -> None:
-    """`scenario(broker)` in a thread, as Dramatiq's programs block."""
-
-    def work(urls: list[str]) -> None:
-        broker = DssBroker(sync.connect(urls))
-        broker.emit_after("process_boot")
-        try:
-            scenario(broker)
-        finally:
-            broker.close()
-            broker.client.close()
-
-    async def whole(setting: Setting) -> None:
-        await asyncio.to_thread(work, setting.urls)
-
-    run_with_queue_servers(whole)
-
-
-def stats(broker: DssBroker, **wanted: int) -> None:
-    found = broker.client.queue("default").stats()
-    assert {name: found[name] for name in wanted} == wanted
-
-
-def letters(broker: DssBroker) -> list[DeadLetter]:
-    return list(broker.client.queue("default").dead_letters())
-
-
-class Working:
-    """Inside it a worker runs. Its end waits until all is done."""
-
-    def __init__(self, broker: DssBroker, threads: int = 8) -> None:
-        self.broker = broker
-        self.worker = dramatiq.Worker(broker, worker_threads=threads, worker_timeout=100)
-
-    def __enter__(self) -> dramatiq.Worker:
-        self.worker.start()
-        return self.worker
-
-    def __exit__(self, kind: Any, *error: object) -> None:
-        if kind is None:
-            self.broker.join("default", timeout=60_000)
-            self.worker.join()
-        self.worker.stop()
 
 
 def test_actors__get_all_messages_and_keep_their_arguments() -> None:
@@ -270,11 +225,10 @@ async def unplug(runner: web.AppRunner) -> Site:
 
 DYING = """
 import os, signal, sys, dramatiq
-from dss.client import leases, sync
+from dss.client import sync
 from dss.dramatiq import DssBroker
 
-leases.LEASE_S = 1.0
-broker = DssBroker(sync.connect(sys.argv[1:]))
+broker = DssBroker(sync.connect(sys.argv[1:]), lease=1)
 
 @dramatiq.actor(broker=broker)
 def work(number):

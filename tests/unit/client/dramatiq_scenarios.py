@@ -1,0 +1,58 @@
+"""Run a scenario with a `DssBroker` on three queue nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import dramatiq
+from queue_servers import Setting, run_with_queue_servers
+
+from dss.client import DeadLetter, sync
+from dss.dramatiq import DssBroker
+
+
+def with_broker(scenario: Callable[[DssBroker], None], **options: Any) -> None:
+    """`scenario(broker)` in a thread, as Dramatiq's programs block."""
+
+    def work(urls: list[str]) -> None:
+        broker = DssBroker(sync.connect(urls), **options)
+        broker.emit_after("process_boot")
+        try:
+            scenario(broker)
+        finally:
+            broker.close()
+            broker.client.close()
+
+    async def whole(setting: Setting) -> None:
+        await asyncio.to_thread(work, setting.urls)
+
+    run_with_queue_servers(whole)
+
+
+def stats(broker: DssBroker, **wanted: int) -> None:
+    found = broker.client.queue("default").stats()
+    assert {name: found[name] for name in wanted} == wanted
+
+
+def letters(broker: DssBroker) -> list[DeadLetter]:
+    return list(broker.client.queue("default").dead_letters())
+
+
+class Working:
+    """Inside it a worker runs. Its end waits until all is done."""
+
+    def __init__(self, broker: DssBroker, threads: int = 8) -> None:
+        self.broker = broker
+        self.worker = dramatiq.Worker(broker, worker_threads=threads, worker_timeout=100)
+
+    def __enter__(self) -> dramatiq.Worker:
+        self.worker.start()
+        return self.worker
+
+    def __exit__(self, kind: Any, *error: object) -> None:
+        if kind is None:
+            self.broker.join("default", timeout=60_000)
+            self.worker.join()
+        self.worker.stop()
