@@ -42,9 +42,9 @@ class BlockingInThreads(partial[Coroutine[Any, Any, str]]):
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, str]:
         loop = self._loop_for_thread()
-        sending = self.func(*args, **kwargs)
         if loop is None:
-            return sending
+            return self.func(*args, **kwargs)
+        sending = self.func(*map(_plain, args), **{name: _plain(kwargs[name]) for name in kwargs})
         return _SentId(asyncio.run_coroutine_threadsafe(sending, loop).result())
 
     def _loop_for_thread(self) -> asyncio.AbstractEventLoop | None:
@@ -64,6 +64,11 @@ class BlockingInThreads(partial[Coroutine[Any, Any, str]]):
                 "the arguments to the task, and send them there"
             )
         return where.loop if attempt is not None or where.loop.is_running() else None
+
+
+def _plain(argument: Any) -> Any:
+    """Convert the id from an earlier send, because the JSON encoder refuses subclasses of str."""
+    return str(argument) if isinstance(argument, _SentId) else argument
 
 
 class _SentId(str, Coroutine[Any, Any, str]):

@@ -53,13 +53,13 @@ def test_send_in_a_def_task_is_refused__the_task_fails() -> None:
 
         @worker.task("newsletter", retries=0)
         def newsletter() -> None:
-            other.send("short")
+            other.send(other.send("its id is an argument"))
             other.send()
 
         await newsletter.send()
         async with running(worker):
             await counts(queue, dead=1)
-        await counts(worker.connected().queue("other"), ready=1)
+        await counts(worker.connected().queue("other"), ready=2)
         assert "missing a required argument" in (await letters(queue))["newsletter"]
 
     with_worker(scenario)
