@@ -44,17 +44,21 @@ def hold():
     wait()
     ctypes.PyDLL(None).sleep(2 * round(float(lease)))
 
+# `start` in one thread may reap the child that another thread joins, which loses its exit code.
+forking = threading.Lock()
+
 @worker.task("terminate children", retries=0)
 def terminate_children():
     wait()
     fork = multiprocessing.get_context("fork")
     for delay in (0, 0, 0, 0.1):  # without a delay, the signal precedes the child's fork hooks
-        child = fork.Process(target=time.sleep, args=(600,))
-        child.start()
-        time.sleep(delay)
-        child.terminate()
-        child.join()
-        assert child.exitcode == -15
+        with forking:
+            child = fork.Process(target=time.sleep, args=(600,))
+            child.start()
+            time.sleep(delay)
+            child.terminate()
+            child.join()
+            assert child.exitcode == -15
 
 @worker.task("subprocess")
 def run_subprocess():
