@@ -5,6 +5,7 @@ Iterables are consumed in the caller's thread, too: they may block, as `keys()` 
 
 from __future__ import annotations
 
+from asyncio import CancelledError
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, ParamSpec, TypeVar
 
@@ -91,16 +92,19 @@ class Cache(Wrapper[caches.Cache]):
         wanted = Wanted.of(key, ttl, stale, tags, type, load_time)
         loads = self._inner.loads
 
-        async def give_up(found: tuple[Entry | None, str]) -> None:
-            loads.give_up(key, found[1])
+        async def give_up(claim: str, error: BaseException) -> None:
+            loads.give_up(key, claim, error)
 
-        entry, claim = self._loop.run(loads.find(wanted), undo=give_up)
+        entry, claim = self._loop.run(
+            loads.find(wanted), undo=lambda found: give_up(found[1], CancelledError())
+        )
         if entry is not None:
             return entry.value
         try:
-            value = load()
-        except BaseException:
-            self._loop.run(give_up((entry, claim)))
+            with wanted.loading():
+                value = load()
+        except BaseException as error:
+            self._loop.run(give_up(claim, error))
             raise
         return self._loop.run(loads.fill(wanted, claim, value))
 

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import threading
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ from unittest.mock import Mock, create_autospec
 import pytest
 from cache_client import run_blocking, run_with_cache_clients
 from free_ports import free_port
-from waiting import until
+from waiting import until, wait_until
 
 from dss.base.errors import Conflict, Invalid, Unavailable
 from dss.client import Client, connect, loads, stream, sync
@@ -392,6 +393,50 @@ def test_claim_by_hand__only_its_owner_stores_and_only_if_nobody_wrote(
         assert (await two.cache.claim("k", wait=None)).value == "new"
 
     run_with_cache_clients(tmp_path, scenario, over_http=over_http)
+
+
+def test_blocking_load_asks_for_its_own_key__does_not_wait_for_itself(tmp_path: Path) -> None:
+    def scenario(client: sync.Client) -> None:
+        def outer() -> int:
+            return 1 + client.cache.get_or_load("k", lambda: 1)
+
+        assert client.cache.get_or_load("k", outer) == client.cache.get("k") == 2
+
+    run_blocking(tmp_path, scenario)
+
+
+def test_blocking_load_is_interrupted__its_claim_passes_to_a_waiter(
+    tmp_path: Path, claim_requests: Mock
+) -> None:
+    def scenario(client: sync.Client) -> None:
+        with ThreadPoolExecutor(1) as pool:
+            waiters = []
+
+            def interrupted() -> None:
+                waiters.append(pool.submit(client.cache.claim, "k", wait=60))
+                wait_until("the waiter is at the home", lambda: claim_requests.call_count == 2)
+                raise SystemExit
+
+            with pytest.raises(SystemExit):
+                client.cache.get_or_load("k", interrupted, load_time=600)
+            assert waiters[0].result().claim
+
+    run_blocking(tmp_path, scenario)
+
+
+def test_failed_load_over_http__its_waiter_is_released_without_a_claim(
+    tmp_path: Path, claim_requests: Mock
+) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        source = Source(None, waits=True)
+        first = asyncio.create_task(one.cache.get_or_load("k", source.load))
+        await source.began.wait()
+        waiter = asyncio.create_task(two.cache.claim("k"))
+        await until(lambda: claim_requests.call_count == 2)
+        source.go.set()
+        assert (await first, (await waiter).claim) == (None, "")
+
+    run_with_cache_clients(tmp_path, scenario, over_http=True)
 
 
 def test_blocking_load__runs_in_its_callers_thread(tmp_path: Path) -> None:
