@@ -264,6 +264,12 @@ class _Work:
         self._alone_from = min(ALONE_FROM_TRY, settings["max_deliveries"])
         self._wanted = 1 if self._alone_from == 1 else self._prefetch
 
+    async def put_back(self, message: Message) -> None:
+        """Deliver `message` next: its caller was interrupted before receiving it."""
+        if self._in_hand is message:
+            self._in_hand = None
+            self._waiting.appendleft(message)
+
     def leave(self) -> None:
         """A loop ends, or another one begins: what is in hand was not done."""
         self._left, self._in_hand = self._in_hand or self._left, None

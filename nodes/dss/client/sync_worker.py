@@ -60,14 +60,14 @@ class Consumer:
         messages = self._inner.__aiter__()
         while True:
             try:
-                message = self._loop.run(messages.__anext__())
+                message = self._loop.run(messages.__anext__(), undo=self._inner._work.put_back)
             except StopAsyncIteration:
                 return
             yield message
 
     def __next__(self) -> Message:
         try:
-            return self._loop.run(self._inner.__anext__())
+            return self._loop.run(self._inner.__anext__(), undo=self._inner._work.put_back)
         except StopAsyncIteration:
             raise StopIteration from None
 

@@ -222,6 +222,23 @@ def test_interrupted_receive_and_session__are_undone(
     in_thread(fake, scenario)
 
 
+def test_interrupted_consumer__does_not_acknowledge_the_message_it_never_returned(
+    interrupt_next_result: Callable[[], None],
+) -> None:
+    fake = FakeCluster()
+
+    def scenario(client: sync.Client) -> None:
+        client.queue("q").send_many([sync.NewMessage(1), sync.NewMessage(2)])
+        with client.queue("q").consume(idle=0) as messages:
+            interrupt_next_result()
+            with pytest.raises(TimeLimitError):
+                next(messages)
+            assert next(messages).body == 1
+            assert fake.acked == []
+
+    in_thread(fake, scenario)
+
+
 def test_interrupted_load_claim__is_released(
     tmp_path: Path, interrupt_next_result: Callable[[], None]
 ) -> None:
