@@ -105,7 +105,8 @@ def file_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise StorageFailed(f"{path}: {error.strerror or error} (as uid {os.getuid()})") from error
+        user = f" (as uid {os.getuid()})" if hasattr(os, "getuid") else ""
+        raise StorageFailed(f"{path}: {error.strerror or error}{user}") from error
 
 
 def _make(path: Path) -> None:

@@ -12,14 +12,12 @@ from pathlib import Path
 
 from dss.backup import archive
 from dss.backup.locations import file_errors, open_location
-from dss.backup.restore import give_up, plant
 from dss.base.errors import DssError, StorageFailed
 from dss.cli import connect
 from dss.cli.group_states import GroupStates
 from dss.cli.http import CliError, Nodes
 from dss.cli.suggestions import program
 from dss.local.options import UpOptions
-from dss.local.restore import restore_all
 from dss.storage.manifest import Manifest
 from dss.storage.seed import has_data
 from dss.topology.config import load_node_config
@@ -58,6 +56,9 @@ def restore(args: argparse.Namespace) -> int:
     if args.check:
         print(f"checked: {_in_words(archive.verify(source))}")
         return 0
+    # Imported here because it needs POSIX, and `dss backup` must work on Windows.
+    from dss.local.restore import restore_all
+
     options = UpOptions(
         lock=args.lock,
         queue=args.queue,
@@ -70,6 +71,8 @@ def restore(args: argparse.Namespace) -> int:
 
 
 def _restore_node(source: str, config: NodeConfig) -> str:
+    from dss.backup.restore import give_up, plant  # needs POSIX, too
+
     me, path = config.node_id, Path(config.data_dir)
     if config.role == "cache":
         return f"{me}: nothing to do, a backup has nothing of the cache"
