@@ -227,3 +227,28 @@ def test_one_backup_restored_twice__only_on_empty_nodes_and_with_larger_tokens(
     new.start_node("queue-1")
     new.wait_ready()
     assert min(new.lock("held"), *new.receive(old.sent).values()) > token_max
+
+
+def test_empty_cluster_with_the_same_id__prunes_only_its_own_backups(
+    make: Make, tmp_path: Path
+) -> None:
+    def back_up() -> Any:
+        made = nodes.dss("backup", "--to", str(tmp_path / "to"), "--keep", "1", "--json")
+        assert made.returncode == 0, made.stderr
+        return json.loads(made.stdout)
+
+    def start_and_send(*bodies: str) -> None:
+        nodes.start()
+        nodes.ask("queue-1", "PUT", "/v1/queues/jobs", {})
+        for body in bodies:
+            nodes.put(body)
+
+    nodes = make("same", 1, 1)
+    start_and_send("precious")
+    old = back_up()
+    for name in nodes.all_names():
+        nodes.lose_disk(name)
+    start_and_send(*map(str, range(20)))
+    first, second = back_up(), back_up()
+    assert (first["deleted"], second["deleted"]) == ([], [first["name"]])
+    assert second["previous_clusters"] == [{"name": old["name"], "messages": 1}]

@@ -1,4 +1,4 @@
-"""One backup, written and read back; and which older ones go.
+"""One backup, written and read back.
 
 The manifest is written last and removed first: a backup that has one is complete. One group's state
 is in memory at a time, and nothing is kept in temporary files elsewhere.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import re
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from datetime import UTC, datetime
 
 import msgspec
@@ -38,6 +38,22 @@ Fetch = Callable[[int], tuple[Part, bytes]]
 _STAMP = r"-\d{8}T\d{6}Z-[0-9a-f]{6}"
 
 
+class Backup(Manifest, frozen=True, kw_only=True):
+    """A manifest with the fields that identify the cluster's incarnation (see retention.py).
+
+    Nodes and earlier releases ignore these fields, and backups of earlier releases lack them.
+    """
+
+    lock_disks: tuple[str, ...] = ()
+    """The incarnations of the lock nodes' data directories. Empty: unknown."""
+    queue_disks: tuple[str, ...] = ()
+    """The incarnations of the data directories that hold partitions."""
+
+
+class _ManifestFile(msgspec.Struct):
+    backup: Backup
+
+
 class _Contents(msgspec.Struct):
     """What the manifest says of the states."""
 
@@ -47,6 +63,7 @@ class _Contents(msgspec.Struct):
     partitions: int = 0
     queues: int = 0
     messages: int = 0
+    queue_disks: tuple[str, ...] = ()
 
     def add(self, group: int, data: bytes) -> None:
         """Load a state as a node would. Raises CorruptData, or ConfigProblem for a newer one."""
@@ -67,17 +84,27 @@ class _Contents(msgspec.Struct):
         if isinstance(machine, MetaMachine):
             self.partitions, self.queues = len(machine.table), len(machine.queues)
             self.floor = machine.origin.floor if machine.origin else 0
+            disks = {replica.incarnation for row in machine.table for replica in row.replicas}
+            self.queue_disks = tuple(sorted(disks))
         else:
             self.counter_max = max(self.counter_max, machine.counter_max)
         if isinstance(machine, QueueMachine):
             self.messages += sum(machine.length(q) + machine.dead(q) for q in machine.queues())
 
 
-def take(location: Location, cluster_id: str, fetch: Fetch, *, has_queues: bool = True) -> Manifest:
+def take(
+    location: Location,
+    cluster_id: str,
+    fetch: Fetch,
+    *,
+    has_queues: bool = True,
+    lock_disks: Callable[[], Set[str]] = frozenset,
+) -> Backup:
     """Make a backup below `location`. One that fails removes its files, where it can.
 
     Args:
         has_queues: the cluster has queue nodes.
+        lock_disks: returns the incarnations of the lock nodes' data directories.
     """
     created = datetime.now(UTC)
     name = f"{_flat(cluster_id)}-{created:%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
@@ -88,6 +115,7 @@ def take(location: Location, cluster_id: str, fetch: Fetch, *, has_queues: bool 
         raise Unavailable(
             "the cluster has no partitions yet: not all queue nodes have started. Nothing was done"
         )
+    disks_before = lock_disks()
     parts: list[Part] = []
     try:
         for group in groups_of(contents.partitions):
@@ -96,12 +124,14 @@ def take(location: Location, cluster_id: str, fetch: Fetch, *, has_queues: bool 
             folder.write(part.file, data)
             del data
             contents.add(group, read_part(folder, part))
-        manifest = Manifest(
+        manifest = Backup(
             name=name,
             created=created,
             release=dss.__version__,
             cluster_id=cluster_id,
             parts=tuple(parts),
+            # A cluster that was recreated during the backup leaves no common disk.
+            lock_disks=tuple(sorted(disks_before & lock_disks())),
             **msgspec.structs.asdict(contents),
         )
         folder.write(MANIFEST_NAME, encode_manifest(manifest))
@@ -112,14 +142,15 @@ def take(location: Location, cluster_id: str, fetch: Fetch, *, has_queues: bool 
         raise
 
 
-def read_manifest(folder: Location) -> Manifest:
+def read_manifest(folder: Location) -> Backup:
     """Raises NotFound, and as `decode_manifest` does."""
     data = folder.read(MANIFEST_NAME)
     if data is None:
         below = [name for name in folder.folders() if re.fullmatch(f".+{_STAMP}", name)]
         hint = f". Name one of those in it, such as {folder.where}/{below[-1]}" if below else ""
         raise NotFound(f"{folder.where} is no complete backup: it has no {MANIFEST_NAME}{hint}")
-    return decode_manifest(data, folder.where)
+    decode_manifest(data, folder.where)  # checks the format version and the checksum
+    return msgspec.json.decode(data, type=_ManifestFile).backup
 
 
 def read_part(folder: Location, part: Part) -> bytes:
@@ -135,36 +166,10 @@ def verify(folder: Location) -> Manifest:
     return manifest
 
 
-def thin_out(location: Location, newest: Manifest, keep: int) -> list[str]:
-    """Leave `newest` and the `keep` - 1 before it; the names of those that were deleted."""
-    assert keep >= 1
-    own = re.compile(re.escape(_flat(newest.cluster_id)) + _STAMP)
-    found = (_complete(location, name) for name in location.folders() if own.fullmatch(name))
-    older = [
-        each
-        for each in found
-        if each is not None
-        and (each.cluster_id, each.floor) == (newest.cluster_id, newest.floor)
-        and each.created < newest.created
-        # Counters only rise: this is a former cluster's, whose name an empty one has taken.
-        and each.counter_max <= newest.counter_max
-    ]
-    older.sort(key=lambda each: each.created, reverse=True)
-    going = older[keep - 1 :][::-1]
-    for each in going:
-        location.below(each.name).remove([MANIFEST_NAME, *(part.file for part in each.parts)])
-    return [each.name for each in going]
-
-
-def _complete(location: Location, name: str) -> Manifest | None:
-    folder = location.below(name)
-    try:
-        manifest = read_manifest(folder)
-    except (NotFound, CorruptData, ConfigProblem):
-        return None
-    sizes = folder.sizes()
-    is_whole = all(sizes.get(part.file) == part.size for part in manifest.parts)
-    return manifest if is_whole and manifest.name == name else None
+def names_of(location: Location, cluster_id: str) -> list[str]:
+    """List the folders that are named like backups of `cluster_id`."""
+    pattern = re.compile(re.escape(_flat(cluster_id)) + _STAMP)
+    return [name for name in location.folders() if pattern.fullmatch(name)]
 
 
 def _flat(cluster_id: str) -> str:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
+import hashlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
@@ -43,6 +45,7 @@ def open_bucket(url: str, environ: Mapping[str, str]) -> Bucket:
             aws_access_key_id=given[_KEYS[0]],
             aws_secret_access_key=given[_KEYS[1]],
             aws_session_token=given.get("AWS_SESSION_TOKEN"),
+            verify=given.get("AWS_CA_BUNDLE"),
             config=config,
         )
     except (BotoCoreError, ValueError) as error:
@@ -77,8 +80,12 @@ class Bucket:
         return None
 
     def write(self, name: str, data: bytes) -> None:
+        # A bucket with Object Lock refuses an upload without a checksum. Every server knows MD5.
+        md5 = base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
         with self._errors(name):
-            self._client.put_object(Bucket=self._bucket, Key=self._prefix + name, Body=data)
+            self._client.put_object(
+                Bucket=self._bucket, Key=self._prefix + name, Body=data, ContentMD5=md5
+            )
 
     def remove(self, names: Iterable[str]) -> None:
         for name in names:

@@ -7,11 +7,14 @@ import contextlib
 import json
 import os
 import signal
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 from dss.backup import archive
 from dss.backup.locations import file_errors, open_location
+from dss.backup.retention import Pruned, prune
 from dss.base.errors import DssError, StorageFailed
 from dss.cli import connect
 from dss.cli.group_states import GroupStates
@@ -25,26 +28,53 @@ from dss.topology.nodes import NodeConfig
 
 
 def backup(args: argparse.Namespace) -> int:
-    """Make one, read it back, and only then delete older ones."""
+    """Make a backup, read it back, and only then delete older ones."""
     location = open_location(args.to, os.environ)
-    states = GroupStates(connect.nodes(args), args.wait)
+    nodes = connect.nodes(args)
+    states = GroupStates(nodes, args.wait)
     with _sigterm_interrupts():
         manifest = archive.take(
-            location, states.cluster_id, states.fetch, has_queues=states.has_queues
+            location,
+            states.cluster_id,
+            states.fetch,
+            has_queues=states.has_queues,
+            lock_disks=partial(_lock_disks, nodes),
         )
     where = location.below(manifest.name).where
     try:
-        deleted = archive.thin_out(location, manifest, args.keep) if args.keep else []
+        pruned = prune(location, manifest, args.keep) if args.keep else Pruned()
     except StorageFailed as error:
         message = f"{where} is complete, but older backups were not deleted: {error.message}"
         raise CliError(message, code="retention_failed") from error
+    if args.keep and not manifest.lock_disks:
+        print(
+            "warning: no lock node listed the cluster's members, so retention cannot tell which "
+            "backups belong to this cluster. It deleted none, and will never delete this one",
+            file=sys.stderr,
+        )
     if args.json:
-        print(_as_json(manifest, where, deleted))
-    else:
-        print(f"{where}\nread back and checked: {_in_words(manifest)}")
-        for name in deleted:
-            print(f"deleted {name}")
+        print(_as_json(manifest, where, pruned))
+        return 0
+    print(f"{where}\nread back and checked: {_in_words(manifest)}")
+    for name in pruned.deleted:
+        print(f"deleted {name}")
+    for last in pruned.previous:
+        print(
+            f"warning: {last.name} ({_in_words(last)}) is the last backup of a previous cluster "
+            "with this id, or of an older DSS release. Retention keeps all such backups: delete "
+            "them when you no longer need them",
+            file=sys.stderr,
+        )
     return 0
+
+
+def _lock_disks(nodes: Nodes) -> frozenset[str]:
+    """Return the incarnations of the lock nodes' data directories; none if no node can tell."""
+    try:
+        groups = nodes.ask("lock", "GET", "/v1/raft/members").json()["groups"]
+    except CliError:
+        return frozenset()
+    return frozenset(member["incarnation"] for group in groups for member in group["members"])
 
 
 def restore(args: argparse.Namespace) -> int:
@@ -119,7 +149,7 @@ def _in_words(manifest: Manifest) -> str:
     )
 
 
-def _as_json(manifest: Manifest, where: str, deleted: Sequence[str]) -> str:
+def _as_json(manifest: Manifest, where: str, pruned: Pruned) -> str:
     told = ("cluster_id", "partitions", "feature_level", "queues", "messages")
     return json.dumps(
         {
@@ -128,6 +158,9 @@ def _as_json(manifest: Manifest, where: str, deleted: Sequence[str]) -> str:
             "bytes": manifest.size,
             "created": f"{manifest.created:%Y-%m-%dT%H:%M:%SZ}",
             **{field: getattr(manifest, field) for field in told},
-            "deleted": deleted,
+            "deleted": pruned.deleted,
+            "previous_clusters": [
+                {"name": last.name, "messages": last.messages} for last in pruned.previous
+            ],
         }
     )

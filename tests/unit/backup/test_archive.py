@@ -1,4 +1,4 @@
-"""Backups in a folder and on a real S3 server: written, checked, thinned out."""
+"""Backups in a folder and on a real S3 server: written, checked, pruned."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ import pytest
 from backup_states import States
 from s3_server import BUCKET, s3_server
 
-from dss.backup.archive import take, thin_out, verify
+from dss.backup.archive import take, verify
 from dss.backup.locations import Folder, open_location
+from dss.backup.retention import Pruned, prune
 from dss.base.errors import (
     ConfigProblem,
     CorruptData,
@@ -18,7 +19,7 @@ from dss.base.errors import (
     StorageFailed,
     Unavailable,
 )
-from dss.core.meta.commands import Origin
+from dss.core.meta.commands import Partition, Replica
 from dss.core.meta.machine import MetaMachine
 from dss.core.queueing.commands import Message, Send
 from dss.storage.manifest import MANIFEST_NAME, decode_manifest, encode_manifest
@@ -57,27 +58,70 @@ def test_backup__is_read_back_and_damage_is_named(location):
         verify(folder)
 
 
-def test_retention__deletes_only_complete_older_backups_of_this_cluster(location):
-    def make(states=None, cluster_id="a/b"):
-        return take(location, cluster_id, (states or States()).fetch)
+def _take(location, locks="a", queues="q", cluster_id="a/b", sent=0):
+    """Back up a cluster. Each letter of `locks` and `queues` is the id of one disk."""
+    states = States()
+    states.machines[0].table = (Partition(tuple(Replica(disk, disk) for disk in queues)),)
+    states.machines[16].apply(3, 5_000, [Send("q", 3, (Message(b"more"),))] * sent)
+    return take(location, cluster_id, states.fetch, lock_disks=lambda: set(locks))
 
-    restored, former = States(), States()
-    restored.machines[0].origin = Origin("some", 2)
-    former.machines[16].apply(3, 5_000, [Send("q", 3, (Message(b"more"),))])
-    first, second, third, unfinished, lacking, newer_format = (make() for _ in range(6))
-    others = [make(cluster_id="a-b"), make(restored), make(former)]
+
+def test_retention__deletes_only_complete_older_backups_of_this_cluster(location):
+    first, second, third, unfinished, lacking, newer_format = (_take(location) for _ in range(6))
+    others = [_take(location, cluster_id="a-b"), _take(location, sent=1)]
     location.below(unfinished.name).remove([MANIFEST_NAME])
     location.below(lacking.name).remove([lacking.parts[0].file])
     location.below(newer_format.name).write(MANIFEST_NAME, b'{"format_version": 2}')
     location.below(first.name).write("notes.txt", b"mine")
-    newest, later = make(), make()
+    newest, later = _take(location), _take(location)
     staying = [third, unfinished, lacking, newer_format, *others, newest, later]
     before = [location.below(each.name).sizes() for each in staying]
 
-    assert thin_out(location, newest, 2) == [first.name, second.name]
+    assert prune(location, newest, 2).deleted == [first.name, second.name]
     assert [location.below(each.name).sizes() for each in staying] == before
     assert location.below(first.name).sizes() == {"notes.txt": 4}
     assert location.below(second.name).sizes() == {}
+
+
+@pytest.mark.parametrize(("locks", "queues"), [("x", "y"), ("x", "q"), ("a", "y")])
+def test_role_with_all_new_disks__the_backups_from_before_are_kept(tmp_path, locks, queues):
+    location = Folder(tmp_path)
+    old = [_take(location), _take(location)]
+    first, newest = (_take(location, locks, queues, sent=9) for _ in range(2))
+    assert prune(location, newest, 1) == Pruned([first.name], [old[1]])
+    assert [verify(location.below(each.name)) for each in old] == old
+
+
+def test_disks_replaced_one_at_a_time__retention_still_applies(tmp_path):
+    location = Folder(tmp_path)
+    *old, newest = (_take(location, disks, disks.upper()) for disks in ("abc", "bcd", "def"))
+    assert prune(location, newest, 1) == Pruned([each.name for each in old], [])
+
+
+def test_backups_without_disk_ids__are_never_deleted_and_delete_nothing(tmp_path):
+    location = Folder(tmp_path)
+    old = [_take(location), _take(location)]
+    for each in old:  # rewrite the manifest as earlier releases wrote it
+        plain = decode_manifest(encode_manifest(each), "")
+        location.below(each.name).write(MANIFEST_NAME, encode_manifest(plain))
+    pruned = prune(location, _take(location), 1)
+    assert (pruned.deleted, [each.name for each in pruned.previous]) == ([], [old[1].name])
+    assert prune(location, _take(location, locks=""), 1).deleted == []
+
+
+def test_cluster_recreated_during_a_backup__the_backup_belongs_to_neither(tmp_path):
+    disks = iter([{"old"}, {"new"}])
+    made = take(Folder(tmp_path), "a", States().fetch, lock_disks=lambda: next(disks))
+    assert made.lock_disks == ()
+
+
+def test_upload__has_the_checksum_that_object_lock_requires(s3):
+    bucket, sent = open_location(f"s3://{BUCKET}", s3), []
+    bucket._client.meta.events.register(
+        "before-send.s3.PutObject", lambda request, **_: sent.append(request.headers["Content-MD5"])
+    )
+    bucket.write("file", b"abc")
+    assert (sent, bucket.read("file")) == ([b"kAFQmDzST7DWlj99KOF/cg=="], b"abc")
 
 
 def test_disk_gives_other_bytes_back__the_backup_fails_and_leaves_nothing(tmp_path, monkeypatch):

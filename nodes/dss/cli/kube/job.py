@@ -16,6 +16,7 @@ from dss.cli.main import main as dss
 
 RESULT: Final = Path("/dev/termination-log")
 """The kubelet keeps 4 KiB of it: too little for a long list of deleted backups."""
+PREVIOUS_CLUSTERS_MAX: Final = 10
 
 
 def main(*options: str) -> int:
@@ -24,7 +25,9 @@ def main(*options: str) -> int:
     print(said.getvalue(), end="")
     if code == 0:
         made = json.loads(said.getvalue())
-        RESULT.write_text(json.dumps({key: made[key] for key in ("name", "bytes")}))
+        previous = made["previous_clusters"][:PREVIOUS_CLUSTERS_MAX]
+        result = {"name": made["name"], "bytes": made["bytes"], "previous_clusters": previous}
+        RESULT.write_text(json.dumps(result))
     return code
 
 

@@ -1,0 +1,81 @@
+"""Retention: which older backups may be deleted.
+
+A cluster that is recreated empty has the same `CLUSTER_ID` as its predecessor, and must not delete
+the predecessor's backups. So backups are grouped by cluster incarnation first. Every data directory
+has a random id, and a backup records those of the lock nodes and of the queue nodes. Two backups
+belong to one incarnation if they share a disk of each role, directly or through the backups between
+them. A role that loses all its disks at once loses its data, and so begins a new incarnation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from dss.backup.archive import Backup, names_of, read_manifest
+from dss.backup.locations import Location
+from dss.base.errors import ConfigProblem, CorruptData, NotFound
+from dss.storage.manifest import MANIFEST_NAME
+
+
+class Pruned(msgspec.Struct, frozen=True):
+    """The result of `prune`."""
+
+    deleted: Sequence[str] = ()
+    """Names, oldest first."""
+    previous: Sequence[Backup] = ()
+    """The last backup of each other incarnation, newest first. Backups that record no disks are
+    listed as one incarnation."""
+
+
+def prune(location: Location, newest: Backup, keep: int) -> Pruned:
+    """Delete the backups of `newest`'s incarnation, except it and the `keep` - 1 before it."""
+    assert keep >= 1
+    found = (_complete(location, name) for name in names_of(location, newest.cluster_id))
+    older = [
+        each
+        for each in found
+        if each and each.cluster_id == newest.cluster_id and each.created < newest.created
+    ]
+    older.sort(key=lambda each: each.created, reverse=True)
+    own, *others = _incarnations([newest, *older])
+    expired = own[keep:][::-1]
+    for each in expired:
+        location.below(each.name).remove([MANIFEST_NAME, *(part.file for part in each.parts)])
+    previous = [backups[0] for backups in others]
+    unknown = [each for each in previous if not each.lock_disks]
+    return Pruned([each.name for each in expired], [b for b in previous if b not in unknown[1:]])
+
+
+def _incarnations(backups: Sequence[Backup]) -> list[list[Backup]]:
+    """Group backups by incarnation. The argument and each group are sorted newest first."""
+    groups: list[list[Backup]] = []
+    for backup in backups:
+        group = next((each for each in groups if _continues(each[-1], backup)), None)
+        if group is None:
+            groups.append([backup])
+        else:
+            group.append(backup)
+    return groups
+
+
+def _continues(newer: Backup, older: Backup) -> bool:
+    """Return True if `newer` provably saves a later state of the cluster that `older` saves."""
+    return (
+        not set(newer.lock_disks).isdisjoint(older.lock_disks)
+        and (not older.queue_disks or not set(newer.queue_disks).isdisjoint(older.queue_disks))
+        # Counters only rise. They fall if the disks were rolled back to a volume snapshot.
+        and older.counter_max <= newer.counter_max
+    )
+
+
+def _complete(location: Location, name: str) -> Backup | None:
+    folder = location.below(name)
+    try:
+        manifest = read_manifest(folder)
+    except (NotFound, CorruptData, ConfigProblem):
+        return None
+    sizes = folder.sizes()
+    is_whole = all(sizes.get(part.file) == part.size for part in manifest.parts)
+    return manifest if is_whole and manifest.name == name else None
