@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import subprocess
+import sys
 from typing import Any
 
 import pytest
 
-from dss.cli.kube.kubectl import BACKUPS, CLUSTERS, Object
+from dss.cli.http import CliError
+from dss.cli.kube.kubectl import BACKUPS, CLUSTERS, Kubectl, Object
 from dss.cli.kube.main import main
 
 Said = pytest.CaptureFixture[str]
@@ -24,11 +26,11 @@ class Played:
         self.done: list[tuple[str, str]] = []
         """(command, standard input) of all but `get`."""
 
-    def run(self, command: list[str], **options: Any) -> subprocess.CompletedProcess[str]:
+    def run(self, command: list[str], **options: Any) -> subprocess.CompletedProcess[bytes]:
         if "get" in command:
-            return subprocess.CompletedProcess(command, 0, json.dumps(self._get(command)))
-        self.done.append((" ".join(command), options["input"]))
-        return subprocess.CompletedProcess(command, 0, "")
+            return subprocess.CompletedProcess(command, 0, json.dumps(self._get(command)).encode())
+        self.done.append((" ".join(command), options["input"].decode()))
+        return subprocess.CompletedProcess(command, 0, b"")
 
     def _get(self, command: list[str]) -> Object:
         if CLUSTERS in command:
@@ -99,3 +101,16 @@ def test_backup__goes_where_the_schedule_does(kubectl: Played, state: str, code:
     kubectl.state = state
     assert main(["backup", "--wait=0.000001"]) == code
     assert json.loads(kubectl.done[0][1])["spec"] == spec | {"keep": 0}
+
+
+def test_port_forward__works_without_select_and_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    def printing(line: str) -> Kubectl:
+        program = f"import time; print({line!r}, end='', flush=True); time.sleep(600)"
+        return Kubectl([sys.executable, "-c", program])
+
+    monkeypatch.delattr("select.select")  # on Windows it accepts only sockets
+    with printing("Forwarding from 127.0.0.1:4711 -> 8000\n").forwarded("pod") as url:
+        assert url == "http://127.0.0.1:4711"
+    monkeypatch.setattr("dss.cli.kube.kubectl._FORWARD_S", 0.1)
+    with pytest.raises(CliError, match="no port-forward"), printing("").forwarded("pod"):
+        pass

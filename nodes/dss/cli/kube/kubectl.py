@@ -6,8 +6,8 @@ import base64
 import contextlib
 import json
 import re
-import select
 import subprocess
+import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -37,16 +37,18 @@ class Kubectl:
     def output(self, *args: str, stdin: str = "") -> str:
         """What it prints. Raises CliError with its complaint."""
         done = subprocess.run(  # noqa: S603
-            [*self._command, *args], input=stdin, capture_output=True, text=True, check=False
+            [*self._command, *args], input=stdin.encode(), capture_output=True, check=False
         )
         if done.returncode:
-            raise CliError(done.stderr.strip() or f"kubectl ended with {done.returncode}")
-        return done.stdout
+            complaint = done.stderr.decode(errors="replace").strip()
+            raise CliError(complaint or f"kubectl ended with {done.returncode}")
+        return done.stdout.decode(errors="replace")
 
     def show(self, *args: str, stdin: str = "") -> int:
         """It prints to the user; its exit code."""
         command = [*self._command, *args]
-        return subprocess.run(command, input=stdin, text=True, check=False).returncode  # noqa: S603
+        # Text mode would send CR LF on Windows, and the CR would become part of a token.
+        return subprocess.run(command, input=stdin.encode(), check=False).returncode  # noqa: S603
 
     def get(self, *args: str) -> Object:
         return dict(json.loads(self.output("get", *args, "--output=json")))
@@ -60,14 +62,18 @@ class Kubectl:
         args = ["port-forward", "--address=127.0.0.1", f"pod/{pod}", f":{HTTP_PORT}"]
         command = [*self._command, *args]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:  # noqa: S603
+            # Windows cannot select() on a pipe. Killing kubectl ends the read instead.
+            timeout = threading.Timer(_FORWARD_S, process.kill)
             try:
                 assert process.stdout is not None
-                said, _, _ = select.select([process.stdout], [], [], _FORWARD_S)
-                found = re.search(r"127\.0\.0\.1:\d+", process.stdout.readline() if said else "")
+                timeout.start()
+                found = re.search(r"127\.0\.0\.1:\d+", process.stdout.readline())
+                timeout.cancel()
                 if found is None:
                     raise CliError(f"no port-forward to {pod} could be made", EXIT_UNREACHABLE)
                 yield f"http://{found[0]}"
             finally:
+                timeout.cancel()
                 process.kill()
 
 
