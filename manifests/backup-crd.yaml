@@ -100,6 +100,15 @@ spec:
                             and ''.'', beginning and ending with a letter or digit'
                         description: A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
                         default: ''
+                      caSecretName:
+                        type: string
+                        maxLength: 253
+                        x-kubernetes-validations:
+                        - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                          message: 'spec.to.s3.caSecretName: expected lower-case letters, digits, ''-''
+                            and ''.'', beginning and ending with a letter or digit'
+                        description: 'A Secret whose ca.crt verifies the server; empty: public authorities.'
+                        default: ''
                     x-kubernetes-validations:
                     - rule: (self.bucket == '') == (self.secretName == '')
                       message: 'spec.to.s3: expected both bucket and secretName, or neither'
@@ -108,6 +117,7 @@ spec:
                       endpoint: ''
                       region: ''
                       secretName: ''
+                      caSecretName: ''
                   path:
                     type: string
                     maxLength: 512
@@ -283,6 +293,21 @@ spec:
                   message:
                     type: string
                     description: Why.
+              previousClusters:
+                type: array
+                description: The last backup of each previous cluster with this name, newest first.
+                  Retention never deletes the backups of these clusters.
+                x-kubernetes-list-type: atomic
+                items:
+                  type: object
+                  properties:
+                    path:
+                      type: string
+                      description: 'Its folder: what spec.restoreFrom.path of a DSSCluster takes.'
+                    messages:
+                      type: integer
+                      format: int64
+                      description: The number of messages in it.
     subresources:
       status: {}
     additionalPrinterColumns:

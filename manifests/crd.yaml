@@ -44,35 +44,35 @@ spec:
         - rule: '!quantity(self.spec.lock.storage.size).isLessThan(quantity(oldSelf.spec.lock.storage.size))
             || !(has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c,
             c.type == ''Ready'' && c.reason != ''Forming'')) || oldSelf.status.conditions.exists(c,
-            c.reason == ''ApplyRefused'')'
+            c.reason in [''ApplyRefused'', ''Growing''])'
           message: 'spec.lock.storage.size cannot shrink: volumes only grow; put the old value back'
           reason: FieldValueForbidden
           fieldPath: .spec.lock.storage.size
         - rule: '!quantity(self.spec.queue.storage.size).isLessThan(quantity(oldSelf.spec.queue.storage.size))
             || !(has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c,
             c.type == ''Ready'' && c.reason != ''Forming'')) || oldSelf.status.conditions.exists(c,
-            c.reason == ''ApplyRefused'')'
+            c.reason in [''ApplyRefused'', ''Growing''])'
           message: 'spec.queue.storage.size cannot shrink: volumes only grow; put the old value back'
           reason: FieldValueForbidden
           fieldPath: .spec.queue.storage.size
         - rule: '!quantity(self.spec.cache.storage.size).isLessThan(quantity(oldSelf.spec.cache.storage.size))
             || !(has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c,
             c.type == ''Ready'' && c.reason != ''Forming'')) || oldSelf.status.conditions.exists(c,
-            c.reason == ''ApplyRefused'')'
+            c.reason in [''ApplyRefused'', ''Growing''])'
           message: 'spec.cache.storage.size cannot shrink: volumes only grow; put the old value back'
           reason: FieldValueForbidden
           fieldPath: .spec.cache.storage.size
         - rule: '!quantity(self.spec.redis.storage.size).isLessThan(quantity(oldSelf.spec.redis.storage.size))
             || !(has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c,
             c.type == ''Ready'' && c.reason != ''Forming'')) || oldSelf.status.conditions.exists(c,
-            c.reason == ''ApplyRefused'')'
+            c.reason in [''ApplyRefused'', ''Growing''])'
           message: 'spec.redis.storage.size cannot shrink: volumes only grow; put the old value back'
           reason: FieldValueForbidden
           fieldPath: .spec.redis.storage.size
         - rule: '!quantity(self.spec.monitoring.prometheus.storage.size).isLessThan(quantity(oldSelf.spec.monitoring.prometheus.storage.size))
             || !(has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c,
             c.type == ''Ready'' && c.reason != ''Forming'')) || oldSelf.status.conditions.exists(c,
-            c.reason == ''ApplyRefused'')'
+            c.reason in [''ApplyRefused'', ''Growing''])'
           message: 'spec.monitoring.prometheus.storage.size cannot shrink: volumes only grow; put the
             old value back'
           reason: FieldValueForbidden
@@ -972,11 +972,20 @@ spec:
                     format: int64
                     minimum: 0
                     maximum: 604800
-                    description: 'How long a pod waits for a lost machine. Then its volume is given
-                      up, and it is filled anew elsewhere. 0: never.'
+                    description: 'How long a machine must be deleted or out of service before the operator
+                      replaces the volumes on it. 0: never.'
                     default: 1800
+                  redisVolume:
+                    type: string
+                    enum:
+                    - ''
+                    - Keep
+                    - Replace
+                    description: 'Replace: also replace Redis'' volume, which empties the cache.'
+                    default: ''
                 default:
                   afterSeconds: 1800
+                  redisVolume: ''
               network:
                 type: object
                 description: The addresses of the nodes.
@@ -1824,6 +1833,15 @@ spec:
                             ''-'' and ''.'', beginning and ending with a letter or digit'
                         description: A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
                         default: ''
+                      caSecretName:
+                        type: string
+                        maxLength: 253
+                        x-kubernetes-validations:
+                        - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                          message: 'spec.restoreFrom.s3.caSecretName: expected lower-case letters, digits,
+                            ''-'' and ''.'', beginning and ending with a letter or digit'
+                        description: 'A Secret whose ca.crt verifies the server; empty: public authorities.'
+                        default: ''
                     x-kubernetes-validations:
                     - rule: (self.bucket == '') == (self.secretName == '')
                       message: 'spec.restoreFrom.s3: expected both bucket and secretName, or neither'
@@ -1832,6 +1850,7 @@ spec:
                       endpoint: ''
                       region: ''
                       secretName: ''
+                      caSecretName: ''
                   path:
                     type: string
                     maxLength: 512
@@ -1857,6 +1876,7 @@ spec:
                     endpoint: ''
                     region: ''
                     secretName: ''
+                    caSecretName: ''
                   path: ''
             x-kubernetes-validations:
             - rule: self.remediation.windowSeconds * 1000 >= 10 * self.lock.electionTimeoutMs.max
@@ -1949,6 +1969,7 @@ spec:
                 maxPerHour: 3
               healing:
                 afterSeconds: 1800
+                redisVolume: ''
               network:
                 ipv6: false
               pod:
@@ -1971,6 +1992,7 @@ spec:
                   endpoint: ''
                   region: ''
                   secretName: ''
+                  caSecretName: ''
                 path: ''
           status:
             type: object
@@ -1999,7 +2021,8 @@ spec:
                   properties:
                     type:
                       type: string
-                      description: One of Ready, Progressing, Degraded, ElectionStuck, MonitoringReady.
+                      description: One of Ready, Progressing, Degraded, ElectionStuck, MonitoringReady;
+                        with spec.restoreFrom also Restored.
                     status:
                       type: string
                       description: Whether it holds.
@@ -2153,6 +2176,19 @@ spec:
                     format: int64
                     minimum: 0
                     description: Partitions with fewer live copies than they should have.
+                  partitions:
+                    type: integer
+                    format: int64
+                    minimum: 0
+                    description: The partition count of the data on the volumes.
+                  replicationFactor:
+                    type: integer
+                    format: int64
+                    minimum: 0
+                    description: The replication factor of the data on the volumes.
+                  selector:
+                    type: string
+                    description: The label selector of the queue pods, for the scale subresource.
               cache:
                 type: object
                 description: The cache nodes.
@@ -2295,6 +2331,7 @@ spec:
       scale:
         specReplicasPath: .spec.queue.replicas
         statusReplicasPath: .status.queue.replicas
+        labelSelectorPath: .status.queue.selector
     additionalPrinterColumns:
     - name: Ready
       type: string

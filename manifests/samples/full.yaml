@@ -90,6 +90,7 @@ spec:
     maxPerHour: 3
   healing:
     afterSeconds: 1800
+    redisVolume: ''
   network:
     ipv6: false
   pod:
@@ -112,4 +113,5 @@ spec:
       endpoint: ''
       region: ''
       secretName: ''
+      caSecretName: ''
     path: ''

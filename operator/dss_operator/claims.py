@@ -2,16 +2,21 @@
 
 Their controller makes claims and never looks at them again: one for a StorageClass that does not
 exist waits for ever, also after the class was corrected. A claim that has a volume is never touched
-here but for its labels, and to make it larger.
+here but for its labels, and for its size.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 from dss.topology.kube.names import CLAIMED, INSTANCE_LABEL
-from dss.topology.kube.quantity import value_of
+from dss.topology.kube.quantity import canonical, value_of
 from dss_operator.state import Action, Object, Observed
+
+REQUESTED: Final = "dss.io/requested-size"
+"""On a claim: the size that the operator last requested for it."""
+REASON_CHARS_MAX: Final = 200
 
 
 def claims_of(observed: Observed, set_name: str) -> list[Object]:
@@ -57,33 +62,62 @@ def grown_to(observed: Observed, rendered: Object) -> bool:
     return bool(claims) and all(value_of(_capacity(claim)) >= size for claim in claims)
 
 
-def growing(observed: Observed, set_name: str) -> list[str]:
-    """A sentence for each claim whose volume is not yet as large as it asks."""
+def _sized(rendered: Iterable[Object], observed: Observed) -> Iterator[tuple[Object, Object]]:
+    """Yield each claim in use, with the template that has the size it should have."""
+    for obj in rendered:
+        if obj["kind"] == "StatefulSet":
+            for template in obj["spec"].get("volumeClaimTemplates") or []:
+                for claim in _in_use(observed, obj["metadata"]["name"]):
+                    yield claim, template
+
+
+def growing(rendered: Iterable[Object], observed: Observed) -> list[str]:
+    """Describe each claim whose volume has yet to grow, with what its driver reports."""
     found = []
-    for claim in _in_use(observed, set_name):
-        if value_of(_capacity(claim)) < size_of(claim):
-            states = "".join(f" ({c['type']})" for c in claim["status"].get("conditions") or [])
-            name = claim["metadata"]["name"]
-            found.append(f"{name} has {_capacity(claim)} of {_asked(claim)}{states}")
+    for claim, template in _sized(rendered, observed):
+        if value_of(_capacity(claim)) < min(size_of(claim), size_of(template)):
+            status, name = claim["status"], claim["metadata"]["name"]
+            states = [
+                ": ".join(filter(None, (each["type"], each.get("message", "")[:REASON_CHARS_MAX])))
+                for each in status.get("conditions") or []
+            ]
+            resize = (status.get("allocatedResourceStatuses") or {}).get("storage", "")
+            text = f"{name} has {_capacity(claim)} of {_asked(claim)}"
+            text += "".join(f" ({state})" for state in (*states, resize) if state)
+            if resize.endswith(("Infeasible", "Failed")):
+                text += ": the driver refuses this size, so set a smaller storage.size"
+            found.append(text)
     return found
 
 
 def plan_growth(rendered: Iterable[Object], observed: Observed) -> list[Action]:
-    """Claims that ask for less than the resource does. Their class may refuse."""
+    """Set each claim's request to the size in the spec. The StorageClass may refuse."""
     return [
         Action(
             verb="grow",
             kind="PersistentVolumeClaim",
             name=claim["metadata"]["name"],
-            obj={"spec": {"resources": template["spec"]["resources"]}},
-            why=f"to {_asked(template)}",
+            obj={
+                "metadata": {"annotations": {REQUESTED: size}},
+                "spec": {"resources": {"requests": {"storage": size}}},
+            },
+            why=f"to {size}",
         )
-        for obj in rendered
-        if obj["kind"] == "StatefulSet"
-        for template in obj["spec"].get("volumeClaimTemplates") or []
-        for claim in _in_use(observed, obj["metadata"]["name"])
-        if size_of(claim) < size_of(template)
+        for claim, template in _sized(rendered, observed)
+        if (size := _next_request(claim, template))
     ]
+
+
+def _next_request(claim: Object, template: Object) -> str:
+    """Return the size that a claim should request instead, or "" to leave the claim alone."""
+    if size_of(claim) < size_of(template):
+        return _asked(template)
+    if (claim["metadata"].get("annotations") or {}).get(REQUESTED) != _asked(claim):
+        return ""  # never undo an expansion that a person requested
+    # Kubernetes lets an unfinished expansion be lowered, but only to more than the capacity.
+    least = canonical(f"{int(value_of(_capacity(claim))) // 2**20 + 1}Mi")
+    lowered = max(_asked(template), least, key=value_of)
+    return lowered if value_of(lowered) < size_of(claim) else ""
 
 
 def plan_claims(wanted: Iterable[Object], observed: Observed) -> list[Action]:

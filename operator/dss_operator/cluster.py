@@ -24,11 +24,12 @@ from dss.topology.kube import ClusterRef, render_secrets, secret_names
 from dss.topology.nodes import TokenSpec
 from dss.topology.variables import TEST_MODES
 from dss_operator.apply import Applier, Outcome
-from dss_operator.changes.healing import heal
+from dss_operator.changes.healing import Healer
 from dss_operator.changes.look import Found, Look
+from dss_operator.changes.restore import check_restore
 from dss_operator.changes.steps import hurry_files, next_stages, render_stages
 from dss_operator.changes.tokens import OwnTokens
-from dss_operator.claims import plan_growth
+from dss_operator.claims import growing, plan_growth
 from dss_operator.events import Event, Recorder
 from dss_operator.foreign import Ownership
 from dss_operator.founding import Stage, members_now
@@ -131,6 +132,7 @@ class Cluster:
         self._rounds = Rounds(deps.nodes, deps.clock)
         self._roller = Roller(deps.kube, deps.clock)
         self._readmitter = Readmitter(deps.nodes, self._tell)
+        self._healer = Healer(deps.kube)
         self._own_tokens = OwnTokens(deps.kube, deps.nodes)
         self._changes = Found()
         self._reasons = Reasons(deps.kube, deps.nodes, deps.clock)
@@ -283,7 +285,8 @@ class Cluster:
         tokens = await self._own_tokens.look(look)
         stages = await next_stages(look, kube, self._deps.nodes)
         if look.served and not resource.paused and not found.members_changed:
-            await heal(look, kube)
+            await self._healer.heal(look)
+        await check_restore(look, self._deps.nodes, resource.created)
         self._changes = found
         await self._tell(found.events)
         try:
@@ -295,6 +298,7 @@ class Cluster:
             return
         wanted = settle(rendered, observed, forming=not look.served)
         found.refused += wanted.unsupported
+        found.under_way += [("Growing", each) for each in growing(rendered, observed)]
         actions = plan(wanted.objects, observed, resource.uid) + plan_growth(rendered, observed)
         if resource.paused:
             self._outcome = Outcome(left=len(actions))

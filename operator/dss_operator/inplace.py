@@ -23,6 +23,8 @@ log = logging.getLogger(__name__)
 
 RESTARTING: Final = (RESTARTED_AT, CONFIG_CHECKSUM)
 """Annotations that are there to restart pods."""
+KUBECTL_RESTARTED_AT: Final = "kubectl.kubernetes.io/restartedAt"
+"""`kubectl rollout restart` and Argo CD set this annotation on a StatefulSet's pod template."""
 
 
 class InPlace:
@@ -45,7 +47,7 @@ class InPlace:
                 if is_late(pod, live) and not pod["metadata"].get("deletionTimestamp"):
                     made_from = await self._template(namespace, pod["metadata"]["labels"][REVISION])
                     newest = live["spec"]["template"]
-                    if made_from is not None and _essence(made_from) == _essence(newest):
+                    if made_from is not None and not _needs_restart(made_from, newest):
                         patch = _patch(made_from, newest, live["status"]["updateRevision"])
                         await self._change(namespace, name, patch, observed)
 
@@ -74,6 +76,15 @@ class InPlace:
                 del observed.pods[name]
             else:  # a webhook's word, or a right that is missing: it has to be made anew
                 log.warning("%s/%s is restarted for changed labels: %s", namespace, name, error)
+
+
+def _needs_restart(made_from: Object, newest: Object) -> bool:
+    old, new = (
+        (each["metadata"].get("annotations") or {}).get(KUBECTL_RESTARTED_AT)
+        for each in (made_from, newest)
+    )
+    # A StatefulSet that the operator recreates loses kubectl's annotation: that is no request.
+    return new not in (None, old) or _essence(made_from) != _essence(newest)
 
 
 def _essence(template: Object) -> tuple[Any, ...]:

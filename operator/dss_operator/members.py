@@ -111,6 +111,13 @@ def pod_ready(pod: Object | None) -> bool:
     return any(each["type"] == "Ready" and each["status"] == "True" for each in conditions)
 
 
+def unschedulable(pod: Object | None) -> Object:
+    """Return the pod's condition PodScheduled if it is False, else an empty object."""
+    conditions = ((pod or {}).get("status") or {}).get("conditions") or []
+    refusals = (c for c in conditions if (c["type"], c["status"]) == ("PodScheduled", "False"))
+    return next(refusals, {})
+
+
 def unready_for(pod: Object, now: float) -> float:
     """For how many seconds a pod has not been ready, by the API's times; 0: it is.
 

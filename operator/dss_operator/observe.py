@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
 from http import HTTPStatus
 from typing import Final
 
@@ -46,7 +47,7 @@ async def read_resource(kube: Kube, namespace: str, name: str) -> Resource | Non
 
 def parse_resource(obj: Object) -> Resource:
     meta = obj["metadata"]
-    spec, fault = None, ""
+    spec, fault, created = None, "", meta.get("creationTimestamp")
     try:
         spec = cluster_of_resource(obj)
     except ConfigProblem as problem:
@@ -62,6 +63,7 @@ def parse_resource(obj: Object) -> Resource:
         status=obj.get("status") or {},
         fault=fault,
         deleting=bool(meta.get("deletionTimestamp")),
+        created=datetime.fromisoformat(created).timestamp() if created else 0.0,
     )
 
 
@@ -87,7 +89,8 @@ class Observer:
     def __init__(self, kube: Kube, clock: Callable[[], float]) -> None:
         self._kube = kube
         self._clock = clock
-        self._missing: dict[str, float] = {}
+        self._missing: dict[tuple[str, str], float] = {}
+        """(namespace, kind) -> when it could not be listed. Rights differ between namespaces."""
         self._wishes: dict[str, dict[str, asyncio.Future[Lists]]] = {}
         self._readers: dict[str, asyncio.Task[None]] = {}
 
@@ -152,23 +155,23 @@ class Observer:
         if len(names) == 1:
             labels = f"{CLUSTER_LABEL}={names[0]}"
         gate = asyncio.Semaphore(LISTS_AT_ONCE)
+        oldest = self._clock() - MISSING_S
+        self._missing = {key: at for key, at in self._missing.items() if at > oldest}
 
         async def list_kind(api: Api) -> list[Object]:
             async with gate:
                 return await self._kube.list(api, namespace, labels=labels)
 
         async def list_optional(api: Api) -> list[Object]:
-            if self._missing.get(api.kind, float("-inf")) > self._clock() - MISSING_S:
+            if (namespace, api.kind) in self._missing:
                 return []
             try:
-                found = await list_kind(api)
+                return await list_kind(api)
             except ApiError as error:
                 if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):
                     raise
-                self._missing[api.kind] = self._clock()
+                self._missing[namespace, api.kind] = self._clock()
                 return []
-            self._missing.pop(api.kind, None)
-            return found
 
         pages = await asyncio.gather(
             *(list_kind(api) for api in (*MANAGED.values(), PODS, VOLUMES)),
@@ -180,4 +183,5 @@ class Observer:
                 owner = obj["metadata"]["labels"][CLUSTER_LABEL]
                 obj["metadata"].pop("managedFields", None)  # half of an object, read by nobody here
                 by_cluster.setdefault(owner, []).append(obj)
-        return Lists(by_cluster, frozenset(self._missing))
+        missing = frozenset(kind for where, kind in self._missing if where == namespace)
+        return Lists(by_cluster, missing)

@@ -13,9 +13,10 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from dss.topology.model import ROLES
+from dss.topology.kube.restore import RESTORE
+from dss.topology.model import ROLES, SUPPORT_SERVICES
 from dss_operator.kube import EVENTS, ApiError, Kube
-from dss_operator.members import pod_ready
+from dss_operator.members import pod_ready, unschedulable
 from dss_operator.rollout import is_idle
 from dss_operator.sampling import NodeError, Nodes
 from dss_operator.state import Object, Observed
@@ -134,11 +135,12 @@ class Reasons:
 def pod_words(pod: Object) -> tuple[str, str]:
     """(what its status says, who knows more: `claim`, `events`, `node` or nobody)."""
     status = pod.get("status") or {}
-    for condition in status.get("conditions") or []:
-        if condition["type"] == "PodScheduled" and condition["status"] == "False":
-            message = condition.get("message", "")
-            why = _short(f"{condition.get('reason', 'Unschedulable')}: {message}")
-            return why, "claim" if "PersistentVolumeClaim" in message else ""
+    if refusal := unschedulable(pod):
+        message = refusal.get("message", "").partition(" preemption: ")[0]
+        why = _short(f"{refusal.get('reason', 'Unschedulable')}: {message}")
+        return why, "claim" if "PersistentVolumeClaim" in message else ""
+    if advice := _out_of_memory(pod):
+        return advice, ""
     for container in status.get("initContainerStatuses") or []:
         state = container.get("state") or {}
         ended = state.get("terminated") or (container.get("lastState") or {}).get("terminated")
@@ -152,6 +154,21 @@ def pod_words(pod: Object) -> tuple[str, str]:
         if waiting and waiting.get("reason") not in STARTING:
             return _waiting_words(container, waiting), ""
     return "", "events" if is_idle(pod) else "node"
+
+
+def _out_of_memory(pod: Object) -> str:
+    """Return advice if a container was OOMKilled and has not started up since."""
+    labels, status = pod.get("metadata", {}).get("labels") or {}, pod.get("status") or {}
+    component = labels.get("app.kubernetes.io/component")
+    if component not in (*ROLES, *SUPPORT_SERVICES):
+        return ""
+    part = component if component in (*ROLES, "redis") else f"monitoring.{component}"
+    for each in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
+        now, last = ((each.get(key) or {}).get("terminated") for key in ("state", "lastState"))
+        killed = (now or last or {}).get("reason") == "OOMKilled"
+        if killed and not each.get("started") and each["name"] in (component, RESTORE):
+            return f"OOMKilled: raise spec.{part}.resources.limits.memory. The volume is intact"
+    return ""
 
 
 def _waiting_words(container: Object, waiting: Object) -> str:

@@ -4,7 +4,7 @@ The StatefulSets are `OnDelete`: their own controller would restart a second mem
 is away, whenever a change meets an unfinished rollout or a lost machine, and it would restart pods
 for a changed label (inplace.py). Here a pod is restarted only while all others of its role serve:
 ready, linked, caught up. Whoever looks next, and whatever is wanted by then, the pods of an earlier
-revision are what is left to do.
+revision are what is left to do. Redis has no replica, so it restarts after all nodes have.
 
 What must not live here: asking members, restarting pods (roller.py), what a template is.
 """
@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.topology.model import ROLES, SUPPORT_SERVICES, DSSCluster
-from dss_operator.members import LAG_MAX, groups_of, pod_ready
+from dss_operator.members import LAG_MAX, groups_of, pod_ready, unschedulable
 from dss_operator.sampling import Answered
 from dss_operator.state import Object, Observed, owner_uid
 
@@ -26,6 +26,7 @@ REVISION: Final = "controller-revision-hash"
 UNREADY_S: Final = 30.0
 """Who was not ready for this long is not waited for where nobody would miss it: whoever is only
 just starting is left to it."""
+_PLACEMENT: Final = ("nodeSelector", "affinity", "tolerations", "priorityClassName")
 
 
 class Restart(msgspec.Struct, frozen=True, kw_only=True):
@@ -134,6 +135,7 @@ def plan_rollout(
     """
     restarts: list[Restart] = []
     behind, waits = [], []
+    nodes: list[Stand] = []
     for component in (*ROLES, *SUPPORT_SERVICES):
         name = f"{cluster}-{component}"
         live = observed.owned.get(("StatefulSet", name))
@@ -143,9 +145,16 @@ def plan_rollout(
             behind.append(name)
             continue
         stands = _stands(component, live, observed, answers, gone)
+        nodes += stands if component in ROLES else []
         if not any(stand.late for stand in stands):
             continue
         behind.append(name)
+        if component == "redis" and not any(stand.problem for stand in stands):
+            if any(f"{cluster}-{role}" in behind for role in ROLES):
+                continue
+            if away := [s for s in nodes if s.problem and (not s.gone or _displaced(s, stands[0]))]:
+                waits.append(f"{name} restarts last: {_waits_for(away)}")
+                continue
         found, why = _next(component, spec, stands, answers, unready_s)
         restarts += found
         if why:
@@ -188,6 +197,8 @@ def _pod_problem(pod: Object | None) -> str:
         return "has no pod"
     if pod["metadata"].get("deletionTimestamp"):
         return "is ending"
+    if unschedulable(pod):
+        return "is unschedulable"
     return "" if pod_ready(pod) else "is not ready"
 
 
@@ -240,7 +251,9 @@ def _next(
     others = [stand for stand in away if stand is not first]
     tolerated = spare(spec, component) if component in ROLES else 0
     # One at most: who is gone may have failed with the newest template, and so would the next.
-    passed_over = len(others) < min(tolerated, 2) and all(other.gone for other in others)
+    passed_over = len(others) < min(tolerated, 2) and all(
+        other.gone and not _displaced(other, first) for other in others
+    )
     # One that has run with it and is not ready halts all, until another shows that it works.
     proven = any(not stand.late and not stand.problem for stand in stands)
     tried = any(not s.late and s.pod and s.pod["spec"].get("nodeName") for s in others)
@@ -250,6 +263,17 @@ def _next(
         if not is_needed(stand.member, answers):
             return [_restart(stand, idle=False)], ""
     return [], _waits_for(others)
+
+
+def _displaced(new: Stand, old: Stand) -> bool:
+    """Return True if a change since `old` was created may have made `new` unschedulable."""
+    if new.pod is None or old.pod is None or not unschedulable(new.pod):
+        return False
+    specs = new.pod["spec"], old.pod["spec"]
+    placements = [[spec.get(field) for field in _PLACEMENT] for spec in specs]
+    resources = [[each.get("resources") for each in spec["containers"]] for spec in specs]
+    same_role = new.member.partition("-")[0] == old.member.partition("-")[0]
+    return placements[0] != placements[1] or (same_role and resources[0] != resources[1])
 
 
 def _served(component: str, stands: Sequence[Stand], answers: Mapping[str, Answered]) -> bool:

@@ -40,6 +40,9 @@ class Nodes(Protocol):
 
     async def get(self, host: str, path: str, token: str) -> dict[str, Any]: ...
 
+    async def read(self, host: str, path: str, token: str) -> bytes:
+        """GET a body that is not JSON."""
+
     async def post(self, host: str, path: str, token: str, body: dict[str, Any]) -> None: ...
 
     async def change(
@@ -63,15 +66,18 @@ class HttpNodes:
         self._session: aiohttp.ClientSession | None = None
 
     async def get(self, host: str, path: str, token: str) -> dict[str, Any]:
+        return _json_object(await self.read(host, path, token))
+
+    async def read(self, host: str, path: str, token: str) -> bytes:
         return await self._send("GET", host, path, token, None)
 
     async def post(self, host: str, path: str, token: str, body: dict[str, Any]) -> None:
-        await self._send("POST", host, path, token, body)
+        _json_object(await self._send("POST", host, path, token, body))
 
     async def change(
         self, method: str, host: str, path: str, token: str, body: dict[str, Any] | None = None
     ) -> dict[str, Any]:
-        return await self._send(method, host, path, token, body, CHANGE_TIMEOUT_S)
+        return _json_object(await self._send(method, host, path, token, body, CHANGE_TIMEOUT_S))
 
     async def close(self) -> None:
         if self._session is not None:
@@ -85,7 +91,7 @@ class HttpNodes:
         token: str,
         body: dict[str, Any] | None,
         timeout_s: float = ASK_TIMEOUT_S,
-    ) -> dict[str, Any]:
+    ) -> bytes:
         if self._session is None:
             self._session = aiohttp.ClientSession()
         shown = f"[{host}]" if ":" in host else host
@@ -104,19 +110,24 @@ class HttpNodes:
                 status = response.status
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise NodeError(f"does not answer ({type(error).__name__})") from error
-        return _understood(status, data)
+        if status >= HTTPStatus.BAD_REQUEST:
+            problem = _parsed(data) or {}
+            text = f"answered {status} {problem.get('code') or ''}".rstrip()
+            raise NodeError(text, str(problem.get("detail") or ""))
+        return data
 
 
-def _understood(status: int, data: bytes) -> dict[str, Any]:
+def _parsed(data: bytes) -> dict[str, Any] | None:
     try:
         parsed = json.loads(data)
     except ValueError:
-        parsed = None
-    if status >= HTTPStatus.BAD_REQUEST:
-        problem = parsed if isinstance(parsed, dict) else {}
-        text = f"answered {status} {problem.get('code') or ''}".rstrip()
-        raise NodeError(text, str(problem.get("detail") or ""))
-    if not isinstance(parsed, dict):
+        return None
+    return parsed if isinstance(parsed, dict) else None
+
+
+def _json_object(data: bytes) -> dict[str, Any]:
+    parsed = _parsed(data)
+    if parsed is None:
         raise NodeError("answered something that is not a JSON object")
     return parsed
 

@@ -56,6 +56,8 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     status: dict[str, Any]
     fault: str = ""
     deleting: bool = False
+    created: float = 0.0
+    """Unix seconds."""
 
     @property
     def paused(self) -> bool:

@@ -13,6 +13,7 @@ import msgspec
 
 from dss.base.ids import LOCK_GROUP
 from dss.remediation import Diagnosis, Policy, Record
+from dss.topology.kube.names import CLUSTER_LABEL
 from dss.topology.model import GRAFANA_PORT, HTTP_PORT, PROMETHEUS_PORT, ROLES
 from dss_operator.apply import Outcome
 from dss_operator.changes.look import Found
@@ -23,6 +24,7 @@ from dss_operator.members import (
     data_level,
     leader_of,
     set_ready,
+    unschedulable,
     view_roles,
 )
 from dss_operator.rollout import Rollout, rolling
@@ -38,6 +40,7 @@ GOOD: Final[Mapping[str, State]] = {
     "Degraded": "False",
     "ElectionStuck": "False",
     "MonitoringReady": "True",
+    "Restored": "True",
 }
 LEADERLESS_GRACE_MS: Final = 5_000
 """A change of leaders takes one or two seconds and is no outage: Ready stays True that long."""
@@ -102,6 +105,8 @@ def compute(facts: Facts, now: str) -> dict[str, Any]:
         "Degraded": _degraded(facts, counted),
         "MonitoringReady": _monitoring(facts),
     }
+    if restored := _restored(facts):
+        verdicts["Restored"] = restored
     carried_out = _carried_out(facts)
     forming = verdicts["Ready"].reason == "Forming"
     verdicts["ElectionStuck"] = _election_stuck(facts, forming)
@@ -117,6 +122,10 @@ def compute(facts: Facts, now: str) -> dict[str, Any]:
     for role, view in roles.items():
         status[role] = view.to_status()
     status["queue"]["underReplicated"] = roles["queue"].under_replicated
+    status["queue"]["selector"] = (
+        f"{CLUSTER_LABEL}={resource.name},app.kubernetes.io/component=queue"
+    )
+    status["queue"] |= _layout(facts)
     return status
 
 
@@ -145,10 +154,10 @@ def transitions(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[Eve
         was = old.get(kind)
         if was and (was["status"], was["reason"]) == (status, reason):
             continue
-        if was is None and status == GOOD[kind]:
+        if was is None and status == GOOD[kind] and kind != "Restored":
             continue  # a new cluster that is not stuck and not degraded is no news
         warns = status != GOOD[kind] and kind != "Progressing"
-        warns = warns and reason not in ("Forming", "Off", "Unseen")
+        warns = warns and reason not in ("Forming", "Off", "Unseen", "Restoring")
         warns = warns or reason in ("NotSupported", "InvalidSpec")
         message = f"{kind} is {status}: {condition['message']}"
         events.append(Event("Warning" if warns else "Normal", reason, message))
@@ -162,7 +171,7 @@ def _conditions(
     of the one that was carried out, so that a refused change is not taken for a rollout done."""
     old = {each["type"]: each for each in resource.status.get("conditions") or []}
     made = []
-    for kind in CONDITIONS:
+    for kind in (*CONDITIONS, *(verdicts.keys() - CONDITIONS)):
         verdict, was = verdicts[kind], old.get(kind, {})
         same = was.get("status") == verdict.status
         made.append(
@@ -257,11 +266,14 @@ def _progressing(facts: Facts) -> Verdict:
         return Verdict("True", "Waiting", message)
     if outcome.waiting:
         return Verdict("True", "Waiting", _some(outcome.waiting))
+    halted = _unschedulable(facts) if ever_ready(resource) and facts.rollout.behind else []
     if under_way := facts.changes.under_way:
-        held_up = _failing(facts) or ([] if facts.coming else facts.rollout.waits)
+        held_up = halted or _failing(facts) or ([] if facts.coming else facts.rollout.waits)
         message = _some([text for _, text in under_way])
         message += f"; it waits for {_some(held_up)}" if held_up else ""
         return Verdict("True", under_way[0][0], message)
+    if halted:
+        return Verdict("True", "Waiting", f"the rollout is halted: {_some(halted)}")
     if facts.rollout.waits and not facts.coming:
         return Verdict("True", "Waiting", f"pods cannot be restarted: {_some(facts.rollout.waits)}")
     moving = _moving(facts)
@@ -304,13 +316,8 @@ def _degraded(facts: Facts, roles: Mapping[str, RoleView]) -> Verdict:
     if facts.test_mode_refused:
         message = f"annotation dss.io/test-mode ignored: {facts.test_mode_refused}"
         return Verdict("True", "TestModeRefused", message)
-    missing = [
-        f"{member['id']} ({member['message']})" if member["message"] else member["id"]
-        for view in roles.values()
-        for member in view.members
-        if not member["healthy"] and member["pod"] not in facts.coming
-    ]
-    if trouble := sorted(facts.changes.trouble):
+    missing = _missing(facts, roles)
+    if trouble := sorted([*facts.changes.trouble, *_data_mismatch(facts)]):
         texts = [*(text for _, text in trouble), *facts.lost_disks]
         texts += [f"not ready: {_some(missing)}"] if missing else []
         return Verdict("True", trouble[0][0], _some(texts))
@@ -334,6 +341,80 @@ def _degraded(facts: Facts, roles: Mapping[str, RoleView]) -> Verdict:
     if behind:
         return Verdict("True", "MembersBehind", f"catching up: {_some(behind)}")
     return Verdict("False", "AsDeclared", "every member is ready and caught up")
+
+
+def _missing(facts: Facts, roles: Mapping[str, RoleView]) -> list[str]:
+    """Describe the members that are not ready, except those that are restarting as planned."""
+    pods = [each["pod"] for view in roles.values() for each in view.members if not each["healthy"]]
+    redis = f"{facts.resource.name}-redis-1"
+    if redis in facts.failing or unschedulable(facts.observed.pods.get(redis)):
+        pods.append(redis)
+    found = []
+    for pod in pods:
+        why = facts.reasons.get(pod, "")
+        stuck = unschedulable(facts.observed.pods.get(pod)) or why.startswith("OOMKilled")
+        if stuck or pod not in facts.coming:
+            member = pod.removeprefix(f"{facts.resource.name}-")
+            why = " ".join(filter(None, (why, facts.changes.hints.get(pod))))
+            found.append(f"{member} ({why})" if why else member)
+    return found
+
+
+def _unschedulable(facts: Facts) -> list[str]:
+    """Name each unschedulable pod with the scheduler's reason."""
+    return [
+        f"{name}: {facts.reasons.get(name, 'Unschedulable')}"
+        for name, pod in sorted(facts.observed.pods.items())
+        if unschedulable(pod)
+    ]
+
+
+def _layout(facts: Facts) -> dict[str, int]:
+    """Return the partition count and replication factor of the data, if they are known."""
+    known = facts.resource.status.get("queue", {}) | facts.changes.layout
+    return {key: known[key] for key in ("partitions", "replicationFactor") if key in known}
+
+
+def _data_mismatch(facts: Facts) -> list[tuple[str, str]]:
+    spec = facts.resource.spec
+    if spec is None:
+        return []
+    wanted = {
+        "partitions": spec.queue.partitions,
+        "replicationFactor": spec.queue.replication_factor,
+    }
+    differences = [
+        f"spec.queue.{key} is {wanted[key]}, but the data on the volumes has {value}"
+        for key, value in _layout(facts).items()
+        if value != wanted[key]
+    ]
+    if not differences:
+        return []
+    remedy = (
+        "The data's value applies and cannot change. To correct the spec, delete the DSSCluster "
+        "with spec.reclaim: Retain, and create it again with that value"
+    )
+    return [("DataMismatch", f"{'; '.join(differences)}. {remedy}")]
+
+
+# --- Restored ---
+
+
+def _restored(facts: Facts) -> Verdict | None:
+    """Only a cluster with `spec.restoreFrom` has this condition. Its outcome is final."""
+    spec, was = facts.resource.spec, _was(facts.resource, "Restored")
+    if facts.changes.restored:
+        restored, message = facts.changes.restored
+        if restored:
+            return Verdict("True", "Restored", message)
+        return Verdict("False", "ExistingData", message)
+    if was:
+        return Verdict(was["status"], was["reason"], was["message"])
+    if spec is None or not spec.restore_from.path:
+        return None
+    return Verdict(
+        "Unknown", "Restoring", f"waiting for the nodes to load {spec.restore_from.path}"
+    )
 
 
 # --- ElectionStuck ---
@@ -377,7 +458,10 @@ def _monitoring(facts: Facts) -> Verdict:
     name, observed = facts.resource.name, facts.observed
     spec = facts.resource.spec
     if spec is not None and spec.monitoring.service_monitor and observed.missing_kinds:
-        message = "the API server serves no ServiceMonitor: install the Prometheus Operator"
+        message = (
+            "ServiceMonitors cannot be listed in this namespace: install the Prometheus Operator, "
+            "or give the DSS operator the rights to them"
+        )
         return Verdict("False", "ServiceMonitorMissing", message)
     wanted = {
         "prometheus": spec is not None and spec.monitoring.prometheus.enabled,

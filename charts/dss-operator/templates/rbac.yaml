@@ -187,6 +187,18 @@ metadata:
 rules:
 {{- include "dss-operator.rules" . }}
 - apiGroups:
+  - ''
+  resources:
+  - persistentvolumes
+  verbs:
+  - get
+- apiGroups:
+  - ''
+  resources:
+  - nodes
+  verbs:
+  - list
+- apiGroups:
   - admissionregistration.k8s.io
   resources:
   - validatingadmissionpolicies

@@ -61,6 +61,7 @@ def _status() -> Schema:
         "path": text("Its folder: what spec.restoreFrom.path of a DSSCluster takes."),
         "bytes": count("Its size."),
     }
+    previous = {"path": success["path"], "messages": count("The number of messages in it.")}
     return {
         "type": "object",
         "description": "What the operator sees; written by it alone.",
@@ -69,6 +70,13 @@ def _status() -> Schema:
             "conditions": conditions,
             "lastSuccessfulBackup": {"type": "object", "properties": success},
             "lastFailure": {"type": "object", "properties": ended | {"message": text("Why.")}},
+            "previousClusters": {
+                "type": "array",
+                "description": "The last backup of each previous cluster with this name, newest "
+                "first. Retention never deletes the backups of these clusters.",
+                "x-kubernetes-list-type": "atomic",
+                "items": {"type": "object", "properties": previous},
+            },
         },
     }
 

@@ -29,6 +29,10 @@ class S3Spec(Part, frozen=True, kw_only=True):
     secret_name: Annotated[
         Name, Meta(description="A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.")
     ] = ""
+    ca_secret_name: Annotated[
+        Name,
+        Meta(description="A Secret whose ca.crt verifies the server; empty: public authorities."),
+    ] = ""
 
 
 class Place(Part, frozen=True, kw_only=True):

@@ -43,6 +43,7 @@ def render_crd() -> dict[str, Any]:
     crd["spec"]["versions"][0]["subresources"]["scale"] = {
         "specReplicasPath": ".spec.queue.replicas",
         "statusReplicasPath": ".status.queue.replicas",
+        "labelSelectorPath": ".status.queue.selector",
     }
     return crd
 

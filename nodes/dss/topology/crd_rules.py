@@ -50,8 +50,8 @@ def _kept(path: str, why: str) -> Schema:
 
 
 def _grows(path: str) -> Schema:
-    """A size that the StorageClass has refused may be taken back."""
-    refused = "oldSelf.status.conditions.exists(c, c.reason == 'ApplyRefused')"
+    """A size may be lowered only while the StorageClass refuses it or a volume lacks it."""
+    refused = "oldSelf.status.conditions.exists(c, c.reason in ['ApplyRefused', 'Growing'])"
     smaller = f"quantity(self.spec.{path}).isLessThan(quantity(oldSelf.spec.{path}))"
     return _kept(path, "") | {
         "rule": f"!{smaller} || !({_SERVED}) || {refused}",

@@ -26,7 +26,7 @@ def _condition() -> Schema:
         "type": "object",
         "required": ["type", "status", "reason", "message", "lastTransitionTime"],
         "properties": {
-            "type": _text(f"One of {', '.join(CONDITIONS)}."),
+            "type": _text(f"One of {', '.join(CONDITIONS)}; with spec.restoreFrom also Restored."),
             "status": _text("Whether it holds.") | {"enum": ["True", "False", "Unknown"]},
             "reason": _text("A word for programs."),
             "message": _text("A sentence for people."),
@@ -77,7 +77,12 @@ def _role(name: str) -> Schema:
     }
     if name == "queue":
         missing = "Partitions with fewer live copies than they should have."
-        schema["properties"]["underReplicated"] = _count(missing)
+        schema["properties"] |= {
+            "underReplicated": _count(missing),
+            "partitions": _count("The partition count of the data on the volumes."),
+            "replicationFactor": _count("The replication factor of the data on the volumes."),
+            "selector": _text("The label selector of the queue pods, for the scale subresource."),
+        }
     return schema
 
 

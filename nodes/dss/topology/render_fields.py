@@ -12,6 +12,7 @@ Schema = dict[str, Any]
 
 _AT_ONCE: Final = "at once"
 _ROLLS: Final = "the pods restart, one at a time"
+_MOVES: Final = f"{_ROLLS}; [volumes do not move](kubernetes-changes.md#moving-a-member)"
 _TAKEN_OVER: Final = "at once, and no pod restarts"
 _SCALES: Final = "members [come or go](kubernetes-changes.md#scale); no node restarts"
 _UPGRADES: Final = "an [upgrade](kubernetes-changes.md#upgrade)"
@@ -45,6 +46,8 @@ LATER: Final = {
     "tls": "refused: not built yet",
     "remediation": _AT_ONCE,
     "pod": _ROLLS,
+    "pod.nodeSelector": _MOVES,
+    "pod.affinity": _MOVES,
     "pod.labels": _TAKEN_OVER,
     "pod.annotations": _TAKEN_OVER,
     "paused": _AT_ONCE,

@@ -308,10 +308,15 @@ class HealingSpec(Part, frozen=True, kw_only=True):
         Meta(
             ge=0,
             le=604_800,
-            description="How long a pod waits for a lost machine. Then its volume is given up, "
-            "and it is filled anew elsewhere. 0: never.",
+            description="How long a machine must be deleted or out of service before the operator "
+            "replaces the volumes on it. 0: never.",
         ),
     ] = 1_800
+    # The default is empty, because an older operator ignores only unknown fields that are empty.
+    redis_volume: Annotated[
+        Literal["", "Keep", "Replace"],
+        Meta(description="Replace: also replace Redis' volume, which empties the cache."),
+    ] = ""
 
 
 class TlsSpec(Part, frozen=True, kw_only=True):

@@ -221,16 +221,21 @@ class Backups:
         kind = {"apiVersion": BACKUPS.api_version, "kind": KIND}
         which = {key: meta[key] for key in ("name", "namespace", "uid")}
         await self._kube.apply_status(kind | {"metadata": which, "status": status}, BACKUPS)
-        if state == report.state_of(was):
-            return
-        log.info("backup %s/%s: %s: %s", meta["namespace"], meta["name"], *state)
+        if state != report.state_of(was):
+            await self._emit(kind | which, state, warning=state.reason in report.ALARMING)
+        note = report.previous_clusters_note(status)
+        if note and note != report.previous_clusters_note(was):
+            await self._emit(kind | which, State("PreviousCluster", note), warning=True)
+
+    async def _emit(self, about: Object, state: State, *, warning: bool) -> None:
+        log.info("backup %s/%s: %s: %s", about["namespace"], about["name"], *state)
         at = report.timestamp(self._deps.wall())
         event = {
             "apiVersion": "v1",
             "kind": "Event",
-            "metadata": {"name": f"{meta['name']}.{secrets.token_hex(8)}"},
-            "involvedObject": kind | which,
-            "type": "Warning" if state.reason in report.ALARMING else "Normal",
+            "metadata": {"name": f"{about['name']}.{secrets.token_hex(8)}"},
+            "involvedObject": about,
+            "type": "Warning" if warning else "Normal",
             "reason": state.reason,
             "message": state.message[:MESSAGE_CHARS_MAX],
             "source": {"component": FIELD_MANAGER},
@@ -238,4 +243,4 @@ class Backups:
             "lastTimestamp": at,
             "count": 1,
         }
-        await self._kube.create(EVENTS, meta["namespace"], event)
+        await self._kube.create(EVENTS, about["namespace"], event)

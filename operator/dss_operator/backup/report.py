@@ -15,6 +15,7 @@ from dss_operator.state import Object
 
 SUCCESS: Final = "lastSuccessfulBackup"
 FAILURE: Final = "lastFailure"
+PREVIOUS: Final = "previousClusters"
 GOOD: Final = ("Succeeded", "Scheduled")
 """The reasons with which Ready is true."""
 ALARMING: Final = ("Stalled", "Failed", "Overdue", "Refused", "NoCluster")
@@ -55,7 +56,22 @@ def with_ends(status: Object, runs: Sequence[Run]) -> Object:
             status[key]["message"] = ": ".join(filter(None, (run.verdict, why)))
         elif run.path:
             status[key] |= {"path": run.path, "bytes": run.size_bytes}
+            status.pop(PREVIOUS, None)
+            if run.previous_clusters:
+                status[PREVIOUS] = run.previous_clusters
     return status
+
+
+def previous_clusters_note(status: Object) -> str:
+    """Describe the newest backup that belongs to another incarnation of the cluster, if any."""
+    if not status.get(PREVIOUS):
+        return ""
+    last = status[PREVIOUS][0]
+    return (
+        f"{last['path']} ({last['messages']:,} messages) is the last backup of a previous cluster "
+        "with this name, or of an older DSS release. Retention keeps all such backups. If data is "
+        "missing, restore from that path"
+    )
 
 
 def due_at(backup: Backup, status: Object, created: str) -> float | None:
@@ -68,7 +84,8 @@ def due_at(backup: Backup, status: Object, created: str) -> float | None:
 def judge(backup: Backup, status: Object, runs: Sequence[Run], *, overdue: bool) -> State:
     """What matters most now. A schedule that works stays Ready while its next backup runs."""
     spec, success, failure = backup.spec, status.get(SUCCESS, {}), status.get(FAILURE, {})
-    succeeded = State("Succeeded", f"backed up to {success.get('path', backup.folder)}")
+    made = f"backed up to {success.get('path', backup.folder)}"
+    succeeded = State("Succeeded", "; ".join(filter(None, (made, previous_clusters_note(status)))))
     if success and not spec.schedule:
         return succeeded
     active = [run for run in runs if not run.at]

@@ -30,6 +30,13 @@ class Run(msgspec.Struct, kw_only=True):
     path: str = ""
     """Empty where the pod was removed before anybody read its result."""
     size_bytes: int = 0
+    previous_clusters: list[Object] = []
+    """As in `status.previousClusters`."""
+
+
+class _Previous(msgspec.Struct):
+    name: str
+    messages: int
 
 
 class _Line(msgspec.Struct):
@@ -38,6 +45,7 @@ class _Line(msgspec.Struct):
     name: str = ""
     bytes: int = 0
     message: str = ""
+    previous_clusters: list[_Previous] = []
 
 
 def run_of(job: Object, pods: Sequence[Object]) -> Run:
@@ -53,8 +61,14 @@ def run_of(job: Object, pods: Sequence[Object]) -> Run:
             run.state = "running"
         if ended.get("exitCode") == 0 and line.name:
             run.path, run.size_bytes = f"{notes.get(FOLDER)}/{line.name}", line.bytes
+            run.previous_clusters = [
+                {"path": f"{notes.get(FOLDER)}/{last.name}", "messages": last.messages}
+                for last in line.previous_clusters
+            ]
         elif status.get("message"):  # the kubelet has evicted it
             run.why = status["message"]
+        elif ended.get("reason") == "OOMKilled":
+            run.why = "OOMKilled: raise spec.resources.limits.memory of the DSSBackup"
         elif ended.get("exitCode"):
             run.why = f"{line.message} (exit code {ended['exitCode']}, {ended.get('reason')})"
         else:

@@ -6,6 +6,9 @@ say, so an operator may be killed anywhere.
 * `upgrade.py`: which role gets a new image when, and which images are refused
 * `trial.py`: the pod that tells an image's release
 * `scaling.py`: members are let in and taken out, before their pods go
-* `healing.py`: volumes of lost machines are given up
+* `layout.py`: a new resource on old volumes starts from the members that they have
+* `restore.py`: whether `spec.restoreFrom` restored the cluster
+* `healing.py`: replaces the volumes of machines that are gone
+* `machines.py`: the evidence that a machine is gone
 * `tokens.py`: tokens from other people's Secrets
 """

@@ -1,93 +1,142 @@
-"""Pods that wait for a lost machine: their claims are given up, so that they start elsewhere.
+"""Replaces the volume of a pod whose machine is gone, so that the pod can start elsewhere.
 
-The claim goes first. Kubernetes keeps it for as long as its pod is on a machine, and whoever looks
-next finds that pod stranded still. The empty member is then let in by readmission.py. The operator
-may not read Nodes: all of this is told from pods and claims.
+A claim is deleted only if its pod is unschedulable, its volume is on one machine, and that machine
+has been gone (machines.py) for `spec.healing.afterSeconds`. In every other case the operator keeps
+the volume and reports what to do. The empty member then rejoins through readmission.py.
 """
 
 from __future__ import annotations
 
-import re
+from collections.abc import Iterator
 from datetime import datetime
 from typing import Final
 
 from dss.topology.model import ROLES
 from dss_operator.changes.look import Look, member_ids
+from dss_operator.changes.machines import (
+    OUT_OF_SERVICE,
+    Machine,
+    machine_named,
+    machine_of_volume,
+)
 from dss_operator.changes.scaling import LEVEL
 from dss_operator.claims import is_bound
 from dss_operator.events import Event
 from dss_operator.founding import members_now
 from dss_operator.kube import PODS, VOLUMES, Kube
-from dss_operator.members import groups_of, replicas_of
+from dss_operator.members import groups_of, replicas_of, unschedulable
 from dss_operator.rollout import pods_of, spare
 from dss_operator.state import Object
 
 NOTICED_S: Final = 60.0
-"""A pod that waits for less long is only slow."""
-_ELSEWHERE: Final = re.compile(
-    r"volume node affinity conflict|PersistentVolume's node affinity|\[VolumeBinding\]"
-    r"|bound to non-existent"
-)
-"""How schedulers say that a machine would do, if the pod's volume were there."""
-_CORDONED: Final = re.compile(r"were unschedulable|node\.kubernetes\.io/unschedulable")
-_FULL: Final = re.compile(r"Insufficient|Too many pods|max volume count|-pressure")
+"""A pod that has been stuck for less time may only be slow."""
 
 
-async def heal(look: Look, kube: Kube) -> None:
-    """Gives up one volume at most. Raises ApiError, NotHolder."""
-    after_s, namespace = look.spec.healing.after_seconds, look.ref.namespace
+class Healer:
+    """Heals one cluster."""
+
+    def __init__(self, kube: Kube) -> None:
+        self._kube = kube
+        self._gone_since: dict[str, float] = {}
+        """Claim UID -> since when every reconcile has found its machine gone. The pod may have
+        been pending for much longer, for another reason. A new operator starts the wait again."""
+
+    async def heal(self, look: Look) -> None:
+        """Delete at most one claim. Raises ApiError, NotHolder."""
+        before, self._gone_since = self._gone_since, {}
+        for component, pod, claim in _stuck_pods(look):
+            if not unschedulable(pod):
+                # Kubernetes removes such a pod once its Node is gone. A network volume then
+                # follows the new pod, and must not be deleted.
+                machine = await machine_named(self._kube, pod["spec"]["nodeName"])
+                if machine.state != "up":
+                    look.found.trouble.append(("MachineLost", _unconfirmed(pod, machine)))
+                continue
+            machine = await machine_of_volume(self._kube, claim)
+            if machine.state == "gone":
+                uid = claim["metadata"]["uid"]
+                self._gone_since[uid] = before.get(uid, look.now)
+                await self._replace(look, component, pod, claim, machine)
+            elif machine.state == "down":
+                look.found.trouble.append(("MachineLost", _unconfirmed(pod, machine)))
+            else:
+                look.found.hints[pod["metadata"]["name"]] = _scheduling_hint(pod, machine)
+
+    async def _replace(
+        self, look: Look, component: str, pod: Object, claim: Object, machine: Machine
+    ) -> None:
+        name, namespace = pod["metadata"]["name"], look.ref.namespace
+        uid, after_s = claim["metadata"]["uid"], look.spec.healing.after_seconds
+        text = f"the volume of {name} is on {machine.name}, which is deleted or out of service"
+        if why := await _objection(look, component, pod):
+            text += f". The volume is kept: {why}. To discard its data: {_discard_command(pod)}"
+        elif look.now - self._gone_since[uid] < after_s or look.found.members_changed:
+            text += f": after {after_s} s (spec.healing.afterSeconds) the pod gets a new volume"
+        else:
+            await self._kube.delete(VOLUMES, namespace, f"data-{name}", uid=uid)
+            await self._kube.delete(PODS, namespace, name, uid=pod["metadata"]["uid"])
+            text = f"{name} gets a new, empty volume: {machine.name} is deleted or out of service"
+            look.found.events.append(Event("Warning", "VolumeGivenUp", text))
+            look.found.members_changed = True
+            return
+        look.found.trouble.append(("MachineLost", text))
+
+
+def _stuck_pods(look: Look) -> Iterator[tuple[str, Object, Object]]:
+    """Yield the component, pod and bound claim of each pod that cannot start or terminate."""
+    noticed_s = min(NOTICED_S, look.spec.healing.after_seconds or NOTICED_S)
     for component in (*ROLES, "redis"):
         live = look.observed.owned.get(("StatefulSet", f"{look.ref.name}-{component}"))
         for name, pod in sorted(pods_of(look.observed, live).items()) if live else ():
-            since, claim = _stranded_since(pod), look.observed.claims.get(f"data-{name}")
-            if since is None or claim is None or not is_bound(claim):
-                continue
-            if look.now - since < min(NOTICED_S, after_s or NOTICED_S):
-                continue
-            said = f"{name} waits for a machine or volume that is lost"
-            if why := await _objection(look, component, pod):
-                said += (
-                    f". Its volume is kept: {why}. To give it up: kubectl -n {namespace} delete "
-                    f"--wait=false --force pvc/data-{name} pod/{name}"
-                )
-            elif look.now - since < after_s:
-                said += f": after {after_s} s (spec.healing.afterSeconds) it gets a new volume"
-            else:
-                await kube.delete(VOLUMES, namespace, f"data-{name}", uid=claim["metadata"]["uid"])
-                await kube.delete(PODS, namespace, name, uid=pod["metadata"]["uid"], at_once=True)
-                told = f"{name} gets a new, empty volume: its machine or volume was lost"
-                look.found.events.append(Event("Warning", "VolumeGivenUp", told))
-                look.found.members_changed = True
-                return
-            look.found.trouble.append(("MachineLost", said))
+            since, claim = _stuck_since(pod), look.observed.claims.get(f"data-{name}")
+            if since is not None and look.now - since >= noticed_s and claim and is_bound(claim):
+                yield component, pod, claim
 
 
-def _unscheduled(pod: Object) -> Object:
-    """The scheduler's refusal; empty: there is none."""
-    conditions = (pod.get("status") or {}).get("conditions") or []
-    refusals = (c for c in conditions if (c["type"], c["status"]) == ("PodScheduled", "False"))
-    return next(refusals, {})
-
-
-def _stranded_since(pod: Object) -> float | None:
-    """When it should have ended, or was first refused for its volume; in unix seconds."""
-    meta, refusal = pod["metadata"], _unscheduled(pod)
-    since = None if meta.get("finalizers") else meta.get("deletionTimestamp")
-    if _ELSEWHERE.search(refusal.get("message", "")):
-        since = refusal.get("lastTransitionTime")
+def _stuck_since(pod: Object) -> float | None:
+    """Return the Unix time at which the pod became unschedulable or should have terminated."""
+    meta, since = pod["metadata"], unschedulable(pod).get("lastTransitionTime")
+    if not since and pod["spec"].get("nodeName") and not meta.get("finalizers"):
+        since = meta.get("deletionTimestamp")
     return datetime.fromisoformat(since).timestamp() if since else None
 
 
+def _unconfirmed(pod: Object, machine: Machine) -> str:
+    text = f"{pod['metadata']['name']} waits for {machine.name}"
+    if machine.state == "gone":
+        return f"{text}, which is deleted or out of service: Kubernetes will remove the pod"
+    return (
+        f"{text}, which does not respond. The volume is kept. If the machine is off and will not "
+        f"come back: kubectl taint node {machine.name} {OUT_OF_SERVICE}=nodeshutdown:NoExecute"
+    )
+
+
+def _scheduling_hint(pod: Object, machine: Machine) -> str:
+    if machine.state == "up":
+        return (
+            f"Its volume is on {machine.name}, which is ready: make room there, or revert the "
+            "change that keeps the pod off it"
+        )
+    return (
+        "Its volume is kept: the operator has no evidence that it is lost. If it is, and the other "
+        f"members have the data: {_discard_command(pod)}"
+    )
+
+
+def _discard_command(pod: Object) -> str:
+    name, namespace = pod["metadata"]["name"], pod["metadata"]["namespace"]
+    return f"kubectl -n {namespace} delete --wait=false pvc/data-{name} pod/{name}"
+
+
 async def _objection(look: Look, component: str, pod: Object) -> str:
-    """Why a person must decide; empty: the volume can be done without."""
+    """Return why a person must decide, or "" if the cluster can do without the volume."""
     if not look.spec.healing.after_seconds:
         return "spec.healing.afterSeconds is 0"
-    if _CORDONED.search(_unscheduled(pod).get("message", "")):
-        return "a machine is cordoned, and may come back"
-    if _FULL.search(_unscheduled(pod).get("message", "")):
-        return "a machine is full, and it may be the one with the volume"
     if component == "redis":
-        return "" if _unscheduled(pod) else "it may still run, and two must never serve one cache"
+        replace = look.spec.healing.redis_volume == "Replace"
+        return (
+            "" if replace else "Redis has no replica, and spec.healing.redisVolume is not Replace"
+        )
     member = pod["metadata"]["name"].removeprefix(f"{look.ref.name}-")
     answers = await look.ask()
     for other, answer in answers.items():
@@ -106,6 +155,8 @@ async def _objection(look: Look, component: str, pod: Object) -> str:
         return unwell
     groups = {other: groups_of(answers.get(other)) for other in others}
     for group in (group for own in groups.values() for group in own):
+        if component == "queue" and len(group["voters"]) == 1:  # whatever the spec says
+            return "it has the only copy of its data"
         rest = [voter for voter in group["voters"] if groups.get(voter)]
         if member in group["voters"] and 2 * len(rest) <= len(group["voters"]):
             return f"Raft group {group['group_id']} has no majority without it"

@@ -24,6 +24,12 @@ class Found(msgspec.Struct, kw_only=True):
     refused: list[str] = []
     trouble: list[tuple[str, str]] = []
     """(the reason of Degraded, what is wrong and what to do)."""
+    hints: dict[str, str] = {}
+    """Unschedulable pod -> what to do about it."""
+    layout: dict[str, int] = {}
+    """`partitions` and `replicationFactor` of the data, when they are first known."""
+    restored: tuple[bool, str] | None = None
+    """Whether `spec.restoreFrom` was restored and the details, when that is first known."""
     in_transit: set[str] = set()
     """Members that come or go: nobody misses them."""
     withdrawn: set[str] = set()

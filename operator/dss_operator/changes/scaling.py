@@ -33,7 +33,7 @@ async def scale(look: Look, role: str, stage: Stage, nodes: Nodes, *, upgrading:
     staying = len(look.staying(role, stage))
     pods = max(asked, stage.pods)
     noted, after = replace(stage, pods=pods, in_transit=pods - staying), stage
-    if not look.served:
+    if not look.served and not any(map(groups_of, (await look.ask()).values())):
         found.refused.append(
             f"spec.{role}.replicas: the count changes once the cluster has served with "
             f"{stage.pods}. If it cannot, delete it and its claims, and make it anew"
@@ -41,6 +41,8 @@ async def scale(look: Look, role: str, stage: Stage, nodes: Nodes, *, upgrading:
         return stage
     if look.spec.paused:
         waits = "paused"
+    elif not look.served:
+        waits = f"the {stage.pods - stage.in_transit} that the volumes belong to must serve first"
     elif upgrading and not stage.in_transit:
         waits = "after the upgrade"
     elif old := await look.below_level(LEVEL):

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from dss.topology.kube import render_objects
 from dss.topology.kube.nodes import peers_config_map
 from dss.topology.model import ROLES, DSSCluster
+from dss_operator.changes.layout import adopt_layout
 from dss_operator.changes.look import Look
 from dss_operator.changes.scaling import scale
 from dss_operator.changes.upgrade import upgrade
-from dss_operator.claims import growing
 from dss_operator.founding import Stage, founding_of, marked, stage_of, with_counts
 from dss_operator.kube import PODS, ApiError, Kube
 from dss_operator.members import pods_by_member
@@ -29,11 +29,8 @@ async def next_stages(look: Look, kube: Kube, nodes: Nodes) -> dict[str, Stage]:
     stages = {role: stage_of(look.spec, look.observed, role) for role in ROLES}
     stages = await upgrade(look, stages, kube)
     upgrading = any(reason == "Upgrading" for reason, _ in look.found.under_way)
-    stages = {r: await scale(look, r, stages[r], nodes, upgrading=upgrading) for r in ROLES}
-    for kind, name in sorted(look.observed.owned):
-        if kind == "StatefulSet":
-            look.found.under_way += [("Growing", each) for each in growing(look.observed, name)]
-    return stages
+    stages = await adopt_layout(look, stages, nodes)
+    return {r: await scale(look, r, stages[r], nodes, upgrading=upgrading) for r in ROLES}
 
 
 def render_stages(look: Look, stages: Mapping[str, Stage]) -> list[Object]:

@@ -67,6 +67,8 @@ def restore(copy: Cluster, ledger: Ledger, place: Object, replicas: int = 1) -> 
     counts = {"lock": {"replicas": replicas}, "queue": queue}
     copy.apply(small(image=NODE_IMAGE, reclaim="Delete", restoreFrom=place, **counts))
     say(f"restored: from apply to Ready: {copy.wait():.1f} s")
+    copy.wait("Restored")
+    assert place["path"].rpartition("/")[2] in copy.condition("Restored", "message")
     kept = Ledger(copy, "kept", sent=set(ledger.sent))
     kept.queue = ledger.queue
     kept.check()

@@ -8,7 +8,7 @@ import pytest
 from e2e_clients import POD, clients, make_pod
 from e2e_dss import ROLES, Cluster, Ledger, small
 from e2e_faults import full, need
-from e2e_kubectl import ROOT, condition, say
+from e2e_kubectl import ROOT, KubectlFailed, condition, say
 from e2e_operator import DEPLOYMENT, NODE_IMAGE, SYSTEM
 from waiting import wait_until
 
@@ -197,6 +197,23 @@ def test_larger_volumes__claims_ask_for_more_and_no_pod_restarts(life):
 
 
 @full
+def test_size_that_no_driver_gives__can_be_corrected(life):
+    def requested():
+        claim = life.kubectl.get("-n", life.namespace, "pvc", "data-life-lock-1")
+        return claim["spec"]["resources"]["requests"]["storage"]
+
+    life.patch({"lock": {"storage": {"size": "80Ti"}}})
+    wait_until("progress", lambda: "1Gi of 80Ti" in life.condition("Progressing", "message"))
+    life.patch({"lock": {"storage": {"size": "80Gi"}}})
+    wait_until("lowered", lambda: requested() == "80Gi")
+    life.patch({"lock": {"storage": {"size": "1Gi"}}})
+    life.wait_settled()
+    assert requested() == "1025Mi"
+    with pytest.raises(KubectlFailed, match="cannot shrink"):
+        life.patch({"lock": {"storage": {"size": "512Mi"}}})
+
+
+@full
 def test_machine_lost_for_good__its_members_are_filled_anew_elsewhere(life, kubectl, faults):
     def machine(pod):
         return kubectl.get("-n", life.namespace, "pod", pod)["spec"]["nodeName"]
@@ -209,7 +226,7 @@ def test_machine_lost_for_good__its_members_are_filled_anew_elsewhere(life, kube
     lost = next(m for m in map(machine, ["life-redis-1", *life.pods("lock")]) if m != machine(POD))
     number, taint = lost.rsplit("-", 1)[1], "node.kubernetes.io/out-of-service=lost:NoExecute"
     there = {name for name in life.pods() if machine(name) == lost}
-    life.patch({"healing": {"afterSeconds": 10}})
+    life.patch({"healing": {"afterSeconds": 10, "redisVolume": "Replace"}})
     try:
         with clients(life, f"a machine lost, with {', '.join(sorted(there))}"):
             faults("kill-node", number)

@@ -59,7 +59,7 @@ def test_operator__metrics_are_served(operator: Operator) -> None:
     ("verb", "resource"),
     [
         ("list", "secrets"), ("watch", "secrets"), ("update", "secrets"),
-        ("update", "pods"), ("create", "pods/exec"), ("get", "nodes"),
+        ("update", "pods"), ("create", "pods/exec"), ("patch", "nodes"),
         ("create", "persistentvolumeclaims"), ("create", "clusterroles"), ("create", "roles"),
         ("delete", "dssclusters.dss.io"), ("create", "dssclusters.dss.io"),
         ("patch", "dssclusters.dss.io"), ("patch", "customresourcedefinitions"),

@@ -5,6 +5,7 @@ What must not live here: assertions.
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 from fake_api import Object
@@ -54,8 +55,8 @@ class BackupLab:
         status = {"phase": phase, "containerStatuses": [{"name": "backup", "state": state}]}
         self._add("pods", meta, status=status)
 
-    def succeed(self, job: str) -> None:
-        said = '{"name": "made", "bytes": 12, "deleted": []}\n'
+    def succeed(self, job: str, **result: Any) -> None:
+        said = json.dumps({"name": "made", "bytes": 12} | result)
         self.pod(job, "Succeeded", terminated={"exitCode": 0, "message": said})
         self.end(job, "Complete", "")
 

@@ -3,11 +3,13 @@
 Two rules are checked at every moment: no member is without a pod, and no role has two away.
 """
 
+import functools
 import hashlib
 import json
 
 from fake_api import Killed
 from operator_lab import FakeNodes, Lab
+from waiting import run
 
 from dss_operator.plan import decoded_secret
 from dss_operator.sampling import NodeError
@@ -101,10 +103,14 @@ class Members(FakeNodes):
         return {"new_copies": [1, 2, 3]}
 
 
+def _with_partitions(spec):
+    return spec | {"queue": {"partitions": PARTITIONS} | spec.get("queue", {})}
+
+
 class ChangesLab(Lab):
     def __init__(self, **spec):
         off = {"enabled": False}
-        super().__init__(monitoring={"grafana": off, "prometheus": off}, **spec)
+        super().__init__(monitoring={"grafana": off, "prometheus": off}, **_with_partitions(spec))
         self.nodes = Members(self.api, spec.get("lock", {}).get("replicas", 3))
         self.process()
         self.said = []
@@ -114,7 +120,29 @@ class ChangesLab(Lab):
         """A pod's UID -> what happens to it after the controllers' work."""
 
     def want(self, **spec):
+        spec = _with_partitions(spec) if "queue" in spec else spec
         self.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(spec))
+
+    def recreate(self, **spec):
+        """Delete the DSSCluster and create another one. The claims and the nodes' data stay."""
+        monitoring = self.resource["spec"]["monitoring"]
+        self.api.remove("dssclusters", "demo")
+        self.make(monitoring=monitoring, **_with_partitions(spec))
+
+    def strand(self, member, *, terminating=False):
+        """Make a member's pod unschedulable, or unable to terminate on the machine m1."""
+        status = self.unschedulable_status()
+
+        def keep(pod):
+            if terminating:
+                pod["spec"]["nodeName"] = "m1"
+                pod["metadata"]["deletionTimestamp"] = status["conditions"][0]["lastTransitionTime"]
+            else:
+                del pod["spec"]["nodeName"]
+                pod["status"] = status
+
+        self.nodes.silent.add(member)
+        self.stranded[self.uids("pods")[f"demo-{member}"]] = keep
 
     def die_after(self, writes):
         """Every process from now on. To die at a read is to die after the write before it."""
@@ -192,6 +220,10 @@ class ChangesLab(Lab):
 
     def told(self, reason):
         return [event["message"] for event in self.api.events if event["reason"] == reason]
+
+
+def scenario(test):
+    return functools.wraps(test)(lambda **given: run(test(**given)))
 
 
 async def serving(**spec):

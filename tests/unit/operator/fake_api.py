@@ -31,6 +31,7 @@ PLURALS = {
     "dssbackups": "DSSBackup", "jobs": "Job", "cronjobs": "CronJob",
     "dssclusters": "DSSCluster", "leases": "Lease", "events": "Event",
     "persistentvolumeclaims": "PersistentVolumeClaim",
+    "persistentvolumes": "PersistentVolume", "nodes": "Node",
     "controllerrevisions": "ControllerRevision",
     "validatingadmissionpolicies": "ValidatingAdmissionPolicy",
     "validatingadmissionpolicybindings": "ValidatingAdmissionPolicyBinding",
@@ -278,6 +279,8 @@ class FakeApi:
         parts = [unquote(part) for part in path.strip("/").split("/")]
         if "namespaces" in parts:
             rest = parts[parts.index("namespaces") + 1 :]
+        elif parts[0] == "api":  # /api/v1/PLURAL/NAME
+            rest = ["", *parts[2:]]
         else:  # /apis/GROUP/VERSION/PLURAL/NAME, or the group itself
             rest = ["", *(parts[3:] or parts[-1:])]
         namespace, plural, *named = rest

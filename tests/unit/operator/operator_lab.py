@@ -11,8 +11,10 @@ from datetime import UTC, datetime
 from itertools import count
 from typing import Any
 
+import msgspec
 from fake_api import FakeApi
 
+from dss.core.meta.commands import Origin, State
 from dss_operator.cluster import Cluster, Deps
 from dss_operator.kube import Kube
 from dss_operator.lease import Leadership
@@ -22,6 +24,8 @@ from dss_operator.sampling import NodeError
 from dss_operator.settings import Settings
 
 NS = "ns"
+HOSTNAME = "kubernetes.io/hostname"
+SCHEDULER = "1 node(s) had untolerated taint(s), 2 didn't match PersistentVolume's node affinity."
 
 
 class Clock:
@@ -65,6 +69,12 @@ class FakeNodes:
         self.changes: list[str] = []
         self.on_change: Callable[[str], None] = lambda change: None
         """Called before and after each."""
+        self.origin: tuple[str, int] | None = None
+        """The backup that the data was restored from, and when."""
+
+    async def read(self, host: str, path: str, token: str) -> bytes:
+        origin = Origin(*self.origin) if self.origin else None
+        return msgspec.msgpack.encode(State(version=1, origin=origin))
 
     async def get(self, host: str, path: str, token: str) -> dict[str, Any]:
         self.tokens.add(token)
@@ -81,7 +91,9 @@ class FakeNodes:
             return {"groups": [{"members": self._rows("lock", self.removed)} for _ in (0, 1)]}
         if path == "/v1/queue-nodes":
             return {"nodes": self._rows("queue", set())}
-        groups = (0, 1) if role != "cache" and member not in self.empty else ()
+        # Of the 32 partitions, only the first and the last are listed.
+        ids = {"lock": (0, 1), "queue": (16, 47), "cache": ()}[role]
+        groups = ids if member not in self.empty else ()
         return {
             "node_id": member,
             "boot_id": f"{member}/{self.boots.get(member, 1)}",
@@ -208,6 +220,32 @@ class Lab:
         """A cluster that serves, and a clean list of calls."""
         await self.settle()
         self.api.forget_calls()
+
+    def add_machine(self, name: str, *, ready: bool = True, taint: str = "") -> None:
+        meta = {"name": name, "namespace": "", "labels": {HOSTNAME: name, "zone": "a"}}
+        status = {"conditions": [{"type": "Ready", "status": "True" if ready else "Unknown"}]}
+        taints = [{"key": f"node.kubernetes.io/{taint}"}] if taint else []
+        self.api.add("nodes", {"metadata": meta, "spec": {"taints": taints}, "status": status})
+
+    def pin_volume(self, member: str, label: str = HOSTNAME, value: str = "m1") -> None:
+        """Bind the member's claim to a volume that was provisioned for the machine m1."""
+        rule = {"key": label, "operator": "In", "values": [value]}
+        affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": [rule]}]}}
+        meta = {"name": f"pv-{member}", "namespace": ""}
+        spec = {"nodeAffinity": affinity} if label else {}
+        self.api.add("persistentvolumes", {"metadata": meta, "spec": spec})
+        claim = self.api.get("persistentvolumeclaims", f"data-demo-{member}")
+        claim["spec"]["volumeName"] = meta["name"]
+        claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"] = "m1"
+
+    def unschedulable_status(self) -> dict[str, Any]:
+        """Return the status of a pod that the scheduler refuses from now on."""
+        refusal = {
+            "type": "PodScheduled", "status": "False", "reason": "Unschedulable",
+            "message": f"{SCHEDULER} preemption: 0/3 nodes are available",
+            "lastTransitionTime": self.api.now().strftime("%Y-%m-%dT%H:%M:%SZ"),
+        }  # fmt: skip
+        return {"phase": "Pending", "conditions": [refusal]}
 
     # --- looks ---
 

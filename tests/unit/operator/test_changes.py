@@ -1,14 +1,12 @@
-"""Upgrades, scaling, larger volumes, lost machines and tokens, also when operators die in them."""
+"""Upgrades, scaling, larger volumes and tokens, also when operators die in them."""
 
-import functools
 import json
 import subprocess
 import sys
 
 import pytest
-from changes_lab import BROKEN, NEW, OLD, serving
+from changes_lab import BROKEN, NEW, OLD, scenario, serving
 from operator_lab import NS
-from waiting import run
 
 import dss
 from dss.base.levels import FEATURE_LEVEL
@@ -19,10 +17,6 @@ from dss_operator.plan import decoded_secret, encoded_secret
 
 CLAIMS = "persistentvolumeclaims"
 killed = pytest.mark.parametrize("writes", [0, 1, 2], ids=["alive", "dies-at-1", "dies-at-2"])
-
-
-def scenario(test):
-    return functools.wraps(test)(lambda **given: run(test(**given)))
 
 
 async def mortal(writes, **spec):
@@ -288,68 +282,82 @@ async def test_class_that_cannot_grow__said_and_the_old_size_goes_back():
     await lab.carried_out()
 
 
-# --- lost machines ---
-
-ELSEWHERE = "2 node(s) didn't match PersistentVolume's node affinity"
-
-
-def strand(lab, member, scheduler=""):
-    """Its pod cannot end, or the scheduler finds no place for it."""
-    since = lab.api.now().strftime("%Y-%m-%dT%H:%M:%SZ")
-    refusal = {"type": "PodScheduled", "status": "False", "lastTransitionTime": since}
-
-    def keep(pod):
-        if scheduler:
-            pod["status"] = {"phase": "Pending", "conditions": [refusal | {"message": scheduler}]}
-        else:
-            pod["metadata"]["deletionTimestamp"] = since
-
-    lab.stranded[lab.uids("pods")[f"demo-{member}"]] = keep
+def requests(lab):
+    claims = (lab.api.get(CLAIMS, f"data-demo-queue-{at}") for at in (1, 2, 3))
+    return [claim["spec"]["resources"]["requests"]["storage"] for claim in claims]
 
 
-@pytest.mark.parametrize(
-    ("member", "scheduler"),
-    [("lock-2", ""), ("queue-2", ELSEWHERE), ("cache-1", ""), ("redis-1", ELSEWHERE)],
-)
+@pytest.mark.parametrize(("corrected", "requested"), [("80Gi", "80Gi"), ("2Gi", "2049Mi")])
 @scenario
-async def test_lost_machine__claim_and_pod_are_made_anew_when_the_time_is_over(member, scheduler):
+async def test_size_that_the_driver_refuses__is_reported_and_can_be_lowered(corrected, requested):
     lab = await serving()
-    before = lab.uids(CLAIMS) | lab.uids("pods")
-    lab.nodes.silent = {member}
-    strand(lab, member, scheduler)
-    await lab.looks(2, every_s=890)
-    assert lab.condition("Degraded") == ("True", "MachineLost")
-    assert lab.uids(CLAIMS) | lab.uids("pods") == before
-    await lab.looks(4)
-    anew = (lab.uids(CLAIMS) | lab.uids("pods")).items() - before.items()
-    assert {name for name, _ in anew} == {f"data-demo-{member}", f"demo-{member}"}
-    assert len(lab.told("VolumeGivenUp")) == 1
+    lab.want(queue={"storage": {"size": "80Ti"}})
+    await lab.looks(2)
+    refused = {"allocatedResourceStatuses": {"storage": "ControllerResizeInfeasible"}}
+    lab.api.get(CLAIMS, "data-demo-queue-1")["status"] |= refused
+    await lab.looks(1)
+    assert "of 80Ti (ControllerResizeInfeasible): the driver refuses" in lab.message("Progressing")
+    lab.want(queue={"storage": {"size": corrected}})
+    await lab.looks(2)
+    assert requests(lab) == [requested] * 3
+    for at in (1, 2, 3):
+        lab.api.get(CLAIMS, f"data-demo-queue-{at}")["status"]["capacity"] = {"storage": corrected}
+    await lab.carried_out()
+    assert requests(lab) == [requested] * 3
+
+
+@scenario
+async def test_claim_enlarged_by_hand__is_not_lowered():
+    lab = await serving()
+    lab.want(queue={"storage": {"size": "3Gi"}})
+    await lab.looks(2)
+    lab.api.get(CLAIMS, "data-demo-queue-1")["spec"]["resources"]["requests"]["storage"] = "9Gi"
+    await lab.looks(2)
+    assert requests(lab) == ["9Gi", "3Gi", "3Gi"]
+
+
+# --- a new DSSCluster on old volumes ---
 
 
 @pytest.mark.parametrize(
-    ("member", "silent", "scheduler", "spec", "why"),
+    ("role", "old", "new", "changes"),
     [
-        ("lock-2", {"lock-2", "lock-3"}, "", {}, "lock-3 is not ready"),
-        ("lock-2", set(), "", {}, "the node still runs"),
-        ("lock-2", {"lock-2"}, f"1 node(s) were unschedulable, {ELSEWHERE}", {}, "cordoned"),
-        ("lock-2", {"lock-2"}, "", {"healing": {"afterSeconds": 0}}, "afterSeconds is 0"),
-        ("lock-1", {"lock-1"}, "", {"lock": {"replicas": 1}}, "the only copy"),
-        ("queue-2", {"queue-2"}, "", {"queue": {"replicationFactor": 1}}, "the only copy"),
-        ("queue-2", {"queue-2"}, "", {"image": "dss-node:first"}, "below feature level 3"),
-        ("redis-1", {"redis-1"}, f"1 Insufficient memory, {ELSEWHERE}", {}, "is full"),
-        ("redis-1", {"redis-1"}, "", {}, "it may still run"),
+        ("lock", 1, 3, ["+lock-2", "+lock-3"]),
+        ("lock", 3, 5, ["+lock-4", "+lock-5"]),
+        ("lock", 3, 1, ["-lock-3", "-lock-2"]),
+        ("queue", 3, 4, ["+queue-4"]),
+        ("queue", 4, 3, ["-queue-4"]),
     ],
 )
 @scenario
-async def test_lost_machine__a_person_decides(member, silent, scheduler, spec, why):
-    lab = await serving(**spec)
+async def test_recreated_with_another_count__scales_from_the_old_one(role, old, new, changes):
+    lab = await serving()
+    lab.want(**{role: {"replicas": old}})
+    await lab.carried_out()
+    lab.nodes.changes.clear()
     before = lab.uids(CLAIMS)
-    lab.nodes.silent = silent
-    strand(lab, member, scheduler)
-    await lab.looks(3, every_s=2_000)
-    assert lab.uids(CLAIMS) == before
-    assert why in lab.message("Degraded")
-    assert f"pvc/data-demo-{member}" in lab.message("Degraded")
+    lab.recreate(**{role: {"replicas": new}})
+    await lab.carried_out()
+    assert lab.nodes.changes == changes
+    assert lab.status[role]["ready"] == f"{new}/{new}"
+    assert lab.condition("Degraded") == ("False", "AsDeclared")
+    assert before.items() <= lab.uids(CLAIMS).items()
+
+
+@pytest.mark.parametrize(
+    ("queue", "said"),
+    [
+        ({"partitions": 8}, "partitions is 8, but the data on the volumes has 4"),
+        ({"replicationFactor": 1}, "replicationFactor is 1, but the data on the volumes has 3"),
+    ],
+)
+@scenario
+async def test_recreated_with_other_partitions__the_difference_is_reported(queue, said):
+    lab = await serving()
+    lab.recreate(queue=queue)
+    await lab.carried_out()
+    assert lab.condition("Degraded") == ("True", "DataMismatch")
+    assert said in lab.message("Degraded")
 
 
 # --- tokens ---

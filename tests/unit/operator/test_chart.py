@@ -208,13 +208,13 @@ def test_notes__the_next_commands_fit_the_values() -> None:
     text = notes({}, "dss-system")
     assert "the DSSClusters of all namespaces." in text
     assert "kubectl -n dss-system rollout status deployment/dss-operator" in text
-    values = EVERYTHING | {"watchNamespaces": ["team-a", "team-b"]}
+    values = EVERYTHING | {"watchNamespaces": ["team-a", "team-b"], "nodeImage": "other/node:7"}
     text = notes(values, "tools")
     assert "the DSSClusters of team-a, team-b." in text
     assert "kubectl -n tools rollout status" in text
     (command,) = re.findall(r"echo '(.*)' \| kubectl -n team-a apply -f -", text)
     cluster = json.loads(command)
-    assert cluster["spec"] == {"image": "registry.example.com:5000/team/dss-node:1.2.3"}
+    assert cluster["spec"] == {"image": "other/node:7"}
 
 
 def test_part_of_another_chart__takes_what_helm_adds() -> None:

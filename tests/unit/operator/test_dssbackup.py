@@ -195,3 +195,22 @@ def test_operator_killed_at_each_call__one_job_and_its_result() -> None:
         assert point > 20
 
     run(scenario())
+
+
+def test_backups_of_a_previous_cluster__are_in_the_status_with_one_warning() -> None:
+    async def scenario() -> None:
+        backup = await _backup(schedule="@hourly")
+        await backup.tick()
+        for job in ("one", "two"):
+            backup.fire(job)
+            backup.succeed(job, name=job, previous_clusters=[{"name": "old", "messages": 300}])
+            assert "ns/b/old (300 messages)" in (await backup.tick()).message
+        assert backup.status["previousClusters"] == [{"path": "ns/b/old", "messages": 300}]
+        warnings = [event["reason"] for event in backup.api.events if event["type"] == "Warning"]
+        assert warnings == ["PreviousCluster"]
+        backup.fire("three")
+        backup.succeed("three")
+        await backup.tick()
+        assert "previousClusters" not in backup.status
+
+    run(scenario())

@@ -43,6 +43,7 @@ def test_page__has_every_reason_of_an_event() -> None:
 
 def test_page__has_every_reason_of_a_change() -> None:
     files = map(str, (ROOT / "operator/dss_operator/changes").glob("*.py"))
+    files = [*files, "operator/dss_operator/cluster.py"]
     reasons = _found(r'(?:append\(\(|= \[\(|Event\("\w+", )"([A-Z]\w+)", ', *files)
     assert {"Upgrading", "Growing", "MachineLost", "TokensValid"} <= reasons
     assert _missing(reasons) == []

@@ -299,3 +299,18 @@ def test_cancelled_just_after_a_wake__the_task_of_the_cluster_ends() -> None:
         assert task.cancelled()
 
     run(scenario())
+
+
+def test_kind_forbidden_in_one_namespace__is_still_listed_in_the_others() -> None:
+    async def scenario() -> None:
+        lab = Lab()
+        lab.api.fault_by = lambda call: (
+            {"code": 403 if call.query["namespace"] == "closed" else 200}
+            if call.plural == "servicemonitors"
+            else None
+        )
+        observer = lab.deps().observer
+        assert (await observer.observe("closed", "demo")).missing_kinds == {"ServiceMonitor"}
+        assert (await observer.observe("open", "demo")).missing_kinds == set()
+
+    run(scenario())

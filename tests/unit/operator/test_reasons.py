@@ -185,3 +185,19 @@ def test_claims__carry_no_label_of_an_application_and_lose_that_of_a_former_rele
 def _labels(lab: Lab, claim: str) -> dict[str, str]:
     found: dict[str, str] = lab.api.get("persistentvolumeclaims", claim)["metadata"]["labels"]
     return found
+
+
+@pytest.mark.parametrize("pod", ["queue-2", "redis-1"])
+@pytest.mark.parametrize("state", ["state", "lastState"])
+def test_pod_out_of_memory__degraded_names_the_limit_to_raise(pod: str, state: str) -> None:
+    async def scenario() -> None:
+        lab, role = Lab(), pod.partition("-")[0]
+        await lab.formed()
+        lab.api.run_sets(ready=lambda name: name != f"demo-{pod}")
+        killed = {"name": role, state: {"terminated": {"reason": "OOMKilled", "exitCode": 137}}}
+        lab.api.get("pods", f"demo-{pod}")["status"]["containerStatuses"] = [killed]
+        await lab.tick()
+        await lab.tick(20)
+        assert f"raise spec.{role}.resources.limits.memory" in lab.message("Degraded")
+
+    run(scenario())

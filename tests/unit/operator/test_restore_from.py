@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 
 import pytest
+from backup_lab import BackupLab
 from fake_api import READS, Killed, Object
 from operator_lab import Lab
 from waiting import run
@@ -59,6 +60,56 @@ def test_made_again_on_its_volumes_when_the_claim_is_gone__gets_ready() -> None:
             await lab.sample()
         assert lab.condition("Ready") == ("True", "Serving")
         assert not lab.api.has("statefulsets", "demo-restore")
+
+    run(scenario())
+
+
+CREATED_US = 1_767_225_600 * 10**6
+"""The creation time of every object in the fake API."""
+
+
+@pytest.mark.parametrize(
+    ("origin", "condition", "said"),
+    [
+        (("made", CREATED_US + 9 * 10**6), ("True", "Restored"), "from backup made at 2026-01-01"),
+        (("made", CREATED_US - 10**6), ("False", "ExistingData"), "made at 2025-12-31"),
+        (None, ("False", "ExistingData"), "ns/b/made was not restored"),
+    ],
+)
+def test_outcome_of_the_restore__is_a_condition_and_an_event(
+    origin: tuple[str, int] | None, condition: tuple[str, str], said: str
+) -> None:
+    async def scenario() -> None:
+        lab = Lab(restoreFrom=CLAIM)
+        await lab.tick()
+        assert lab.condition("Restored") == ("Unknown", "Restoring")
+        lab.nodes.origin = origin
+        await lab.settle()
+        lab.nodes.origin = ("another", 0)  # the outcome is final, for the next operator too
+        lab.process()
+        await lab.settle()
+        assert lab.condition("Restored") == condition
+        assert said in lab.message("Restored")
+        (event,) = (each for each in lab.api.events if each["reason"] == condition[1])
+        assert event["type"] == ("Normal" if condition[0] == "True" else "Warning")
+
+    run(scenario())
+
+
+def test_bucket_with_a_private_ca__backup_and_restore_mount_the_bundle() -> None:
+    def bundle(pod: Object, container: Object) -> Object:
+        (path,) = (each["value"] for each in container["env"] if each["name"] == "AWS_CA_BUNDLE")
+        mounts = {f"{m['mountPath']}/ca.crt": m["name"] for m in container["volumeMounts"]}
+        return next(each["secret"] for each in pod["volumes"] if each["name"] == mounts[path])
+
+    async def scenario() -> None:
+        place = {"s3": BUCKET["s3"] | {"caSecretName": "ca"}, "path": "ns/b/made"}
+        lab = Lab(restoreFrom=place)
+        await lab.settle()
+        await BackupLab(lab, to=place).tick()
+        job, node = lab.api.get("jobs", "b-backup-1")["spec"]["template"]["spec"], _pod(lab, "lock")
+        secrets = bundle(job, job["containers"][0]), bundle(node, node["initContainers"][0])
+        assert [(s["secretName"], s["optional"]) for s in secrets] == [("ca", False), ("ca", True)]
 
     run(scenario())
 

@@ -46,6 +46,7 @@ async def _life(lab: Lab) -> None:
     lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(parts))
     await lab.settle()
     await _backups(lab)
+    await _unschedulable_pod(lab)
     await _split_vote(lab)
     await lab.leadership.try_once()
 
@@ -56,6 +57,13 @@ async def _backups(lab: Lab) -> None:
     once = BackupLab(lab, "once")
     await once.tick()
     await once.change(to={"claimName": "other"})
+
+
+async def _unschedulable_pod(lab: Lab) -> None:
+    lab.pin_volume("cache-1")
+    lab.api.get("pods", "demo-cache-1")["status"] = lab.unschedulable_status()
+    await lab.tick(100)
+    await lab.settle()
 
 
 def _spoil_claims(lab: Lab) -> None:

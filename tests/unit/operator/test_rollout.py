@@ -8,8 +8,10 @@ from typing import Any
 
 import pytest
 from fake_api import REVISION, Killed, revision_of
-from operator_lab import NS, Lab
+from operator_lab import NS, SCHEDULER, Lab
 from waiting import run
+
+from dss_operator.observe import api_of
 
 Object = dict[str, Any]
 ROLES = {"lock": 3, "queue": 3, "cache": 2}
@@ -191,6 +193,69 @@ def test_restart_asked_for_by_annotation__every_pod() -> None:
     run(scenario())
 
 
+def test_template_changed__redis_restarts_after_all_nodes_are_back() -> None:
+    async def scenario() -> None:
+        park = await _park()
+        park.change("one")
+        for _ in range(40):
+            await park.round()
+            if "demo-redis-1" in dict(park.api.evictions):
+                break
+        assert park.api.evictions[-1][0] == "demo-redis-1"
+        assert park.late() == ["demo-redis-1"]
+        assert not any(park.away(role) for role in ROLES)
+
+    run(scenario())
+
+
+def test_change_makes_pods_unschedulable__the_rollout_halts_and_quotes_the_scheduler() -> None:
+    async def rounds(park: Park, count: int, every_s: float) -> None:
+        for _ in range(count):
+            park.api.run_sets()
+            for name, _ in park.api.evictions:
+                park.api.get("pods", name)["status"] = refused
+            await park.tick(every_s)
+
+    async def scenario(park: Park) -> None:
+        park.change_pods(nodeSelector={"pool": "typo"})
+        await rounds(park, 3, 6)
+        assert park.condition("Degraded") == ("True", "MembersNotReady")
+        assert f"lock-5 (Unschedulable: {SCHEDULER})" in park.message("Degraded")
+        assert f"demo-lock-5: Unschedulable: {SCHEDULER}" in park.message("Progressing")
+        park.process()  # a new operator does not know which pods the last one restarted
+        await rounds(park, 4, 1_000)
+        restarted = {"demo-lock-5", "demo-queue-3", "demo-cache-2", "demo-prometheus-1"}
+        assert {name for name, _ in park.api.evictions} == restarted
+
+    park = Park(lock={"replicas": 5})
+    park.nodes.members["lock"] = 5
+    run(park.ready())
+    refused = park.unschedulable_status()
+    refused["conditions"].append(refused["conditions"][0] | {"type": "Ready"})
+    run(scenario(park))
+
+
+def test_kubectl_rollout_restart__restarts_that_role_one_by_one_and_once() -> None:
+    def annotate(live: Object) -> None:
+        notes = live["spec"]["template"]["metadata"]["annotations"]
+        notes["kubectl.kubernetes.io/restartedAt"] = "now"
+
+    async def scenario() -> None:
+        park = await _park()
+        park.api.edit("statefulsets", "demo-queue", annotate, "kubectl-rollout")
+        await park.follow()
+        assert park.most == {"lock": 0, "queue": 1, "cache": 0}
+        # A recreated StatefulSet lacks the annotation.
+        await park.kube.delete(
+            api_of("StatefulSet"), NS, "demo-queue", uid="", propagation="Orphan"
+        )
+        await park.tick()
+        await park.follow()
+        assert [pod for pod, _ in park.api.evictions] == [f"demo-queue-{at}" for at in (3, 2, 1)]
+
+    run(scenario())
+
+
 @pytest.mark.parametrize("status", [403, 422])
 def test_labels_that_the_api_server_refuses_to_change__come_by_restarts(status: int) -> None:
     """Rights of an earlier release; a webhook."""
@@ -235,7 +300,7 @@ def test_changed_while_a_member_is_away__its_role_waits_and_says_for_whom(role: 
         for _ in range(60):
             await park.round()
         others = {f"demo-{role}-{at}" for at in range(1, ROLES[role] + 1) if at != 2}
-        assert set(park.late()) == others  # the other roles have followed
+        assert set(park.late()) == {*others, "demo-redis-1"}  # the other roles have followed
         assert park.most[role] == 0
         assert park.condition("Progressing") == ("True", "Waiting")
         assert f"demo-{role}-2 is not ready" in park.message("Progressing")

@@ -14,7 +14,7 @@ from dss.topology.backup_crd import KIND
 from dss.topology.backup_spec import BackupSpec, Place, S3Spec
 from dss.topology.kube.names import MANAGER, ClusterRef, Object, owner_reference
 from dss.topology.kube.nodes import node_stateful_set
-from dss.topology.kube.pods import container_security, mount, resources
+from dss.topology.kube.pods import container_security, mount, resources, secret_volume
 from dss.topology.model import HTTP_PORT, DSSCluster
 
 BACKUP_LABEL: Final = "dss.io/backup"
@@ -23,6 +23,7 @@ MADE_FROM: Final = "dss.io/made-from"
 FOLDER: Final = "dss.io/folder"
 """On a Job: where it writes to. The DSSBackup may name another place by the time it ends."""
 CLAIM_PATH: Final = "/backup"
+_CA_PATH: Final = "/etc/dss/s3"
 RETRIES_MAX: Final = 2
 """Kubernetes waits 10 s, then 20 s: longer than an election or a node's restart."""
 JOB_KEPT_S: Final = 86_400
@@ -88,6 +89,8 @@ def s3_environment(s3: S3Spec, *, optional: bool = False) -> list[Object]:
     if not s3.bucket:
         return []
     plain = {"AWS_ENDPOINT_URL": s3.endpoint, "AWS_REGION": s3.region}
+    if s3.ca_secret_name:
+        plain["AWS_CA_BUNDLE"] = f"{_CA_PATH}/ca.crt"
     return [
         *({"name": name, "value": value} for name, value in plain.items() if value),
         *(
@@ -95,6 +98,15 @@ def s3_environment(s3: S3Spec, *, optional: bool = False) -> list[Object]:
             for key in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
         ),
     ]
+
+
+def mount_s3_ca(s3: S3Spec, pod: Object, container: Object, *, optional: bool = False) -> None:
+    """Mount the server's CA bundle, if any. With `optional` the pod starts without the Secret."""
+    if s3.bucket and s3.ca_secret_name:
+        volume = secret_volume("s3-ca", s3.ca_secret_name, "ca.crt")
+        volume["secret"]["optional"] = optional
+        pod["volumes"].append(volume)
+        container["volumeMounts"].append(mount("s3-ca", _CA_PATH))
 
 
 def _of_secret(variable: str, secret: str, key: str, *, optional: bool = False) -> Object:
@@ -147,7 +159,9 @@ def _pod(backup: Backup, cluster: DSSCluster) -> Object:
     if claim := backup.spec.to.claim_name:
         volumes.append({"name": "backup", "persistentVolumeClaim": {"claimName": claim}})
         container["volumeMounts"].append(mount("backup", CLAIM_PATH, read_only=False))
-    return pod | {"restartPolicy": "Never", "containers": [container], "volumes": volumes}
+    pod |= {"restartPolicy": "Never", "containers": [container], "volumes": volumes}
+    mount_s3_ca(backup.spec.to.s3, pod, container)
+    return pod
 
 
 def _container(backup: Backup, cluster: DSSCluster) -> Object:

@@ -70,6 +70,8 @@ GRANTS: Final = (
         "coordination.k8s.io", "leases", ("get", "create", "update"),
         "one operator at a time", scope="own",
     ),
+    Grant("", "persistentvolumes", ("get",), "which machine holds a volume", scope="everywhere"),
+    Grant("", "nodes", ("list",), "whether that machine is gone", scope="everywhere"),
     *(
         Grant(
             version.partition("/")[0], plural, ("create", "patch"),

@@ -13,7 +13,7 @@ from __future__ import annotations
 import copy
 from typing import Final
 
-from dss.topology.kube.backup import CLAIM_PATH, location, s3_environment
+from dss.topology.kube.backup import CLAIM_PATH, location, mount_s3_ca, s3_environment
 from dss.topology.kube.monitoring import web_service
 from dss.topology.kube.names import ClusterRef, Object, manifest, resource_name
 from dss.topology.kube.nodes import NODE_UID, SECRET_PATH
@@ -70,6 +70,7 @@ def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef) ->
     }
     pod["initContainers"] = [container]
     pod["volumes"].append({"name": RESTORE, "emptyDir": {}})
+    mount_s3_ca(place.s3, pod, container, optional=True)
     return nodes
 
 

@@ -73,7 +73,7 @@ def test_rights__no_wildcard_no_list_of_secrets_no_claim_made_or_resized() -> No
     for grant in GRANTS:
         assert "*" not in (grant.group, grant.resource, *grant.verbs)
         assert grant.why
-        assert grant.resource not in ("persistentvolumes", "namespaces", "nodes")
+        assert grant.resource != "namespaces"
     (secrets,) = [grant for grant in GRANTS if grant.resource == "secrets"]
     assert set(secrets.verbs) == {"get", "create", "patch", "delete"}
     (claims,) = [grant for grant in GRANTS if grant.resource == "persistentvolumeclaims"]
@@ -105,9 +105,11 @@ def _names() -> list[str]:
     return [each["metadata"]["name"] for file in files for each in documents(file)]
 
 
-def test_rights_on_the_whole_cluster__are_on_two_objects_by_name() -> None:
-    for rule in rules("everywhere"):
-        assert rule["resourceNames"] == [KEPT]
+def test_rights_on_the_whole_cluster__only_read_or_are_on_two_objects_by_name() -> None:
+    named = [rule for rule in rules("everywhere") if "resourceNames" in rule]
+    assert [rule["resourceNames"] for rule in named] == [[KEPT], [KEPT]]
+    others = [(*r["resources"], *r["verbs"]) for r in rules("everywhere") if r not in named]
+    assert others == [("persistentvolumes", "get"), ("nodes", "list")]
 
 
 def test_rights__every_managed_kind_can_be_listed_and_applied() -> None:

@@ -1,0 +1,90 @@
+"""The state of the machine that holds a volume, from PersistentVolume and Node objects.
+
+Scheduler messages are never evidence: they read the same for a lost machine, a full machine and a
+mistyped node selector. Anything that cannot be read or understood counts as unknown.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final, Literal, NamedTuple
+
+from dss_operator.kube import NODES, PERSISTENT_VOLUMES, ApiError, Kube
+from dss_operator.state import Object
+
+log = logging.getLogger(__name__)
+
+OUT_OF_SERVICE: Final = "node.kubernetes.io/out-of-service"
+_HOSTNAME: Final = "kubernetes.io/hostname"
+_SELECTED_NODE: Final = "volume.kubernetes.io/selected-node"
+
+
+class Machine(NamedTuple):
+    """`down`: the Node is not ready, and may come back. `gone`: the Node is deleted, or it is not
+    ready and has the out-of-service taint."""
+
+    state: Literal["unknown", "up", "down", "gone"]
+    name: str = ""
+
+
+UNKNOWN: Final = Machine("unknown")
+
+
+async def machine_of_volume(kube: Kube, claim: Object) -> Machine:
+    """Find the one machine that holds a claim's volume. Network and zonal volumes have none."""
+    name = claim["spec"].get("volumeName")
+    try:
+        volume = await kube.get(PERSISTENT_VOLUMES, "", name) if name else None
+        pin = _pin(volume, claim) if volume else None
+        if pin is None:
+            return UNKNOWN
+        label, value = pin
+        # Look up both: a hostname label may differ from the Node's name, and a Node that has just
+        # registered again may still lack its storage driver's label.
+        nodes = await kube.list(NODES, "", labels=f"{label}={value}")
+        return _judge(value, nodes or await kube.list(NODES, "", name=value))
+    except ApiError as error:
+        log.debug("the machine of volume %s is unknown: %s", name, error)
+        return UNKNOWN
+
+
+async def machine_named(kube: Kube, name: str) -> Machine:
+    try:
+        return _judge(name, await kube.list(NODES, "", name=name))
+    except ApiError as error:
+        log.debug("the state of machine %s is unknown: %s", name, error)
+        return Machine("unknown", name)
+
+
+def _pin(volume: Object, claim: Object) -> tuple[str, str] | None:
+    """Return the Node label and value that tie a volume to a single machine.
+
+    Drivers of local disks use the hostname label, or their own label with the Node's name. A zone
+    does not count: an autoscaler may remove all its Nodes while the volume is intact.
+    """
+    affinity = (volume["spec"].get("nodeAffinity") or {}).get("required") or {}
+    terms = affinity.get("nodeSelectorTerms") or []
+    if len(terms) != 1:
+        return None
+    selected = (claim["metadata"].get("annotations") or {}).get(_SELECTED_NODE)
+    for rule in terms[0].get("matchExpressions") or []:
+        values = rule.get("values") or []
+        if rule["operator"] != "In" or len(values) != 1:
+            continue
+        if rule["key"] == _HOSTNAME or values[0] == selected:
+            return rule["key"], values[0]
+    return None
+
+
+def _judge(name: str, nodes: list[Object]) -> Machine:
+    if not nodes:
+        return Machine("gone", name)
+    if len(nodes) > 1:
+        return UNKNOWN
+    (node,) = nodes
+    name = node["metadata"]["name"]
+    conditions = (node.get("status") or {}).get("conditions") or []
+    if any((each["type"], each["status"]) == ("Ready", "True") for each in conditions):
+        return Machine("up", name)
+    taints = (node.get("spec") or {}).get("taints") or []
+    return Machine("gone" if any(t["key"] == OUT_OF_SERVICE for t in taints) else "down", name)

@@ -1,0 +1,65 @@
+"""Finds out whether `spec.restoreFrom` restored the cluster, for the condition `Restored`.
+
+The init containers skip a volume that has data, so their success proves nothing. The cluster's
+metadata is the evidence: it names the backup and the time of the restore.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Final
+
+import msgspec
+
+from dss.base.ids import META_GROUP
+from dss_operator.changes.look import Look
+from dss_operator.members import groups_of
+from dss_operator.sampling import NodeError, Nodes
+
+_STATE: Final = f"/v1/raft/groups/{META_GROUP}/state"
+
+
+class _Metadata(msgspec.Struct):
+    origin: tuple[str, int] | None = None
+    """The backup's name, and the Unix time of the restore in microseconds."""
+
+
+async def check_restore(look: Look, nodes: Nodes, created: float) -> None:
+    """Set `look.found.restored`, unless the outcome is in the status or cannot be known yet.
+
+    Args:
+        created: the Unix time at which the DSSCluster was created.
+    """
+    path, conditions = look.spec.restore_from.path, look.status.get("conditions") or []
+    if not path or any(c["type"] == "Restored" and c["status"] != "Unknown" for c in conditions):
+        return
+    metadata = await _read_metadata(look, nodes)
+    if metadata is None:
+        return
+    earlier = ""
+    if metadata.origin:
+        backup, restored_us = metadata.origin
+        at = datetime.fromtimestamp(restored_us / 1e6, UTC)
+        what = f"restored from backup {backup} at {at:%Y-%m-%d %H:%M:%S} UTC"
+        if at.timestamp() >= created:
+            look.found.restored = (True, f"{what} (path {path})")
+            return
+        earlier = f", which was {what}"
+    look.found.restored = (
+        False,
+        f"{path} was not restored: the volumes already held the data of an earlier DSSCluster"
+        f"{earlier}. That data is being served. To restore the backup, create a cluster with "
+        "another name, or delete this one and its volume claims first",
+    )
+
+
+async def _read_metadata(look: Look, nodes: Nodes) -> _Metadata | None:
+    for member, address in look.addresses().items():
+        groups = groups_of((await look.ask()).get(member)) if member.startswith("lock-") else []
+        if any((group["group_id"], group["role"]) == (META_GROUP, "leader") for group in groups):
+            try:
+                state = await nodes.read(address, _STATE, look.token)
+                return msgspec.msgpack.decode(state, type=_Metadata)
+            except (NodeError, msgspec.DecodeError):
+                continue
+    return None

@@ -1,0 +1,130 @@
+"""The operator deletes a volume only if the machine that holds it is provably gone."""
+
+import pytest
+from changes_lab import scenario, serving
+from operator_lab import HOSTNAME, SCHEDULER
+
+CLAIMS = "persistentvolumeclaims"
+OUT_OF_SERVICE = {"ready": False, "taint": "out-of-service"}
+
+
+async def stranded(member, machine=None, pin=(HOSTNAME, "m1"), **spec):
+    """Return a lab with an unschedulable member. Without `machine`, its Node is deleted."""
+    lab = await serving(**spec)
+    if machine is not None:
+        lab.add_machine("m1", **machine)
+    lab.pin_volume(member, *pin)
+    lab.strand(member)
+    return lab
+
+
+async def message_after_hours(lab):
+    """Wait for hours, check that no claim was deleted, and return the message of Degraded."""
+    before = lab.uids(CLAIMS)
+    await lab.looks(4, every_s=2_000)
+    assert lab.uids(CLAIMS) == before
+    return lab.message("Degraded")
+
+
+@pytest.mark.parametrize(
+    ("member", "machine", "label", "spec"),
+    [
+        ("lock-2", None, HOSTNAME, {}),
+        ("queue-2", OUT_OF_SERVICE, HOSTNAME, {}),
+        ("cache-1", None, "topology.topolvm.io/node", {}),
+        ("redis-1", None, HOSTNAME, {"healing": {"redisVolume": "Replace"}}),
+    ],
+)
+@scenario
+async def test_machine_gone__the_volume_is_replaced_after_the_wait(member, machine, label, spec):
+    lab = await stranded(member, machine, (label, "m1"), **spec)
+    before = lab.uids(CLAIMS) | lab.uids("pods")
+    await lab.looks(3, every_s=890)
+    assert lab.condition("Degraded") == ("True", "MachineLost")
+    assert lab.uids(CLAIMS) | lab.uids("pods") == before
+    await lab.looks(4)
+    replaced = (lab.uids(CLAIMS) | lab.uids("pods")).items() - before.items()
+    assert {name for name, _ in replaced} == {f"data-demo-{member}", f"demo-{member}"}
+    assert len(lab.told("VolumeGivenUp")) == 1
+
+
+@pytest.mark.parametrize("taint", ["", "disk-pressure", "unschedulable", "out-of-service"])
+@scenario
+async def test_machine_ready__the_volume_is_kept_and_the_scheduler_is_quoted(taint):
+    lab = await stranded("lock-2", {"taint": taint})
+    assert f"{SCHEDULER} Its volume is on m1, which is ready" in await message_after_hours(lab)
+    assert lab.condition("Degraded") == ("True", "MembersNotReady")
+
+
+@scenario
+async def test_machine_unreachable__the_volume_is_kept_and_the_taint_is_suggested():
+    lab = await stranded("lock-2", {"ready": False, "taint": "unreachable"})
+    command = "kubectl taint node m1 node.kubernetes.io/out-of-service="
+    assert command in await message_after_hours(lab)
+    assert lab.condition("Degraded") == ("True", "MachineLost")
+
+
+@pytest.mark.parametrize(
+    ("machine", "pin"),
+    [(None, ("", "")), (None, ("zone", "a")), (OUT_OF_SERVICE, ("zone", "a"))],
+    ids=["network", "zone-without-nodes", "zone-out-of-service"],
+)
+@scenario
+async def test_volume_that_outlives_its_machine__is_kept(machine, pin):
+    lab = await stranded("lock-2", machine, pin)
+    assert "no evidence" in await message_after_hours(lab)
+
+
+@scenario
+async def test_node_without_the_label_of_its_driver__is_not_taken_for_deleted():
+    lab = await stranded("lock-2", {}, ("topology.topolvm.io/node", "m1"))
+    assert "m1, which is ready" in await message_after_hours(lab)
+
+
+@pytest.mark.parametrize("status", [403, 404, 500])
+@pytest.mark.parametrize("plural", ["nodes", "persistentvolumes"])
+@scenario
+async def test_evidence_cannot_be_read__the_volume_is_kept_and_the_command_is_shown(plural, status):
+    lab = await stranded("lock-2")
+    lab.api.fault_by = lambda call: status if call.plural == plural else None
+    assert "delete --wait=false pvc/data-demo-lock-2" in await message_after_hours(lab)
+
+
+@scenario
+async def test_pod_stuck_terminating__its_volume_is_kept():
+    lab = await serving()
+    lab.pin_volume("lock-2")
+    lab.strand("lock-2", terminating=True)
+    assert "demo-lock-2 waits for m1" in await message_after_hours(lab)
+
+
+@scenario
+async def test_node_deleted_and_registered_again__the_wait_starts_again():
+    lab = await stranded("lock-2", {})
+    for _ in range(3):
+        await message_after_hours(lab)
+        lab.api.remove("nodes", "m1", "")
+        await lab.looks(2, every_s=1_000)
+        lab.add_machine("m1")
+    assert lab.told("VolumeGivenUp") == []
+
+
+@pytest.mark.parametrize(
+    ("member", "silent", "spec", "why"),
+    [
+        ("lock-2", {"lock-2", "lock-3"}, {}, "lock-3 is not ready"),
+        ("lock-2", set(), {}, "the node still runs"),
+        ("lock-2", {"lock-2"}, {"healing": {"afterSeconds": 0}}, "afterSeconds is 0"),
+        ("lock-1", {"lock-1"}, {"lock": {"replicas": 1}}, "the only copy"),
+        ("queue-2", {"queue-2"}, {"queue": {"replicationFactor": 1}}, "the only copy"),
+        ("queue-2", {"queue-2"}, {"image": "dss-node:first"}, "below feature level 3"),
+        ("redis-1", {"redis-1"}, {}, "spec.healing.redisVolume"),
+    ],
+)
+@scenario
+async def test_machine_gone_but_the_data_may_be_needed__a_person_decides(member, silent, spec, why):
+    lab = await stranded(member, **spec)
+    lab.nodes.silent = silent
+    message = await message_after_hours(lab)
+    assert why in message
+    assert f"pvc/data-demo-{member}" in message
