@@ -31,6 +31,8 @@ PASSING_S: Final = 15.0
 """What a pod lacks for less long is no failure: volumes are bound, Secrets arrive."""
 STARTING: Final = ("ContainerCreating", "PodInitializing")
 PULLS: Final = ("ErrImagePull", "ImagePullBackOff")
+_PREEMPTION: Final = re.compile(r" (no new claims to deallocate, )?preemption: .*")
+"""The end of a scheduler message, which only says that preemption does not help either."""
 _CREATES: Final = re.compile(r"^create Pod \S+ in StatefulSet \S+ failed error: ")
 
 
@@ -136,7 +138,7 @@ def pod_words(pod: Object) -> tuple[str, str]:
     """(what its status says, who knows more: `claim`, `events`, `node` or nobody)."""
     status = pod.get("status") or {}
     if refusal := unschedulable(pod):
-        message = refusal.get("message", "").partition(" preemption: ")[0]
+        message = _PREEMPTION.sub("", refusal.get("message", ""))
         why = _short(f"{refusal.get('reason', 'Unschedulable')}: {message}")
         return why, "claim" if "PersistentVolumeClaim" in message else ""
     if advice := _out_of_memory(pod):

@@ -41,7 +41,7 @@ async def scale(look: Look, role: str, stage: Stage, nodes: Nodes, *, upgrading:
         return stage
     if look.spec.paused:
         waits = "paused"
-    elif not look.served:
+    elif not look.served and role != "lock":  # other nodes may be waiting for new lock nodes
         waits = f"the {stage.pods - stage.in_transit} that the volumes belong to must serve first"
     elif upgrading and not stage.in_transit:
         waits = "after the upgrade"

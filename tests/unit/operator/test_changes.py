@@ -344,6 +344,16 @@ async def test_recreated_with_another_count__scales_from_the_old_one(role, old, 
     assert before.items() <= lab.uids(CLAIMS).items()
 
 
+@scenario
+async def test_recreated_with_more_lock_nodes__they_join_before_the_cluster_serves():
+    lab = await serving(lock={"replicas": 1})
+    lab.nodes.silent = {"queue-2", "queue-3"}
+    lab.recreate(lock={"replicas": 3})
+    await lab.looks(8)
+    assert lab.condition("Ready") == ("False", "Forming")
+    assert lab.nodes.changes == ["+lock-2", "+lock-3"]
+
+
 @pytest.mark.parametrize(
     ("queue", "said"),
     [
