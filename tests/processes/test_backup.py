@@ -237,8 +237,13 @@ def test_empty_cluster_with_the_same_id__prunes_only_its_own_backups(
         assert made.returncode == 0, made.stderr
         return json.loads(made.stdout)
 
+    def supports_dedup() -> bool:
+        groups = nodes.ask("queue-1", "GET", "/v1/raft/status")["groups"]
+        return all(group["feature_level"] >= 3 for group in groups)
+
     def start_and_send(*bodies: str) -> None:
         nodes.start()
+        nodes.until(supports_dedup, "the feature level rises", 60)
         nodes.ask("queue-1", "PUT", "/v1/queues/jobs", {})
         for body in bodies:
             nodes.put(body)

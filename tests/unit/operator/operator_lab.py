@@ -242,7 +242,7 @@ class Lab:
         """Return the status of a pod that the scheduler refuses from now on."""
         refusal = {
             "type": "PodScheduled", "status": "False", "reason": "Unschedulable",
-            "message": f"{SCHEDULER} no new claims to deallocate, preemption: 0/3 nodes are available",
+            "message": f"{SCHEDULER} no new claims to deallocate, preemption: not helpful",
             "lastTransitionTime": self.api.now().strftime("%Y-%m-%dT%H:%M:%SZ"),
         }  # fmt: skip
         return {"phase": "Pending", "conditions": [refusal]}
