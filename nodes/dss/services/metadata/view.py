@@ -178,14 +178,17 @@ class MetadataView:
         for _ in lock_nodes:
             node = lock_nodes[self._next % len(lock_nodes)]
             try:
-                return _decode_answer(
-                    await self._transport.call(node, method, body, CALL_TIMEOUT_MS)
-                )
+                response = await self._transport.call(node, method, body, CALL_TIMEOUT_MS)
             except DssError as failure:
                 self._next += 1
                 error = failure
                 if failure.status == 504:
                     break
+            else:
+                answer = _decode_answer(response)
+                if answer.status == 503:  # this lock node knows no leader, but another one may
+                    self._next += 1
+                return answer
         assert error is not None, "the lock nodes' list is never empty"
         raise error
 

@@ -645,6 +645,20 @@ def test_copy_of_the_registry_empty_yet__priorities_still_count() -> None:
     run_with_services(scenario)
 
 
+def test_first_lock_node_knows_no_leader__a_queue_node_registers_through_another() -> None:
+    async def scenario() -> None:
+        world = World(locks=3, queues=1, replication_factor=1)
+        for name in ("lock-2", "lock-3", "lock-1"):
+            await world.node(name).start()
+        world.nodes["lock-1"].consensus._apply = lambda *_: (503, {"code": "no_quorum"})
+        node = world.node("queue-1")
+        await node.start()
+        await until(lambda: node.readiness() is None)
+        await world.stop()
+
+    run(scenario())
+
+
 def test_fewer_replicas_than_nodes__every_node_still_serves_everything() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         assert all(0 < len(s.partitions.machines) < 8 for s in services)
