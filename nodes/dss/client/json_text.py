@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from typing import Any, Final
 
 import msgspec
@@ -28,7 +29,7 @@ def json_text(value: Any, what: str = "body") -> bytes:
         what: its name in errors.
 
     Raises:
-        ValueError: NaN or Infinity is in it, or two keys of a dict would become one.
+        ValueError: NaN or Infinity is in it.
         TypeError: bytes are in it, or what has no form in JSON.
     """
     try:
@@ -76,9 +77,12 @@ def _check(value: Any) -> None:
         if not _NAMES.issuperset(map(type, value)):
             names = msgspec.json.decode(msgspec.json.encode(dict.fromkeys(value)))
             if len(names) < len(value):
-                raise _Unfit(
-                    ValueError,
-                    'has keys that become the same text in JSON, as 1 and "1" do: use str keys',
+                # Not an error: a program may update a decoded dict with `cart[7] = …`, and rely on
+                # the later key winning.
+                warnings.warn(
+                    'a dict has keys that become the same text in JSON, as 1 and "1" do, so only '
+                    "the last one is read back: use str keys",
+                    stacklevel=1,  # the blocking client encodes in its I/O thread
                 )
     elif kind is list or kind is tuple:
         for at, part in enumerate(value):

@@ -42,8 +42,6 @@ def test_value__as_json(value: Any, text: bytes) -> None:
         (Order(b"x"), TypeError, r"value\['price'\] is bytes"),
         ([bytearray(b"x")], TypeError, r"value\[0\] is bytearray"),
         ({"a": {b"k": 1}}, TypeError, r"value\['a'\] has the key b'k'"),
-        ([{1: "a", "1": "b"}], ValueError, r"value\[0\] has keys that become the same text"),
-        ({UUID(int=7): 1, str(UUID(int=7)): 2}, ValueError, "become the same text"),
     ],
 )
 def test_what_json_would_change__refused_with_its_place(
@@ -58,3 +56,10 @@ def test_value_inside_itself__refused() -> None:
     value.append(value)
     with pytest.raises(ValueError, match="contains itself"):
         json_text(value)
+
+
+@pytest.mark.parametrize("key", [7, UUID(int=7)])
+def test_keys_that_become_the_same_text__warn_and_the_last_one_wins(key: Any) -> None:
+    with pytest.warns(UserWarning, match="become the same text"):
+        text = json_text([{str(key): "old", key: "new"}])
+    assert msgspec.json.decode(text) == [{str(key): "new"}]
