@@ -186,9 +186,11 @@ class Cached(Generic[P, R]):
             for name in _FUNCTION_ATTRIBUTES:
                 vars(self).setdefault(name, getattr(_coroutine_function, name))
         elif inspect.iscoroutinefunction(function):
-            raise Invalid(
-                f"{self._name} is an async def, which the blocking client cannot await: "
-                "decorate it with a client of dss.client.connect"
+            # Not an error: `key` and `forget` work, and so does a call that finds a cached value.
+            warnings.warn(
+                f"{self._name} is an async def, which the blocking client cannot await, so every "
+                "cache miss raises TypeError: decorate it with a client of dss.client.connect",
+                stacklevel=3,  # the line of the decorator
             )
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:

@@ -350,8 +350,21 @@ def test_decorator_is_misused__the_error_shows_the_right_form() -> None:
 
     with pytest.raises(Invalid, match=r'not a function: write @client.cache.cached\("item'):
         caches.Cache.cached(None, rate)
-    with pytest.raises(Invalid, match="the blocking client cannot await"):
-        cached(rate, "k")
+
+
+def test_async_def_under_the_blocking_client__warns_and_can_still_be_forgotten(
+    tmp_path: Path,
+) -> None:
+    def scenario(client: sync.Client) -> None:
+        async def rate(currency: str) -> None: ...
+
+        with pytest.warns(UserWarning, match="the blocking client cannot await") as caught:
+            function = client.cache.cached("rate/{currency}")(rate)
+        assert caught[0].filename == __file__
+        client.cache.put("rate/eur", 7)
+        assert function.forget("eur")
+
+    run_blocking(tmp_path, scenario)
 
 
 LAZY_ANNOTATIONS = """
