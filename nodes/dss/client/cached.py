@@ -176,6 +176,8 @@ class Cached(Generic[P, R]):
         parameters = list(self._signature.parameters.values())
         self._bound_signature = self._signature.replace(parameters=parameters[1:])
         self._name: str = getattr(function, "__qualname__", repr(function))
+        in_class = self._name.split(".")[-2:-1] not in ([], ["<locals>"])
+        self._is_class_method = in_class and [each.name for each in parameters[:1]] == ["cls"]
         self._tag_only = how.tag_only_fields()
         self._logged: set[str] = set()
         _check_arguments(self._name, self._signature, how)
@@ -223,9 +225,7 @@ class Cached(Generic[P, R]):
         """Where the result of such a call is. Arguments that are not in the key may be left out."""
         given, signature = (*self._before, *args), self._signature
         # Since Python 3.13, `classmethod` does not call `__get__`, so `cls` is not passed here.
-        if next(iter(signature.parameters), "") == "cls" and not any(
-            map(inspect.isclass, given[:1])
-        ):
+        if self._is_class_method and not any(map(inspect.isclass, given[:1])):
             signature = self._bound_signature
         return self._key(self._arguments(signature.bind_partial(*given, **kwargs)))
 

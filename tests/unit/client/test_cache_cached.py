@@ -322,6 +322,13 @@ def test_cached_function_of_the_asyncio_client__is_a_coroutine_function(tmp_path
     run_with_cache_clients(tmp_path, scenario)
 
 
+def test_plain_function_with_an_argument_named_cls__key_and_forget_take_it() -> None:
+    def pupils(cls: str, year: int) -> None: ...
+
+    function = cached(pupils, "{cls}/{year}")
+    assert function.key("5a", 2026) == function.forget(cls="5a", year=2026) == "5a/2026"
+
+
 def square(n: int) -> int:
     return n * n
 
