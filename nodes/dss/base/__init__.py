@@ -8,6 +8,7 @@
 * `levels.py`: feature levels, and what each one brings
 * `clock.py`: the clock that measures leases
 * `bearer.py`: a token on its way into a header
+* `charsets.py`: decodes text by the charset of its content type
 * `brief.py`: how a client asks for brief answers
 * `websocket.py`: one end of an open WebSocket
 """

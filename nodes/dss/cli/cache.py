@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import base64
 import sys
 from typing import Any
 
+from dss.base.charsets import text_of
 from dss.base.errors import EXIT_USAGE
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.base.names import has_dot_segment
@@ -20,9 +22,11 @@ def get(args: argparse.Namespace) -> int:
     if not args.json:
         Output(False).raw(answer.body)
         return 0
-    text = answer.body.decode("utf-8", "replace")
     version = answer.headers.get("etag", "").strip('"')
     kind, left = answer.headers.get("content-type"), answer.headers.get("dss-ttl-ms")
+    text = text_of(answer.body, kind or "")
+    if text is None:
+        text = answer.body.decode("utf-8", "replace")
     found = {"key": args.key, "value": text, "version": version, "content_type": kind}
     Output(True).show(found | {"ttl_ms": int(left) if left else None})
     return 0
@@ -47,10 +51,18 @@ def put(args: argparse.Namespace) -> int:
 def get_many(args: argparse.Namespace) -> int:
     """A missing key is no failure."""
     found = _each(nodes(args), "get", "keys", args.keys)
-    rows = [[one["key"], one.get("value", "(no text: see --json)")] for one in found]
+    rows = [[one["key"], _cell(one)] for one in found]
     items = [one | {"version": str(one["version"])} for one in found]
     Output(args.json).table({"items": items}, ["key", "value"], rows, "no such key")
     return 0
+
+
+def _cell(result: dict[str, Any]) -> str:
+    """Return a batch result's value as text. The batch route ignores the value's charset."""
+    is_utf8 = "value" in result
+    data = result["value"].encode() if is_utf8 else base64.b64decode(result["value_base64"])
+    text = text_of(data, result.get("content_type", ""))
+    return "(no text: see --json)" if text is None else text
 
 
 def put_many(args: argparse.Namespace) -> int:

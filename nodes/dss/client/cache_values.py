@@ -11,13 +11,13 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from dss.base.charsets import text_of
 from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, NAME_BYTES_MAX
 from dss.client.http_shapes import BYTES_TYPE, TEXT_TYPE
 from dss.client.json_text import json_text
 
 _JSON: Final = "application/json"
-_CHARSET: Final = re.compile(r';\s*charset="?([\w.:-]+)', re.IGNORECASE)
 _VERSION: Final = re.compile(r'"(\d{1,19})"')
 
 
@@ -68,7 +68,8 @@ def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
         return msgspec.json.decode(data)
     if kind != _JSON and type is bytes:
         return data
-    plain = _text_of(data, content_type) if kind == "text/plain" else data
+    text = text_of(data, content_type) if kind == "text/plain" else None
+    plain = data if text is None else text
     if type is None:
         return plain
     try:
@@ -78,15 +79,6 @@ def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
         return msgspec.convert(plain, type, strict=isinstance(plain, bytes))
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise Misfit(str(error)) from None
-
-
-def _text_of(data: bytes, content_type: str) -> str | bytes:
-    """Decode text by its charset. Return the bytes if they are not text in that charset."""
-    charset = _CHARSET.search(content_type)
-    try:
-        return data.decode(charset[1] if charset else "utf-8")
-    except (LookupError, ValueError):
-        return data
 
 
 def entry_of(body: dict[str, Any], type: Any = None) -> Entry:

@@ -1,13 +1,20 @@
-"""What `dss status` says of cache nodes that are away, and batches of `dss cache`."""
+"""What `dss status` says of cache nodes that are away; batches and charsets in `dss cache`."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
+from cache_cluster import cluster
+from cache_http import http
 from fake_node import Node, dss
+from waiting import run
+
+from dss.cli.main import main
 
 
 @pytest.mark.parametrize(
@@ -59,3 +66,22 @@ def test_put_many__a_key_without_a_value_or_one_that_fails_is_named(
     assert node.requests == []
     assert dss(node, "cache", "put-many", "a", "1") == 1
     assert '"a": it is full' in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("charset", ["iso-8859-1", "utf-16-be", "utf-8"])
+def test_get_and_get_many__decode_text_by_its_charset(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], charset: str
+) -> None:
+    async def scenario() -> None:
+        async with cluster(tmp_path) as made, http(made) as (session, one, _):
+            headers = {"Content-Type": f"text/plain; charset={charset}"}
+            data = "café".encode(charset)
+            async with session.put(one("/v1/cache/k"), data=data, headers=headers) as response:
+                assert response.ok
+            at_node = ["--endpoints", str(one(""))]
+            assert await asyncio.to_thread(main, ["cache", "get", "k", "--json", *at_node]) == 0
+            assert json.loads(capsys.readouterr().out)["value"] == "café"
+            assert await asyncio.to_thread(main, ["cache", "get-many", "k", *at_node]) == 0
+            assert capsys.readouterr().out.split() == ["key", "value", "k", "café"]
+
+    run(scenario(), 120)

@@ -69,8 +69,10 @@ def test_version__what_it_may_be_is_said(version: Any) -> None:
         ("café".encode("utf-16"), 'text/plain;CHARSET="UTF-16"; format=flowed', "café"),
         ("café".encode(), "text/plain", "café"),
         (b"caf\xe9", "text/plain", b"caf\xe9"),
-        (b"cafe", "text/plain; charset=unknown", b"cafe"),
-        (b"cafe", "text/plain; charset=hex", b"cafe"),
+        ("café".encode(), "text/plain; charset=us-ascii", "café"),
+        ("café".encode(), "text/plain; charset=utf8mb4", "café"),
+        (b"caf\xe9", "text/plain; charset=unknown", b"caf\xe9"),
+        (b"cafe", "text/plain; charset=hex", "cafe"),
     ],
 )
 def test_text__is_decoded_by_its_charset_or_stays_bytes(
