@@ -117,6 +117,11 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     def _strict(self) -> DssCache:
         """Return the same cache without `wait` and `on_error`: it reports no outage as a miss."""
         strict = copy.copy(self)
+        # Sentry and the debug toolbar replace an instance's methods with wrappers that call the
+        # original instance, which would bring its options back.
+        for name in vars(self):
+            if callable(getattr(type(self), name, None)):
+                delattr(strict, name)
         strict._connect = {k: v for k, v in self._connect.items() if k not in _IMPATIENT}
         strict._passes_over = False
         return strict

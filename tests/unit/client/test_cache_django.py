@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -356,8 +357,14 @@ def test_outage__is_not_reported_as_a_missing_key(outage: dict[str, Any]) -> Non
     assert asyncio.run(cache.aget_or_set("k", "loaded")) == "loaded"
 
 
-def test_outage__the_session_engine_raises_and_keeps_the_session(outage: dict[str, Any]) -> None:
+@pytest.mark.parametrize("instrumented", [False, True])
+def test_outage__the_session_engine_raises_and_keeps_the_session(
+    outage: dict[str, Any], instrumented: bool
+) -> None:
     with override_settings(CACHES={"default": outage}):
+        if instrumented:  # as a tracing library does
+            cache = dss_django.caches["default"]
+            cache.get = partial(cache.get)
         session = SessionStore("a" * 32)
         for load in (session.load, lambda: asyncio.run(session.aload())):
             with pytest.raises(Unavailable):
