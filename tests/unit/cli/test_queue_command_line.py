@@ -224,3 +224,23 @@ def test_mistyped_queue__receive_suggests_the_list_and_send_says_that_it_created
             assert ('created queue "jbos"' in capsys.readouterr().err) == expected
 
     run_with_queue_servers(scenario)
+
+
+def test_max_bytes__refuses_sends_with_a_remedy_until_it_is_unset(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    async def scenario(setting: Setting) -> None:
+        send = ("send", "small", "x" * 600)
+        assert await dss(setting, "create", "small", "--max-bytes", "1KiB") == 0
+        assert await dss(setting, "create", "small", "--max-deliveries", "5") == 0
+        assert (await setting.get("small"))[1]["max_bytes"] == 1_024
+        assert await dss(setting, *send) == 0
+        assert await dss(setting, *send) == 75
+        error = capsys.readouterr().err
+        assert "its max_bytes is 1024" in error
+        assert f"dss queue create --max-bytes N small --endpoints {setting.urls[0]}" in error
+        assert await dss(setting, "create", "small", "--max-bytes", "") == 0
+        assert (await setting.get("small"))[1]["max_bytes"] is None
+        assert await dss(setting, *send) == 0
+
+    run_with_queue_servers(scenario)
