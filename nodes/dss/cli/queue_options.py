@@ -75,7 +75,8 @@ def add_queue(commands: Commands) -> None:
     create.add_argument("--ordered", action="store_true", default=None,
                         help="one message of a key at a time; only for a new queue")  # fmt: skip
     send.add_argument("body", metavar="BODY", nargs="+",
-                      help="JSON, else taken as text; - reads lines of standard input")  # fmt: skip
+                      help="JSON, else taken as text; - reads lines of standard input, and sends "
+                      "them after every 1,000 lines and at the end of the input")  # fmt: skip
     send.add_argument("--format", choices=("auto", "json", "text"), default="auto",
                       help="json: refuse a body that is not JSON; text: send every body as text; "
                       "auto (default): JSON if it is valid, else text")  # fmt: skip

@@ -161,6 +161,8 @@ class Cache:
     ) -> int:
         """Add to a whole number of 64 bits, 0 when there is none; the sum.
 
+        `get` returns a counter that `incr` created as a str: read it with `type=int`.
+
         Args:
             ttl: seconds that it has from now on; None: it keeps its end.
             ttl_from: "created": `ttl` counts from when the counter was made, and later calls leave

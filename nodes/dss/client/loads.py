@@ -159,10 +159,8 @@ class Loads:
     async def find(self, wanted: Wanted) -> tuple[Entry | None, str]:
         """The value, or None and the claim with which the caller is to load it."""
         if any(wanted.key in keys for keys in _running.get()):
-            return (
-                None,
-                "",
-            )  # not even a stale value: the enclosing load would build on its own result
+            # Skip even a stale value, or the enclosing load would build on its own earlier result.
+            return None, ""
         try:
             return await self._find(wanted)
         except REPEATABLE as error:
