@@ -9,6 +9,9 @@ the budget, the node frees memory in this order, cheapest first:
 3. It snapshots the groups with the most entries since their last snapshot. Those entries then
    become a tail, and the next check drops it.
 
+The entries after a snapshot that is being sent are exempt, or its receiver might never catch up.
+Admission control counts them, so producers are refused before they exhaust the memory.
+
 The WAL on disk is freed oldest first, so one old entry of a quiet group keeps everything after it.
 The same check bounds the WAL by snapshotting such groups.
 """
@@ -84,14 +87,20 @@ class LogBudget:
                 self._engine.snapshotter.take(group)
 
     def _trim_tails(self, needed_max: int) -> int:
-        """Drop tails, keeping at most `needed_max` bytes for followers. Return the bytes freed."""
+        """Drop tails, keeping at most `needed_max` bytes for followers.
+
+        Return the bytes that no longer count against the budget.
+        """
         freed = needed = 0
         for group in sorted(self._engine.groups.values(), key=_needed_tail):
             log = group.raft.log
             needed += _needed_tail(group)
             index = _snapshot_index(log) if needed > needed_max else _unneeded_index(group)
+            freed += _memory(log, log.base_index, index)
+            transfer = group.raft.needed_by_transfers()
+            if transfer is not None:
+                index = min(index, transfer)
             if index > log.base_index:
-                freed += _memory(log, log.base_index, index)
                 self._engine.push(group, fx.TrimLog(index))
         return freed
 

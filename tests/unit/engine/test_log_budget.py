@@ -63,6 +63,28 @@ def test_follower_is_a_little_behind__the_entries_that_it_needs_are_kept():
     assert (slow.engine.snapshotter.installed, slow.machine.idents) == (0, list(range(34)))
 
 
+def test_writes_outpace_a_snapshot_transfer__one_snapshot_is_still_enough():
+    world = World(log_budget=BUDGET)
+    leader = world.elect()
+    absent = next(node for node in world.nodes.values() if node is not leader)
+    absent.crash()
+    for ident in range(20):
+        write(world, GROUP, ident, size=10_000)
+    absent.start()
+    keeps_back, absent.engine.snapshotter.keeps_back = (
+        absent.engine.snapshotter.keeps_back,
+        lambda *_: True,
+    )
+    world.run(30)
+    sent = leader.group.raft.snapshot_in_transfer
+    for ident in range(20, 40):
+        write(world, GROUP, ident, size=10_000)
+    assert leader.group.raft.log.base_index <= sent
+    absent.engine.snapshotter.keeps_back = keeps_back
+    world.run(300)
+    assert (absent.engine.snapshotter.installed, absent.machine.idents) == (1, list(range(40)))
+
+
 def test_quiet_group_pins_the_wal__it_is_snapshotted_when_the_wal_outgrows_its_bound(monkeypatch):
     monkeypatch.setattr(log_budget, "WAL_SEGMENT_BYTES", 16_384)
     world = World("a", ALONE, log_budget=BUDGET)

@@ -21,12 +21,13 @@ from dss.core.queueing.commands import (
     Settled,
 )
 from dss.core.queueing.dead_letters import DeadLetters
-from dss.core.queueing.partition import DONE, NO_MESSAGE, unknown_queue
+from dss.core.queueing.partition import DONE, unknown_queue
 from dss.core.queueing.records import (
     EXPIRED,
     GONE,
     LEASED,
     NACKED,
+    NO_MESSAGE,
     REJECTED,
     Queue,
     Record,

@@ -364,7 +364,7 @@ class QueueMachine(Sends, Receives, Endings):
         self._metadata_memory -= queue.metadata_memory
         self._ids -= len(queue.ids)
         del self._queues[queue.name]
-        self._compact_due()  # its timers would keep all its messages in memory
+        queue.free()
         self._became_ready.pop(queue.name, None)
 
     def _restore_queue(self, saved: QueueState) -> None:

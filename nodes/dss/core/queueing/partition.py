@@ -15,9 +15,19 @@ import msgspec
 from dss.base.levels import BASE_LEVEL
 from dss.core.machine import Result
 from dss.core.queueing.commands import Delivered, Message, Settled
-from dss.core.queueing.records import BEHIND, DELAYED, GONE, LEASED, READY, Plan, Queue, Record, Run
+from dss.core.queueing.records import (
+    BEHIND,
+    DELAYED,
+    GONE,
+    LEASED,
+    NO_MESSAGE,
+    READY,
+    Plan,
+    Queue,
+    Record,
+    Run,
+)
 
-NO_MESSAGE: Final = Message(b"")
 DONE: Final[Result] = (200, Settled())
 GONE_MAX: Final = 1_024
 """Queues with fewer records that are GONE are not lined up anew."""

@@ -44,6 +44,8 @@ CAUSES: Final = (None, "nacked", "expired", "rejected", "ttl")
 DEAD_QUEUE: Final = "dss-dead-queue"
 """The header that says where a message died which came to a `dead_letter_queue`."""
 
+NO_MESSAGE: Final = Message(b"")
+
 _SPARSE_BYTES: Final = 512
 """A dict that takes more per entry is at least three quarters empty."""
 _Key = TypeVar("_Key")
@@ -268,6 +270,17 @@ class Queue:
         self.records, self.dead = _shrunk(self.records), _shrunk(self.dead)
         if self.lines is not None:
             self.lines, self.heads = _shrunk(self.lines), _shrunk(self.heads)
+
+    def free(self) -> None:
+        """Free the messages of a deleted queue, which the partition's timers still refer to."""
+        for record in self.distinct():
+            if isinstance(record, Run):
+                record.bodies = []
+            else:
+                record.message = NO_MESSAGE
+        for container in (self.records, self.fresh, self.returned, self.urgent, self.heads):
+            container.clear()
+        self.lines, self.dead, self.moved, self.ids = None, {}, {}, {}
 
     def note_moved(self, record: Record) -> None:
         """It comes to the queue, and its plan says `moved`."""

@@ -141,7 +141,7 @@ class Sends(Runs):
             else:
                 duplicates.append(position)
             sequences.append(first)
-        if not self._has_room(queue, len(new), size):
+        if new and not self._has_room(queue, len(new), size):
             return self._full(queue)
         if known and not self._has_room_for_ids(queue, len(known)):
             return self._too_many_ids(queue)

@@ -23,7 +23,6 @@ from dss.core.raft.base import CANDIDATE, FOLLOWER, LEADER, LEARNER, NEVER_MS
 from dss.core.raft.follower import Follower
 from dss.core.raft.log import SnapshotMeta
 from dss.core.raft.messages import Entry
-from dss.core.raft.progress import SNAPSHOT
 
 __all__ = ["NEVER_MS", "Raft"]
 
@@ -102,13 +101,10 @@ class Raft(Follower):
         """The index up to which no follower needs this member's log, unless leadership changes."""
         if self._leading is None:
             return self.log.last_index
-        return min(
-            (
-                progress.snapshot_index if progress.state == SNAPSHOT else progress.match
-                for progress in self._leading.peers.values()
-            ),
-            default=self.log.last_index,
-        )
+        matches = (progress.match for progress in self._leading.peers.values())
+        # A follower that is behind the start of the log needs a snapshot anyway.
+        useful = (match for match in matches if match >= self.log.base_index)
+        return min(useful, default=self.log.last_index)
 
     def status(self) -> dict[str, Any]:
         """JSON-able; the `groups` item of GET /v1/raft/status."""
@@ -292,7 +288,7 @@ class Raft(Follower):
             meta = SnapshotMeta(event.index, event.term, event.log_ms, event.size)
             fit = self.log.count_within(event.index, self.settings.log_tail_bytes)
             tail = min(fit, self.settings.log_tail_entries)
-            self.log.compact(meta, tail, self._needed_by_transfers())
+            self.log.compact(meta, tail, self.needed_by_transfers())
             self.membership.compact(event.index)
 
     def _on_trim_log(self, event: fx.TrimLog) -> None:
@@ -300,7 +296,7 @@ class Raft(Follower):
         if snapshot is not None:
             self.log.compact(snapshot, 0, event.index)
 
-    def _needed_by_transfers(self) -> int | None:
+    def needed_by_transfers(self) -> int | None:
         """After which index entries stay for followers that are being sent a snapshot."""
         index = self.snapshot_in_transfer
         if index is None or index < self.log.base_index:

@@ -59,6 +59,8 @@ class Admission:
         self._view = view
         self.refused: Counter[str] = Counter(dict.fromkeys(_RAISE, 0))
         self._logged_s = -LOG_EVERY_S
+        self._measured: dict[str, tuple[int, int]] = {}
+        self._measured_with: Report | None = None
 
     def __call__(self, group: int, command: Any) -> Result | None:
         """Implement engine.ports.Admission."""
@@ -93,39 +95,46 @@ class Admission:
     def check_move(self, node_id: str, partition: int) -> None:
         """Raise Unavailable if a replica of `partition` would overfill the node."""
         report, machine = self._capacity.of(node_id), self._partitions.machines.get(partition)
-        if (
-            report is not None
-            and machine is not None
-            and machine.memory_bytes > max(0, report.free)
-        ):
-            resource = _scarcest(report)
-            raise Unavailable(
-                f"{node_id} has too little {resource} left for a replica of "
-                f"{machine.memory_bytes // MIB} MiB. Drain the queues, or {_RAISE[resource]}"
-            )
+        if report is None or machine is None or not (size := machine.memory_bytes):
+            return
+        largest = report.memory.used - report.disk.used
+        needs = {"memory": size + max(0, size - largest), "disk": size}
+        for resource, usage in (("memory", report.memory), ("disk", report.disk)):
+            # With the overdraft, a replaced node can take as much as its full peers hold.
+            if needs[resource] > usage.free + usage.capacity // NODE_OVERDRAFT_DIVISOR:
+                raise Unavailable(
+                    f"{node_id} has too little {resource} left for a replica of {size // MIB} MiB. "
+                    f"Drain the queues, or {_RAISE[resource]}"
+                )
 
     def _fits(self, report: Report, queue: str, added: int) -> bool:
-        """Check whether the node of `report` has room for `added` more bytes of `queue`.
-
-        This node's replicas stand in for the other node's when the queue's size is computed.
-        """
-        machines = self._partitions.machines.values()
-        size = sum(machine.memory_of(queue) for machine in machines)
-        needed = added
-        entry = self._view.queues.get(queue)
-        if entry is not None and entry.settings.dead_letter_queue is not None:
-            needed += DEATH_HEADERS_BYTES * sum(machine.length(queue) for machine in machines)
+        """Check whether the node of `report` has room for `added` more bytes of `queue`."""
+        size, reserved = self._measure(queue)
+        needed = added + reserved
         return _has_room(report.memory, size, needed) and _has_room(report.disk, size, needed)
 
+    def _measure(self, queue: str) -> tuple[int, int]:
+        """Return the queue's memory, and what it would gain if all its messages died.
+
+        This node's replicas stand in for those of other nodes. The result is cached for as long as
+        the node's own usage is.
+        """
+        own = self._capacity.own()
+        if own is not self._measured_with:
+            self._measured, self._measured_with = {}, own
+        if queue not in self._measured:
+            machines = self._partitions.machines.values()
+            entry, reserved = self._view.queues.get(queue), 0
+            if entry is not None and entry.settings.dead_letter_queue is not None:
+                reserved = DEATH_HEADERS_BYTES * sum(each.length(queue) for each in machines)
+            self._measured[queue] = sum(each.memory_of(queue) for each in machines), reserved
+        return self._measured[queue]
+
     def _refusal(self, report: Report, queue: str) -> Result:
-        resource = _scarcest(report)
+        resource = "memory" if report.memory.free <= report.disk.free else "disk"
         usage = report.memory if resource == "memory" else report.disk
-        machines = self._partitions.machines.values()
         # The report can be a second old, so the refused queue may have become the largest since.
-        largest = max(
-            (queue, report.largest_queue or queue),
-            key=lambda name: sum(machine.memory_of(name) for machine in machines),
-        )
+        largest = max(queue, report.largest_queue or queue, key=self._measure)
         message = (
             f"{report.node_id} has too little {resource} left for queue {queue!r}: "
             f"{usage.used // MIB} of the {usage.capacity // MIB} MiB for messages are in use. "
@@ -146,7 +155,7 @@ class Admission:
 
     def _remedy(self, largest: str, raise_limit: str) -> str:
         machines = self._partitions.machines.values()
-        memory = sum(machine.memory_of(largest) for machine in machines)
+        memory, _ = self._measure(largest)
         if not memory:
             return f"To accept sends again, {raise_limit}"
         ids = sum(machine.dedup_ids(largest) for machine in machines)
@@ -164,10 +173,6 @@ def _has_room(usage: Usage, size: int, needed: int) -> bool:
     is_small = size + needed <= usage.capacity // NODE_SMALL_QUEUE_DIVISOR
     overdraft = usage.capacity // NODE_OVERDRAFT_DIVISOR if is_small else 0
     return size <= QUEUE_HEADROOM_RATIO * (free + overdraft)
-
-
-def _scarcest(report: Report) -> str:
-    return "memory" if report.memory.free <= report.disk.free else "disk"
 
 
 def _is_tight(report: Report, added: int) -> bool:

@@ -1,23 +1,29 @@
 """Backpressure for producers: a limit on the bytes that a node replicates at one time.
 
 A message in flight exists several times, as the request, the log entry, the WAL record and a frame
-for each follower. Sends beyond the window wait in FIFO order, which keeps the order of a key. The
-window narrows as the nodes fill up, so that sends in flight cannot overshoot the capacity.
+for each follower. Sends beyond the window wait in FIFO order. The window narrows as the nodes fill
+up, so that sends in flight cannot overshoot the capacity.
+
+Each queue may always have one small send in flight. A stalled partition that fills the window
+therefore does not block the other queues.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import Final
 
 from dss.base.errors import Overloaded
+from dss.base.limits import KIB
 from dss.services.queues.capacity import Capacity, request_budget
 
 WINDOW_DIVISOR: Final = 12
 WAITING_DIVISOR: Final = 2
-"""The window, and the sends that wait for it, take these fractions of the request budget."""
+"""The window, and the sends that wait for it, take these fractions of the request budget. More may
+wait on a node that has much capacity left."""
+SMALL_SEND_BYTES: Final = 64 * KIB
 RETRY_AFTER_MS: Final = 100
 
 
@@ -30,25 +36,37 @@ class SendWindow:
         self._in_flight = 0
         self._waiting: deque[asyncio.Event] = deque()
         self._waiting_bytes = 0
+        self._sends: Counter[str] = Counter()
+        """The sends of each queue that are waiting or in flight."""
 
-    async def acquire(self, size: int) -> None:
+    async def acquire(self, queue: str, size: int) -> None:
         """Wait until `size` bytes fit into the window. The caller must `release` them.
 
         Raises:
             Overloaded: too many sends are waiting already.
         """
-        if self._waiting or not self._fits(size):
-            await self._wait(size)
+        exempt = size <= SMALL_SEND_BYTES and queue not in self._sends
+        self._sends[queue] += 1
+        if not exempt and (self._waiting or not self._fits(size)):
+            try:
+                await self._wait(size)
+            except BaseException:
+                self.release(queue, 0)
+                raise
         self._in_flight += size
 
-    def release(self, size: int) -> None:
+    def release(self, queue: str, size: int) -> None:
         self._in_flight -= size
+        self._sends[queue] -= 1
+        if not self._sends[queue]:
+            del self._sends[queue]
         self._wake()
 
     async def _wait(self, size: int) -> None:
         """Stay in the wait queue until running, so that no later send can overtake this one."""
         budget = request_budget(self._capacity.resources.memory_limit)
-        if self._waiting and self._waiting_bytes + size > budget // WAITING_DIVISOR:
+        limit = max(budget // WAITING_DIVISOR, self._capacity.own().memory.free // 4)
+        if self._waiting and self._waiting_bytes + size > limit:
             raise Overloaded(
                 "producers send faster than this node can replicate; nothing was sent. Retry with "
                 "backoff, or keep fewer sends in flight",

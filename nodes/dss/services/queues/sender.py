@@ -77,12 +77,12 @@ class Sender:
             if type(messages) is Bodies
             else messages_memory(messages)
         )
-        await self._window.acquire(size)
+        await self._window.acquire(entry.name, size)
         try:
             check_limits(self._partitions, entry, messages)
             return await self._send(entry, messages)
         finally:
-            self._window.release(size)
+            self._window.release(entry.name, size)
 
     async def _send(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
         outcomes: list[Outcome] = [Outcome(500)] * len(messages)
@@ -166,13 +166,19 @@ class Sender:
                 except DssError as error:
                     for position in positions:
                         outcomes[position] = Outcome(error.status, error.body())
-            elif (status == 503 or body.get("code") == "queue_full") and all(
+            elif self._may_fit_elsewhere(status, body) and all(
                 partition_key(messages[p]) is None for p in positions
             ):
-                # The partition is full or has no leader, and these messages may go to any other.
                 self._move_on()
                 again.append((self._sticky_partition(len(positions)), positions))
         return again
+
+    def _may_fit_elsewhere(self, status: int, body: Any) -> bool:
+        """Check whether another partition could accept a send that had no effect in this one."""
+        if body.get("code") != "queue_full":
+            return status == 503
+        # A full node refuses all its partitions, so only those on other nodes are worth a try.
+        return "node" not in body or len(self._partitions.machines) < self._partitions.count
 
     def _submit(
         self, entry: QueueEntry, partition: int, command: AnySend

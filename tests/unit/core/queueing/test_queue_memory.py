@@ -107,6 +107,16 @@ def test_emptied_queue__gives_its_memory_back(allocated, emptied_by):
     assert allocated() < 20 * COUNT
 
 
+def test_deleted_queue__frees_its_bodies_although_other_timers_are_pending(allocated):
+    machine = machine_with()
+    apply(machine, c.Configure("other", 2, 2, c.QueueSettings()))
+    apply(machine, c.Send("other", 2, (c.Message(BODY, delay_ms=1),)))
+    allocated()
+    apply(machine, c.Send("q", 1, (c.Message(bytes(100_000), delay_ms=60_000),) * 10))
+    apply(machine, c.Drop("q", 1))
+    assert allocated() < 100_000
+
+
 def test_dedup_ids__expire_although_no_further_send_arrives():
     bench = Bench(dedup_window_ms=4_000)
     bench.plan(b"1", dedup_id="a")
@@ -133,3 +143,4 @@ def test_partition_filled_by_one_queue__takes_a_little_of_others(monkeypatch, li
         return sum(bench.do(c.SendPlanned(queue, 1, (one,)))[0] == 200 for one in messages)
 
     assert [count_accepted(queue) for queue in ["jobs", *"abcde"]] == [64, *[fit] * 4, 0]
+    assert bench.plan(b"1", dedup_id="0").duplicates == (0,), "a retry needs no room"

@@ -190,13 +190,28 @@ def test_full_node__a_reject_succeeds_and_its_reason_is_shortened():
 
 def test_many_concurrent_sends__wait_in_order_and_the_excess_is_refused():
     async def scenario(world, services):
-        batches = [[Message(bytes(300_000), key="k")] for _ in range(40)]
+        await asyncio.sleep(1)
+        batches = [[Message(bytes(300_000), key="k")] for _ in range(60)]
         sends = [services[0].send("jobs", batch) for batch in batches]
         results = await asyncio.gather(*sends, return_exceptions=True)
         sent = [result[0].body for result in results if not isinstance(result, Overloaded)]
-        assert 15 < len(sent) < 40, "6 MiB may wait"
+        assert 30 < len(sent) < 60, "a quarter of the free 44 MiB may wait"
         assert sent == sorted(sent)
         assert (await send(services[0], "jobs", SMALL)).status == 200
+
+    run_with_limit(scenario)
+
+
+def test_stalled_sends_fill_the_window__another_queue_still_sends():
+    async def scenario(world, services):
+        one, consensus = services[0], world.nodes["queue-1"].consensus
+        call, consensus.call = consensus.call, lambda *_: world.loop.create_future()
+        stalled = [asyncio.create_task(one.send("jobs", [LARGE])) for _ in range(3)]
+        await asyncio.sleep(1)
+        consensus.call = call
+        assert (await send(one, "other", SMALL)).status == 200
+        for task in stalled:
+            task.cancel()
 
     run_with_limit(scenario)
 
@@ -256,6 +271,15 @@ def test_move_to_a_node_without_room__waits_until_it_has_some():
         with pytest.raises(DssError, match="queue-2 has too little disk left for a replica"):
             services[0].admission.check_move("queue-2", partition)
         services[0].admission.check_move("queue-3", partition)
+        services[1].capacity.resources.disk_free = 2**40
+        for _ in range(5):
+            partition, _ = (await send(services[0], "jobs", Message(LARGE.body, key="k"))).body
+        # This node has 8 MiB left, but the replica would also be its largest partition.
+        services[2].capacity.resources.memory_limit = 80 * MIB
+        services[2].partitions.all_machines = list
+        await asyncio.sleep(1)
+        with pytest.raises(DssError, match="queue-3 has too little memory"):
+            services[0].admission.check_move("queue-3", partition)
 
     run_with_limit(scenario)
 
