@@ -32,6 +32,8 @@ SAMPLE_S: Final = 1.0
 """How long a sample of the queue's statistics is reused."""
 DRAIN_S: Final = 60.0
 """How long a suspect waits for running tasks. One of them may be waiting for another task."""
+ALONE_S: Final = 300.0
+"""How long a running suspect keeps other tasks from starting. It may be waiting for one of them."""
 
 
 class PoisonDetector:

@@ -165,7 +165,7 @@ class Run:
         return 0 if task is None else 1 + task.rules.retries
 
     async def _run_alone(self, suspect: Message, messages: deque[Message]) -> None:
-        """Release the other `messages`, wait for the running jobs, and run `suspect` to its end."""
+        """Release the other `messages`, wait for the running jobs, and then run `suspect`."""
         _log.info("message %s runs alone, because it may have crashed a worker", suspect.id)
         await self._leases.release(*[one for one in messages if one is not suspect])
         messages.clear()
@@ -173,7 +173,7 @@ class Run:
         if self._jobs:
             await asyncio.wait(self._jobs, timeout=poison.DRAIN_S)
         messages.clear()
-        await asyncio.wait([self._start(suspect, self._process(suspect))])
+        await asyncio.wait([self._start(suspect, self._process(suspect))], timeout=poison.ALONE_S)
 
     async def _finish(self, grace: float, hurrying: asyncio.Event) -> None:
         if self._jobs and grace:
@@ -292,7 +292,7 @@ class Run:
         else:
             del self._running[message.receipt]
             self._done += 1
-            await self._leases.settle(self._queue.ack, message)
+            await self._settle(self._queue.ack, message)
 
     def _fail_after_threads(self, attempt: Attempt, task: AnyTask) -> None:
         """Fail a cancelled attempt once its threads have ended, which may be after `until`."""
@@ -318,7 +318,7 @@ class Run:
             "%s %s failed, try %d of %d, again in %.1f s: %s",
             task.name, message.id, tries, all_tries, pause_s, reason, exc_info=error,
         )  # fmt: skip
-        await self._leases.settle(self._queue.nack, message, delay=pause_s, reason=reason)
+        await self._settle(self._queue.nack, message, delay=pause_s, reason=reason)
 
     def _reason(self, task: AnyTask, error: BaseException) -> str:
         if self._cut:
@@ -334,7 +334,19 @@ class Run:
             "message %s is a dead letter of queue %r now: %s",
             message.id, self._queue.name, reason, exc_info=error,
         )  # fmt: skip
-        await self._leases.settle(self._queue.reject, message, reason=reason)
+        await self._settle(self._queue.reject, message, reason=reason)
+
+    async def _settle(self, settle: Callable[..., Any], message: Message, **more: Any) -> None:
+        """Settle the message, even if the task's own code cancels this job too late.
+
+        The message would otherwise stay leased until the worker stops.
+        """
+        while True:
+            try:
+                return await self._leases.settle(settle, message, **more)
+            except asyncio.CancelledError:
+                if self._cut:
+                    raise
 
     # --- progress ---------------------------------------------------------------------------
 

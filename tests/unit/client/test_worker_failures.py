@@ -8,12 +8,13 @@ import time
 from typing import Any
 
 import pytest
+import uvloop
 from queue_servers import Setting, run_with_queue_servers
 from queue_stats import counter, counts
-from waiting import until
+from waiting import run, until
 from worker_scenarios import letters, running, with_worker
 
-from dss.client import Queue, Worker, connect, deferrals, leases, poison
+from dss.client import Queue, Worker, attempts, connect, deferrals, leases, poison
 
 
 class Panic(BaseException):
@@ -219,15 +220,15 @@ def test_task_outlives_the_grace__it_stays_leased_until_it_ends(
         monkeypatch.setattr(Queue, "extend", counted)
         functions = {"def": block, "to_thread": to_thread, "slow cleanup": slow_cleanup}
         await worker.task("work")(functions[kind]).send()
-        async with running(worker) as run:
+        async with running(worker) as working:
             await until(began.is_set)
             worker.stop()
             if kind != "to_thread":
-                await run
+                await working
             extensions.clear()
             await until(lambda: len(extensions) >= 2)
             assert extensions[0] == 2
-            assert run.done() == (kind != "to_thread")
+            assert working.done() == (kind != "to_thread")
             await counts(queue, leased=1, nacked=0, released=0, expired=0)
             proceed.set()
             await counts(queue, leased=0, nacked=1, ready=1)
@@ -276,3 +277,68 @@ def test_process_stalls_during_a_receive__the_expired_delivery_is_not_run() -> N
             assert tries[0] > was_lost
 
     run_with_queue_servers(scenario)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("iterations", [0, 1])
+def test_task_is_cancelled_after_its_function_has_ended__the_message_is_settled(
+    iterations: int, fails: bool
+) -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        @worker.task("work", retries=0)
+        async def work() -> None:
+            cancel = asyncio.current_task().cancel  # as a watchdog that fires too late does
+            if iterations:
+                asyncio.get_running_loop().call_soon(cancel)
+            else:
+                cancel()
+            if fails:
+                raise ValueError
+
+        await work.send()
+        async with running(worker):
+            await counts(queue, acked=int(not fails), dead=int(fails), leased=0)
+
+    with_worker(scenario)
+
+
+def test_suspect_waits_for_a_task_that_it_has_sent__it_does_not_run_alone_for_ever(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(poison, "ALONE_S", 0.1)
+
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        done = asyncio.Event()
+
+        @worker.task("part")
+        async def part() -> None:
+            done.set()
+
+        @worker.task("whole", retries=1)
+        async def whole() -> None:
+            await part.send()
+            await done.wait()
+
+        await whole.send()
+        await crash(queue, 1, 1)
+        async with running(worker):
+            await counts(queue, acked=2)
+
+    with_worker(scenario, grace=0)
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
+def test_executor_calls__are_tracked_only_inside_a_task(new_loop: Any) -> None:
+    async def scenario() -> None:
+        loop = asyncio.get_running_loop()
+        attempt = attempts.Attempt("work", None)
+        attempts.track_executor_calls(loop)
+        wrapper = loop.run_in_executor
+        attempts.track_executor_calls(loop)
+        assert loop.run_in_executor is wrapper
+        assert not await asyncio.to_thread(lambda: attempt.has_threads)
+        attempts.current_attempt.set(attempt)
+        assert await asyncio.to_thread(lambda: attempt.has_threads)
+        assert not attempt.has_threads
+
+    run(scenario(), loop_factory=new_loop)
