@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
@@ -10,8 +11,10 @@ from typing import Any, NamedTuple
 
 from dramatiq import Message
 from dramatiq.broker import Broker, Consumer, MessageProxy
+from dramatiq.common import current_millis
 from dramatiq.errors import DecodeError
 
+from dss.base.limits import DELAY_MS_MAX
 from dss.client import messages as dss_messages
 from dss.client import poison
 from dss.client.clock import clock_s
@@ -66,22 +69,30 @@ class InFlight:
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
-        self.alone: Delivery | None = None
-        """While this message waits for the others or runs, no other one is admitted."""
         self.running: set[Delivery] = set()
         """The messages that an actor has started."""
         self._admitted: set[Delivery] = set()
+        self._alone: Delivery | None = None
         self._drained_by_s = 0.0
+        self._alone_until_s = math.inf
+
+    @property
+    def alone(self) -> Delivery | None:
+        """While this message waits for the others or runs, no other one is admitted."""
+        return self._alone if clock_s() < self._alone_until_s else None
 
     def admit(self, delivery: Delivery, *, alone: bool, timeout_s: float) -> bool:
         """Return True if Dramatiq may have the message now."""
         with self.changed:
             if alone and self.alone is None:
-                self.alone, self._drained_by_s = delivery, clock_s() + poison.DRAIN_S
+                self._alone, self._alone_until_s = delivery, math.inf
+                self._drained_by_s = clock_s() + poison.DRAIN_S
             if self.alone not in (None, delivery):
                 return False
-            if alone and not self.changed.wait_for(self._drained, timeout_s):
-                return False
+            if alone:
+                if not self.changed.wait_for(self._drained, timeout_s):
+                    return False
+                self._alone_until_s = clock_s() + poison.ALONE_S
             self._admitted.add(delivery)
             return True
 
@@ -93,8 +104,8 @@ class InFlight:
         with self.changed:
             self._admitted -= deliveries
             self.running -= deliveries
-            if self.alone in deliveries:
-                self.alone = None
+            if self._alone in deliveries:
+                self._alone = None
             self.changed.notify_all()
 
 
@@ -150,7 +161,7 @@ class DssConsumer(Consumer):
         batch, self._alone, crashed = self._run(lambda _: self._receive(count))
         for received in batch:
             message = self._decode(received)
-            if message is None or self._defer_unknown(message):
+            if message is None or self._delay_until_eta(message) or self._defer_unknown(message):
                 continue
             if received.tries > 1 and not crashed:
                 # The earlier attempts were retries by nack, which cannot update the body.
@@ -181,6 +192,26 @@ class DssConsumer(Consumer):
             self._run(lambda _: self._leases.settle(self._queue.reject, received, reason=reason))
             return None
         return message
+
+    def _delay_until_eta(self, message: Received) -> bool:
+        """Return True if the message has a future `eta`, and now waits in the queue.
+
+        Other brokers set this option. Dramatiq would keep such a message in memory, where it takes
+        a prefetch slot, and would never settle it if sending it again failed.
+        """
+        eta = message.options.get("eta")
+        delay_ms = eta - current_millis() if isinstance(eta, int | float) else 0
+        if not delay_ms > 0:
+            message.options.pop("eta", None)
+            return False
+        delay_ms = math.ceil(min(delay_ms, DELAY_MS_MAX))
+        try:
+            self._broker.enqueue(message.copy(), delay=delay_ms)
+        except Exception as error:
+            reason = f"it could not be delayed until its eta ({reason_of(error):.400})"
+            message.redelivery = Redelivery(delay_ms / 1_000, reason)
+        self.ack(message)
+        return True
 
     def _defer_unknown(self, message: Received) -> bool:
         """Return True if the actor is unknown here and the message is left for another worker."""

@@ -12,10 +12,16 @@ from dramatiq_scenarios import Working, letters, stats, with_broker
 from waiting import wait_until
 
 from dss.base.errors import Overloaded
-from dss.client import Queue, calls, dramatiq_broker
+from dss.client import Queue, calls, dramatiq_broker, poison
 from dss.dramatiq import DssBroker
 
 FAST = {"min_backoff": 1, "max_backoff": 1}
+
+
+async def refuse(*args: Any, **options: Any) -> str:
+    error = Overloaded("the node is full")
+    error.code = "queue_full"
+    raise error
 
 
 def test_delay_in_the_past__means_now() -> None:
@@ -82,8 +88,6 @@ def test_pipeline_step_can_never_be_sent__a_dead_letter_that_names_it() -> None:
 def test_full_queue__retries_drain_it_and_count_towards_max_retries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(calls, "RETRY_S", 0.1)
-
     def scenario(broker: DssBroker) -> None:
         runs: list[int] = []
 
@@ -96,6 +100,7 @@ def test_full_queue__retries_drain_it_and_count_towards_max_retries(
         for number in range(6):
             work.send(number)
         broker.client.queue("default").create(max_length=1)
+        monkeypatch.setattr(calls, "RETRY_S", 0.1)
         with Working(broker, threads=2):
             pass
         assert [runs.count(number) for number in range(6)] == [3, 2, 2, 2, 2, 2]
@@ -110,12 +115,6 @@ def test_every_send_is_refused__the_sender_is_redelivered_and_other_messages_run
     monkeypatch: pytest.MonkeyPatch, sender: str
 ) -> None:
     monkeypatch.setattr(dramatiq_broker, "FULL_S", 0.05)
-
-    async def refuse(*args: Any, **options: Any) -> str:
-        error = Overloaded("the node is full")
-        error.code = "queue_full"
-        raise error
-
     monkeypatch.setattr(dramatiq_broker, "OUTAGE_S", 0.01)
 
     def scenario(broker: DssBroker) -> None:
@@ -226,5 +225,69 @@ def test_broker_closes_while_an_actor_runs__its_message_stays_leased() -> None:
         proceed.set()
         worker.workers[0].join()
         stats(broker, acked=1)
+
+    with_broker(scenario)
+
+
+def test_suspect_waits_for_a_message_that_it_has_sent__it_does_not_run_alone_for_ever(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(poison, "ALONE_S", 0.1)
+
+    def scenario(broker: DssBroker) -> None:
+        done = threading.Event()
+        part = dramatiq.actor(done.set, actor_name="part", broker=broker)
+
+        @dramatiq.actor(broker=broker, max_retries=0)
+        def whole() -> None:
+            part.send()
+            assert done.wait(20)
+
+        queue = broker.client.queue("default")
+        queue.create(max_deliveries=2)
+        whole.send()
+        queue.extend(*queue.receive(wait=60, visibility=600), visibility=0.001)
+        with Working(broker):
+            pass
+        stats(broker, acked=2, dead=0)
+
+    with_broker(scenario)
+
+
+def test_eta_of_another_broker__waits_in_the_queue_and_blocks_no_other_message() -> None:
+    def scenario(broker: DssBroker) -> None:
+        ran: list[str] = []
+        note = dramatiq.actor(ran.append, actor_name="note", broker=broker)
+        queue, now_ms = broker.client.queue("default"), time.time() * 1_000
+        for _ in range(4):
+            broker.enqueue(note.message_with_options(args=("later",), eta=now_ms + 3_600_000))
+        with Working(broker, threads=1):
+            wait_until("they are delayed", lambda: queue.stats()["delayed"] == 4, 20)
+            for eta in (now_ms, "tomorrow"):
+                broker.enqueue(note.message_with_options(args=("due",), eta=eta))
+            wait_until("the others run", lambda: queue.stats()["acked"] == 6, 20)
+            queue.purge()
+        assert ran == ["due", "due"]
+
+    with_broker(scenario)
+
+
+def test_eta_of_another_broker_and_a_full_queue__the_message_runs_when_it_is_due(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def scenario(broker: DssBroker) -> None:
+        ran_ms: list[float] = []
+
+        @dramatiq.actor(broker=broker)
+        def work() -> None:
+            ran_ms.append(time.time() * 1_000)
+
+        eta = time.time() * 1_000 + 500
+        work.send_with_options(eta=eta)
+        monkeypatch.setattr(Queue, "send", refuse)
+        with Working(broker):
+            wait_until("it runs", lambda: ran_ms, 20)
+        assert len(ran_ms) == 1
+        assert ran_ms[0] >= eta - 1
 
     with_broker(scenario)
