@@ -14,6 +14,7 @@ from waiting import run, until
 from dss.client import Client, Closed, Indeterminate, Invalid, Unavailable, connect
 from dss.client import calls as calls_module
 from dss.client.calls import Calls
+from dss.client.clock import clock_s
 from dss.client.errors import error_of, plain, unreachable
 from dss.client.queues import Queue
 from dss.services.queues.receiver import unknown_queue
@@ -152,14 +153,14 @@ def test_closed_after_a_fallback__calls_raise_closed() -> None:
 def test_stream_is_back_after_a_fallback__batching_and_fast_path_resume(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(calls_module, "HTTP_S", 0.2)
+    monkeypatch.setattr(calls_module, "HTTP_S", 600)
 
     async def scenario(node: FakeNode, calls: Calls) -> None:
         queue = Queue(calls, "q")
         node.refuse, node.answers = 426, [(201, {"id": "0-1"})]
         await queue.send(1)
         assert calls.begin("queue.get", {}) is None
-        await asyncio.sleep(0.25)
+        monkeypatch.setattr(calls_module, "clock_s", lambda: clock_s() + 600)
         node.refuse, node.answers = 0, [(200, {})]
         first = calls.begin("queue.get", {})  # the near cache depends on this
         assert first is not None
