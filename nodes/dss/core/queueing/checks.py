@@ -29,12 +29,11 @@ def check_queue(queue: Queue, newest: int) -> int:
     counts = [0] * len(STATES)
     size = due = 0
     for sequence, record in zip(queue.records, queue.singly(), strict=True):
-        where = f"{story}: {record}"
-        assert 0 < sequence == record.sequence <= newest, where
+        assert 0 < sequence == record.sequence <= newest, (story, record)
         lives = record.plan is not None and record.plan.expires_ms > 0
-        assert (record.due_ms > 0) == (lives or record.state in (LEASED, DELAYED)), where
-        assert record.state != LEASED or record.tries > 0, where
-        assert 0 <= record.tries <= record.deliveries, where
+        assert (record.due_ms > 0) == (lives or record.state in (LEASED, DELAYED)), (story, record)
+        assert record.state != LEASED or record.tries > 0, (story, record)
+        assert 0 <= record.tries <= record.deliveries, (story, record)
         counts[record.state] += 1
         size += len(record.message.body)
         due += record.due_ms > 0

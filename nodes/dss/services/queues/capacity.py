@@ -4,7 +4,7 @@ A node divides its memory limit as follows:
 
     the idle process      NODE_BASE_BYTES
     the Raft logs         1/8, at most LOG_BUDGET_BYTES_MAX (engine/log_budget.py)
-    requests in flight    3/32
+    requests in flight    1/8
     capacity              the rest: all partitions, plus a copy of the largest one for snapshots,
                           backups and catching up (engine/copy_slot.py)
 
@@ -83,7 +83,7 @@ def log_budget(memory_limit: int) -> int:
 
 def request_budget(memory_limit: int) -> int:
     """Return the memory for the requests and responses in flight on a queue node."""
-    return memory_limit * 3 // 32
+    return memory_limit // 8
 
 
 class Capacity:

@@ -12,6 +12,7 @@ from typing import Final
 
 from dss.base.limits import KIB, RECEIVE_BYTES_MAX
 from dss.observe.resources import Resources
+from dss.services.queues.capacity import request_budget
 
 COPIES: Final = 4
 """A byte of a response takes up to this many bytes of memory."""
@@ -34,8 +35,8 @@ class ReceiveBudget:
         resources = self._resources
         if self._sample != resources.samples:
             self._sample, self._charged = resources.samples, 0
-        # Leave room for the copy that the next snapshot makes, and for sends.
-        reserve = resources.memory_limit // 16 + self._largest_partition()
+        # Leave room for the copy that the next snapshot makes, for sends, and for replication.
+        reserve = request_budget(resources.memory_limit) + self._largest_partition()
         free = resources.memory_limit - reserve - resources.resident - COPIES * self._charged
         return max(RECEIVE_BYTES_MIN, min(RECEIVE_BYTES_MAX, free // SHARE_DIVISOR))
 

@@ -19,7 +19,7 @@ from dss.base.errors import Overloaded
 from dss.base.limits import KIB
 from dss.services.queues.capacity import Capacity, request_budget
 
-WINDOW_DIVISOR: Final = 12
+WINDOW_DIVISOR: Final = 16
 WAITING_DIVISOR: Final = 2
 """The window, and the sends that wait for it, take these fractions of the request budget. More may
 wait on a node that has much capacity left."""

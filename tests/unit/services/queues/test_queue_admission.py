@@ -62,7 +62,7 @@ def receipts(taken):
 def test_full_memory__the_refusal_names_the_resource_the_largest_queue_and_the_remedy():
     async def scenario(world, services):
         count, refusal = await fill(services[0])
-        assert 15 < count < 44, "128 MiB leave 44 MiB for messages and a copy of one partition"
+        assert 15 < count < 40, "128 MiB leave 40 MiB for messages and a copy of one partition"
         assert (refusal["resource"], refusal["largest_queue"]) == ("memory", "jobs")
         for words in (
             refusal["node"],
@@ -144,9 +144,9 @@ def test_fragmented_memory__reduces_the_capacity_but_a_short_peak_does_not():
         capacity = services[0].capacity
         capacity.resources.resident = 256 * MIB
         await asyncio.sleep(1)
-        assert capacity.own().memory.capacity == 344 * MIB
+        assert capacity.own().memory.capacity == 328 * MIB
         await asyncio.sleep(5)
-        assert capacity.own().memory == Usage(0, 144 * MIB)
+        assert capacity.own().memory == Usage(0, 128 * MIB)
 
     run_with_limit(scenario, memory_mib=512)
 
@@ -195,7 +195,7 @@ def test_many_concurrent_sends__wait_in_order_and_the_excess_is_refused():
         sends = [services[0].send("jobs", batch) for batch in batches]
         results = await asyncio.gather(*sends, return_exceptions=True)
         sent = [result[0].body for result in results if not isinstance(result, Overloaded)]
-        assert 30 < len(sent) < 60, "a quarter of the free 44 MiB may wait"
+        assert 30 < len(sent) < 60, "a quarter of the free 40 MiB may wait"
         assert sent == sorted(sent)
         assert (await send(services[0], "jobs", SMALL)).status == 200
 
