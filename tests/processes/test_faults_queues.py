@@ -165,10 +165,22 @@ def two_cut_from_each_other_and_slow_links(scene: Scene) -> None:
 
 
 def disk_full(scene: Scene) -> None:
-    """The node stops and says so."""
+    """Sends are refused, unless a write fails first and stops the node. Without the node, the
+    others go on."""
     cluster = scene.cluster
+    url = f"{cluster.url(cluster.names('queue')[1])}/v1/queues/disk-probe"
+    assert request("PUT", url, {}).status == 201
     filler = fill(cluster.dir_of(VICTIM).parent)
-    assert cluster.ended(VICTIM, 60) == 1, cluster.report()
+
+    def refused_or_stopped() -> bool:
+        answer = request("POST", f"{url}/messages", {"body": 1})
+        if answer.status == 429:
+            assert (answer.json["resource"], answer.json["node"]) == ("disk", VICTIM)
+        return answer.status == 429 or cluster.nodes[VICTIM].poll() == 1
+
+    cluster.until(refused_or_stopped, "the full disk is noticed", 60)
+    cluster.nodes[VICTIM].kill()
+    cluster.nodes[VICTIM].wait()
     scene.goes_on()
     filler.unlink()
     cluster.start_node(VICTIM)

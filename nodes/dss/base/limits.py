@@ -415,4 +415,4 @@ NODE_OVERDRAFT_DIVISOR: Final = 16
 flight and a slow snapshot can use up the capacity that a large queue has left."""
 DISK_RESERVE_BYTES: Final = 128 * MIB
 """Disk space that sends leave free, in addition to the space for rewriting all snapshots. The log
-segments of receives, acks and purges need it."""
+segments of receives, acks and purges need it. On a volume below 1 GiB it is 1/8 of the volume."""

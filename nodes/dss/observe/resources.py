@@ -32,6 +32,7 @@ class Resources(msgspec.Struct):
     """The memory that the kernel cannot reclaim from this process. 0 where it is unknown."""
     disk_free: int = 2**62
     """The free space on the file system of the data directory."""
+    disk_total: int = 2**62
     samples: int = 0
     """How many samples have been taken."""
 
@@ -134,4 +135,4 @@ class ResourceMonitor:
         resources.resident = resident_bytes()
         resources.samples += 1
         with contextlib.suppress(OSError):  # the WAL reports a broken disk
-            resources.disk_free = shutil.disk_usage(self._data_dir).free
+            resources.disk_total, _, resources.disk_free = shutil.disk_usage(self._data_dir)

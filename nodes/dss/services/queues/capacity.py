@@ -14,8 +14,8 @@ unexplained reduces the capacity: after a backlog of small messages, Python keep
 messages cannot use. And a node whose resident size reaches into the reserve for requests is full,
 whatever the estimate says.
 
-On disk, sends leave DISK_RESERVE_BYTES free, plus the space to rewrite every snapshot. Each stored
-byte therefore takes two.
+On disk, sends leave DISK_RESERVE_BYTES free (at most 1/8 of the volume), plus the space to rewrite
+every snapshot. Each stored byte therefore takes two.
 """
 
 from __future__ import annotations
@@ -147,7 +147,8 @@ class Capacity:
     def _measure(self) -> Report:
         sizes = [machine.memory_bytes for machine in self._partitions.all_machines()]
         stored, self.largest_partition = sum(sizes), max(sizes, default=0)
-        disk_free = (self.resources.disk_free - DISK_RESERVE_BYTES - stored) // 2
+        reserve = min(DISK_RESERVE_BYTES, self.resources.disk_total // 8)
+        disk_free = (self.resources.disk_free - reserve - stored) // 2
         disk = Usage(stored, max(0, stored + disk_free))
         return Report(self._me, self._memory(stored), disk, self._largest_queue)
 

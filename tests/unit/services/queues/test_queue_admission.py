@@ -129,6 +129,15 @@ def test_one_follower_lacks_disk__the_leader_refuses_until_it_is_gone():
     run_with_limit(scenario)
 
 
+def test_volume_smaller_than_the_usual_reserve__still_takes_messages():
+    async def scenario(world, services):
+        resources = services[0].capacity.resources
+        resources.disk_total, resources.disk_free = 64 * MIB, 16 * MIB
+        assert (await send(services[0], "jobs", LARGE)).status == 200
+
+    run_with_limit(scenario)
+
+
 def test_resident_memory_above_the_estimate__sends_are_refused():
     async def scenario(world, services):
         services[0].capacity.resources.resident = 122 * MIB
