@@ -175,7 +175,7 @@ def disk_full(scene: Scene) -> None:
     def refused_or_stopped() -> bool:
         answer = request("POST", f"{url}/messages", {"body": 1})
         if answer.status == 429:
-            assert (answer.json["resource"], answer.json["node"]) == ("disk", VICTIM)
+            assert (answer.body["resource"], answer.body["node"]) == ("disk", VICTIM)
         return answer.status == 429 or cluster.nodes[VICTIM].poll() == 1
 
     cluster.until(refused_or_stopped, "the full disk is noticed", 60)
