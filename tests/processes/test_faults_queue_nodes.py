@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import errno
 import json
-import os
 import shutil
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -166,7 +164,7 @@ def dir_on_small_disk(dirs: dict[str, Path], small_disk: Path) -> Path:
     return small_disk
 
 
-def test_full_disk_of_the_node_that_takes_copies_in__it_stops_and_the_move_ends_with_room_again(
+def test_full_disk_of_the_node_that_takes_copies_in__the_move_waits_and_ends_with_room_again(
     dir_on_small_disk: Path, cluster: Growing, tmp_path: Path
 ) -> None:
     with at_work(cluster, tmp_path, victim="queue-2") as scene:
@@ -175,14 +173,16 @@ def test_full_disk_of_the_node_that_takes_copies_in__it_stops_and_the_move_ends_
         cluster.until(lambda: _shortest_log(cluster) > SNAPSHOT_EVERY, "there is much to copy")
         filler = fill(dir_on_small_disk)
         assert cluster.members("add", "queue-4", "--wait", "0", expect=75)
-        assert cluster.ended("queue-4") == 1
-        lines = cluster.logs["queue-4"]
-        assert any(os.strerror(errno.ENOSPC) in line for line in lines), cluster.report()
-        assert not any("Traceback" in line for line in lines), cluster.report()
+
+        def leader_says_why() -> bool:
+            lines = [line for name in cluster.names("queue") for line in list(cluster.logs[name])]
+            return any("queue-4 has too little disk left for a replica" in line for line in lines)
+
+        cluster.until(leader_says_why, "a move waits for disk space")
+        assert cluster.nodes["queue-4"].poll() is None, cluster.report()
         assert not cluster.settled()
         scene.goes_on()
         filler.unlink()
-        cluster.start_node("queue-4")
         cluster.until(cluster.settled, "all is in place", 60)
         assert cluster.carried()["queue-4"] == 3 * PARTITIONS // 4
 

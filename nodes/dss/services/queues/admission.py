@@ -95,13 +95,14 @@ class Admission:
     def check_move(self, node_id: str, partition: int) -> None:
         """Raise Unavailable if a replica of `partition` would overfill the node."""
         report, machine = self._capacity.of(node_id), self._partitions.machines.get(partition)
-        if report is None or machine is None or not (size := machine.memory_bytes):
+        if report is None or machine is None:
             return
+        size = machine.memory_bytes
         largest = report.memory.used - report.disk.used
         needs = {"memory": size + max(0, size - largest), "disk": size}
         for resource, usage in (("memory", report.memory), ("disk", report.disk)):
             # With the overdraft, a replaced node can take as much as its full peers hold.
-            if needs[resource] > usage.free + usage.capacity // NODE_OVERDRAFT_DIVISOR:
+            if needs[resource] >= usage.free + usage.capacity // NODE_OVERDRAFT_DIVISOR:
                 raise Unavailable(
                     f"{node_id} has too little {resource} left for a replica of {size // MIB} MiB. "
                     f"Drain the queues, or {_RAISE[resource]}"
