@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import os
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -53,3 +54,12 @@ def pytest_report_to_serializable() -> Generator[None, Any, Any]:
         return value
 
     return escaped((yield))
+
+
+@pytest.fixture(autouse=True)
+def restore_log_levels() -> Iterator[None]:
+    """Undo what a test's `logs.configure` sets, or later tests would capture INFO messages."""
+    levels = {logger: logger.level for logger in (logging.getLogger(), logging.getLogger("dss"))}
+    yield
+    for logger, level in levels.items():
+        logger.setLevel(level)

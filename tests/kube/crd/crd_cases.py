@@ -152,6 +152,7 @@ INVALID: list[tuple[dict[str, Any], str]] = [
     ({"restoreFrom": {"s3": {"bucket": "b"}}}, "spec.restoreFrom.s3: expected both bucket and"),
     ({"restoreFrom": {"s3": {"bucket": "s3://b"}}}, "restoreFrom.s3.bucket: expected lower-case"),
     ({"restoreFrom": {"s3": {"secretName": "S"}}}, "restoreFrom.s3.secretName: expected lower"),
+    ({"restoreFrom": {"s3": {"caSecretName": "S"}}}, "restoreFrom.s3.caSecretName: expected lower"),
     ({"restoreFrom": {"s3": {"endpoint": "s3.test"}}}, "restoreFrom.s3.endpoint: expected a URL"),
     ({"pod": {"cpuLimit": "1.5"}}, "spec.pod.cpuLimit: expected whole cores"),
     ({"auth": {"tokenSecrets": [{"name": "A"}]}}, "auth.tokenSecrets.name: expected lower-case"),

@@ -15,11 +15,9 @@ from dss.observe.logs import configure, event, unexpected
 @pytest.fixture
 def out() -> Iterator[io.StringIO]:
     root = logging.getLogger()
-    before, level = root.handlers[:], root.level
+    before = root.handlers[:]
     yield io.StringIO()
     root.handlers[:] = before
-    root.setLevel(level)
-    logging.getLogger("dss").setLevel(logging.NOTSET)
 
 
 def test_text_event__is_one_readable_line(out: io.StringIO) -> None:
