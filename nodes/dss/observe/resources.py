@@ -1,8 +1,4 @@
-"""The memory and disk that the operating system gives this process, and how much of them is left.
-
-Source: the kernel's Documentation/admin-guide/cgroup-v2.rst and cgroup-v1/memory.rst, and the
-manual pages proc(5), mallopt(3) and malloc_trim(3).
-"""
+"""The memory and disk that this process may use, and how much of them is left."""
 
 from __future__ import annotations
 

@@ -4,8 +4,7 @@ The check runs before a command is proposed and never in `apply`, because replic
 memory and disk. Only sends are checked, so a full node can always be drained.
 
 A queue may grow while it is smaller than QUEUE_HEADROOM_RATIO times the remaining capacity. A large
-queue is therefore refused before the node is full, and smaller queues continue to work. Source:
-Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches" (1998).
+queue is therefore refused before the node is full, and smaller queues continue to work.
 """
 
 from __future__ import annotations
