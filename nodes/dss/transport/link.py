@@ -66,8 +66,8 @@ class Link(asyncio.Protocol):
 
     def __init__(self, links: Links, dial_to: str | None) -> None:
         self.links = links
-        self.dialer = Dialer(links.identity, dial_to) if dial_to else None
-        self.acceptor = None if dial_to else Acceptor(links.identity, links.known)
+        self.dialer: Dialer | None = None
+        self.acceptor: Acceptor | None = None
         self.peer: Peer | None = None
         self.transport: asyncio.Transport | None = None
         self.outbox: list[Message] = []
@@ -92,8 +92,13 @@ class Link(asyncio.Protocol):
         self.deadline = self.links.loop.call_later(
             HANDSHAKE_TIMEOUT_S, self.close, "handshake timed out"
         )
-        if self.dialer:
+        # Read the identity here, not in __init__. A change of identity closes only the links in
+        # `connections`, so a link that had read it earlier would announce the old boot id.
+        if self.node_id:
+            self.dialer = Dialer(self.links.identity, self.node_id)
             self._write_one(self.dialer.hello())
+        else:
+            self.acceptor = Acceptor(self.links.identity, self.links.known)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if exc is not None:

@@ -138,3 +138,22 @@ def test_peer_has_given_the_link_up_unheard__its_new_one_replaces_it(restarted):
         assert (a._up["b"], b._up["a"]) == (new.far, new.near)
 
     asyncio.run(asyncio.wait_for(scenario(), 60))
+
+
+@pytest.mark.parametrize("steps", range(STEPS))
+@pytest.mark.parametrize("restarts", ["dialer", "acceptor"])
+def test_boot_id_changes_during_a_handshake__no_link_keeps_the_old_one(restarts, steps):
+    async def scenario():
+        a, b = two_nodes()
+        wire = Wire(a, b)
+        for _ in range(steps):
+            wire.step()
+        node, other = (a, b) if restarts == "dialer" else (b, a)
+        node.begin_anew("new boot")
+        await deliver([wire], wire.near.established.done)
+        name = node.identity.node_id
+        if other.peer(name) is None:
+            await deliver([Wire(a, b)], lambda: other.peer(name))
+        assert other.peer(name).boot_id == "new boot"
+
+    asyncio.run(asyncio.wait_for(scenario(), 60))
