@@ -231,7 +231,7 @@ def test_value_with_ttl__kept_a_second_longer_and_what_clocks_may_drift(
             ends = int(time.time() * 1000) + ttl_ms
             await memory.write(0, "k", stored(begin + 1, b"x", ends))
             left = client.pttl("dss:{test}:line:k")
-            assert ttl_ms < left <= ttl_ms * 1.001 + 1_000
+            assert ttl_ms < left <= ttl_ms + ttl_ms // 1_000 + 1_000
             await memory.write(0, "k", stored(begin + 2))
             assert client.pttl("dss:{test}:line:k") == -1
 

@@ -10,6 +10,7 @@ from cache_cluster import Cluster, Node
 from msgspec.structs import replace
 from waiting import until
 
+from dss.core.mesi.effects import Answer
 from dss.core.mesi.messages import PUT
 
 
@@ -28,12 +29,13 @@ def problem(node: Node) -> str:
     return node.service.readiness() or ""
 
 
-async def answered(node: Node, key: str) -> bytes:
+async def read_with_retries(node: Node, key: str) -> Answer:
+    """Retry on 503, which a node returns while another one takes over its keys."""
     answer = await node.service.read(key)
     while answer.status == 503:
         await asyncio.sleep(0.05)
         answer = await node.service.read(key)
-    return answer.value
+    return answer
 
 
 def test_third_node__serves_when_the_last_one_lists_it_and_nobody_reads_an_old_value(
@@ -59,7 +61,8 @@ def test_third_node__serves_when_the_last_one_lists_it_and_nobody_reads_an_old_v
             if name == "cache-1":
                 await until(lambda: "on cache-2" in problem(made.nodes["cache-1"]))
                 # The last one with the old list takes the keys of the others over.
-                assert [await answered(two, key) for key in keys] == [b"old"] * len(keys)
+                for key in keys:
+                    assert (await read_with_retries(two, key)).value == b"old"
         await made.ready()
         for key in keys:
             assert (await three.service.write(key, PUT, b"new")).status == 200
@@ -84,7 +87,7 @@ def test_node_that_began_unseen__waits_when_it_meets_an_older_one_with_another_l
         await until(lambda: "on cache-1" in problem(three))
         assert (await three.service.read("key")).status == 503
         await until(lambda: not problem(one))
-        assert (await one.service.read(made.key_at("cache-1"))).status == 404
+        assert (await read_with_retries(one, made.key_at("cache-1"))).status == 404
         two = await made.start("cache-2")
         for node in (one, two):
             node.service.use_nodes(list(made.full))
