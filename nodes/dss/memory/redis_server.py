@@ -154,12 +154,9 @@ class RedisServer:
             lookup = asyncio.ensure_future(loop.getaddrinfo(host, port, type=socket.SOCK_STREAM))
             lookup.add_done_callback(_retrieve)
             self._lookups[host] = lookup
-        try:
-            found = await asyncio.shield(lookup)
-        finally:
-            if lookup.done():
-                self._lookups.pop(host, None)
-        return list(dict.fromkeys(str(each[4][0]) for each in found))
+        await asyncio.wait([lookup])  # a timeout here leaves the lookup for the next batch
+        self._lookups.pop(host, None)
+        return list(dict.fromkeys(str(each[4][0]) for each in lookup.result()))
 
 
 def _retrieve(future: asyncio.Future[Any]) -> None:

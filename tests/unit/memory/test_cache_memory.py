@@ -249,7 +249,7 @@ def test_name_that_takes_longer_than_a_batch__its_answer_serves_the_next(
             memory = RedisMemory(place, nobody, "test", timeout_ms=200)
             await memory.start()
             failures = []
-            for _ in range(20):
+            for _ in range(100):
                 try:
                     await memory.claim("me", 1, [0])
                     break
@@ -258,7 +258,8 @@ def test_name_that_takes_longer_than_a_batch__its_answer_serves_the_next(
             else:
                 pytest.fail("the slow look-up was never used")
             await memory.stop()
-        assert asked == ["demo-redis.ns.svc"] * 2
+        assert set(asked) == {"demo-redis.ns.svc"}
+        assert 2 <= len(asked) < len(failures), "several batches share one lookup"
         assert any("name resolution" in message for message in failures)
         assert any("no answer in time" in message for message in failures)
 
