@@ -95,3 +95,10 @@ def test_executor_job__time_is_real_only_until_the_job_ends():
     during_s, after_s = run(scenario())
     assert during_s > 0.02
     assert after_s < 0.001
+
+
+def test_process_is_not_scheduled_during_a_sleep__the_sleep_still_lasts_its_time(monkeypatch):
+    monkeypatch.setattr(time.monotonic.__self__, "gap_max_ns", 2_000_000)  # every tick is late
+    started = time.monotonic()
+    time.sleep(0.05)
+    assert time.monotonic() - started >= 0.05

@@ -102,8 +102,11 @@ class Clock:
         return self.advance() / 1e9
 
     def sleep(self, seconds: float) -> None:
-        self.advance(virtual=False)
-        _real_sleep(seconds)
+        """Block until this clock has advanced by `seconds`, which takes longer after a stall."""
+        end_ns = self.advance(virtual=False) + round(seconds * 1e9)
+        _real_sleep(min(seconds, TICK_S))
+        while (left_ns := end_ns - self.advance()) > 0:
+            _real_sleep(min(left_ns / 1e9, TICK_S))
 
 
 def _selector_class(clock: Clock) -> type[selectors.BaseSelector]:
