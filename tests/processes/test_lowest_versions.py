@@ -29,11 +29,12 @@ def lowest(*extras: str) -> list[str]:
 
 def run_tests(venv: Path, requirements: list[str], *tests: str) -> None:
     python = venv / "bin/python"
+    options = ["-n", "auto", "--dist", "loadgroup", "-m", "not slow"]
     for command in (
         [sys.executable, "-m", "venv", venv],
         [python, "-m", "pip", "install", "-q", "-e", ROOT, "pytest-xdist", "psutil", *requirements],
         # Old libraries use features that newer ones have deprecated.
-        [python, "-m", "pytest", "-m", "not slow", "-W", "ignore::DeprecationWarning", *tests],
+        [python, "-m", "pytest", *options, "-W", "ignore::DeprecationWarning", *tests],
     ):
         subprocess.run(command, cwd=ROOT, check=True, timeout=1_200)
 
