@@ -18,6 +18,7 @@ import socket
 import subprocess
 import sys
 import types
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,7 @@ import pytest
 from cluster_process import Cluster, environment, request
 from manual import PAGES, ROOT, RUN, Example, commands, examples
 
-from dss.client import connect
+from dss.client import connect, sync
 
 DONE = "-- done --"
 LIMIT_S = 60
@@ -150,7 +151,13 @@ def test_page__its_examples_do_what_they_say(
 ) -> None:
     monkeypatch.setenv("DSS_ENDPOINTS", cluster.endpoints())
     monkeypatch.chdir(tmp_path)
-    asyncio.run(follow(page, cluster, tmp_path))
+    # Examples keep a blocking client open until the program exits. Its thread must end here.
+    with ExitStack() as clients:
+        opened = sync.connect
+        monkeypatch.setattr(
+            sync, "connect", lambda *args, **named: clients.enter_context(opened(*args, **named))
+        )
+        asyncio.run(follow(page, cluster, tmp_path))
 
 
 def test_http_page__has_every_route(cluster: Cluster) -> None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import tracemalloc
 from collections import deque
 
 import pytest
+from allocations import traced_allocations
 
 from dss.base import limits
 from dss.core.mesi import effects as fx
@@ -393,8 +393,7 @@ def test_eviction__tells_the_home_and_keeps_within_capacity() -> None:
 def test_copies_and_their_entries__take_about_the_memory_that_is_counted(size: int) -> None:
     node = home_node(capacity_bytes=100_000_000)
     node.step([fx.Claimed({0: 0})], 0)
-    tracemalloc.start()
-    try:
+    with traced_allocations() as allocated:
         for n in range(4_000):
             kind = b"text/plain".decode()  # each request brings a string of its own
             write = fx.Write(n, f"key-{n}", ms.PUT, b"%d" % n + b"v" * size, kind)
@@ -402,9 +401,7 @@ def test_copies_and_their_entries__take_about_the_memory_that_is_counted(size: i
             assert isinstance(effect, fx.WriteMemory)
             node.step([fx.MemoryWritten(effect.key, effect.txn)], 5_001)
             del write, effect, kind
-        taken, _ = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
+        taken = allocated()
     assert node.agent.line_count == node.directory.entry_count == 4_000
     assert 0.7 < taken / node.agent.held_bytes < 1.05
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import gc
-import tracemalloc
-
 import pytest
+from allocations import traced_allocations
 from machine_bench import Bench
 
 from dss.core.machine import join_items
@@ -20,16 +18,14 @@ BODY = b"x" * 100
 @pytest.fixture
 def allocated():
     """Return a function that tells how much more is allocated than at its first call."""
-    tracemalloc.start()
     readings = []
+    with traced_allocations() as total:
 
-    def read():
-        gc.collect()
-        readings.append(tracemalloc.get_traced_memory()[0])
-        return readings[-1] - readings[0]
+        def read():
+            readings.append(total())
+            return readings[-1] - readings[0]
 
-    yield read
-    tracemalloc.stop()
+        yield read
 
 
 def apply(machine, command, log_ms=10**9):
@@ -76,7 +72,8 @@ def test_estimate__covers_the_allocations_and_is_less_than_twice_as_much(allocat
     machine = machine_with(ordered=ordered)
     allocated()
     send_all(machine, KINDS[kind])
-    assert allocated() <= machine.memory_bytes < 2 * allocated()
+    taken = allocated()
+    assert taken <= machine.memory_bytes < 2 * taken
     assert machine.memory_by_queue() == {"q": machine.memory_bytes}
 
 

@@ -1,0 +1,31 @@
+"""Measure the memory that the pure cores allocate."""
+
+from __future__ import annotations
+
+import gc
+import tracemalloc
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import dss.core
+
+SOURCES = (Path(dss.core.__file__).parent, Path(__file__).parents[1] / "unit/core")
+"""tracemalloc traces all threads, so only allocations by the cores and their tests count."""
+
+
+@contextmanager
+def traced_allocations() -> Iterator[Callable[[], int]]:
+    """Yield a function that returns how many bytes allocated in this block are still in use."""
+    prefixes = tuple(map(str, SOURCES))
+
+    def allocated() -> int:
+        gc.collect()
+        files = tracemalloc.take_snapshot().statistics("filename")
+        return sum(each.size for each in files if each.traceback[0].filename.startswith(prefixes))
+
+    tracemalloc.start()
+    try:
+        yield allocated
+    finally:
+        tracemalloc.stop()
