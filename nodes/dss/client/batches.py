@@ -7,7 +7,6 @@ for again, as it is for one message.
 from __future__ import annotations
 
 import asyncio
-import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import repeat
@@ -16,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.base import error_text
 from dss.base.brief import sent_ids
 from dss.base.errors import DssError, Indeterminate, Invalid, Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
@@ -28,7 +28,6 @@ from dss.client.operations import QUEUE
 Ask = Callable[[str, dict[str, Any]], Awaitable[Any]]
 """ask(op, args): the answer's body."""
 _ERROR: Final = attrgetter("error")
-_ITEM: Final = re.compile(r"\w+\[[^\]]*\]")
 
 
 class Result(msgspec.Struct, frozen=True):
@@ -77,12 +76,12 @@ async def each(
         except DssError as error:
             if isinstance(error, OlderNode) and not results:
                 raise
-            if isinstance(error, Invalid) and f"{field}[" in error.message:
+            if isinstance(error, Invalid) and error_text.is_about_item(error.message, field):
                 if len(batch) > 1:  # one is wrong, and the node does not say which
                     half = len(batch) // 2
                     waiting.extendleft((batch[half:], batch[:half]))
                     continue
-                error = Invalid(_ITEM.sub(f"{field}[{len(results)}]", error.message, count=1))
+                error = Invalid(error_text.with_item_index(error.message, field, len(results)))
             results += [Result(item, error) for item in own]
             later = Unavailable(f"not begun, as an earlier one failed: {error.message}")
             results += [Result(item, later) for item in items[len(results) :]]

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
+from dss.base import error_text
 from dss.base.errors import (
     Conflict,
     CorruptData,
@@ -39,9 +40,11 @@ _BY_STATUS: Final[dict[int, type[DssError]]] = {
     422: Invalid, 429: Overloaded, 502: Unavailable, 503: Unavailable, 504: Indeterminate,
 }  # fmt: skip
 _ADVICE: Final = {
-    ": create a new one": ": acquire them again (with a new session, if you opened this one)",
-    ": raise `ack`": ": repeat it when fewer are under way",
-    ": create it with PUT ": ": create it with client.queue(name).create(), or with PUT ",
+    error_text.NEW_SESSION_ADVICE: (
+        ": acquire them again (with a new session, if you opened this one)"
+    ),
+    error_text.RAISE_ACK_ADVICE: ": repeat it when fewer are under way",
+    error_text.CREATE_QUEUE_ADVICE: ": create it with client.queue(name).create(), or with PUT ",
 }
 """A node's advice for users of HTTP -> the advice for users of the SDK."""
 _PROBLEM_MEMBERS: Final = ("type", "title", "status", "detail", "code", "message", "retry_after_ms")

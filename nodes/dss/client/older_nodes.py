@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from dss.base import error_text
 from dss.base.errors import Conflict, DssError, Invalid, NotFound
 
 _FIELDS: Final = {
@@ -33,9 +34,10 @@ def explained(error: DssError, op: str, role: str = "queue") -> OlderNode | None
         role: of the node that gave it.
     """
     unknown = ""
-    if error.code in _NO_SUCH_ROUTE or _complains(error, "unknown op"):
+    invalid = error.message if isinstance(error, Invalid) else ""
+    if error.code in _NO_SUCH_ROUTE or error_text.is_unknown_op(invalid):
         unknown = op
-    elif _complains(error, "unknown field"):
+    elif error_text.is_unknown_field(invalid):
         name = str(error.extra.get("field")).rpartition(".")[2]
         unknown = name if name in _FIELDS[role] else ""
     if not unknown:
@@ -45,15 +47,6 @@ def explained(error: DssError, op: str, role: str = "queue") -> OlderNode | None
         f"a {role} node of an older release does not know {unknown!r}: nothing was done; upgrade "
         "all nodes first",
     )
-
-
-def has_no_route(error: DssError) -> bool:
-    """Whether a 404 is about the path; its code may be the one of a key that is not there."""
-    return error.message.startswith("no route ")
-
-
-def _complains(error: DssError, of: str) -> bool:
-    return isinstance(error, Invalid) and of in error.message
 
 
 async def change(

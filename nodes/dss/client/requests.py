@@ -10,8 +10,8 @@ import msgspec
 from aiohttp.connector import Connection
 from yarl import URL
 
+from dss.base import error_text
 from dss.base.errors import DssError, Indeterminate, Invalid, NoQuorum, Unavailable, WrongRole
-from dss.client import older_nodes
 from dss.client.errors import REPEATABLE, Closed, error_of, plain, unreachable
 from dss.client.http_shapes import Parts, Reply
 from dss.client.nodes import Nodes
@@ -140,7 +140,7 @@ def _is_wrong_route(reply: Reply, method: str, path: str) -> bool:
         return True
     # The first release has no route for keys such as URLs, and so it cannot have their values.
     is_read_by_query = method == "GET" and path.startswith("/v1/cache:value?")
-    return older_nodes.has_no_route(_problem(reply)) and not is_read_by_query
+    return error_text.is_unknown_route(str(document["detail"])) and not is_read_by_query
 
 
 def _document(reply: Reply) -> dict[str, Any] | None:

@@ -1,0 +1,58 @@
+"""The phrases in a node's error messages that clients match.
+
+Programs branch on an error's `code`. Released nodes give some errors no code of their own, so the
+SDK and the CLI recognize those by their text, and only through this module. Released clients match
+the same phrases, so nodes must keep sending them.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+NEW_SESSION_ADVICE: Final = ": create a new one"
+"""The advice in `session_expired`. The SDK replaces it with advice for its own users."""
+RAISE_ACK_ADVICE: Final = ": raise `ack`"
+"""The advice when a session has too many unacknowledged results. The SDK replaces it."""
+CREATE_QUEUE_ADVICE: Final = ": create it with PUT "
+"""The advice in `unknown_queue`, followed by the queue's path. The SDK and the CLI replace it."""
+DEAD_LETTER_COMMANDS: Final = (("redrive",), ("purge", "--dead"))
+"""The `dss queue` commands that a node suggests when dead letters fill a queue."""
+
+_ITEM_PATH: Final = re.compile(r"\w+\[[^\]]*\]")
+
+
+def is_unknown_route(message: str) -> bool:
+    """Return True if a 404 is about the path. Older nodes use the code of a missing key for it."""
+    return message.startswith("no route ")
+
+
+def is_unknown_op(message: str) -> bool:
+    """Return True if an `invalid` error means that the node does not know the stream operation."""
+    return "unknown op" in message
+
+
+def is_unknown_field(message: str) -> bool:
+    """Return True if an `invalid` error means that the node does not know a request field."""
+    return "unknown field" in message
+
+
+def is_about_item(message: str, field: str) -> bool:
+    """Return True if an `invalid` error is about one item of the list in `field`."""
+    return f"{field}[" in message
+
+
+def with_item_index(message: str, field: str, index: int) -> str:
+    """Return the message with its item path changed to `field[index]`."""
+    return _ITEM_PATH.sub(f"{field}[{index}]", message, count=1)
+
+
+def queue_to_create(message: str) -> tuple[str, str] | None:
+    """Split an `unknown_queue` message into (cause, queue name). Return None for other messages."""
+    cause, advice, queue = message.partition(f"{CREATE_QUEUE_ADVICE}/v1/queues/")
+    return (cause, queue) if advice else None
+
+
+def suggested_command(words: tuple[str, ...], queue: str) -> str:
+    """Return one of `DEAD_LETTER_COMMANDS` as it appears in a node's message."""
+    return f"(dss queue {' '.join(words)} {queue})"
