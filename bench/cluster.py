@@ -15,7 +15,7 @@ from yarl import URL
 from bench.processes import Started, children, free_base_port, node_id, wait_ready
 from dss.base.errors import DssError
 from dss.base.limits import WAIT_MS_MAX
-from dss.client.stream import Stream
+from dss.client.transport.stream import Stream
 
 LOCK_OFFSETS = (1, 2, 3)
 QUEUE_OFFSETS = (11, 12, 13)

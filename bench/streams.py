@@ -21,7 +21,7 @@ from bench import report
 from bench.cluster import CACHE_KEYS, CACHE_VALUE, QUEUE, Cache, Cluster, Http, Queues, _checked
 from bench.measure import Workload, measure
 from dss.base.errors import DssError
-from dss.client.stream import Stream
+from dss.client.transport.stream import Stream
 
 IN_FLIGHT = 64
 PAIRS = (

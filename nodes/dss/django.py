@@ -40,10 +40,10 @@ except ModuleNotFoundError as error:
 
 from dss.base.errors import Conflict, Invalid, TooLarge
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN
-from dss.client.cache_calls import AWAY
-from dss.client.cache_values import fitting_key
-from dss.client.older_nodes import OlderNode
+from dss.client.cache.requests import OUTAGE_ERRORS
+from dss.client.cache.values import fitting_key
 from dss.client.sync import Cache, Client, connect
+from dss.client.transport.older_nodes import OlderNode
 
 __all__ = ["DssCache", "SessionStore"]
 
@@ -163,7 +163,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         ttl = self._ttl(timeout)
         value = _loaded(key, self._cache.get_or_load(key, load, ttl=ttl))
         if value is _NOTHING:
-            with suppress(*(AWAY if self._passes_over else ())):
+            with suppress(*(OUTAGE_ERRORS if self._passes_over else ())):
                 self._delete_unreadable(key)
             value = _loaded(key, self._cache.get_or_load(key, load, ttl=ttl))
         if value is _NOTHING:  # a process with another secret was faster
@@ -208,7 +208,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
             self._cache.delete_many(failed)  # nobody may go on with the old ones
             _log.warning("not cached: %s", error.message.partition(": ")[2])
             return failed
-        except AWAY as error:
+        except OUTAGE_ERRORS as error:
             if not self._passes_over:
                 raise
             _log.warning("not cached, as the cache is away (%s)", error.code)

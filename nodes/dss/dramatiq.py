@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from dss.client.dramatiq_broker import DssBroker
+    from dss.client.dramatiq.broker import DssBroker
 
 __all__ = ["DssBroker"]
 
@@ -22,11 +22,11 @@ def __getattr__(name: str) -> Any:
     if name != "DssBroker":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:
-        from dss.client import dramatiq_broker
+        from dss.client.dramatiq import broker
     except ModuleNotFoundError as error:
         if error.name != "dramatiq":
             raise
         raise ImportError(
             "DssBroker needs Dramatiq, which is not installed here: pip install dramatiq"
         ) from error
-    return dramatiq_broker.DssBroker
+    return broker.DssBroker

@@ -18,8 +18,9 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
 
-from dss.client import DssError, Message, Queue, Worker, connect, leases
-from dss.client.batches import Result
+from dss.client import DssError, Message, Queue, Worker, connect
+from dss.client.queues import leases
+from dss.client.queues.batches import Result
 
 LEASE_S: Final = 3.0
 """In place of 15 s: so a test need not wait as long for what a killed process had."""

@@ -50,9 +50,9 @@ def test_lowest_versions__run_a_cluster_the_sdk_and_the_command_line(tmp_path: P
         "tests/unit/backup/test_archive.py",
         "tests/unit/cli/test_cli.py",
         "tests/unit/cli/test_queue_input.py",
-        "tests/unit/client/test_cache_django.py",
+        "tests/unit/django/test_django_cache.py",
         "tests/unit/client/test_client.py",
-        "tests/unit/client/test_dramatiq.py",
+        "tests/unit/client/dramatiq/test_dramatiq.py",
         "tests/unit/memory/test_cache_redis.py",
     )
 

@@ -17,7 +17,7 @@ from waiting import wait_until
 
 from dss.base.limits import SEQUENCE_WINDOW
 from dss.client import LockLost, connect, sync
-from dss.client.wait_slots import SESSION_WAITS
+from dss.client.locks.wait_slots import SESSION_WAITS
 
 
 def test_service_that_stands_by__its_other_locks_go_on_until_it_leads(cluster: Cluster) -> None:

@@ -25,7 +25,7 @@ import dss.client
 from dss.client import DeadlockError, LockLost, clock_s, connect
 from dss.client import client as client_module
 from dss.client.errors import Closed
-from dss.client.stream import Stream
+from dss.client.transport.stream import Stream
 
 
 def test_broken_lock__stops_its_guarded_task_at_once(cluster: Cluster) -> None:
@@ -134,7 +134,7 @@ def test_leader_killed__the_sdk_loses_no_lock_and_grants_none_twice(cluster: Clu
 
 def node_of(cluster: Cluster, client: dss.client.Client) -> str:
     """The lock node that a client's stream is connected to."""
-    endpoint = client._locks.calls._stream.endpoint
+    endpoint = client._locks.channel.stream.endpoint
     return next(name for name in cluster.names("lock") if cluster.url(name) == endpoint)
 
 
@@ -189,8 +189,8 @@ def test_wait_over_rolling_restarts__keeps_its_place(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As if nodes waited at most two seconds: asked again and again, while all are restarted."""
-    monkeypatch.setattr("dss.client.lock_wait.WAIT_MS_MAX", 2_000)
-    monkeypatch.setattr("dss.client.lock_wait.ASK_AGAIN_S", 0.5)
+    monkeypatch.setattr("dss.client.locks.wait.WAIT_MS_MAX", 2_000)
+    monkeypatch.setattr("dss.client.locks.wait.ASK_AGAIN_S", 0.5)
     order: list[int] = []
 
     async def wait(client: dss.client.Client, n: int) -> None:

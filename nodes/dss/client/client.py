@@ -13,15 +13,15 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Generator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from dss.base.bearer import authorization, one_line
 from dss.base.errors import DssError
 from dss.base.limits import SESSION_TTL_MS_DEFAULT
 from dss.client.affinity import Affinity, caller
-from dss.client.cache_calls import TOGETHER, CacheLimits
-from dss.client.caches import Cache
-from dss.client.calls import Calls
+from dss.client.cache.cache import Cache
+from dss.client.cache.near_cache import NearCache, size_of
+from dss.client.cache.requests import REQUESTS_PER_MESSAGE, CacheLimits
 from dss.client.checks import (
     check_names,
     check_owner,
@@ -31,22 +31,23 @@ from dss.client.checks import (
     check_wait,
 )
 from dss.client.context_managers import AsyncOnly
-from dss.client.election import Election
-from dss.client.events import LockEvents
-from dss.client.handles import LockHandle, RwLock
-from dss.client.lock_calls import LockCalls
-from dss.client.lock_wait import LockRequest
-from dss.client.locks import Locks
-from dss.client.near_cache import NearCache, size_of
-from dss.client.nodes import Nodes, endpoints_of
-from dss.client.operations import CACHE
-from dss.client.queue_calls import QueueCalls
-from dss.client.queues import Queue
-from dss.client.requests import Requests, http_session
-from dss.client.sessions import Session
-from dss.client.stream import Stream
+from dss.client.locks.channel import LockChannel
+from dss.client.locks.election import Election
+from dss.client.locks.events import LockEvents
+from dss.client.locks.handles import LockHandle, RwLock
+from dss.client.locks.manager import Locks
+from dss.client.locks.sessions import Session
+from dss.client.locks.wait import LockRequest
+from dss.client.queues.queue import Queue
+from dss.client.transport.channel import Channel
+from dss.client.transport.discovery import Nodes, endpoints_of
+from dss.client.transport.http import HttpTransport, http_session
+from dss.client.transport.send_batcher import SendBatcher
+from dss.client.transport.stream import Stream
 
 DEFAULT_TTL_S = SESSION_TTL_MS_DEFAULT / 1_000
+
+C = TypeVar("C", bound=Channel)
 
 
 class Client:
@@ -59,9 +60,7 @@ class Client:
             print(held.token)
     """
 
-    def __init__(
-        self, locks: Locks, queues: QueueCalls, cache: Cache, stack: AsyncExitStack
-    ) -> None:
+    def __init__(self, locks: Locks, queues: Channel, cache: Cache, stack: AsyncExitStack) -> None:
         self._locks = locks
         self._stack = stack
         self._queues = queues
@@ -257,34 +256,30 @@ class Connection(AsyncOnly):
         async with AsyncExitStack() as stack:
             http = await stack.enter_async_context(http_session(self._headers))
             nodes = Nodes(http, self._endpoints)
-            requests = Requests(http, nodes)
-            stream = Stream(
-                nodes.locks,
-                http=http,
-                reached_before=nodes.were_reached,
-                on_push=lambda _, body: locks.pushed(body),
-                on_broken=lambda: locks.disconnected(),
+            reached = nodes.were_reached
+
+            def channel_to(kind: type[C], role: str, path: str, **options: Any) -> C:
+                endpoints = nodes.locks if role == "lock" else partial(nodes.newest, role)
+                stream = Stream(
+                    endpoints, http=http, path=path, role=role, reached_before=reached, **options
+                )
+                return kind(role, stream, HttpTransport(role, http, nodes), affinity)
+
+            to_locks = channel_to(LockChannel, "lock", "/v1/locks:stream")
+            locks = Locks(to_locks, partial(LockEvents, http, nodes), affinity, self._name)
+            to_locks.stream.on_push = lambda _, body: locks.pushed(body)
+            to_locks.stream.on_broken = locks.disconnected
+            queues = channel_to(Channel, "queue", "/v1/queues:stream", brief=True)
+            queues.interceptor = SendBatcher(queues.stream)
+            caches = channel_to(
+                Channel, "cache", "/v1/cache:stream", message_requests=REQUESTS_PER_MESSAGE
             )
-            calls, events = LockCalls(stream, requests, affinity), partial(LockEvents, http, nodes)
-            locks = Locks(calls, events, affinity, self._name)
-
-            def stream_of(role: str, path: str, **options: Any) -> Stream:
-                return Stream(
-                    partial(nodes.newest, role), http=http, path=path, role=role,
-                    reached_before=nodes.were_reached, **options,
-                )  # fmt: skip
-
-            to_queues = stream_of("queue", "/v1/queues:stream", brief=True)
-            to_caches = stream_of("cache", "/v1/cache:stream", message_requests=TOGETHER)
-            queues = QueueCalls(to_queues, requests, affinity)
-            caches = Calls("cache", CACHE, to_caches, requests, affinity)
             near = NearCache(caches, self._near_bytes) if self._near_bytes else None
             kept = AsyncExitStack()
             client = self._client = Client(locks, queues, Cache(caches, self._limits, near), kept)
-            for close in (stream.close, locks.close, queues.close, caches.close):
+            for close in (to_locks.close, locks.close, queues.close, caches.close):
                 stack.push_async_callback(close)
             if near is not None:
-                caches.listen(lambda _, body: near.pushed(body), near.broken)
                 stack.push_async_callback(near.close)
             kept.push_async_callback(stack.pop_all().aclose)
             affinity.open = True

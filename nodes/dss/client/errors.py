@@ -112,7 +112,7 @@ _CONFLICTS: Final[dict[str, type[Conflict]]] = {
     "lock_timeout": LockTimeout, "deadlock": DeadlockError,
 }  # fmt: skip
 
-REPEATABLE: Final = (NoQuorum, Unavailable, Overloaded)
+RETRYABLE: Final = (NoQuorum, Unavailable, Overloaded)
 """Nothing was done: the same request may be repeated after `retry_after_ms`."""
 
 

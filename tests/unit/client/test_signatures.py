@@ -25,7 +25,7 @@ sys.modules["dss.client"] = ModuleType("dss.client")
 sys.modules["dss.client"].__path__ = [dss.__path__[0] + "/client"]
 sys.modules["dss.client.json_text"] = ModuleType("json_text")
 sys.modules["dss.client.json_text"].json_text = None
-from dss.client.tasks import Rules, TaskBase
+from dss.client.worker.tasks import Rules, TaskBase
 
 if TYPE_CHECKING:
     from shop import Order

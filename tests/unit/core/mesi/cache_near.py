@@ -1,4 +1,4 @@
-"""Clients with a near cache in the simulated world: the SDK's copies (client/near_copies.py)
+"""Clients with a near cache in the simulated world: the SDK's copies (client/cache/near_copies.py)
 against the nodes' core (core/mesi/near.py), with everything between them slow and faulty.
 
 Each client has a clock of its own within the bound, and one stream to a random node. Messages keep
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from dss.client.near_copies import NearCopies
+from dss.client.cache.near_copies import NearCopies
 from dss.core.mesi import effects as fx
 
 if TYPE_CHECKING:

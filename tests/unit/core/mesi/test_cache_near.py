@@ -12,8 +12,8 @@ from marks import slow_after
 from dss.base import limits
 from dss.base.errors import Invalid
 from dss.client import connect
-from dss.client.near_cache import size_of
-from dss.client.near_copies import ANEW, NearCopies
+from dss.client.cache.near_cache import size_of
+from dss.client.cache.near_copies import ANEW, NearCopies
 from dss.core.mesi import effects as fx
 from dss.core.mesi import messages as ms
 from dss.core.mesi.lines import Lease, Line

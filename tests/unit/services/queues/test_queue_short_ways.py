@@ -9,7 +9,7 @@ from waiting import until
 
 from dss.api.queue_stream import PATH
 from dss.client import NewMessage, connect
-from dss.client.stream import Stream
+from dss.client.transport.stream import Stream
 from dss.core.queueing.receipts import deliveries_of, parse_receipt
 from dss.services.queues import rides
 

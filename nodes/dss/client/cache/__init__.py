@@ -1,0 +1,1 @@
+"""The cache: reads and writes, single-flight loading, and the near cache."""

@@ -1,0 +1,369 @@
+"""`cached`: a function whose results are in the cache, under a key made of its arguments.
+
+The key is visible text: `item/{item_id}` becomes `item/7`. What a value could break it with is
+percent-encoded, so that `7/price` is no other key's text. What must not live here: requests.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import logging
+import re
+import warnings
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from datetime import date, datetime, time
+from decimal import Decimal
+from enum import Enum
+from functools import partial, update_wrapper
+from operator import attrgetter
+from string import Formatter
+from types import SimpleNamespace
+from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar, get_type_hints
+from urllib.parse import quote
+from uuid import UUID
+
+import msgspec
+
+from dss.base.errors import Invalid
+from dss.base.limits import CACHE_TAG_BYTES_MAX, CACHE_TAGS_MAX
+from dss.client.cache.single_flight import Variant, Wanted
+from dss.client.cache.values import fitting_key
+from dss.client.signatures import signature_of
+
+P = ParamSpec("P")
+R = TypeVar("R", covariant=True)
+
+_ENCODED: Final = re.compile(r"[^\w.-]")
+_SEPARATOR: Final = re.compile(r"[^\w.%!-]")
+"""What the text of a value never has."""
+_KINDS: Final = "str, int, float, bool, None, Decimal, UUID, date, time or Enum"
+_FIELD: Final = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
+_RECEIVERS: Final = ("self", "cls")
+_log = logging.getLogger("dss.client")
+
+
+def key_text(name: str, value: Any) -> str:
+    """An argument as a part of a key. 7 and "7" are the same one, None and "None" are not.
+
+    Raises:
+        Invalid: it is no plain value; names it.
+    """
+    if isinstance(value, Enum):
+        value = value.value
+    if value is None or isinstance(value, bool):
+        return f"!{value}"
+    if isinstance(value, date | datetime | time):
+        value = value.isoformat()
+    elif not isinstance(value, str | int | float | Decimal | UUID):
+        raise Invalid(
+            f"argument {name!r} is of type {type(value).__name__}, and a key is made of {_KINDS}: "
+            f"name a part of it, as in {{{name.partition('.')[0]}.id}}, or leave it out by "
+            f"ignore=[{name.partition('.')[0]!r}]"
+        )
+    return _ENCODED.sub(lambda found: quote(found[0], safe=""), str(value))
+
+
+class Template(NamedTuple):
+    """A text with `{argument}` or `{argument.attribute}` in it."""
+
+    text: str
+    parts: tuple[tuple[str, str], ...]
+    """Plain text, and the field behind it; "": none."""
+
+    @staticmethod
+    def of(text: str) -> Template:
+        """Raises Invalid."""
+        try:
+            found = list(Formatter().parse(text))
+        except ValueError as error:
+            raise Invalid(f"{text!r} is no template: {error}") from None
+        parts: list[tuple[str, str]] = []
+        last, between = "", ""
+        for before, field, form, conversion in found:
+            between += before
+            if field is not None and (form or conversion or not _FIELD.fullmatch(field)):
+                raise Invalid(f"{text!r}: {{…}} has an argument's name, or {{argument.attribute}}")
+            if field and last and not _SEPARATOR.search(between):
+                raise Invalid(
+                    f"{text!r}: {{{last}}} and {{{field}}} need a '/' or ':' between them, "
+                    "or two different calls could have one key"
+                )
+            parts.append((before, field or ""))
+            if field:
+                last, between = field, ""
+        return Template(text, tuple(parts))
+
+    def fields(self) -> set[str]:
+        """Return its fields, such as `user.id`."""
+        return {field for _, field in self.parts if field}
+
+    def names(self) -> set[str]:
+        """Return the names of the arguments that it needs."""
+        return {field.partition(".")[0] for field in self.fields()}
+
+    def fill(self, arguments: Mapping[str, Any], show: Callable[[str, Any], str]) -> str:
+        """With each value as `show(field, value)` gives it. Raises TypeError where one lacks."""
+        text = ""
+        for before, field in self.parts:
+            text += before
+            if field:
+                name, _, attributes = field.partition(".")
+                if name not in arguments:
+                    raise TypeError(f"the key {self.text!r} needs the argument {name!r}")
+                value = arguments[name]
+                text += show(field, attrgetter(attributes)(value) if attributes else value)
+        return text
+
+
+class How(NamedTuple):
+    """What `cached` was told."""
+
+    key: Template
+    tags: tuple[Template, ...]
+    ignore: frozenset[str]
+    more: Mapping[str, Any]
+    """For `get_or_load`."""
+
+    @staticmethod
+    def of(key: str, tags: Iterable[str], ignore: Iterable[str], **more: Any) -> How:
+        """Raises Invalid."""
+        if not isinstance(key, str):
+            raise Invalid(
+                f"cached takes a key, not a {type(key).__name__}: write "
+                '@client.cache.cached("item/{item_id}", ttl=60)'
+            )
+        for name, given in (("tags", tags), ("ignore", ignore)):
+            if isinstance(given, str):
+                raise Invalid(f"{name} takes a list of texts, not one str: [{given!r:.60}]")
+        Wanted.of(key, **more)  # what is wrong is said where the function is made, not called
+        return How(Template.of(key), tuple(map(Template.of, tags)), frozenset(ignore), more)
+
+    def tag_only_fields(self) -> Template:
+        """Return a template of the fields that can change the result but are not in the key."""
+        fields = {field for tag in self.tags for field in tag.fields()} - self.key.fields()
+        kept = sorted(field for field in fields if field.partition(".")[0] not in self.ignore)
+        return Template.of("/".join(f"{{{field}}}" for field in kept))
+
+
+class Cached(Generic[P, R]):
+    """A function whose results are in the cache; `client.cache.cached(…)` makes it.
+
+    Example:
+        @client.cache.cached("item/{item_id}", ttl=60)
+        async def item(item_id: int) -> dict[str, int]:
+            return {"id": item_id}
+
+        print(item.key(item_id=7))
+    """
+
+    def __init__(
+        self,
+        function: Callable[P, R],
+        how: How,
+        get_or_load: Callable[..., Any],
+        delete: Callable[[str], Any],
+    ) -> None:
+        update_wrapper(self, function)
+        self._function = function
+        self._how = how
+        self._get_or_load = get_or_load
+        self._delete = delete
+        self._before: tuple[Any, ...] = ()
+        """The object whose method it is."""
+        self._signature = signature_of(function)
+        parameters = list(self._signature.parameters.values())
+        self._bound_signature = self._signature.replace(parameters=parameters[1:])
+        self._name: str = getattr(function, "__qualname__", repr(function))
+        in_class = self._name.split(".")[-2:-1] not in ([], ["<locals>"])
+        self._is_class_method = in_class and [each.name for each in parameters[:1]] == ["cls"]
+        self._tag_only = how.tag_only_fields()
+        self._logged: set[str] = set()
+        _check_arguments(self._name, self._signature, how)
+        self._result_type = _ResultType(self._name, function, how.more.get("type"))
+        if inspect.iscoroutinefunction(get_or_load):
+            # `inspect.iscoroutinefunction` accepts any object with the attributes of a function.
+            # Django, Starlette and unittest.mock use it to decide whether to await a call.
+            for name in _FUNCTION_ATTRIBUTES:
+                vars(self).setdefault(name, getattr(_coroutine_function, name))
+        elif inspect.iscoroutinefunction(function):
+            # Not an error: `key` and `forget` work, and so does a call that finds a cached value.
+            warnings.warn(
+                f"{self._name} is an async def, which the blocking client cannot await, so every "
+                "cache miss raises TypeError: decorate it with a client of dss.client.connect",
+                stacklevel=3,  # the line of the decorator
+            )
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Return the cached result, or call the function and store its result."""
+        given = (*self._before, *args)
+        arguments = self._arguments(self._signature.bind(*given, **kwargs))
+        decoded_as = self._result_type.get(given[:1])
+        if self._tag_only.parts:
+            text = self._tag_only.fill(arguments, self._tag_text)
+            digest = hashlib.sha256(text.encode()).hexdigest()[:32]
+            decoded_as = Variant(decoded_as, digest, self._on_conflict)
+        options = {**self._how.more, "type": decoded_as, "tags": self._tags(arguments)}
+        load = partial(self._function, *given, **kwargs)
+        return self._get_or_load(self._key(arguments), load, **options)  # type: ignore[no-any-return]
+
+    def __get__(self, instance: Any, owner: Any = None) -> Cached[..., R]:
+        if instance is None or self._before:
+            return self
+        method = object.__new__(type(self))
+        vars(method).update(vars(self), _before=(instance,), __signature__=self._bound_signature)
+        return method
+
+    def __reduce__(self) -> str | tuple[Any, ...]:
+        """Pickle it by name, like a function or a bound method."""
+        if self._before:
+            return getattr, (*self._before, self._name.rpartition(".")[2])
+        return self._name
+
+    def key(self, *args: Any, **kwargs: Any) -> str:
+        """Where the result of such a call is. Arguments that are not in the key may be left out."""
+        given, signature = (*self._before, *args), self._signature
+        # Since Python 3.13, `classmethod` does not call `__get__`, so `cls` is not passed here.
+        if self._is_class_method and not any(map(inspect.isclass, given[:1])):
+            signature = self._bound_signature
+        return self._key(self._arguments(signature.bind_partial(*given, **kwargs)))
+
+    def forget(self, *args: Any, **kwargs: Any) -> Any:
+        """Delete the result of such a call; False when there was none. Do it after the commit."""
+        return self._delete(self.key(*args, **kwargs))
+
+    def _arguments(self, bound: inspect.BoundArguments) -> Mapping[str, Any]:
+        bound.apply_defaults()
+        return bound.arguments
+
+    def _key(self, arguments: Mapping[str, Any]) -> str:
+        return fitting_key(self._how.key.fill(arguments, key_text))
+
+    def _tags(self, arguments: Mapping[str, Any]) -> list[str]:
+        """Return each tag as an f-string spells it and, if that differs, as a key spells it.
+
+        Programs pass either spelling to `forget`, and the wrong one would silently forget nothing.
+        """
+        tags = [tag.fill(arguments, lambda _, value: f"{value}") for tag in self._how.tags]
+        for template in self._how.tags:
+            tag = template.fill(arguments, self._tag_text)
+            if tag in tags:
+                continue
+            if len(tags) < CACHE_TAGS_MAX and len(tag.encode()) <= CACHE_TAG_BYTES_MAX:
+                tags.append(tag)
+            else:
+                self._log_once(
+                    f"the tag {template.text!r} can only be forgotten as an f-string spells it: a "
+                    f"value has at most {CACHE_TAGS_MAX} tags of {CACHE_TAG_BYTES_MAX} bytes"
+                )
+        return tags
+
+    def _tag_text(self, field: str, value: Any) -> str:
+        """Format a tag's field as in a key; an object that a key refuses, by its text."""
+        try:
+            return key_text(field, value)
+        except Invalid:
+            self._log_once(
+                f"{{{field}}} in a tag is not a {_KINDS}, so its text may not identify it. "
+                f"Name an attribute, as in {{{field}.id}}"
+            )
+            return key_text(field, f"{value}")
+
+    def _on_conflict(self) -> None:
+        self._log_once(
+            f"calls that differ in {self._tag_only.text} keep replacing each other's result under "
+            f"the key {self._how.key.text!r}. Put {self._tag_only.text} into the key"
+        )
+
+    def _log_once(self, message: str) -> None:
+        if message not in self._logged:
+            self._logged.add(message)
+            _log.warning("%s: %s", self._name, message)
+
+
+async def _coroutine_function(*args: Any, **kwargs: Any) -> Any:
+    """Supply the attributes by which `inspect` recognizes a coroutine function."""
+
+
+_FUNCTION_ATTRIBUTES: Final = (
+    "__name__", "__code__", "__defaults__", "__kwdefaults__", "__annotations__"
+)  # fmt: skip
+
+
+def _check_arguments(name: str, signature: inspect.Signature, how: How) -> None:
+    """Raises Invalid where the key would not tell two calls apart, or names what is not there."""
+    there = list(signature.parameters)
+    named = how.key.names().union(*(tag.names() for tag in how.tags))
+    unknown = sorted((named | how.ignore) - {*there})
+    if unknown:
+        raise Invalid(
+            f"{name} has no argument {unknown[0]!r}; it has: {', '.join(there) or 'none'}"
+        )
+    for index, each in enumerate(there):
+        if each in named | how.ignore:
+            continue
+        if index or each not in _RECEIVERS:
+            raise Invalid(
+                f"{name}: calls that differ in {each!r} would share the key {how.key.text!r}. Put "
+                f"{{{each}}} into it; or, if it does not change the result, ignore=[{each!r}]"
+            )
+        example = "self.id" if each == "self" else "cls.__name__"
+        warnings.warn(
+            f"{name}: calls that differ in {each!r} share the key {how.key.text!r}, and get each "
+            f"other's results. Put an attribute such as {{{example}}} into it; or, if it does not "
+            f"change the result, ignore=[{each!r}]",
+            stacklevel=4,  # the line of the decorator
+        )
+
+
+class _ResultType:
+    """The type that results are decoded to: the given one, or else the return annotation.
+
+    An annotation may name a class that does not exist yet, such as the method's own. It is then
+    resolved at the first call.
+    """
+
+    def __init__(self, name: str, function: Callable[..., Any], given: Any) -> None:
+        self._name = name
+        self._function = function
+        self._type = given
+        self._resolved = given is not None or not inspect.isroutine(inspect.unwrap(function))
+        if not self._resolved:
+            with suppress(NameError):
+                self._resolve({})
+
+    def get(self, receiver: tuple[Any, ...]) -> Any:
+        """Return the type; None: results stay as they were stored. Raises Invalid.
+
+        Args:
+            receiver: the call's first argument, if any. Its classes may be local to a function.
+        """
+        if not self._resolved:
+            owners = [each if inspect.isclass(each) else type(each) for each in receiver]
+            path = self._name.split(".")
+            bases = (base for owner in owners for base in owner.__mro__)
+            try:
+                self._resolve({base.__name__: base for base in bases if base.__name__ in path})
+            except NameError as error:
+                raise Invalid(
+                    f"{self._name}: its return annotation cannot be resolved ({error}). Import "
+                    "that name at run time, or name another type by type=…"
+                ) from None
+        return self._type
+
+    def _resolve(self, local_names: dict[str, Any]) -> None:
+        hint = signature_of(self._function).return_annotation
+        if hint is not None and hint is not inspect.Signature.empty:
+            alone = SimpleNamespace(__annotations__={"return": hint})
+            names = getattr(inspect.unwrap(self._function), "__globals__", {})
+            try:
+                found = get_type_hints(alone, names, local_names, include_extras=True)["return"]
+                msgspec.json.schema(found)
+            except TypeError:
+                raise Invalid(
+                    f"{self._name}: results cannot be decoded to its return annotation {hint!r}. "
+                    "Return what JSON can carry, such as a dataclass, or name a type by type=…"
+                ) from None
+            self._type = found
+        self._resolved = True

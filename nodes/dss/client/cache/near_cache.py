@@ -1,0 +1,180 @@
+"""The near cache's requests: what it asks its node for, and what that tells it.
+
+Copies belong to one stream. When it breaks, all are gone; the next node begins anew. A node that
+does not know such requests is asked like any client asks.
+
+The lease is renewed while copies are read, and runs out when nobody has read one for a while. What
+must not live here: which copies may be read (near_copies.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from dss.base.errors import DssError, Invalid
+from dss.client.backoff import Backoff
+from dss.client.cache.near_copies import NearCopies, Renewal
+from dss.client.clock import now_s
+from dss.client.forks import in_child
+from dss.client.transport.base import LateResponseHandler, Response
+from dss.client.transport.channel import Channel
+
+IDLE_S: Final = 5.0
+"""Copies that nobody reads are kept for so long."""
+RENEWAL_BACKOFF: Final = Backoff(0.02, 5.0)
+"""The delay before a refused lease is requested again."""
+GOODBYE_S: Final = 0.2
+SIZE_MIN: Final = 10_000
+_SIZE: Final = re.compile(r"\s*(\d{1,15}(?:\.\d{1,6})?)\s*(|[kKMG]i?)B?\s*")
+_UNITS: Final = {
+    "": 1, "k": 10**3, "K": 10**3, "M": 10**6, "G": 10**9,
+    "ki": 2**10, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30,
+}  # fmt: skip
+
+
+def size_of(near_cache: str | int | None) -> int:
+    """Bytes, of a number or a text such as "16 MB"; 0: no near cache. Raises Invalid."""
+    if near_cache is None:
+        return 0
+    size = -1
+    if isinstance(near_cache, int) and not isinstance(near_cache, bool):
+        size = near_cache
+    elif isinstance(near_cache, str) and (found := _SIZE.fullmatch(near_cache)):
+        size = int(float(found[1]) * _UNITS[found[2]])
+    if size != 0 and size < SIZE_MIN:
+        raise Invalid(
+            f'near_cache is a size from {SIZE_MIN:,} bytes on, such as "16 MB", or None; '
+            f"not {near_cache!r:.60}"
+        )
+    return size
+
+
+class NearCache:
+    """That of one client.
+
+    Args:
+        channel: to the cache nodes.
+        capacity_bytes: of all copies.
+    """
+
+    def __init__(self, channel: Channel, capacity_bytes: int) -> None:
+        self.copies = NearCopies(capacity_bytes)
+        self.find = self.copies.find
+        """See NearCopies."""
+        self._channel = channel
+        self._knows = False
+        """The node knows such requests."""
+        self._asks = False
+        """A renewal is under way."""
+        self._not_before_s = 0.0
+        self._refusals = 0
+        self._unread_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+        in_child(self.copies.clear)
+        channel.interceptor = self
+        channel.stream.on_push = lambda _, body: self.pushed(body)
+        channel.stream.on_broken = self.broken
+
+    def request(
+        self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
+    ) -> Awaitable[Response]:
+        """Send a `get` as `near_get` if its value may be kept. Pass on any other request."""
+        future = self._near_get(args["key"]) if op == "get" else None
+        return future or self._channel.stream.request(op, args, on_late_response)
+
+    def _near_get(self, key: str) -> asyncio.Future[Response] | None:
+        """The first try of a read whose value may be kept. None: ask as without a near cache."""
+        copies = self.copies
+        if not copies.lives:
+            self._renew()
+        if not self._knows or copies.is_asked(key):
+            return None
+        asked_s = now_s()
+        future = self._channel.stream.submit("near_get", {"key": key})
+        future.add_done_callback(partial(self._came, key, copies.ask(key), asked_s))
+        return future
+
+    def _came(
+        self, key: str, number: int, asked_s: float, future: asyncio.Future[Response]
+    ) -> None:
+        body = None
+        if not future.cancelled() and future.exception() is None:
+            status, body = future.result()
+            body = body if status == 200 else {}
+        self.copies.came(key, number, asked_s, body)
+
+    # --- the lease ------------------------------------------------------------------------
+
+    def _renew(self) -> None:
+        if self._asks or now_s() < self._not_before_s:
+            return
+        renewal = self.copies.renewal()
+        future = self._channel.submit_to_stream("near_renew", renewal.args)
+        if future is not None:
+            self._asks = True
+            future.add_done_callback(partial(self._renewed, renewal))
+
+    def _renewed(self, renewal: Renewal, future: asyncio.Future[Response]) -> None:
+        self._asks = False
+        if future.cancelled() or future.exception() is not None:
+            return
+        status, body = future.result()
+        self._knows = status == 200
+        lease_ms = body["lease_ms"] if self._knows else 0
+        if self.copies.renewed(renewal, lease_ms) and lease_ms:
+            self._refusals = 0
+            self._again_in(lease_ms / 3_000)
+            return
+        delay_s = RENEWAL_BACKOFF.delay_s(self._refusals)
+        self._refusals += 1
+        self._not_before_s = now_s() + delay_s
+        if self.copies.lives:
+            self._again_in(delay_s)
+
+    def _again_in(self, pause_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(pause_s, self._look, pause_s)
+
+    def _look(self, pause_s: float) -> None:
+        """Renew the lease, unless nobody needs it."""
+        self._timer = None
+        copies = self.copies
+        self._unread_s = 0.0 if copies.used else self._unread_s + pause_s
+        copies.used = False
+        if len(copies) and self._unread_s < IDLE_S:
+            with suppress(DssError):  # the client is closed
+                self._renew()
+
+    # --- what the stream tells --------------------------------------------------------------
+
+    def pushed(self, body: Any) -> None:
+        """Copies have to go: a write waits for this client's word."""
+        if isinstance(body, dict) and body.get("event") == "near_drop":
+            self.copies.drop(body["key"])
+            self._channel.stream.notify("near_gone", {"number": body["number"]})
+
+    def broken(self) -> None:
+        """Nobody tells any more when a copy has to go."""
+        self.copies.clear()
+        self._knows = False
+        self._not_before_s = 0.0
+        self._refusals = 0
+
+    async def close(self) -> None:
+        """Say that nothing is kept any more, so that no write waits for this client."""
+        if self._timer is not None:
+            self._timer.cancel()
+        kept = len(self.copies)
+        self.copies.clear()
+        if kept:
+            with suppress(DssError, TimeoutError):
+                future = self._channel.submit_to_stream("near_renew", {"fresh": True})
+                if future is not None:
+                    async with asyncio.timeout(GOODBYE_S):
+                        await future

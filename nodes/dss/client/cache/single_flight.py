@@ -1,0 +1,347 @@
+"""Single-flight loading: one caller in the whole cluster loads a missing value.
+
+The first caller to miss gets the key's claim, loads the value and stores it. The others wait: one
+per client at the key's home, and the rest here, behind that one. A write or delete of the key ends
+the claim, so that a value loaded before it is not stored.
+
+If the loader is cancelled, killed, late or invalidated, one waiter takes over. If the load itself
+produces nothing to store (an exception, None), the waiters load concurrently instead: the next load
+would probably end the same way, and they must not queue up for one failure each.
+
+The load itself runs in its caller's task or thread (cache/cache.py, sync_cache.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from enum import Enum, auto
+from typing import Any, Final, NamedTuple
+
+from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, TooLarge
+from dss.base.limits import WAIT_MS_MAX
+from dss.client.cache.requests import OUTAGE_ERRORS, CacheRequests
+from dss.client.cache.values import Entry, Misfit, check_ttl, entry_of, stored, value_of
+from dss.client.clock import clock_s
+from dss.client.errors import RETRYABLE
+from dss.client.transport.older_nodes import OlderNode
+
+LOAD_S_MIN: Final = 0.1
+LOAD_S_MAX: Final = 600.0
+LOAD_TIMES_WAITED: Final = 2
+"""A caller waits this many times `load_time`: for a loader that has died, and for its successor."""
+LOADS_AWAITED_MAX: Final = 3
+"""Completed loads that a caller waits for. A key that is invalidated faster than it can be loaded
+would otherwise serve its callers one by one."""
+_VARIANT: Final = "; dss-variant="
+"""In a content type, followed by `Variant.digest`."""
+_NOT_STORED: Final = ("claim_ended", "feature_level")
+"""The key was written or deleted meanwhile; a node is of an older release."""
+_log = logging.getLogger("dss.client")
+_running: Final[ContextVar[tuple[set[str], ...]]] = ContextVar("dss_loads", default=())
+"""The keys of the loads that enclose the running code. Each is in a set that is emptied when its
+load ends, because a task that the load has started keeps a copy of the context."""
+
+
+class Variant(NamedTuple):
+    """Passed as `type` for a result that depends on more than its key.
+
+    The digest is stored with the value, and a value with another digest counts as missing. The key
+    does not change, so deleting it invalidates every variant.
+    """
+
+    type: Any
+    digest: str
+    on_conflict: Callable[[], None]
+    """Called when the key holds another variant."""
+
+
+class _Outcome(Enum):
+    """What the waiters in this client learn from the caller that they waited for."""
+
+    COMPLETED = auto()
+    """A value was stored, or invalidated before it could be."""
+    ABANDONED = auto()
+    """The caller was cancelled or is late."""
+    FAILED = auto()
+    """There is no value to wait for."""
+
+
+class Wanted(NamedTuple):
+    """A value that is loaded where there is none."""
+
+    key: str
+    ttl_ms: int | None
+    """It is fresh for so long,"""
+    stale_ms: int
+    """and kept for so much longer: one caller loads it anew, others have the old one meanwhile."""
+    load_ms: int
+    """Whoever loads it has so long."""
+    tags: list[str]
+    type: Any
+    """What to decode it to; None: as it was stored."""
+    variant: Variant | None = None
+
+    @staticmethod
+    def of(
+        key: str,
+        ttl: float | None = None,
+        stale: float = 0,
+        tags: Iterable[str] = (),
+        type: Any = None,
+        load_time: float = 10,
+    ) -> Wanted:
+        """Of arguments in seconds. Raises Invalid."""
+        ttl_ms, stale_ms = check_ttl(ttl), check_ttl(stale, "stale") or 0
+        if stale_ms:
+            if not ttl_ms:
+                raise Invalid("stale is for values that end: give a ttl, too")
+            check_ttl((ttl_ms + stale_ms) / 1_000, "ttl and stale together")
+        if not LOAD_S_MIN <= load_time <= LOAD_S_MAX:
+            low, high = LOAD_S_MIN, LOAD_S_MAX
+            raise Invalid(f"load_time is {low:g} to {high:g} seconds, not {load_time:g}")
+        load_ms = round(1_000 * load_time)
+        variant = type if isinstance(type, Variant) else None
+        decoded_as = type if variant is None else variant.type
+        return Wanted(key, ttl_ms, stale_ms, load_ms, checked_tags(tags), decoded_as, variant)
+
+    def entry_of(self, body: dict[str, Any]) -> Entry:
+        """Decode a response with a value. Raises Misfit for another type or variant."""
+        if self.variant is not None:
+            digest = body["content_type"].partition(_VARIANT)[2]
+            if digest != self.variant.digest:
+                if digest:
+                    self.variant.on_conflict()
+                raise Misfit("it was not loaded for these arguments")
+        return entry_of(body, self.type)
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """Enclose the load, so that a nested call for the same key does not wait for it."""
+        keys = {self.key}
+        token = _running.set((*filter(None, _running.get()), keys))
+        try:
+            yield
+        finally:
+            keys.clear()
+            with suppress(ValueError):  # the garbage collector closes coroutines in any context
+                _running.reset(token)
+
+    def is_stale(self, entry: Entry) -> bool:
+        """Whether one caller is to load it anew."""
+        return entry.ttl is not None and 1_000 * entry.ttl <= self.stale_ms
+
+
+def checked_tags(tags: Iterable[str]) -> list[str]:
+    """Raises Invalid for one str, whose letters would be the tags."""
+    if isinstance(tags, str):
+        raise Invalid(f"tags takes a list of texts, not one str: [{tags!r:.60}]")
+    return list(tags)
+
+
+class Loads:
+    """Finds values, or who is to load them. A claim is "" where nothing can be stored.
+
+    Who gets a claim from `find` ends it by `fill` or `give_up`.
+    """
+
+    def __init__(self, requests: CacheRequests) -> None:
+        self._requests = requests
+        self._ends: dict[str, asyncio.Future[_Outcome]] = {}
+        """Of the keys that a caller here loads, or waits for: the others wait for that one."""
+        self._claims: dict[tuple[str, str], asyncio.TimerHandle] = {}
+        """Those that `find` gave, by key and claim: when a load has taken too long, the next caller
+        is to get a claim, as anywhere else in the cluster."""
+
+    async def find(self, wanted: Wanted) -> tuple[Entry | None, str]:
+        """The value, or None and the claim with which the caller is to load it."""
+        if any(wanted.key in keys for keys in _running.get()):
+            # Skip even a stale value, or the enclosing load would build on its own earlier result.
+            return None, ""
+        try:
+            return await self._find(wanted)
+        except RETRYABLE as error:
+            if not self._requests.limits.errors_are_misses:
+                raise
+            _log.debug("cache key %r counts as a miss: %s", wanted.key, error.message)
+        except Indeterminate as error:
+            _log.debug("cache key %r counts as a miss: %s", wanted.key, error.message)
+        except Conflict as error:
+            if error.code not in _NOT_STORED:
+                raise
+        return None, ""
+
+    async def _find(self, wanted: Wanted) -> tuple[Entry | None, str]:
+        deadline_s = clock_s() + LOAD_TIMES_WAITED * wanted.load_ms / 1_000
+        loads_left = LOADS_AWAITED_MAX
+        while True:
+            # A waiter reads for itself: the key may have been written since the loader stored it.
+            entry = await self._read(wanted)
+            if entry is not None and not wanted.is_stale(entry):
+                return entry, ""
+            wait_s = deadline_s - clock_s() if loads_left else 0
+            end = self._ends.get(wanted.key)
+            if end is None:
+                return await self._claimed(wanted, wait_s)
+            if entry is not None or wait_s <= 0:
+                return entry, ""
+            await asyncio.wait([end], timeout=wait_s)
+            if not end.done() or end.result() is _Outcome.FAILED:
+                loads_left = 0
+            elif end.result() is _Outcome.COMPLETED:
+                loads_left -= 1
+
+    async def _read(self, wanted: Wanted) -> Entry | None:
+        status, body = await self._requests.read(wanted.key)
+        if status == 404:
+            return None
+        try:
+            return wanted.entry_of(body)
+        except Misfit as misfit:
+            _log.debug("cache key %r counts as a miss: %s", wanted.key, misfit)
+        outdated = {"key": wanted.key, "if_match": [body["version"]]}
+        await self._requests.call("delete", outdated, (404, 412))
+        return None
+
+    async def _claimed(self, wanted: Wanted, wait_s: float) -> tuple[Entry | None, str]:
+        """Request the claim, and wait for other processes, on behalf of this client's callers."""
+        loop, key = asyncio.get_running_loop(), wanted.key
+        self._ends[key] = loop.create_future()
+        try:
+            body = await self._claim(wanted, wait_ms=0)
+            if not body["claim"] and not body["version"] and wait_s > 0:
+                body = await self.claim(wanted, wait_s)
+        except BaseException as error:
+            self._wake(key, _outcome_of(error))
+            raise
+        if claim := body["claim"]:
+            load_s = wanted.load_ms / 1_000
+            self._claims[key, claim] = loop.call_later(
+                load_s, self._end, key, claim, _Outcome.ABANDONED
+            )
+            return None, claim
+        self._wake(key, _Outcome.COMPLETED if body["version"] else _Outcome.FAILED)
+        try:
+            return wanted.entry_of(body) if body["version"] else None, ""
+        except Misfit:
+            return None, ""
+
+    def _end(self, key: str, claim: str, outcome: _Outcome) -> None:
+        """End a load, unless its time has run out already."""
+        late = self._claims.pop((key, claim), None)
+        if late is not None:
+            late.cancel()
+            self._wake(key, outcome)
+
+    def _wake(self, key: str, outcome: _Outcome) -> None:
+        self._ends.pop(key).set_result(outcome)
+
+    async def claim(self, wanted: Wanted, wait_s: float) -> dict[str, Any]:
+        """An answer with a value, or a claim; with neither when somebody loads for all of `wait_s`.
+
+        A node holds no request back for longer than WAIT_MS_MAX: then it is asked again.
+        """
+        end_s = clock_s() + wait_s
+        while True:
+            asked_s = clock_s()
+            wait_ms = max(0, round(min(WAIT_MS_MAX, 1_000 * (end_s - asked_s))))
+            body = await self._claim(wanted, wait_ms)
+            # It does not wait at all where it cannot give claims.
+            waited = 1_000 * (clock_s() - asked_s) >= wait_ms / 2
+            if body["claim"] or body["version"] or wait_ms < WAIT_MS_MAX or not waited:
+                return body
+
+    async def _claim(self, wanted: Wanted, wait_ms: int) -> dict[str, Any]:
+        args: dict[str, Any] = {
+            "key": wanted.key, "load_ms": wanted.load_ms, "wait_ms": wait_ms,
+            "stale_ms": wanted.stale_ms,
+        }  # fmt: skip
+        if wanted.tags:
+            args["tags"] = wanted.tags
+
+        def unwanted(body: Any) -> None:
+            if body["claim"]:
+                self._give_back(wanted.key, body["claim"])
+
+        return (await self._requests.call("claim", args, (), unwanted))[1]  # type: ignore[no-any-return]
+
+    async def fill(self, wanted: Wanted, claim: str, value: Any) -> Any:
+        """Store what was loaded. It comes back as all others will get it.
+
+        Raises:
+            TypeError, ValueError: it cannot be stored, or not as `wanted.type`.
+        """
+        try:
+            if value is None:
+                self.give_up(wanted.key, claim)
+                return None
+            data, content_type = stored(value)
+            try:
+                value = value_of(data, content_type, wanted.type)
+            except Misfit as misfit:
+                kind = type(value).__name__
+                raise TypeError(
+                    f"cache key {wanted.key!r}: what was loaded, of type {kind}, does not come "
+                    f"back as {wanted.type}: {misfit}"
+                ) from None
+            if (
+                claim
+                and wanted.ttl_ms != 0
+                and await self._store(wanted, claim, data, content_type)
+            ):
+                self._end(wanted.key, claim, _Outcome.COMPLETED)
+            else:
+                self.give_up(wanted.key, claim)
+        except BaseException as error:
+            self.give_up(wanted.key, claim, error)
+            raise
+        return value
+
+    async def _store(self, wanted: Wanted, claim: str, data: bytes, content_type: str) -> bool:
+        """Write the value. Return True if the claim has ended, by this write or an earlier one."""
+        if wanted.variant is not None:
+            content_type += _VARIANT + wanted.variant.digest
+        args: dict[str, Any] = {
+            "key": wanted.key, "value": data, "content_type": content_type, "claim": claim
+        }  # fmt: skip
+        if wanted.ttl_ms is not None:
+            args["ttl_ms"] = wanted.ttl_ms + wanted.stale_ms
+        try:
+            await self._requests.call("set", args)
+            return True
+        except TooLarge as error:
+            _log.warning("cache key %r is loaded each time: %s", wanted.key, error.message)
+        except OUTAGE_ERRORS as error:
+            _log.debug("cache key %r was not stored: %s", wanted.key, error.message)
+        except Conflict as error:
+            if error.code not in _NOT_STORED:
+                raise
+            return error.code == "claim_ended"
+        return False
+
+    def give_up(self, key: str, claim: str, error: BaseException | None = None) -> None:
+        """Release a claim under which nothing is stored. `error` is what ended the load, if any."""
+        if claim:
+            outcome = _outcome_of(error)
+            self._give_back(key, claim, failed=outcome is _Outcome.FAILED)
+            self._end(key, claim, outcome)
+
+    def _give_back(self, key: str, claim: str, *, failed: bool = False) -> None:
+        async def release() -> None:
+            args = {"key": key, "claim": claim}
+            with suppress(DssError):  # the claim expires by itself
+                if failed:
+                    with suppress(Invalid, OlderNode):  # older nodes do not know `failed`
+                        await self._requests.call("claim_back", args | {"failed": True}, (404, 412))
+                        return
+                await self._requests.call("claim_back", args, (404, 412))
+
+        self._requests.channel.run_in_background(release())
+
+
+def _outcome_of(error: BaseException | None) -> _Outcome:
+    """A cancellation, KeyboardInterrupt or SystemExit says nothing about the value's source."""
+    return _Outcome.FAILED if isinstance(error, Exception | None) else _Outcome.ABANDONED

@@ -1,0 +1,126 @@
+"""A cached value: how it is stored, and what it comes back as.
+
+What must not live here: requests.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from dss.base.charsets import text_of
+from dss.base.errors import Invalid
+from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, NAME_BYTES_MAX
+from dss.client.json_text import json_text
+from dss.client.transport.http_codecs import BYTES_TYPE, TEXT_TYPE
+
+_JSON: Final = "application/json"
+_VERSION: Final = re.compile(r'"(\d{1,19})"')
+
+
+class Entry(NamedTuple):
+    """What the cache has under a key.
+
+    Example:
+        await client.cache.put("cart", ["tea"], ttl=60)
+        entry = await client.cache.entry("cart")
+        await client.cache.put("cart", [*entry.value, "milk"], ttl=60, if_version=entry.version)
+    """
+
+    value: Any
+    version: str
+    """As `put` returns it, and `put(if_version=…)` takes it."""
+    ttl: float | None = None
+    """Seconds that it has left; None: it stays until it is deleted."""
+    claim: str = ""
+    """Not empty: whoever asked is to load the value, and to put it with this claim."""
+
+
+class Misfit(Exception):
+    """The value is not of the type that was asked for."""
+
+
+def stored(value: Any) -> tuple[bytes, str]:
+    """Its bytes and what they are. Raises ValueError or TypeError for what JSON would change."""
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value), BYTES_TYPE
+    if isinstance(value, str):
+        return value.encode(), TEXT_TYPE
+    return json_text(value, "value"), _JSON
+
+
+def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
+    """The value that was stored, as `type` unless that is None.
+
+    Raises:
+        Misfit: it is none.
+    """
+    if type is None:  # most are one of these
+        if content_type == _JSON:
+            return msgspec.json.decode(data)
+        if content_type == BYTES_TYPE:
+            return data
+    kind = content_type.partition(";")[0].strip()
+    if kind == _JSON and type is None:
+        return msgspec.json.decode(data)
+    if kind != _JSON and type is bytes:
+        return data
+    text = text_of(data, content_type) if kind == "text/plain" else None
+    plain = data if text is None else text
+    if type is None:
+        return plain
+    try:
+        if kind == _JSON:
+            return msgspec.json.decode(data, type=type)
+        # Not strict: a counter that `incr` created is text, and may be read as an int.
+        return msgspec.convert(plain, type, strict=isinstance(plain, bytes))
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise Misfit(str(error)) from None
+
+
+def entry_of(body: dict[str, Any], type: Any = None) -> Entry:
+    """Of an answer with a value. Raises Misfit."""
+    ttl_ms = body.get("ttl_ms")
+    return Entry(
+        value_of(body["value"], body["content_type"], type),
+        f'"{body["version"]}"',
+        None if ttl_ms is None else ttl_ms / 1_000,
+        body.get("claim", ""),
+    )
+
+
+def check_ttl(ttl: float | None, what: str = "ttl") -> int | None:
+    """In ms; 0: gone at once, None: no end. Raises Invalid."""
+    if ttl is None:
+        return None
+    if isinstance(ttl, bool) or not isinstance(ttl, int | float):
+        raise Invalid(f"{what} is a number of seconds, not {type(ttl).__name__}: {ttl!r:.60}")
+    low, high = CACHE_TTL_MS_MIN / 1_000, CACHE_TTL_MS_MAX / 1_000
+    if ttl != 0 and not low <= ttl <= high:
+        raise Invalid(f"{what} is {low:g} to {high:,.0f} seconds, 0 or None; not {ttl:g}")
+    return round(1_000 * ttl)
+
+
+def fitting_key(key: str) -> str:
+    """`key`; the end of a longer one than the cache takes is replaced by a digest of all of it."""
+    data = key.encode()
+    if len(data) <= NAME_BYTES_MAX:
+        return key
+    digest = hashlib.sha256(data).hexdigest()
+    return f"{data[: NAME_BYTES_MAX - 1 - len(digest)].decode(errors='ignore')}#{digest}"
+
+
+def version_number(version: str | int) -> int:
+    """Of what `put` returns, or a plain number. Raises Invalid."""
+    if isinstance(version, int) and not isinstance(version, bool):
+        return version
+    found = _VERSION.fullmatch(version) if isinstance(version, str) else None
+    if found is None:
+        raise Invalid(
+            f"if_version is what put() returned, or an entry's version; not {version!r:.60}. "
+            "To store only where there is nothing, use add()"
+        )
+    return int(found[1])

@@ -1,0 +1,1 @@
+"""The Dramatiq broker, which `dss.dramatiq` exports. Importing its modules needs Dramatiq."""

@@ -1,0 +1,273 @@
+"""Dramatiq's broker. Import it from `dss.dramatiq`.
+
+The nodes implement delays, so there are no delay queues. A received message stays leased until it
+is acknowledged, so the messages of a dead worker are redelivered within seconds.
+
+Dramatiq's middleware sends retries, pipeline steps and callbacks after the actor has returned.
+Dramatiq only logs an error from such a send, and then acknowledges the message. The broker
+therefore records the failure on the message, and the consumer redelivers or rejects it instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, Final, TypeVar
+from uuid import uuid4
+
+from dramatiq import Message, Middleware
+from dramatiq.broker import Broker, Consumer
+from dramatiq.errors import ConnectionClosed, QueueJoinTimeout, QueueNotFound
+from dramatiq.worker import WorkerThread
+
+from dss.base.errors import DssError, Indeterminate, NotFound, TooLarge
+from dss.base.limits import DELAY_MS_MAX
+from dss.client import Client, sync
+from dss.client.clock import clock_s
+from dss.client.dramatiq.consumer import DssConsumer, InFlight, Received, Redelivery, Subscription
+from dss.client.errors import RETRYABLE
+from dss.client.queues.consumer import reason_of
+from dss.client.queues.leases import OUTAGE_S, Leases, is_full, lease_seconds, patiently
+from dss.client.queues.poison import PoisonDetector
+from dss.client.queues.queue import Queue
+from dss.client.worker.deferrals import check_unknown_retries
+
+HELD: Final = ("ready", "leased", "delayed", "behind")
+"""In `stats`: what is still to be done."""
+FULL_S: Final = 30.0
+"""How long a worker thread waits for capacity in a full queue, and how long retries use a nack
+after one was refused. The wait is bounded because only these threads may be able to drain it."""
+TRACEBACK_CHARS: Final = 2_000
+"""What a retry keeps of its traceback if it is too large otherwise."""
+
+T = TypeVar("T")
+
+
+class DssBroker(Broker):
+    """Give it to `dramatiq.set_broker`.
+
+    Args:
+        client: of `dss.client.sync`; default: `sync.connect()`.
+        middleware: as every Dramatiq broker takes it.
+        lease: seconds until the messages of a crashed or stalled worker are redelivered;
+            default: 15.
+        unknown_retries: how often a message for an unknown actor is offered to other workers
+            before it becomes a dead letter. 100 lasts about half an hour.
+    """
+
+    def __init__(
+        self,
+        client: sync.Client | None = None,
+        *,
+        middleware: list[Middleware] | None = None,
+        lease: float | None = None,
+        unknown_retries: int = 0,
+    ) -> None:
+        self._lease = lease_seconds(lease)
+        self._unknown_retries = check_unknown_retries(unknown_retries)
+        self._in_flight = InFlight()
+        self._thread = threading.local()
+        """`finishing` is the message whose `after_process_message` hooks run in this thread."""
+        super().__init__(middleware=middleware)
+        self.client = client or sync.connect(name="dramatiq")
+        self.queues: set[str] = set()
+        self._own_client = client is None
+        self._subscriptions: dict[str, Subscription] = {}
+        self._full_until_s: dict[str, float] = {}
+        """By queue: a circuit breaker, because the client retries each refused send for seconds."""
+
+    def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        """Run the middleware's hooks, and note which messages have started."""
+        if signal == "process_message" and args and isinstance(args[0], Received):
+            with self._in_flight.changed:
+                self._in_flight.running.add(args[0].delivery)
+        super().emit_before(signal, *args, **kwargs)
+
+    def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        """Run the middleware's hooks, and tell `enqueue` on which message's behalf they send."""
+        outer = getattr(self._thread, "finishing", None)
+        if signal in ("process_message", "skip_message") and args and isinstance(args[0], Received):
+            self._thread.finishing = args[0]
+        try:
+            super().emit_after(signal, *args, **kwargs)
+        finally:
+            self._thread.finishing = outer
+
+    def close(self) -> None:
+        """Release the messages that no actor runs, and close the client if the broker made it."""
+        with self._in_flight.changed:
+            running = list(self._in_flight.running)
+
+        async def end(_: Client) -> None:
+            for name, subscription in self._subscriptions.items():
+                receipts = {one.receipt for one in running if one.queue_name == name}
+                await subscription.leases.end(receipts)
+
+        self.client.run(end)
+        self._in_flight = InFlight()
+        self._subscriptions = {}
+        if self._own_client:
+            self.client.close()
+
+    def declare_queue(self, queue_name: str) -> None:
+        """Nodes are not asked before the queue is used."""
+        if queue_name not in self.queues:
+            self.emit_before("declare_queue", queue_name)
+            self.queues.add(queue_name)
+            self.emit_after("declare_queue", queue_name)
+
+    def get_declared_queues(self) -> set[str]:
+        """Their names."""
+        return set(self.queues)
+
+    def enqueue(self, message: Message[Any], *, delay: int | None = None) -> Message[Any]:
+        """Send the message. `delay` is in milliseconds, up to a year; a negative one means now.
+
+        Raises:
+            ConnectionClosed: no node answers, or the queue is full. The message may have been
+                stored if the connection was lost. A worker thread waits for the nodes instead.
+        """
+        self.emit_before("enqueue", message, delay)
+        delay_s = max(0, delay or 0) / 1_000
+        finishing: Received | None = getattr(self._thread, "finishing", None)
+        if finishing is None:
+            self._send(message, delay_s, FULL_S)
+        elif (message.message_id, message.queue_name) == (
+            finishing.message_id,
+            finishing.queue_name,
+        ):
+            self._retry(finishing, message, delay_s)
+        else:
+            self._follow_up(finishing, message, delay_s)
+        self.emit_after("enqueue", message, delay)
+        return message
+
+    def _retry(self, failed: Received, retry: Message[Any], delay_s: float) -> None:
+        """Send a retry. If the queue is full, redeliver the failed message in its place."""
+        cause = "" if failed._exception is None else f"; {reason_of(failed._exception)}"
+        # Set beforehand, because Dramatiq's time limit can interrupt this thread anywhere.
+        failed.redelivery = Redelivery(
+            min(delay_s, DELAY_MS_MAX / 1_000), f"its retry could not be sent{cause}"
+        )
+        if clock_s() < self._full_until_s.get(retry.queue_name, 0.0):
+            return
+        try:
+            try:
+                self._send(retry, delay_s, 0.0)
+            except TooLarge:
+                traceback = str(retry.options.get("traceback", ""))[:TRACEBACK_CHARS]
+                self._send(retry.copy(options={"traceback": traceback}), delay_s, 0.0)
+        except Exception as error:
+            if not is_full(error.__cause__):
+                self._not_sent(failed, "its retry", error)
+                raise
+            self.logger.warning("Retrying by redelivery for %g s: %s", FULL_S, error)
+            self._full_until_s[retry.queue_name] = clock_s() + FULL_S
+        else:
+            failed.redelivery, failed.retried = None, True
+
+    def _follow_up(self, finishing: Received, message: Message[Any], delay_s: float) -> None:
+        """Send a pipeline's next step or a callback. If that fails, `finishing` is not done."""
+        try:
+            self._send(message, delay_s, FULL_S)
+        except BaseException as error:
+            if not finishing.retried and finishing.redelivery is None:
+                self._not_sent(finishing, f"its message to {message.actor_name}", error)
+            raise
+
+    def _not_sent(self, finishing: Received, what: str, error: BaseException) -> None:
+        """Redeliver the message if the error can pass, and otherwise make it a dead letter."""
+        reason = f"{what} could not be sent ({reason_of(error):.400})"
+        if isinstance(error, ConnectionClosed) or not isinstance(error, Exception):
+            finishing.redelivery = Redelivery(FULL_S, reason)
+        else:
+            finishing.rejection = reason
+            finishing.fail()
+
+    def _send(self, message: Message[Any], delay_s: float, full_s: float) -> None:
+        """In a worker thread, wait out an outage, and wait up to `full_s` for capacity."""
+        body, headers = message.encode(), {"actor": message.actor_name}
+        dedup_id = uuid4().hex  # makes it safe to retry after a lost response
+        in_worker = isinstance(threading.current_thread(), WorkerThread)
+        deadline_s = clock_s() + full_s
+
+        async def send(queue: Queue) -> str:
+            attempt = partial(queue.send, body, delay=delay_s, headers=headers, dedup_id=dedup_id)
+            while in_worker:
+                try:
+                    return await patiently(queue, attempt)
+                except DssError as error:
+                    if not is_full(error) or clock_s() >= deadline_s:
+                        raise
+                await asyncio.sleep(OUTAGE_S)
+            return await attempt()
+
+        self.ask(message.queue_name, send)
+
+    def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 5_000) -> Consumer:
+        """Its messages, up to `prefetch` at a time; None after `timeout` ms without one."""
+        if queue_name not in self.queues:
+            raise QueueNotFound(queue_name)
+
+        async def subscribe(queue: Queue) -> Subscription:
+            await queue.create()
+            max_deliveries = (await queue.settings())["max_deliveries"]
+            leases = Leases(queue, self._lease)
+            leases.begin()
+            return Subscription(leases, PoisonDetector(queue), max_deliveries)
+
+        if queue_name not in self._subscriptions:
+            self._subscriptions[queue_name] = self.ask(queue_name, subscribe)
+        return DssConsumer(
+            self, partial(self.ask, queue_name), self._subscriptions[queue_name], self._in_flight,
+            prefetch=prefetch, timeout_s=timeout / 1_000, unknown_retries=self._unknown_retries,
+        )  # fmt: skip
+
+    def flush(self, queue_name: str) -> None:
+        """Delete its messages and dead letters; what a worker has received stays."""
+
+        async def empty(queue: Queue) -> None:
+            await queue.purge()
+            await queue.drop_dead()
+
+        self.ask(queue_name, empty)
+
+    def flush_all(self) -> None:
+        """`flush` all that are declared."""
+        for queue_name in self.queues:
+            self.flush(queue_name)
+
+    def join(self, queue_name: str, *, interval: int = 100, timeout: int | None = None) -> None:
+        """Wait until all its messages are done, those with a delay, too.
+
+        Raises:
+            QueueJoinTimeout: after `timeout` ms.
+        """
+        end_s = float("inf") if timeout is None else time.monotonic() + timeout / 1_000
+        empty = 0
+        while empty < 2:  # what moves from one partition to another can be missed once
+            stats = self.ask(queue_name, Queue.stats)
+            empty = 0 if any(stats[state] for state in HELD) else empty + 1
+            if not empty:
+                if time.monotonic() >= end_s:
+                    raise QueueJoinTimeout(queue_name)
+                time.sleep(interval / 1_000)
+
+    def ask(self, queue_name: str, work: Callable[[Queue], Coroutine[Any, Any, T]]) -> T:
+        """What `work(queue)` comes to; a queue that is not there is made first."""
+
+        async def made(client: Client) -> T:
+            queue = client.queue(queue_name)
+            try:
+                return await work(queue)
+            except NotFound:
+                await queue.create()
+                return await work(queue)
+
+        try:
+            return self.client.run(made)
+        except (Indeterminate, *RETRYABLE) as error:
+            raise ConnectionClosed(str(error)) from error

@@ -1,0 +1,275 @@
+"""The consumer of `DssBroker`: hands messages to Dramatiq's worker, and settles them."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
+from typing import Any, NamedTuple
+
+from dramatiq import Message
+from dramatiq.broker import Broker, Consumer, MessageProxy
+from dramatiq.common import current_millis
+from dramatiq.errors import DecodeError
+
+from dss.base.limits import DELAY_MS_MAX
+from dss.client.clock import clock_s
+from dss.client.queues import messages as dss_messages
+from dss.client.queues import poison
+from dss.client.queues.consumer import reason_of
+from dss.client.queues.leases import Leases
+from dss.client.worker.deferrals import defer
+
+Run = Callable[[Callable[[Any], Coroutine[Any, Any, Any]]], Any]
+"""Calls a coroutine function on the client's event loop, and returns its result."""
+
+
+class Delivery(NamedTuple):
+    """Identifies one delivery among all queues."""
+
+    queue_name: str
+    receipt: str
+
+
+class Redelivery(NamedTuple):
+    """Asks for a nack in place of an ack."""
+
+    delay_s: float
+    reason: str
+
+
+class Received(MessageProxy):
+    """A Dramatiq message with the DSS message that carried it."""
+
+    def __init__(self, queue_name: str, received: dss_messages.Message) -> None:
+        # After a redrive to another queue, the body still names the old one. Dramatiq uses that
+        # name to find the consumer that acknowledges, and as the destination of retries.
+        super().__init__(Message.decode(received.data).copy(queue_name=queue_name))
+        self.received = received
+        self.delivery = Delivery(queue_name, received.receipt)
+        self.retried = False
+        """A retry was sent as a new message, so this one may be acknowledged."""
+        self.redelivery: Redelivery | None = None
+        self.rejection = ""
+        """The dead letter's reason, if the actor's exception does not explain it."""
+
+
+class Subscription(NamedTuple):
+    """The state of one queue, which outlives the consumers that Dramatiq restarts."""
+
+    leases: Leases
+    detector: poison.PoisonDetector
+    max_deliveries: int
+
+
+class InFlight:
+    """The messages of all queues that Dramatiq has. Lets a possible poison message run alone."""
+
+    def __init__(self) -> None:
+        self.changed = threading.Condition()
+        self.running: set[Delivery] = set()
+        """The messages that an actor has started."""
+        self._admitted: set[Delivery] = set()
+        self._alone: Delivery | None = None
+        self._drained_by_s = 0.0
+        self._alone_until_s = math.inf
+
+    @property
+    def alone(self) -> Delivery | None:
+        """While this message waits for the others or runs, no other one is admitted."""
+        return self._alone if clock_s() < self._alone_until_s else None
+
+    def admit(self, delivery: Delivery, *, alone: bool, timeout_s: float) -> bool:
+        """Return True if Dramatiq may have the message now."""
+        with self.changed:
+            if alone and self.alone is None:
+                self._alone, self._alone_until_s = delivery, math.inf
+                self._drained_by_s = clock_s() + poison.DRAIN_S
+            if self.alone not in (None, delivery):
+                return False
+            if alone:
+                if not self.changed.wait_for(self._drained, timeout_s):
+                    return False
+                self._alone_until_s = clock_s() + poison.ALONE_S
+            self._admitted.add(delivery)
+            return True
+
+    def _drained(self) -> bool:
+        return not self._admitted or clock_s() >= self._drained_by_s
+
+    def remove(self, deliveries: set[Delivery]) -> None:
+        """Forget messages that were settled or released."""
+        with self.changed:
+            self._admitted -= deliveries
+            self.running -= deliveries
+            if self._alone in deliveries:
+                self._alone = None
+            self.changed.notify_all()
+
+
+class DssConsumer(Consumer):
+    """Dramatiq asks for the next message in one thread, and settles messages in others."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        run: Run,
+        subscription: Subscription,
+        in_flight: InFlight,
+        *,
+        prefetch: int,
+        timeout_s: float,
+        unknown_retries: int,
+    ) -> None:
+        self._broker = broker
+        self._run = run
+        self._leases, self._detector, self._max_deliveries = subscription
+        self._queue = self._leases.queue
+        self._in_flight = in_flight
+        self._prefetch = prefetch
+        self._timeout_s = timeout_s
+        self._unknown_retries = unknown_retries
+        self._waiting: deque[Received] = deque()
+        self._alone = False
+        """The one waiting message must run alone."""
+        self._unsettled: set[Delivery] = set()
+
+    def __next__(self) -> MessageProxy | None:
+        if not self._waiting:
+            with self._in_flight.changed:
+                if not self._in_flight.changed.wait_for(self._has_capacity, self._timeout_s):
+                    return None
+                count = self._prefetch - len(self._unsettled)
+            self._fetch(count)
+            if not self._waiting:
+                return None
+        delivery = self._waiting[0].delivery
+        if not self._in_flight.admit(delivery, alone=self._alone, timeout_s=self._timeout_s):
+            if self._in_flight.alone != delivery:
+                self.close()  # a crash must not cost the waiting messages an attempt
+            return None
+        with self._in_flight.changed:
+            self._unsettled.add(delivery)
+        return self._waiting.popleft()
+
+    def _has_capacity(self) -> bool:
+        return len(self._unsettled) < self._prefetch and self._in_flight.alone is None
+
+    def _fetch(self, count: int) -> None:
+        batch, self._alone, crashed = self._run(lambda _: self._receive(count))
+        for received in batch:
+            message = self._decode(received)
+            if message is None or self._delay_until_eta(message) or self._defer_unknown(message):
+                continue
+            if received.tries > 1 and not crashed:
+                # The earlier attempts were retries by nack, which cannot update the body.
+                retries = message.options.get("retries", 0)
+                if isinstance(retries, int):
+                    message.options["retries"] = retries + received.tries - 1
+            self._waiting.append(message)
+
+    async def _receive(self, count: int) -> tuple[list[dss_messages.Message], bool, bool]:
+        """Return messages, whether they must run alone, and whether a crash may have sent them."""
+        batch = await self._leases.receive(count, self._timeout_s)
+        if all(one.tries == 1 for one in batch):
+            return batch, False, False
+        suspect = await self._detector.select(batch, lambda _: self._max_deliveries)
+        if suspect is None:
+            return batch, False, await self._detector.crashed_recently()
+        await self._leases.release(*[one for one in batch if one is not suspect])
+        return [suspect], True, True
+
+    def _decode(self, received: dss_messages.Message) -> Received | None:
+        """Return the message, or reject it if Dramatiq could not process it."""
+        try:
+            message = Received(self._queue.name, received)
+            hash(message.actor_name)
+        except (DecodeError, TypeError) as error:
+            cause = error.error if isinstance(error, DecodeError) else error
+            reason = f"no message of Dramatiq: {reason_of(cause)}"
+            self._run(lambda _: self._leases.settle(self._queue.reject, received, reason=reason))
+            return None
+        return message
+
+    def _delay_until_eta(self, message: Received) -> bool:
+        """Return True if the message has a future `eta`, and now waits in the queue.
+
+        Other brokers set this option. Dramatiq would keep such a message in memory, where it takes
+        a prefetch slot, and would never settle it if sending it again failed.
+        """
+        eta = message.options.get("eta")
+        delay_ms = eta - current_millis() if isinstance(eta, int | float) else 0
+        if not delay_ms > 0:
+            message.options.pop("eta", None)
+            return False
+        delay_ms = math.ceil(min(delay_ms, DELAY_MS_MAX))
+        try:
+            self._broker.enqueue(message.copy(), delay=delay_ms)
+        except Exception as error:
+            reason = f"it could not be delayed until its eta ({reason_of(error):.400})"
+            message.redelivery = Redelivery(delay_ms / 1_000, reason)
+        self.ack(message)
+        return True
+
+    def _defer_unknown(self, message: Received) -> bool:
+        """Return True if the actor is unknown here and the message is left for another worker."""
+        if message.actor_name in self._broker.actors:
+            return False
+        reason = f"ActorNotFound: {message.actor_name}"
+        if self._run(
+            lambda _: defer(self._leases, message.received, reason, self._unknown_retries)
+        ):
+            return True
+        if not self._unknown_retries:
+            self._broker.logger.warning(
+                "Actor %r is unknown to this worker. If newer workers have it, as in a rolling "
+                "deploy, use DssBroker(unknown_retries=100) to leave its messages for them.",
+                message.actor_name,
+            )
+        return False
+
+    def ack(self, message: MessageProxy) -> None:
+        """Acknowledge the message, unless it must be redelivered. Ignore one that has no lease."""
+        if not hasattr(message, "received"):
+            return
+        if message.redelivery is None:
+            self._settle(message, self._queue.ack)
+        else:
+            delay_s, reason = message.redelivery
+            self._settle(message, partial(self._queue.nack, delay=delay_s, reason=reason))
+
+    def nack(self, message: MessageProxy) -> None:
+        """Make the message a dead letter. Ignore one that has no lease."""
+        if not hasattr(message, "received"):
+            return
+        error = message._exception
+        reasons = [message.rejection, "" if error is None else reason_of(error)]
+        reason = "; ".join(filter(None, reasons)) or "it was rejected"
+        self._settle(message, partial(self._queue.reject, reason=reason))
+
+    def _settle(self, message: MessageProxy, settle: Callable[..., Any]) -> None:
+        try:
+            self._run(lambda _: self._leases.settle(settle, message.received))
+        finally:
+            self._forget([message])
+
+    def requeue(self, messages: Iterable[Any]) -> None:
+        """Release messages that no actor has started."""
+        leased = [message for message in messages if hasattr(message, "received")]
+        try:
+            self._run(lambda _: self._leases.release(*[one.received for one in leased]))
+        finally:
+            self._forget(leased)
+
+    def _forget(self, messages: Iterable[MessageProxy]) -> None:
+        deliveries = {message.delivery for message in messages}
+        with self._in_flight.changed:
+            self._unsettled -= deliveries
+            self._in_flight.remove(deliveries)
+
+    def close(self) -> None:
+        """Release the messages that Dramatiq has not seen yet."""
+        waiting, self._waiting = self._waiting, deque()
+        self.requeue(waiting)

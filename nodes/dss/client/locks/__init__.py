@@ -1,0 +1,1 @@
+"""Locks, semaphores and elections, and the sessions that hold them."""

@@ -1,0 +1,40 @@
+"""The channel to the lock nodes. Its callers set their own retry deadlines."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from dss.client.backoff import Backoff
+from dss.client.transport.channel import Channel
+
+BACKOFF: Final = Backoff(0.1, 0.1)
+"""The delay in the retry loops around whole lock operations. It does not grow, so that a lock is
+acquired or released soon after a new leader is elected."""
+
+
+def _never(*_: object) -> bool:
+    return False
+
+
+class LockChannel(Channel):
+    """A channel whose methods return the response's body, and raise for any error status."""
+
+    @property
+    def connection(self) -> object | None:
+        """An object that identifies the stream's current connection, or None while it has none."""
+        return self.stream.mark()[1]
+
+    async def call_once(self, op: str, args: dict[str, Any]) -> Any:
+        """Send a request without retrying it."""
+        return (await self.call(op, args, should_retry=_never))[1]
+
+    async def call_until(self, op: str, args: dict[str, Any], deadline_s: float) -> Any:
+        """Send a request, and retry it until `deadline_s` on `clock_s()`."""
+        return (await self.call(op, args, should_retry=lambda _, __, at_s: at_s <= deadline_s))[1]
+
+    async def keep_alive(self, session: str, silent_s: float) -> None:
+        """Send a keepalive. Drop the connection if nothing arrives on it within `silent_s`."""
+        loop = asyncio.get_running_loop()
+        loop.call_later(silent_s, self.stream.drop_if_silent, self.stream.mark())
+        await self.call_once("session.keepalive", {"session": session})

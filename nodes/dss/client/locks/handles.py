@@ -1,0 +1,222 @@
+"""What `client.lock`, `locks`, `rwlock` and `semaphore` give: `async with` takes and gives back."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import warnings
+from collections.abc import Coroutine
+from types import TracebackType
+from typing import Any
+
+import msgspec
+
+from dss.base.errors import Conflict, DssError
+from dss.client.clock import clock_s
+from dss.client.context_managers import AsyncOnly
+from dss.client.errors import DeadlockError, LockTimeout
+from dss.client.locks.held import Held
+from dss.client.locks.manager import Locks
+from dss.client.locks.nested import acquire_nested
+from dss.client.locks.owners import fails_early
+from dss.client.locks.wait import LockRequest
+
+
+class LockHandle(AsyncOnly):
+    """`async with client.lock(...) as held`: acquired on entry, released on exit.
+
+    Any number of tasks may enter one handle, made at the top of a module for instance: they wait
+    for each other. After a `deadlock` the same handle entered again has its old place in line.
+
+    Example:
+        async with client.lock("orders/42", wait=5) as held:
+            print(held.token)
+        handle = client.lock("manual")
+        await handle.acquire()
+        await handle.release()
+    """
+
+    def __init__(self, locks: Locks, request: LockRequest, owner: str = "") -> None:
+        self._locks = locks
+        self._request = request
+        self._given_owner = owner
+        self._turn = asyncio.Lock() if owner else None
+        """An owner of the user's holds by one entry at a time: for the servers all are the same."""
+        self._owner = ""
+        self._holds: list[tuple[object, Held | None]] = []
+        """By whom each was acquired. None: it was given back before its block has ended."""
+        self._waiting = 0
+
+    def __repr__(self) -> str:
+        names = ", ".join(f'"{name}"' for name in self._request.names)
+        states = [repr(held) for _, held in self._holds if held]
+        if self._waiting:
+            states.append("waiting" if self._waiting == 1 else f"{self._waiting} waiting")
+        return f"<LockHandle {names} {self._request.mode}, {', '.join(states) or 'free'}>"
+
+    def __del__(self) -> None:
+        # The lock is not released here: a program may rely on holding it until the client closes.
+        for _, held in self._holds:
+            if held is not None and held.is_safe:
+                warnings.warn(
+                    f'lock "{held.name}" is still held, but its handle was garbage-collected, so '
+                    "it stays held until its session ends. Use a `with` block, or keep the handle "
+                    "and call release()",
+                    ResourceWarning,
+                    stacklevel=2,
+                    source=self,
+                )
+
+    async def acquire(self) -> Held:
+        """Without `async with`: give it back with `release`, from any task.
+
+        Raises:
+            LockTimeout: busy for all of `wait`, also by another `acquire` of this handle.
+            DeadlockError: its `cycle` says who waits for whom.
+            Indeterminate: nobody could say whether it was granted; if so, it is given back.
+        """
+        return await self.acquire_as(None)
+
+    async def acquire_as(self, doer: object) -> Held:
+        """`acquire` for what a task (or a thread) enters and leaves: see owners.py."""
+        self._locks.affinity.check()
+        owner = self._given_owner or self._locks.owners.pick(doer, self._request, self._owner)
+        self._owner = ""
+        self._waiting += 1
+        try:
+            if self._turn is not None:
+                held = await self._acquire_in_turn(self._turn, doer, owner)
+            elif (outer := self._locks.owners.outer_hold(doer, self._request)) is not None:
+                early = fails_early(doer, self._request)
+                held = await acquire_nested(
+                    self._locks, self._request, owner, outer, fail_early=early
+                )
+            else:
+                held = await self._locks.acquire(self._request, owner)
+        except DeadlockError:
+            self._owner = owner
+            raise
+        except LockTimeout:
+            if doer is not None and not self._given_owner:
+                self._locks.owners.refuse_own(doer, self._request)
+            raise
+        finally:
+            self._waiting -= 1
+        self._holds.append((doer, held))
+        return held
+
+    async def _acquire_in_turn(self, turn: asyncio.Lock, doer: object, owner: str) -> Held:
+        request = self._request
+        if doer is not None and any(by is doer and held for by, held in self._holds):
+            raise Conflict(
+                "in_use",
+                f'this handle of lock "{request.names[0]}" is entered already: to hold it twice, '
+                "make another one with the same session= and owner=",
+            )
+        until_s = clock_s() + request.wait_s
+        try:
+            async with asyncio.timeout(None if math.isinf(request.wait_s) else request.wait_s):
+                await turn.acquire()
+        except TimeoutError:
+            raise LockTimeout(
+                "lock_timeout",
+                f'lock "{request.names[0]}": held or wanted through this handle for all of `wait`',
+            ) from None
+        try:
+            left_s = max(0.0, until_s - clock_s())
+            return await self._locks.acquire(msgspec.structs.replace(request, wait_s=left_s), owner)
+        except BaseException:
+            turn.release()
+            raise
+
+    async def release(self) -> None:
+        """Give back what `acquire` took. Raises LockLost when it was lost before."""
+        self._locks.affinity.check()
+        held = [place for place, (_, held) in enumerate(self._holds) if held]
+        if not held:
+            raise self._not_held()
+        place = next((place for place in held if self._holds[place][0] is None), held[0])
+        doer, _ = self._holds[place]
+        await self._release(place, early=doer is not None)
+
+    async def release_as(self, doer: object) -> None:
+        """Of a block's end: what this task or thread has entered last. What it leaves for another
+        one is what was entered first."""
+        self._locks.affinity.check()
+        if not self._holds:
+            raise self._not_held()
+        mine = (place for place, (by, _) in enumerate(self._holds) if by is doer)
+        await self._release(max(mine, default=0), early=False)
+
+    async def _discard(self, held: Held) -> None:
+        """Release a hold that an interrupted caller of the blocking client never received."""
+        for place, (_, each) in enumerate(self._holds):
+            if each is held:
+                await self._release(place, early=False)
+                return
+
+    def _not_held(self) -> Conflict:
+        return Conflict(
+            "not_holder",
+            f'lock "{self._request.names[0]}" is not held by this handle: it was released before, '
+            "or never acquired in this process",
+        )
+
+    async def _release(self, place: int, *, early: bool) -> None:
+        """
+        Args:
+            early: its block goes on, and will end.
+        """
+        doer, held = self._holds[place]
+        if early:
+            self._holds[place] = doer, None
+        else:
+            del self._holds[place]
+        if held is None:
+            raise self._not_held()
+        try:
+            await self._locks.release(held)
+        finally:
+            if self._turn is not None:
+                self._turn.release()
+
+    def __aenter__(self) -> Coroutine[Any, Any, Held]:
+        return self.acquire_as(asyncio.current_task())
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:  # fmt: skip
+        try:
+            await self.release_as(asyncio.current_task())
+        except DssError:
+            if error is None:  # else the body's own failure is the one to see
+                raise
+
+
+class RwLock:
+    """`client.rwlock(name)`: any number of readers, or one writer.
+
+    Example:
+        lock = client.rwlock("catalogue")
+        async with lock.read() as held:
+            await held.upgrade(wait=5)
+        async with lock.write():
+            pass
+    """
+
+    def __init__(
+        self, locks: Locks, reader: LockRequest, writer: LockRequest, owner: str = ""
+    ) -> None:
+        self._locks = locks
+        self._reader = reader
+        self._writer = writer
+        self._owner = owner
+
+    def read(self) -> LockHandle:
+        """Held together with other readers; `held.upgrade()` makes it the writer."""
+        return LockHandle(self._locks, self._reader, self._owner)
+
+    def write(self) -> LockHandle:
+        """Held alone; `held.downgrade()` lets readers in."""
+        return LockHandle(self._locks, self._writer, self._owner)

@@ -1,0 +1,131 @@
+"""Deadlock detection for a task that enters a read lock or a semaphore which it already holds.
+
+The nested entry has an owner of its own (owners.py), so the nodes do not know that the outer hold
+stays until the nested wait ends. The client finds these deadlocks instead. A nested owner's name
+ends in the token of the outer hold, so the lock's state shows which holders are also waiting, in
+whichever process. A nested wait polls that state. It is deadlocked if those holders keep out the
+first waiter, because the wait queue is served strictly in order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from dss.base.errors import DssError
+from dss.base.session_ids import short_id
+from dss.client.errors import DeadlockError, LockTimeout
+
+if TYPE_CHECKING:
+    from dss.client.locks.held import Held
+    from dss.client.locks.manager import Locks
+    from dss.client.locks.wait import LockRequest
+
+POLL_S: Final = 0.025
+"""The interval before the first poll. It doubles up to POLL_S_MAX."""
+POLL_S_MAX: Final = 1.0
+_NESTED: Final = re.compile(r"~\d+@(\d+)")
+
+
+class _Deadlock(NamedTuple):
+    error: DeadlockError
+    is_victim: bool
+    """This wait has to end. Otherwise a later one in the same cycle ends."""
+
+
+async def acquire_nested(
+    locks: Locks, request: LockRequest, owner: str, outer: Held, *, fail_early: bool
+) -> Held:
+    """Acquire a lock that the caller already holds as `outer`.
+
+    Args:
+        fail_early: raise DeadlockError when it is found, rather than when `wait` is over.
+    """
+    owner = f"{owner}@{outer.token}"
+    found: _Deadlock | None = None
+
+    async def poll() -> None:
+        nonlocal found
+        interval_s = POLL_S
+        while True:
+            await asyncio.sleep(interval_s)
+            interval_s = min(2 * interval_s, POLL_S_MAX)
+            try:
+                state = await locks.channel.call_once("get", {"name": outer.name})
+            except DssError:
+                continue
+            before, found = found, _find_deadlock(state, request, owner, outer)
+            if found is not None and found.is_victim and fail_early:
+                # A wait that was just cancelled is still listed for a moment, so look twice.
+                if before is not None and before.is_victim:
+                    scope.reschedule(0)
+                    return
+                interval_s = POLL_S
+
+    try:
+        async with asyncio.timeout(None) as scope:
+            polling = asyncio.create_task(poll(), name="dss-nested-wait")
+            try:
+                return await locks.acquire(request, owner)
+            finally:
+                polling.cancel()
+    except (TimeoutError, LockTimeout):
+        if found is None:
+            raise
+        raise found.error from None
+
+
+def _find_deadlock(
+    state: dict[str, Any], request: LockRequest, owner: str, outer: Held
+) -> _Deadlock | None:
+    """Return the deadlock that the nested wait of `owner` is in, according to the lock's state."""
+    waiters = state["waiters"]
+    mine = [each for each in waiters if (each["owner"], _root(each)) == (owner, outer.token)]
+    is_truncated = state["waiting"] > len(waiters)
+    if not waiters or not (mine or is_truncated) or not outer.is_safe:
+        return None
+    permits: Counter[int] = Counter()
+    for holder in state["holders"]:
+        permits[_root(holder) or holder["token"]] += holder["permits"]
+    own = permits[outer.token] or 1  # the list of holders may be truncated
+    others = [each for each in waiters if _root(each) != outer.token and permits[_root(each)]]
+    first = waiters[0]
+
+    def is_kept_out_by(held: int) -> bool:
+        if first["mode"] != request.mode:
+            return True
+        # Nodes of earlier releases do not report how many permits a waiter wants.
+        wanted = request.args.get("permits", 1) if first in mine else first.get("permits", 1)
+        return request.mode == "semaphore" and held + wanted > request.args["limit"]
+
+    if is_kept_out_by(own):
+        return _Deadlock(_error(outer, owner, [] if first in mine else [first]), True)
+    if not is_kept_out_by(own + sum(permits[root] for root in set(map(_root, others)))):
+        return None
+    is_last = not mine or mine[0]["position"] > others[-1]["position"]
+    return _Deadlock(_error(outer, owner, others), is_last)
+
+
+def _root(entry: dict[str, Any]) -> int:
+    """Return the token of the outer hold of a nested holder or waiter, and 0 for any other."""
+    nested = _NESTED.fullmatch(entry["owner"])
+    return int(nested[1]) if nested else 0
+
+
+def _error(outer: Held, owner: str, others: list[dict[str, Any]]) -> DeadlockError:
+    me = {"session": short_id(outer.session.id), "owner": owner, "label": "the caller"}
+    cycle = [
+        {key: each[key] for key in me} | {"name": outer.name, "names": [outer.name]}
+        for each in (me, *others)
+    ]
+    labels = ", ".join(each["label"] for each in others[:3])
+    why = f"behind {labels}, which cannot proceed before that" if others else "for itself"
+    return DeadlockError(
+        "deadlock",
+        f'lock "{outer.name}": the caller has not released it yet ({outer.mode}, token '
+        f"{outer.token}), and its nested entry would wait {why}. Leave the outer block and start "
+        "over, or pass the outer hold to the inner code",
+        cycle=cycle,
+    )

@@ -1,0 +1,1 @@
+"""Queues: sending, receiving and settling messages, and consumers that keep them leased."""

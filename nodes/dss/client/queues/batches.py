@@ -1,0 +1,192 @@
+"""Requests about many messages, with a result for each.
+
+They are cut to what one request may have, and what a partition could not do for a moment is asked
+for again, as it is for one message.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from itertools import repeat
+from operator import attrgetter
+from typing import Any, Final
+
+import msgspec
+
+from dss.base import error_text
+from dss.base.brief import sent_ids
+from dss.base.errors import DssError, Indeterminate, Invalid, Unavailable
+from dss.base.limits import BATCH_ITEMS_MAX
+from dss.client.clock import clock_s
+from dss.client.errors import RETRYABLE, error_of
+from dss.client.transport.older_nodes import OlderNode
+from dss.client.transport.operations import QUEUE
+from dss.client.transport.retries import BACKOFF, RETRY_S
+
+Ask = Callable[[str, dict[str, Any]], Awaitable[Any]]
+"""ask(op, args): the answer's body."""
+_ERROR: Final = attrgetter("error")
+
+
+class Result(msgspec.Struct, frozen=True):
+    """What became of one of many.
+
+    Example:
+        mails = client.queue("mails")
+        for result in await mails.send_many(["hello", "bye"], check=False):
+            print(result.id if result.ok else result.error)
+    """
+
+    item: Any
+    """What was given: a message, a receipt, an id."""
+    error: DssError | None = None
+    id: str | None = None
+    """Of a message that was sent."""
+    duplicate: bool = False
+    """Its `dedup_id` was there before: nothing was added, and `id` is the first one's."""
+
+    @property
+    def ok(self) -> bool:
+        """Whether it was done."""
+        return self.error is None
+
+
+async def each(
+    ask: Ask,
+    op: str,
+    field: str,
+    items: Sequence[Any],
+    batches: Iterable[Sequence[Any]],
+    **more: Any,
+) -> list[Result]:
+    """Ask for `op` with every batch in `field`, one after another, until one is refused.
+
+    Raises:
+        OlderNode: nothing was done.
+    """
+    results: list[Result] = []
+    waiting = deque(batches)
+    while waiting:
+        batch = waiting.popleft()
+        own = items[len(results) : len(results) + len(batch)]
+        try:
+            results += await one_batch(ask, op, field, own, batch, more)
+        except DssError as error:
+            if isinstance(error, OlderNode) and not results:
+                raise
+            if isinstance(error, Invalid) and error_text.is_about_item(error.message, field):
+                if len(batch) > 1:  # one is wrong, and the node does not say which
+                    half = len(batch) // 2
+                    waiting.extendleft((batch[half:], batch[:half]))
+                    continue
+                error = Invalid(error_text.with_item_index(error.message, field, len(results)))
+            results += [Result(item, error) for item in own]
+            later = Unavailable(f"not begun, as an earlier one failed: {error.message}")
+            results += [Result(item, later) for item in items[len(results) :]]
+            break
+    return results
+
+
+def slices(items: Sequence[Any]) -> Iterable[Sequence[Any]]:
+    """As many as one request may name."""
+    return (items[at : at + BATCH_ITEMS_MAX] for at in range(0, len(items), BATCH_ITEMS_MAX))
+
+
+async def one_batch(
+    ask: Ask, op: str, field: str, items: Sequence[Any], args: Sequence[Any], more: dict[str, Any]
+) -> list[Result]:
+    """`each`, where one request has room for all, and what it raises is for the caller."""
+    body = await ask(op, {field: args, **more})
+    if "done" in body:
+        return _all_done(items, body)
+    found = body.get("results", ())
+    good = [
+        Result(item, None, one.get("id"), one.get("duplicate", False))
+        for item, one in zip(items, found, strict=False)
+        if one.get("ok")
+    ]
+    if len(good) == len(items):  # mostly so
+        return good
+    return await _complete(ask, op, field, items, args, more, body)
+
+
+def _all_done(items: Sequence[Any], body: dict[str, Any]) -> list[Result]:
+    """Of a brief answer."""
+    if "first" not in body:
+        return list(map(Result, items))
+    return list(map(Result, items, repeat(None), sent_ids(body, len(items))))
+
+
+async def _complete(
+    ask: Ask,
+    op: str,
+    field: str,
+    items: Sequence[Any],
+    args: Sequence[Any],
+    more: dict[str, Any],
+    body: dict[str, Any],
+) -> list[Result]:
+    """Ask again for what the first answer, `body`, leaves open."""
+    results = [Result(item) for item in items]
+    left = list(range(len(items)))
+    unknown: dict[int, Indeterminate] = {}
+    """What may have been carried out: no later refusal says that it was not."""
+    end_s = clock_s() + RETRY_S
+    retries = 0
+    while True:
+        for at, found in zip(left, body.get("results", ()), strict=False):
+            if at in unknown:
+                found = _on_repeat(op, found)
+            ok = found.get("ok", True)
+            error = None if ok else error_of(int(found.get("status", 409)), found)
+            if isinstance(error, RETRYABLE):
+                error = unknown.get(at, error)
+            results[at] = Result(items[at], error, found.get("id"), found.get("duplicate", False))
+        left = [at for at in left if _again(op, results[at].error, args[at])]
+        delay_s = BACKOFF.delay_s(retries)
+        if not left or clock_s() + delay_s > end_s:
+            return results
+        for at in left:
+            error = results[at].error
+            if isinstance(error, Indeterminate):
+                unknown[at] = error
+        await asyncio.sleep(delay_s)
+        retries += 1
+        try:
+            body = await ask(op, {field: [args[at] for at in left], **more})
+        except DssError as refusal:  # the others are done
+            for at in left:
+                results[at] = Result(items[at], unknown.get(at, refusal))
+            return results
+        if "done" in body:
+            for at, result in zip(left, _all_done([items[at] for at in left], body), strict=True):
+                results[at] = result
+            return results
+
+
+def _again(op: str, error: DssError | None, args: Any) -> bool:
+    if isinstance(error, Indeterminate):
+        return QUEUE[op].is_idempotent(args if isinstance(args, dict) else {})
+    return isinstance(error, RETRYABLE)
+
+
+def _on_repeat(op: str, found: dict[str, Any]) -> dict[str, Any]:
+    """What it means when an earlier try may have been carried out."""
+    adjust = QUEUE[op].adjust_retried
+    return adjust({"results": [found]})["results"][0] if adjust else found
+
+
+def checked(results: list[Result], check: bool) -> list[Result]:
+    """Raises the first refusal if `check`; its `extra["failed"]` has the places of all."""
+    if not check or not any(map(_ERROR, results)):
+        return results
+    failed = [at for at, result in enumerate(results) if result.error is not None]
+    if failed:
+        error = results[failed[0]].error
+        assert error is not None, "chosen so"
+        if len(results) > 1:
+            error.extra["failed"] = failed
+        raise error
+    return results

@@ -1,0 +1,325 @@
+"""The messages of one queue that somebody works on: leased for as long as it takes, and no longer.
+
+Leases are short and are extended, all by one request. So a process that dies loses its messages to
+others within seconds, and a job may take hours.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+
+from dss.base.errors import DssError, Indeterminate, Invalid
+from dss.base.limits import VISIBILITY_MS_MAX
+from dss.client.checks import check_seconds
+from dss.client.clock import clock_s
+from dss.client.errors import RETRYABLE, Closed
+from dss.client.queues.batches import Result
+from dss.client.queues.messages import Message
+
+if TYPE_CHECKING:
+    from dss.client.queues.queue import Queue
+
+LEASE_S: Final = 15.0
+"""How soon others get what a dead process had. It also bounds for how long an event loop may stand
+still before it loses what it has: two thirds of this."""
+LEASE_S_MIN: Final = 1.0
+"""A shorter lease would expire during an ordinary network delay."""
+ROUNDS: Final = 3
+"""Extensions in each lease: one may be lost on its way. So long before its end a lease counts as
+over, since it began before its message was here."""
+OUTAGE_S: Final = 1.0
+"""Between two tries while no node answers."""
+POSTPONED_MAX: Final = 5_000
+"""Messages that wait for `release_later`: five requests extend them all."""
+
+_OUTAGE: Final = (Indeterminate, *RETRYABLE)
+"""Errors that pass by themselves."""
+
+T = TypeVar("T")
+
+_log = logging.getLogger("dss.client")
+
+
+def lease_seconds(lease: float | None) -> float:
+    """Return the lease length for a `lease` option, or raise Invalid."""
+    if lease is None:
+        return LEASE_S
+    if not 1_000 * LEASE_S_MIN <= check_seconds("lease", lease) <= VISIBILITY_MS_MAX:
+        raise Invalid(f"lease is {LEASE_S_MIN:g} to {VISIBILITY_MS_MAX // 1_000} s, not {lease:g}")
+    return lease
+
+
+async def patiently(queue: Queue, ask: Callable[[], Awaitable[T]]) -> T:
+    """Return the result of `ask`, retrying for as long as the queue's nodes are unavailable.
+
+    A full queue is not an outage: the caller may be the consumer that has to drain it.
+    """
+    while True:
+        try:
+            return await ask()
+        except _OUTAGE as error:
+            if is_full(error):
+                raise
+            await _wait_out(queue, error)
+
+
+def is_full(error: BaseException | None) -> bool:
+    """Return True if a send was refused for lack of capacity."""
+    return isinstance(error, DssError) and error.code in ("queue_full", "dedup_full")
+
+
+async def _wait_out(queue: Queue, outage: DssError) -> None:
+    _log.warning("queue %r: waiting for its nodes: %s", queue.name, outage)
+    await asyncio.sleep(OUTAGE_S)
+
+
+class Leases:
+    """Between `begin` and `end`, what was received stays leased.
+
+    The end settles what still waits for that, and releases the rest.
+
+    Args:
+        queue: where the messages come from.
+        seconds: the length of a lease; default: LEASE_S.
+    """
+
+    def __init__(self, queue: Queue, seconds: float | None = None) -> None:
+        self.seconds = seconds or LEASE_S
+        self.queue = queue
+        self._held: dict[str, Message] = {}
+        self._sure_s = self.seconds * (1 - 1 / ROUNDS)
+        self._until_s: dict[str, float] = {}
+        """By receipt: before this a lease does not end by itself."""
+        self._settling: dict[str, Callable[[Message], Awaitable[Any]]] = {}
+        """By receipt, what its node has yet to be told."""
+        self._postponed: dict[str, asyncio.TimerHandle] = {}
+        """By receipt, the timers of `release_later`."""
+        self._releasing: set[asyncio.Task[None]] = set()
+        # A timer drives the extensions, so that no task is left pending if the event loop closes
+        # while leases outlast `end`.
+        self._timer: asyncio.TimerHandle | None = None
+        self._due_s = 0.0
+        self._stalls = 0
+        """How often the timer was late by a whole interval."""
+        self._extending: asyncio.Task[Any] | None = None
+        self._ended = False
+
+    def begin(self) -> None:
+        """Start extending the leases of received messages."""
+        interval_s = self.seconds / ROUNDS
+        self._due_s = clock_s() + interval_s
+        self._timer = asyncio.get_running_loop().call_later(interval_s, self._on_timer)
+
+    async def end(self, running: Collection[str] = ()) -> None:
+        """Retry unconfirmed settlements once, and release the other messages.
+
+        Args:
+            running: receipts of messages whose work could not be stopped. Their leases are extended
+                until they are settled or the client is closed.
+        """
+        self._ended = True
+        if not running:
+            if self._timer is not None:
+                self._timer.cancel()
+            if self._extending is not None:
+                self._extending.cancel()
+                await asyncio.wait([self._extending])
+        held = self._held
+        late = [(held[receipt], ask(held[receipt])) for receipt, ask in self._settling.items()]
+        rest = [one for one in held.values() if not (self.settles(one) or one.receipt in running)]
+        await asyncio.gather(
+            self.release(*rest), *[self._settled(*each) for each in late], *self._releasing
+        )
+
+    async def receive(self, max: int, wait: float | None) -> list[Message]:
+        """As `Queue.receive`. With `wait=None` it waits until nodes answer again, too."""
+        ask = partial(self.queue.receive, max, wait=wait, visibility=self.seconds)
+        stalls = self._stalls
+        messages = await (patiently(self.queue, ask) if wait is None else ask())
+        # If the process stalled, the response may have waited for longer than the lease.
+        until_s = clock_s() + self._sure_s if stalls == self._stalls else 0.0
+        for message in messages:
+            self._held[message.receipt] = message
+            self._until_s[message.receipt] = until_s
+        return messages
+
+    def surely_has(self, message: Message, now_s: float) -> bool:
+        """`has`, as far as it is known without asking."""
+        return now_s < self._until_s.get(message.receipt, 0.0)
+
+    async def has(self, message: Message) -> bool:
+        """Whether nobody else can have it yet. Ask before work on it begins.
+
+        Raises:
+            DssError: the queue is gone, or its nodes refuse this client.
+        """
+        while message.receipt in self._held:
+            if self.surely_has(message, clock_s()):
+                return True
+            refused = await self._extend()  # this process, or all nodes, stood still
+            error = refused.get(message.receipt)
+            if error is not None:
+                if not isinstance(error, _OUTAGE):
+                    raise error
+                await asyncio.sleep(OUTAGE_S)
+        return False
+
+    def drop(self, *messages: Message) -> None:
+        """Let these go: they were acknowledged or given back."""
+        for message in messages:
+            self._held.pop(message.receipt, None)
+            self._until_s.pop(message.receipt, None)
+            self._settling.pop(message.receipt, None)
+            if self._postponed and message.receipt in self._postponed:
+                self._postponed.pop(message.receipt).cancel()
+
+    async def release(self, *messages: Message) -> None:
+        """Others may have these at once, and it is no try."""
+        self.drop(*messages)
+        if not messages:
+            return
+        refused = _refused(await self.queue.release(*messages, check=False))
+        if refused:
+            _log.warning(
+                "%d messages of queue %r not handed back, so others get them in %g s: %s",
+                len(refused), self.queue.name, self.seconds, next(iter(refused.values())),
+            )  # fmt: skip
+
+    def release_later(self, message: Message, delay_s: float) -> bool:
+        """Release the message after `delay_s`, or at `end`.
+
+        Returns False and does nothing if too many messages are waiting, or if the nodes are so old
+        that a release counts as an attempt.
+        """
+        if message.token is None or len(self._postponed) >= POSTPONED_MAX:
+            return False
+        if message.receipt in self._held:
+            bare = msgspec.structs.replace(message, body=None, body_bytes=None, headers={})
+            self._held[bare.receipt] = bare
+            loop = asyncio.get_running_loop()
+            self._postponed[bare.receipt] = loop.call_later(delay_s, self._start_release, bare)
+        return True
+
+    def _start_release(self, message: Message) -> None:
+        releasing = asyncio.create_task(self.release(message))
+        self._releasing.add(releasing)
+        releasing.add_done_callback(self._releasing.discard)
+
+    async def settle(
+        self, settle: Callable[..., Awaitable[Any]], message: Message, **more: Any
+    ) -> None:
+        """Acknowledge, nack or reject it; as long as no node answers, it stays leased.
+
+        Who is cancelled leaves the last try to `end`.
+        """
+        if message.receipt in self._held:
+            ask = self._settling[message.receipt] = partial(settle, **more)
+            await self._settled(message, patiently(self.queue, partial(ask, message)))
+
+    async def acknowledge(self, messages: Sequence[Message]) -> None:
+        """As `settle` with `ack`, of many by one request."""
+        while held := {one.receipt: one for one in messages if one.receipt in self._held}:
+            self._settling.update(dict.fromkeys(held, self.queue.ack))
+            results = await self.queue.ack(*held.values(), check=False)
+            self.drop(*[result.item for result in results if result.error is None])
+            away = None
+            for result in results:
+                if result.error is None:
+                    continue
+                if isinstance(result.error, _OUTAGE):
+                    away = result.error
+                else:
+                    self._was_refused(result.item, result.error)
+            if away is None:
+                return
+            await _wait_out(self.queue, away)
+
+    def settles(self, message: Message) -> bool:
+        """Whether work on it has ended, and its node has yet to say so."""
+        return message.receipt in self._settling
+
+    async def _settled(self, message: Message, answer: Awaitable[Any]) -> None:
+        try:
+            await answer
+        except DssError as error:
+            self._was_refused(message, error)
+        else:
+            self.drop(message)
+
+    def _was_refused(self, message: Message, error: DssError) -> None:
+        if _is_over(error):
+            self._let_go([message])
+            return
+        _log.error("message %s of queue %r comes again: %s", message.id, self.queue.name, error)
+        self.drop(message)
+
+    def _let_go(self, messages: Sequence[Message]) -> None:
+        """A node says that these are not leased to this process any more.
+
+        Before its lease can have ended, the program has settled a message itself, which is fine.
+        """
+        now_s = clock_s()
+        lost = [each for each in messages if self._until_s.get(each.receipt, now_s + 1) <= now_s]
+        self.drop(*messages)
+        if lost:
+            _log.warning(
+                "%d messages of queue %r, such as %s, may be redelivered: this process did not "
+                "extend their leases for %g s. Move code that blocks the event loop to a thread "
+                "with asyncio.to_thread. For a task that holds the GIL, use the worker's "
+                "`processes` option or a longer `lease`",
+                len(lost), self.queue.name, lost[0].id, self.seconds,
+            )  # fmt: skip
+
+    def _on_timer(self) -> None:
+        if self._ended and not self._held:
+            return
+        if clock_s() > self._due_s + self.seconds / ROUNDS:
+            self._stalls += 1
+        self.begin()
+        if self._held and (self._extending is None or self._extending.done()):
+            self._extending = asyncio.create_task(self._keep(), name="dss-leases")
+
+    async def _keep(self) -> None:
+        while self._held:
+            due_s = self._due_s
+            refused = await self._extend()
+            if self._ended and any(isinstance(error, Closed) for error in refused.values()):
+                self.drop(*self._held.values())
+            if due_s == self._due_s:  # otherwise the next extension became due meanwhile
+                return
+
+    async def _extend(self) -> dict[str, DssError]:
+        """All of them, from now on; why not, by receipt."""
+        until_s = clock_s() + self._sure_s
+        held = list(self._held.values())
+        results = await self.queue.extend(*held, visibility=self.seconds, check=False)
+        for result in results:
+            if result.ok and result.item.receipt in self._held:
+                self._until_s[result.item.receipt] = until_s
+        self._let_go([result.item for result in results if _is_over(result.error)])
+        refused = _refused(results)
+        if refused:
+            _log.warning(
+                "%d leases of queue %r not extended: %s",
+                len(refused), self.queue.name, next(iter(refused.values())),
+            )  # fmt: skip
+        return refused
+
+
+def _refused(results: Iterable[Result]) -> dict[str, DssError]:
+    """Why, by receipt; without those that were settled or are somebody else's."""
+    return {
+        result.item.receipt: result.error
+        for result in results
+        if result.error is not None and not _is_over(result.error)
+    }
+
+
+def _is_over(error: DssError | None) -> bool:
+    return error is not None and error.code == "stale_receipt"

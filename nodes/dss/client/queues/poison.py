@@ -1,0 +1,92 @@
+"""Detects messages that may have crashed a worker, so that each of them can run alone.
+
+A crash costs every message in the process an attempt. Their leases expire together, so they are
+redelivered together, and the poison message would take the others to the dead letters.
+
+A message does not record why its last attempt ended. Running every retry alone would serialize the
+worker whenever a dependency is down, so the queue's count of expired leases serves as evidence:
+messages are suspect only for a short time after that count has changed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from dss.base.errors import DssError
+from dss.base.limits import BATCH_ITEMS_MAX
+from dss.client.clock import clock_s
+from dss.client.queues.messages import Message
+
+if TYPE_CHECKING:
+    from dss.client.queues.queue import Queue
+
+ALONE_FROM_TRY: Final = 3
+"""A message runs alone from this attempt on. One crash is common and usually not caused by a
+message, so the second attempt runs with others unless it is the last."""
+SUSPICION_S: Final = 60.0
+"""How long messages are suspect after this process has noticed an expired lease."""
+SAMPLE_S: Final = 1.0
+"""How long a sample of the queue's statistics is reused."""
+DRAIN_S: Final = 60.0
+"""How long a suspect waits for running tasks. One of them may be waiting for another task."""
+ALONE_S: Final = 300.0
+"""How long a running suspect keeps other tasks from starting. It may be waiting for one of them."""
+
+
+class PoisonDetector:
+    """Selects the messages of one queue that must run alone."""
+
+    def __init__(self, queue: Queue) -> None:
+        self._queue = queue
+        self._expired = 0
+        self._sampled_s = -math.inf
+        self._suspicious_until_s = -math.inf
+        self._postponed: deque[str] = deque(maxlen=BATCH_ITEMS_MAX)
+        """Ids of suspects that were not selected. They stay suspect until they have run."""
+
+    async def crashed_recently(self, *, fresh: bool = False) -> bool:
+        """Return True if a consumer of the queue may have crashed recently.
+
+        Args:
+            fresh: do not rely on an earlier sample that showed no crash.
+        """
+        now_s = clock_s()
+        if now_s >= self._suspicious_until_s and (fresh or now_s >= self._sampled_s + SAMPLE_S):
+            try:
+                expired = (await self._queue.stats())["expired"]
+            except DssError:
+                return True
+            self._sampled_s = now_s
+            if expired != self._expired:
+                self._expired = expired
+                self._suspicious_until_s = now_s + SUSPICION_S
+        return now_s < self._suspicious_until_s
+
+    async def select(
+        self, messages: Sequence[Message], attempts_of: Callable[[Message], int]
+    ) -> Message | None:
+        """Return a message that must run alone, if any. The caller releases the others.
+
+        Args:
+            attempts_of: returns how many attempts a message is allowed.
+        """
+        suspects, last_attempt = [], False
+        for message in messages:
+            # Without a token the nodes are too old for releases: each would count as an attempt.
+            if message.tries > 1 and message.token is not None:
+                allowed = attempts_of(message)
+                if min(ALONE_FROM_TRY, allowed) <= message.tries <= allowed:
+                    suspects.append(message)
+                    last_attempt |= message.tries == allowed
+        if suspects and not await self.crashed_recently(fresh=last_attempt):
+            suspects = [one for one in suspects if one.id in self._postponed]
+        if not suspects:
+            return None
+        selected, *others = suspects
+        if selected.id in self._postponed:
+            self._postponed.remove(selected.id)
+        self._postponed.extend([one.id for one in others if one.id not in self._postponed])
+        return selected

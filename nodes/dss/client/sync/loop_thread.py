@@ -1,0 +1,314 @@
+"""Runs the asyncio client in an I/O thread, for code that blocks. A forked child starts its own.
+
+A blocking call is a task in that thread, and a caller that waits for it. Three rules hold:
+
+* An exception that interrupts the wait (Ctrl-C, a time limit that raises from a signal handler)
+  cancels the task. If the task has succeeded already, its result is undone.
+* `close` ends every call.
+* A call from the I/O thread itself raises, because it would wait for itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import logging
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from contextlib import closing, suppress
+from functools import partial
+from typing import Any, Final, Generic, TypeVar
+
+from dss.base.errors import DssError, Invalid
+from dss.client.client import Client, Connection
+from dss.client.errors import Closed
+from dss.client.forks import detect_fork, in_child
+from dss.client.sync.concurrency import DaemonExecutor, Wakeup, new_wakeup, start_os_thread
+
+T = TypeVar("T")
+Undo = Callable[[T], Awaitable[object]]
+
+CLOSE_S: Final = 5.0
+"""How long `close` waits for background work, and then for cancelled calls to clean up."""
+FINISH_S: Final = 0.1
+"""How long calls have after the disconnect to report their own error, such as Indeterminate."""
+_CLOSED_MEANWHILE: Final = "the client was closed while this call was waiting"
+_log = logging.getLogger("dss.client")
+
+
+class _Call(Generic[T]):
+    """One blocking call. Only `outcome` runs in the caller's thread."""
+
+    result: T
+
+    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
+        self.work = work
+        self.wakeup = new_wakeup()
+        self.task: asyncio.Task[None] | None = None
+        self.error: BaseException | None = None
+
+    def outcome(self) -> T:
+        self.wakeup.wait()
+        if self.error is None:
+            return self.result
+        try:
+            raise self.error
+        finally:
+            del self  # the traceback refers to this frame
+
+
+class _IoThread:
+    """The thread, event loop and asyncio client of one process."""
+
+    client: Client
+    _loop: asyncio.AbstractEventLoop
+    _ident: int
+
+    def __init__(self, connection: Connection) -> None:
+        self._calls: set[_Call[Any]] = set()
+        """Calls whose caller has not been woken yet."""
+        self._background: set[asyncio.Task[None]] = set()
+        self._closing = False
+        self._error: BaseException | None = None
+        """Why connecting or closing failed."""
+        # This wait must not yield to other greenlets: LoopThread's mutex may be a native lock.
+        self._connected = Wakeup()
+        self._join = start_os_thread(lambda: self._main(connection), "dss")
+        self._connected.wait()
+        if self._error is not None:
+            raise self._error
+
+    # --- in the caller's thread -------------------------------------------------------------
+
+    def refuse_own_thread(self) -> None:
+        if threading.get_ident() == self._ident:
+            raise Invalid(
+                "the blocking client was called from its own I/O thread, where it would wait for "
+                "itself. Inside client.run(work), await the asyncio client that `work` receives"
+            )
+
+    def run(self, work: Coroutine[Any, Any, T], undo: Undo[T] | None) -> T:
+        call = _Call(work)
+        try:
+            self._calls.add(call)
+            if not self.post(self._start, call):
+                work.close()
+                raise Closed
+            return call.outcome()
+        except BaseException as error:
+            if error is not call.error:
+                self.post(self._abandon, call, undo)
+            raise
+        finally:
+            del call  # the traceback refers to this frame
+
+    def post(self, callback: Callable[..., object], *args: Any) -> bool:
+        """Schedule `callback` in the I/O thread. Return False if that has ended."""
+        try:
+            self._loop.call_soon_threadsafe(callback, *args)
+        except RuntimeError:
+            if not self._loop.is_closed():  # it comes from a signal handler
+                raise
+            return False
+        return True
+
+    def close(self) -> None:
+        self.post(self._loop.stop)
+        self._join()
+        if self._error is not None:
+            raise self._error
+
+    # --- in the I/O thread ------------------------------------------------------------------
+
+    def _main(self, connection: Connection) -> None:
+        self._ident = threading.get_ident()
+        try:
+            # Under gevent, the loop's selector belongs to the thread that creates it.
+            with closing(asyncio.new_event_loop()) as self._loop:
+                self._loop.set_default_executor(DaemonExecutor())
+                self.client = self._loop.run_until_complete(connection.__aenter__())
+                self._loop.call_soon(self._connected.set)
+                self._loop.run_forever()
+                self._closing = True
+                self._loop.run_until_complete(self._shut_down())
+        except BaseException as error:
+            self._error = error
+            if not hasattr(self, "client"):
+                self._connected.set()
+            elif not self._closing:
+                _log.exception("the client's I/O thread failed; all further calls raise Closed")
+        # The loop is closed, so no call can be posted from here on.
+        for call in list(self._calls):
+            if call.task is None:
+                call.work.close()
+            self._finish(call, Closed(_CLOSED_MEANWHILE))
+
+    def _start(self, call: _Call[Any]) -> None:
+        if self._closing:
+            call.work.close()
+            self._finish(call, Closed())
+        else:
+            call.task = self._loop.create_task(self._execute(call))
+
+    async def _execute(self, call: _Call[Any]) -> None:
+        try:
+            call.result = await call.work
+        except asyncio.CancelledError:
+            cancelled = concurrent.futures.CancelledError()
+            self._finish(call, Closed(_CLOSED_MEANWHILE) if self._closing else cancelled)
+        except BaseException as error:  # a SystemExit would otherwise end the event loop
+            self._finish(call, error)
+        else:
+            self._finish(call, None)
+        del call  # the traceback refers to this frame
+
+    def _finish(self, call: _Call[Any], error: BaseException | None) -> None:
+        if call in self._calls:
+            self._calls.remove(call)
+            call.error = error
+            call.wakeup.set()
+
+    def _abandon(self, call: _Call[T], undo: Undo[T] | None) -> None:
+        async def cancel_or_undo(task: asyncio.Task[None]) -> None:
+            # The call's task was created first, so it has started and can clean up after itself.
+            # A finished call is undone at once, before the caller's next call starts.
+            if task.cancel():
+                await asyncio.wait([task])
+            if call.error is None and undo is not None:
+                await undo(call.result)
+
+        if call.task is None:  # the interruption came before it was posted
+            call.work.close()
+            self._calls.discard(call)
+        else:
+            self.spawn(partial(cancel_or_undo, call.task))
+
+    def spawn(self, work: Callable[[], Awaitable[object]]) -> None:
+        """Run `work` with no caller waiting for it. If it fails, leases expire by themselves."""
+
+        async def quietly() -> None:
+            with suppress(DssError):
+                await work()
+
+        task = self._loop.create_task(quietly())
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
+
+    async def _shut_down(self) -> None:
+        if self._background:
+            await asyncio.wait(self._background, timeout=CLOSE_S)
+        await self.client.aclose()
+        if tasks := [call.task for call in list(self._calls) if call.task is not None]:
+            await asyncio.wait(tasks, timeout=FINISH_S)
+        if others := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in others:
+                task.cancel()
+            await asyncio.wait(others, timeout=CLOSE_S)
+        await self._loop.shutdown_asyncgens()
+
+
+class LoopThread:
+    """The I/O thread of a blocking client, in whichever process uses it.
+
+    Args:
+        connect: called once in each process that uses it.
+    """
+
+    def __init__(self, connect: Callable[[], Connection]) -> None:
+        self._connect = connect
+        self._closed = False
+        self._mutex = threading.Lock()
+        self._running: _IoThread | None = _IoThread(connect())
+        self._parents: list[_IoThread | None] = []
+        """Kept for ever: a socket closed here would leave the parent's loop, as both processes have
+        one epoll."""
+        in_child(self._forked)
+
+    def _forked(self) -> None:
+        self._parents.append(self._running)
+        self._running = None
+        self._mutex = threading.Lock()
+
+    def _now(self) -> _IoThread:
+        detect_fork()
+        running = self._running
+        if running is not None:
+            return running
+        with self._mutex:
+            if self._closed:
+                raise Closed
+            if self._running is None:
+                self._running = _IoThread(self._connect())
+            return self._running
+
+    @property
+    def client(self) -> Client:
+        """This process's. Raises Closed after `close`."""
+        return self._now().client
+
+    def run(self, work: Coroutine[Any, Any, T], undo: Undo[T] | None = None) -> T:
+        """Run `work` in the I/O thread and return its result. An interruption cancels it.
+
+        `work` must not run the caller's code: turn iterables into lists first.
+
+        Args:
+            undo: called in the I/O thread with a result that an interrupted caller did not receive.
+
+        Raises:
+            Closed: the client is closed, or is closed while the call waits.
+            Invalid: the caller is the I/O thread.
+        """
+        try:
+            running = self._now()
+            running.refuse_own_thread()
+        except BaseException:
+            work.close()
+            raise
+        return running.run(work, undo)
+
+    def spawn(self, work: Callable[[], Awaitable[object]]) -> None:
+        """Start `work` in the I/O thread, if there is one, and do not wait for it."""
+        detect_fork()
+        if (running := self._running) is not None:
+            running.post(running.spawn, work)
+
+    def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
+        """Yield the items of an asynchronous iterator that runs in the I/O thread."""
+
+        async def following() -> T:
+            return await anext(items)
+
+        with suppress(StopAsyncIteration):
+            while True:
+                yield self.run(following())
+
+    def close(self) -> None:
+        """Release what this process holds, disconnect, end all calls, and end the thread."""
+        detect_fork()
+        if (running := self._running) is not None:
+            running.refuse_own_thread()
+        with self._mutex:
+            running, self._running, self._closed = self._running, None, True
+        if running is not None:
+            running.close()
+
+
+class Wrapper(Generic[T]):
+    """A blocking object around one of the asyncio client.
+
+    Args:
+        make: makes that one; called once in each process that uses it.
+    """
+
+    def __init__(self, loop: LoopThread, make: Callable[[Client], T]) -> None:
+        self._loop = loop
+        self._make = make
+        self._made = {loop.client: make(loop.client)}
+
+    @property
+    def _inner(self) -> T:
+        client = self._loop.client
+        made = self._made.get(client)
+        if made is None:  # threads may come here together: setdefault gives all the same one
+            made = self._made.setdefault(client, self._make(client))
+        return made

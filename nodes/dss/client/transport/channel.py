@@ -1,0 +1,132 @@
+"""The one path that requests take to the nodes of a role: transport selection and retries.
+
+Requests go over the role's stream. If a server responds but refuses the WebSocket upgrade, as some
+proxies do, the channel falls back to HTTP for a while. Callers get the same responses either way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Container, Coroutine
+from typing import Any, Final
+
+from dss.base.errors import DssError, Indeterminate, Unavailable
+from dss.client.affinity import Affinity
+from dss.client.clock import clock_s, now_s
+from dss.client.errors import RETRYABLE, error_of
+from dss.client.transport import older_nodes
+from dss.client.transport.base import LateResponseHandler, Response, Transport
+from dss.client.transport.operations import OPERATIONS
+from dss.client.transport.retries import RETRY_S, Retries, ShouldRetry
+from dss.client.transport.stream import Stream
+
+HTTP_FALLBACK_S: Final = 5.0
+"""How long the channel uses HTTP before it tries to open a stream again."""
+
+
+class Channel:
+    """Sends requests to the nodes of one role, and retries them.
+
+    Attributes:
+        interceptor: the transport for each request's first attempt while the stream is in use. It
+            must pass requests on to `stream`. Retries go to the stream directly.
+    """
+
+    def __init__(self, role: str, stream: Stream, http: Transport, affinity: Affinity) -> None:
+        self.stream = stream
+        self.interceptor: Transport = stream
+        self._role = role
+        self._http = http
+        self._affinity = affinity
+        self._http_until_s = 0.0
+        self._background_tasks: set[asyncio.Task[None]] = set()
+
+    def call(
+        self,
+        op: str,
+        args: dict[str, Any],
+        *,
+        should_retry: ShouldRetry | None = None,
+        accept: Container[int] = (),
+        on_late_response: LateResponseHandler | None = None,
+    ) -> Coroutine[Any, Any, Response]:
+        """Send a request, retry it as far as that is safe, and return the response.
+
+        Args:
+            should_retry: limits the retries; `Retries` describes the default.
+            accept: error statuses to return instead of raising, such as 404 for a cache miss.
+
+        Raises:
+            Closed: the client is closed, or this is not its event loop.
+            NoQuorum, Unavailable, Overloaded: the request had no effect.
+            Indeterminate: the request may have been executed.
+            OlderNode: the node does not support the request.
+            DssError: any other error that the node returned.
+        """
+        self._affinity.check()
+        return self.call_unchecked(op, args, should_retry, accept, on_late_response)
+
+    async def call_unchecked(
+        self,
+        op: str,
+        args: dict[str, Any],
+        should_retry: ShouldRetry | None = None,
+        accept: Container[int] = (),
+        on_late_response: LateResponseHandler | None = None,
+    ) -> Response:
+        """Do what `call` does, for a caller that is known to run on the client's event loop."""
+        started_s = now_s()
+        transport = self._http if self._http_until_s and self._uses_http() else self.interceptor
+        retries = None
+        while True:
+            try:
+                response = await transport.request(op, args, on_late_response)
+                if retries is not None:
+                    response = retries.adjusted(response)
+                if response[0] < 400 or response[0] in accept:
+                    return response
+                raise error_of(*response)
+            except (Indeterminate, *RETRYABLE) as error:
+                if self._start_fallback(transport, error):
+                    transport = self._http
+                    continue
+                operation = OPERATIONS[self._role][op]
+                retries = retries or Retries(operation, args, started_s, should_retry)
+                delay_s = retries.delay_after(error)
+            except DssError as error:
+                older_nodes.raise_if_unsupported(error, op, self._role)
+                raise
+            await asyncio.sleep(delay_s)
+            args = retries.arguments()
+            transport = self._http if self._uses_http() else self.stream
+
+    def submit_to_stream(self, op: str, args: dict[str, Any]) -> asyncio.Future[Response] | None:
+        """Send a request that has no HTTP route, once. Return None during the HTTP fallback."""
+        self._affinity.check()
+        return None if self._uses_http() else self.stream.submit(op, args)
+
+    def _uses_http(self) -> bool:
+        """Return True during the HTTP fallback. The usual case reads no clock."""
+        if self._http_until_s and (clock_s() >= self._http_until_s or self.stream.closed):
+            self._http_until_s = 0.0
+        return self._http_until_s > 0.0
+
+    def _start_fallback(self, transport: Transport, error: DssError) -> bool:
+        """Switch to HTTP and return True if the attempt failed because WebSockets are refused."""
+        refused = self.stream.no_websockets and isinstance(error, Unavailable)
+        if transport is self._http or not refused:
+            return False
+        self._http_until_s = clock_s() + HTTP_FALLBACK_S
+        return True
+
+    def run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
+        """Start a task that only `close` waits for."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._background_tasks.add(task)
+        task.add_done_callback(self._background_tasks.discard)
+
+    async def close(self) -> None:
+        """Wait briefly for the background tasks, then fail pending requests and disconnect."""
+        if self._background_tasks:
+            await asyncio.wait(self._background_tasks, timeout=RETRY_S)
+        await self.stream.close()

@@ -1,0 +1,164 @@
+"""One HTTP request to some node of a role: each is tried once, until one has answered."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import aiohttp
+import msgspec
+from aiohttp.connector import Connection
+from yarl import URL
+
+from dss.base import error_text
+from dss.base.errors import DssError, Indeterminate, Invalid, NoQuorum, Unavailable, WrongRole
+from dss.client.errors import RETRYABLE, Closed, error_of, plain, unreachable
+from dss.client.transport.base import LateResponseHandler, Response
+from dss.client.transport.discovery import Nodes
+from dss.client.transport.http_codecs import JSON, Parts, Reply
+from dss.client.transport.operations import OPERATIONS
+
+ANSWER_S: Final = 10.0
+"""For an answer, on top of what the request itself may wait: beyond, its outcome is unknown."""
+CONNECT_S: Final = 2.0
+
+
+def http_session(headers: Mapping[str, str]) -> aiohttp.ClientSession:
+    """Return the session for all HTTP requests of one client."""
+    # No connection limit: each request has its own timeout, and long polls must not block others.
+    connector = aiohttp.TCPConnector(limit=0)
+    return aiohttp.ClientSession(headers=headers, connector=connector, response_class=_Response)
+
+
+class _Response(aiohttp.ClientResponse):
+    """Keeps aiohttp from resending a write.
+
+    aiohttp resends a PUT or DELETE after the two errors below, although the node may have applied
+    the first one. It has no public option for this, but does not resend after their base class.
+    """
+
+    async def start(self, connection: Connection) -> aiohttp.ClientResponse:
+        try:
+            return await super().start(connection)
+        except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+            if self.method == "GET":
+                raise
+            raise aiohttp.ClientConnectionError(plain(error)) from error
+
+
+class HttpTransport:
+    """Sends requests to the nodes of one role over HTTP. Many tasks may use it at once."""
+
+    def __init__(self, role: str, http: aiohttp.ClientSession, nodes: Nodes) -> None:
+        self._role = role
+        self._http = http
+        self._nodes = nodes
+        self._failed = False
+        """The last request failed, so the list of nodes is refreshed before the next one."""
+
+    async def request(
+        self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
+    ) -> Response:
+        """Send one request, as `Transport.request` describes.
+
+        There are no late responses over HTTP: cancelling a request closes its connection.
+        """
+        operation = OPERATIONS[self._role][op]
+        rest = dict(args)
+        path = operation.path_of(rest)
+        try:
+            has_no_body = operation.method in ("GET", "DELETE") and operation.shape is JSON
+            parts = Parts() if has_no_body else operation.shape.parts(rest)
+        except (TypeError, ValueError, OverflowError) as error:
+            raise Invalid(f"{operation.method} {path}: it cannot be sent: {error}") from error
+        reply = await self._send(operation.method, path, parts, args.get("wait_ms", 0))
+        return reply.status, operation.shape.body(reply) if reply.status < 300 else _document(reply)
+
+    async def _send(self, method: str, path: str, parts: Parts, wait_ms: int) -> Reply:
+        """Try each node in order of preference, and return the first result.
+
+        Args:
+            path: the percent-encoded path.
+            wait_ms: how long the node may delay its response on purpose, as in a long poll.
+        """
+        role = self._role
+        if self._failed:
+            self._failed = False
+            await self._nodes.refresh()
+        if parts.query:
+            path += ("&" if "?" in path else "?") + parts.query
+        limits = aiohttp.ClientTimeout(
+            total=wait_ms / 1_000 + ANSWER_S, sock_connect=CONNECT_S, connect=None
+        )
+        reasons: dict[str, str] = {}
+        for url in list(await self._nodes.of_role(role)):
+            if self._http.closed:
+                raise Closed
+            target = URL(url + path, encoded=True)
+            try:
+                async with self._http.request(
+                    method, target, data=parts.data, headers=parts.headers, timeout=limits
+                ) as response:
+                    reply = Reply(response.status, response.headers, await response.read())
+            except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+                reasons[url] = plain(error)
+                continue
+            except (aiohttp.ClientError, OSError, TimeoutError) as error:
+                if method != "GET":
+                    raise Indeterminate(
+                        f"{method} {path}: {url} did not answer ({plain(error)}); whether it was "
+                        "carried out is unknown"
+                    ) from error
+                reasons[url] = plain(error)
+                continue
+            if reply.status < 300 or _is_negative_result(reply, method, path):
+                self._nodes.worked(role, url)
+                return reply
+            if reply.status == 404 and _document(reply) is None:
+                reasons[url] = "HTTP 404 from a server that is not a DSS node"
+                continue
+            problem = _problem(reply)
+            if problem.code == "unknown_route" and not self._nodes.were_reached():
+                raise Invalid(f"endpoint {url} is not the base URL of a node: {problem.message}")
+            if isinstance(problem, WrongRole):
+                continue
+            from_proxy = reply.status >= 500 and _document(reply) is None
+            self._failed = from_proxy or isinstance(problem, RETRYABLE)
+            if from_proxy or isinstance(problem, NoQuorum | Unavailable):
+                self._nodes.refused(role, url)
+            if from_proxy and method != "GET":
+                # A proxy also sends 502 or 503 when the node died after it had applied the write.
+                raise Indeterminate(
+                    f"{method} {path}: {url} responded with HTTP {reply.status} from a proxy, not "
+                    "from a node; whether the request was executed is unknown"
+                )
+            raise problem
+        self._failed = True
+        reasons |= self._nodes.passed_over(role)
+        raise unreachable(role, reasons, reached_before=self._nodes.were_reached())
+
+
+def _is_negative_result(reply: Reply, method: str, path: str) -> bool:
+    """Return True if a node reports a missing key or queue, or a failed precondition.
+
+    Callers may accept these as results, so a 404 that is about the route must not be among them.
+    """
+    document = _document(reply) if reply.status in (404, 412) else None
+    if document is None or document["code"] == "unknown_route":
+        return False
+    # The first release has no route for keys such as URLs, and so it cannot have their values.
+    is_read_by_query = method == "GET" and path.startswith("/v1/cache:value?")
+    return is_read_by_query or not error_text.is_unknown_route(str(document["detail"]))
+
+
+def _document(reply: Reply) -> dict[str, Any] | None:
+    """Return the body if it is a node's problem document. A proxy may send JSON of its own."""
+    try:
+        body = msgspec.json.decode(reply.data, type=dict[str, Any])
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return None
+    return body if isinstance(body.get("code"), str) and "detail" in body else None
+
+
+def _problem(reply: Reply) -> DssError:
+    return error_of(reply.status, _document(reply) or reply.data.decode("utf-8", "replace"))

@@ -1,0 +1,58 @@
+"""Nodes of a release that does not know a request yet, during an upgrade."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from dss.base import error_text
+from dss.base.errors import Conflict, DssError, Invalid, NotFound
+
+_FIELDS: Final = {
+    "queue": frozenset(
+        ("at_ms", "dedup_id", "dedup_window_ms", "dead_letter_queue", "expires_ms",
+         "max_dead_letters", "ordered", "paused", "priority", "reason", "ttl_ms", "bodies_json",
+         "bodies_bytes", "max_bytes")
+    ),
+    "cache": frozenset(("claim", "tags", "ttl_from")),
+}  # fmt: skip
+"""The fields of feature levels 3 and 4. A node that rejects one as unknown is older."""
+
+
+_NO_SUCH_ROUTE: Final = (NotFound.code, "unknown_route", "method_not_allowed")
+
+
+class OlderNode(Conflict):
+    """Nothing was done: the node does not know such a request."""
+
+
+def raise_if_unsupported(error: DssError, op: str, role: str) -> None:
+    """Raise OlderNode if `error` means that a queue or cache node does not know the request."""
+    if role not in _FIELDS:
+        return
+    unknown = ""
+    invalid = error.message if isinstance(error, Invalid) else ""
+    if error.code in _NO_SUCH_ROUTE or error_text.is_unknown_op(invalid):
+        unknown = op
+    elif error_text.is_unknown_field(invalid):
+        name = str(error.extra.get("field")).rpartition(".")[2]
+        unknown = name if name in _FIELDS[role] else ""
+    if unknown:
+        raise OlderNode(
+            "feature_level",
+            f"a {role} node of an older release does not know {unknown!r}: nothing was done; "
+            "upgrade all nodes first",
+        ) from None
+
+
+async def change(
+    ask: Callable[[str, dict[str, Any]], Awaitable[Any]], settings: dict[str, Any]
+) -> None:
+    """Change these and no others, where a node can only set all."""
+    found: dict[str, Any] = {}
+    with suppress(NotFound):
+        found = await ask("queue.get", {})
+    present = {name: found[name] for name in found if name not in ("name", "version")}
+    if not found or present != {**present, **settings}:
+        await ask("queue.put", {"settings": {**present, **settings}})

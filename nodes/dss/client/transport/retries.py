@@ -1,0 +1,86 @@
+"""Decides whether a failed request is retried, and when.
+
+A request that certainly had no effect can always be retried. A request with an unknown outcome is
+retried only if it is idempotent, and from then on its outcome stays unknown until a retry succeeds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from dss.base.errors import DssError, Indeterminate, NotFound
+from dss.client.backoff import Backoff
+from dss.client.clock import clock_s
+from dss.client.transport.base import Response
+from dss.client.transport.operations import Operation
+
+RETRY_S: Final = 5.0
+"""How long a request is retried by default. It is long enough for several leader elections."""
+BACKOFF: Final = Backoff(0.01, 0.5)
+
+ShouldRetry = Callable[[DssError, float, float], bool]
+"""`should_retry(error, started_s, retry_at_s)` returns True if there is time for another attempt.
+
+`error` is what the caller gets otherwise. The times, on `clock_s()`, are when the first attempt
+started and when the next one would.
+"""
+
+
+class Retries:
+    """The retry state of one request, created when its first attempt fails.
+
+    Args:
+        started_s: when the first attempt started, on `clock_s()`.
+        should_retry: by default, retry for RETRY_S, and for as long as the request's `wait_ms`.
+    """
+
+    def __init__(
+        self,
+        operation: Operation,
+        args: dict[str, Any],
+        started_s: float,
+        should_retry: ShouldRetry | None,
+    ) -> None:
+        self._operation = operation
+        self._args = args
+        self._started_s = started_s
+        self._first_failure_s = clock_s()
+        self._should_retry = should_retry or self._is_within_default_limit
+        self._count = 0
+        self._unknown_outcome: Indeterminate | None = None
+
+    def delay_after(self, error: DssError) -> float:
+        """Return the delay before the next attempt, or raise the error that ends the request."""
+        if isinstance(error, Indeterminate):
+            if not self._operation.is_idempotent(self._args):
+                raise error
+            self._unknown_outcome = error
+        delay_s = BACKOFF.delay_s(self._count, error)
+        self._count += 1
+        final = self._unknown_outcome or error
+        if not self._should_retry(final, self._started_s, clock_s() + delay_s):
+            raise final from None
+        return delay_s
+
+    def arguments(self) -> dict[str, Any]:
+        """Return the next attempt's arguments. A long poll waits only for its remaining time."""
+        if not (self._operation.idempotent and "wait_ms" in self._args):
+            return self._args
+        elapsed_ms = round(1_000 * (clock_s() - self._started_s))
+        return {**self._args, "wait_ms": max(0, self._args["wait_ms"] - elapsed_ms)}
+
+    def adjusted(self, response: Response) -> Response:
+        """Return the response, corrected for an earlier attempt that may have been executed."""
+        if self._unknown_outcome is None:
+            return response
+        status, body = response
+        if status == NotFound.status and self._operation.deletes:
+            return 200, {}
+        if status < 400 and self._operation.adjust_retried is not None:
+            return status, self._operation.adjust_retried(body)
+        return response
+
+    def _is_within_default_limit(self, _: DssError, started_s: float, retry_at_s: float) -> bool:
+        wait_s: float = self._args.get("wait_ms", 0) / 1_000
+        return retry_at_s <= max(self._first_failure_s + RETRY_S, started_s + wait_s)

@@ -1,0 +1,119 @@
+"""Mere bodies that tasks send in one loop iteration travel as one request.
+
+Each task is answered as if its send had gone alone. To the nodes it is a batch, whose messages cost
+them a fraction of single ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import Awaitable, Sequence
+from functools import partial
+from typing import Any, Final
+
+from dss.base.brief import sent_ids
+from dss.base.errors import DssError, Invalid
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, RUN_MESSAGES_MIN
+from dss.client.clock import clock_s
+from dss.client.transport.base import LateResponseHandler, Response
+from dss.client.transport.stream import Stream
+
+BYTES_MAX: Final = BODY_BYTES_MAX // 2
+"""Of the bodies of one bundle: a request has room for these and all around them."""
+PAUSE_S: Final = 10.0
+"""So long sends go alone when a bundle was not understood, as by a node of an older release."""
+_PLURAL: Final = {"body_json": "bodies_json", "body_bytes": "bodies_bytes"}
+
+_Send = tuple[dict[str, Any], "asyncio.Future[Response]"]
+
+
+class SendBatcher:
+    """The sends of one stream. They leave in their order; those of a refused bundle once more."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+        self._sends: list[_Send] = []
+        """Those that gather: all for one queue, with their bodies in one field."""
+        self._queue = self._field = ""
+        self._bytes = 0
+        self._paused_until_s = 0.0
+
+    def request(
+        self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
+    ) -> Awaitable[Response]:
+        """Add a send without options to the current batch. Pass any other request to the stream."""
+        field = "body_bytes" if "body_bytes" in args else "body_json"
+        loop = self._stream.loop
+        if loop is None or len(args) > 2 or field not in args or len(args[field]) > BYTES_MAX:
+            self.leave()  # the request must not overtake earlier sends
+            return self._stream.request(op, args, on_late_response)
+        queue, size = args["queue"], len(args[field])
+        if (
+            (queue, field) != (self._queue, self._field)
+            or self._bytes + size > BYTES_MAX
+            or len(self._sends) == BATCH_ITEMS_MAX
+        ):
+            self.leave()
+            self._queue, self._field = queue, field
+        if not self._sends:
+            loop.call_soon(self.leave)
+        future: asyncio.Future[Response] = loop.create_future()
+        self._sends.append((args, future))
+        self._bytes += size
+        return future
+
+    def leave(self) -> None:
+        """Those that have gathered; call it before another request could pass them."""
+        if not self._sends:
+            return
+        sends = [send for send in self._sends if not send[1].done()]
+        self._sends, self._bytes = [], 0
+        if len(sends) < RUN_MESSAGES_MIN or clock_s() < self._paused_until_s:
+            self._alone(sends)
+            return
+        field = self._field
+        bundle = {"queue": self._queue, _PLURAL[field]: [args[field] for args, _ in sends]}
+        try:
+            self._stream.submit("send", bundle).add_done_callback(partial(self._answered, sends))
+        except DssError as error:
+            _fail(sends, error)
+
+    def _alone(self, sends: Sequence[_Send]) -> None:
+        for send in sends:
+            try:
+                self._stream.submit("send", *send)
+            except DssError as error:
+                _fail([send], error)
+
+    def _answered(self, sends: Sequence[_Send], bundle: asyncio.Future[Response]) -> None:
+        if (error := bundle.exception()) is not None:
+            _fail(sends, error)
+            return
+        status, body = bundle.result()
+        if status == Invalid.status:
+            self._paused_until_s = clock_s() + PAUSE_S
+        refused = []
+        for send, answer in zip(sends, _answers(status, body, len(sends)), strict=True):
+            if send[1].done():
+                continue
+            if 400 <= answer[0] < 500:  # nothing was done, and one alone may have more luck
+                refused.append(send)
+            else:
+                send[1].set_result(answer)
+        self._alone(refused)
+
+
+def _answers(status: int, body: Any, count: int) -> Sequence[Response]:
+    """One for each send of a bundle."""
+    if status >= 400:
+        return [(status, body)] * count
+    if "first" in body:
+        return [(201, {"id": each}) for each in sent_ids(body, count)]
+    return [(201 if one["ok"] else one["status"], one) for one in body["results"]]
+
+
+def _fail(sends: Sequence[_Send], error: BaseException) -> None:
+    for _, future in sends:
+        if not future.done():
+            future.set_exception(copy.copy(error))

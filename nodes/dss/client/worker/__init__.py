@@ -1,0 +1,1 @@
+"""The task worker: it receives messages from a queue and calls the registered functions."""

@@ -1,0 +1,143 @@
+"""One attempt of a task, and the threads and subprocesses that can outlive its cancellation.
+
+Cancelling a coroutine does not stop a thread that it waits for. A stopping worker must know about
+such threads, because it must not let the message be redelivered while they run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import CancelledError, Executor, ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any, Final
+from weakref import WeakSet
+
+from dss.client.clock import clock_s
+from dss.client.queues.messages import Message
+
+current_attempt: Final[ContextVar[Attempt | None]] = ContextVar("dss-task", default=None)
+
+_abandoned: Final[WeakSet[Attempt]] = WeakSet()
+"""Attempts that were cut off. A thread that still runs keeps its attempt alive."""
+
+
+class Attempt:
+    """One call of a task's function. Create it on the worker's event loop."""
+
+    def __init__(self, name: str, message: Message) -> None:
+        self.name = name
+        self.message = message
+        self.began_s = clock_s()
+        self.loop = asyncio.get_running_loop()
+        self.pid = os.getpid()
+        self._mutex = threading.Lock()
+        self._threads: dict[int, tuple[int, bool]] = {}
+        """By thread ident: the native id, and whether it is a daemon thread."""
+        self._abandoned = False
+
+    def tracked(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a function that another thread will call on behalf of this attempt."""
+
+        def call(*args: Any) -> Any:
+            ident, daemon = threading.get_ident(), threading.current_thread().daemon
+            with self._mutex:
+                if self._abandoned:
+                    raise CancelledError
+                self._threads[ident] = threading.get_native_id(), daemon
+            try:
+                return function(*args)
+            finally:
+                with self._mutex:
+                    del self._threads[ident]
+
+        return function if self._abandoned else call
+
+    def abandon(self) -> None:
+        """Keep calls that are still waiting for a thread from starting."""
+        with self._mutex:
+            self._abandoned = True
+        _abandoned.add(self)
+
+    @property
+    def has_threads(self) -> bool:
+        """Whether a thread still works on this attempt."""
+        return bool(self._threads)
+
+    @property
+    def blocks_exit(self) -> bool:
+        """Whether Python will wait for one of these threads before the process exits."""
+        with self._mutex:
+            return not all(daemon for _, daemon in self._threads.values())
+
+    def kill_subprocesses(self) -> None:
+        """Kill the processes that the running threads have started during this attempt."""
+        with self._mutex:
+            threads = [native_id for native_id, _ in self._threads.values()]
+        for thread in threads:
+            if thread != os.getpid():  # under gevent, all tasks share the main thread
+                for pid in _children(f"self/task/{thread}"):
+                    _kill_tree(pid, self.began_s)
+
+
+def track_executor_calls(loop: asyncio.AbstractEventLoop) -> None:
+    """Attribute `asyncio.to_thread` and `run_in_executor` calls to the attempt that makes them.
+
+    asyncio has no hook for this, and replacing the default executor would discard one that the
+    application has set. The wrapper has no effect outside tasks, so it is never removed.
+    """
+    run_in_executor = loop.run_in_executor
+
+    def tracking(executor: Executor | None, func: Callable[..., Any], *args: Any) -> Any:
+        attempt = current_attempt.get()
+        in_thread = executor is None or type(executor) is ThreadPoolExecutor
+        if attempt is not None and in_thread:
+            func = attempt.tracked(func)
+        return run_in_executor(executor, func, *args)
+
+    with suppress(TypeError):  # a loop class without instance attributes
+        vars(loop).setdefault("run_in_executor", tracking)
+
+
+def abandoned_threads_block_exit() -> bool:
+    """Return True if a task that was cut off would keep the process from exiting."""
+    return any(attempt.blocks_exit for attempt in list(_abandoned))
+
+
+@atexit.register
+def kill_abandoned_subprocesses() -> None:
+    """Kill the subprocesses of tasks that were cut off. Call it just before the process exits.
+
+    Only Linux reports which thread has started a process; elsewhere this does nothing.
+    """
+    if sys.platform == "linux":
+        for attempt in list(_abandoned):
+            attempt.kill_subprocesses()
+
+
+def _children(threads: str) -> list[int]:
+    """Return the child processes of the threads that match a pattern below /proc."""
+    pids: list[int] = []
+    with suppress(OSError):  # the process has exited
+        for path in Path("/proc").glob(f"{threads}/children"):
+            pids += map(int, path.read_text().split())
+    return pids
+
+
+def _kill_tree(pid: int, since_s: float) -> None:
+    """Kill a process and its descendants, unless an earlier task in the same thread started it."""
+    with suppress(OSError):  # the process has exited
+        # Field 22 is the start time, in ticks of the clock that `clock_s` reads.
+        ticks = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
+        if (ticks + 1) / os.sysconf("SC_CLK_TCK") >= since_s:
+            os.kill(pid, signal.SIGSTOP)  # it must not start another process meanwhile
+            for child in _children(f"{pid}/task/*"):
+                _kill_tree(child, since_s)
+            os.kill(pid, signal.SIGKILL)

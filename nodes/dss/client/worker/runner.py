@@ -1,0 +1,373 @@
+"""One run of a worker: takes tasks, carries them out, says what became of them, and ends in time.
+
+It receives only what it can begin at once, so nothing waits behind a long task while other workers
+are free.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+from collections import deque
+from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from dss.base.errors import DssError, Invalid
+from dss.client.clock import clock_s
+from dss.client.queues import poison
+from dss.client.queues.consumer import reason_of
+from dss.client.queues.leases import Leases, patiently
+from dss.client.queues.messages import Message
+from dss.client.worker.attempts import Attempt, current_attempt, track_executor_calls
+from dss.client.worker.deferrals import defer
+from dss.client.worker.tasks import TaskBase
+from dss.client.worker.threads import Threads
+
+PROGRESS_S: Final = 10.0
+"""Between two lines on the log, if something has happened."""
+CUT_S: Final = 5.0
+"""For tasks that were cancelled, to clean up, and for nodes to hear what became of each."""
+THREAD_POLL_S: Final = 0.05
+"""How often the worker checks whether the threads of a cancelled task have ended."""
+
+AnyTask = TaskBase[..., Any]
+
+_log = logging.getLogger("dss.worker")
+
+
+class _Call(NamedTuple):
+    name: str
+    args: list[Any]
+    kwargs: dict[str, Any]
+
+
+def _call_of(message: Message) -> _Call | None:
+    """Parse a task message. Return None if it is malformed."""
+    body = message.body if isinstance(message.body, dict) else {}
+    name, args, kwargs = body.get("task"), body.get("args", []), body.get("kwargs", {})
+    if isinstance(name, str) and isinstance(args, list) and isinstance(kwargs, dict):
+        return _Call(name, args, kwargs)
+    return None
+
+
+def cut_off_reason(grace: float) -> str:
+    """Return the failure reason of an attempt that a stop has cut off."""
+    return f"its worker was stopped, and it did not end in {grace:g} s"
+
+
+class Run:
+    """See the module.
+
+    Args:
+        grace: seconds that tasks have to end in after a stop.
+        unknown_retries: how often a message that this worker cannot run is offered to others.
+    """
+
+    def __init__(
+        self,
+        leases: Leases,
+        tasks: Mapping[str, AnyTask],
+        concurrency: int,
+        grace: float,
+        unknown_retries: int,
+    ) -> None:
+        self._queue = leases.queue
+        self._tasks = tasks
+        self._concurrency = concurrency
+        self._grace = grace
+        self._unknown_retries = unknown_retries
+        self._leases = leases
+        self._poison = poison.PoisonDetector(leases.queue)
+        self._threads = Threads()
+        self._jobs: dict[asyncio.Task[None], Message] = {}
+        self._running: dict[str, Attempt] = {}
+        """By receipt. Includes cancelled attempts whose threads have not ended."""
+        self._cut = False
+        """Who is cancelled now is out of time."""
+        self._done = 0
+        self._failed = 0
+
+    async def until(self, stopping: asyncio.Event, hurrying: asyncio.Event) -> None:
+        """Work until `stopping`. Then nothing new begins, and `grace` or `hurrying` ends the rest.
+
+        Raises:
+            DssError: the queue's nodes refuse this worker, or somebody has deleted the queue.
+        """
+        track_executor_calls(asyncio.get_running_loop())
+        taking = asyncio.create_task(self._take())
+        stopped = asyncio.create_task(stopping.wait())
+        telling = asyncio.create_task(self._tell())
+        cancelled = True
+        try:
+            await asyncio.wait((taking, stopped), return_when=asyncio.FIRST_COMPLETED)
+            cancelled = False
+        finally:
+            for task in (taking, stopped):
+                task.cancel()
+            await asyncio.wait((taking, stopped))  # what is on its way to us goes back
+            try:
+                await self._finish(0.0 if cancelled else self._grace, hurrying)
+                if not cancelled:
+                    await self._wait_for_executors(hurrying)
+            finally:
+                telling.cancel()
+                await self._end()
+        if not taking.cancelled():
+            taking.result()
+
+    async def _prepare(self) -> None:
+        """Make the queue, if nobody has; it must not give up before the tasks do."""
+        await self._queue.create()
+        needed = 1 + max((task.rules.retries for task in self._tasks.values()), default=0)
+        if (await self._queue.settings())["max_deliveries"] < needed:
+            await self._queue.create(max_deliveries=needed)
+            _log.info("queue %r: max_deliveries is %d now, for retries", self._queue.name, needed)
+
+    async def _take(self) -> None:
+        await patiently(self._queue, self._prepare)
+        _log.info(
+            "worker of queue %r: up to %d at a time of %s",
+            self._queue.name, self._concurrency, ", ".join(self._tasks) or "no tasks",
+        )  # fmt: skip
+        self._leases.begin()
+        while True:
+            while len(self._jobs) >= self._concurrency:
+                await asyncio.wait(self._jobs, return_when=asyncio.FIRST_COMPLETED)
+            free = self._concurrency - len(self._jobs)
+            await self._begin(deque(await self._leases.receive(free, None)))
+
+    async def _begin(self, messages: deque[Message]) -> None:
+        """Start one job per loop iteration, so that acks are sent even if the functions block."""
+        try:
+            suspect = None
+            if self._concurrency > 1:
+                suspect = await self._poison.select(messages, self._attempts_of)
+            if suspect is not None:
+                await self._run_alone(suspect, messages)
+            while messages:
+                message = messages.popleft()
+                self._start(message, self._process(message))
+                await asyncio.sleep(0)
+        finally:
+            await self._leases.release(*messages)  # a stop came in between
+
+    def _start(self, message: Message, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        job = asyncio.create_task(work)
+        self._jobs[job] = message
+        job.add_done_callback(self._jobs.pop)
+        return job
+
+    def _attempts_of(self, message: Message) -> int:
+        call = _call_of(message)
+        task = self._tasks.get(call.name) if call else None
+        return 0 if task is None else 1 + task.rules.retries
+
+    async def _run_alone(self, suspect: Message, messages: deque[Message]) -> None:
+        """Release the other `messages`, wait for the running jobs, and then run `suspect`."""
+        _log.info("message %s runs alone, because it may have crashed a worker", suspect.id)
+        await self._leases.release(*[one for one in messages if one is not suspect])
+        messages.clear()
+        messages.append(suspect)  # the caller releases it if the worker stops now
+        if self._jobs:
+            await asyncio.wait(self._jobs, timeout=poison.DRAIN_S)
+        messages.clear()
+        await asyncio.wait([self._start(suspect, self._process(suspect))], timeout=poison.ALONE_S)
+
+    async def _finish(self, grace: float, hurrying: asyncio.Event) -> None:
+        if self._jobs and grace:
+            _log.info("stopping: %d tasks have %g s to end", len(self._jobs), grace)
+            all_done = asyncio.create_task(asyncio.wait(self._jobs))
+            hurried = asyncio.create_task(hurrying.wait())
+            await asyncio.wait(
+                (all_done, hurried), timeout=grace, return_when=asyncio.FIRST_COMPLETED
+            )
+            all_done.cancel()
+            hurried.cancel()
+        self._cut = True
+        self._cancel(settling=False)
+        await self._wait_for_jobs()
+
+    async def _wait_for_jobs(self) -> None:
+        if self._jobs:
+            await asyncio.wait(self._jobs, timeout=CUT_S)
+
+    async def _wait_for_executors(self, hurrying: asyncio.Event) -> None:
+        """Keep the leases of cancelled tasks that still run in `asyncio.to_thread`.
+
+        The process cannot exit before these threads end. Returning earlier would only let the
+        caller close the client, and the leases would expire while the tasks run.
+        """
+        attempts = [one for one in self._running.values() if one.blocks_exit]
+        if not attempts or hurrying.is_set():
+            return
+        _log.warning(
+            "waiting for the threads of %d cancelled tasks, such as %s; signal again to exit",
+            len(attempts), attempts[0].name,
+        )  # fmt: skip
+        while not hurrying.is_set() and any(  # noqa: ASYNC110 (threads have no event to await)
+            one.message.receipt in self._running for one in attempts
+        ):
+            await asyncio.sleep(THREAD_POLL_S)
+        await self._wait_for_jobs()
+
+    async def _end(self) -> None:
+        self._cancel(settling=True)  # the end of the leases tries once more
+        await self._leases.end(running=self._running.keys())
+        self._threads.close()
+        _log.info("worker of queue %r has stopped: %s", self._queue.name, self._state())
+        if self._running:
+            _log.warning(
+                "%d tasks are still running. They are redelivered when they have ended, or at most "
+                "%g s after this process has exited or closed its client",
+                len(self._running), self._leases.seconds,
+            )  # fmt: skip
+
+    def _cancel(self, *, settling: bool) -> None:
+        """Those whose function has ended and whose node has yet to say so, or all others."""
+        for job, message in self._jobs.items():
+            if self._leases.settles(message) == settling:
+                job.cancel()
+
+    # --- one task ---------------------------------------------------------------------------
+
+    async def _process(self, message: Message) -> None:
+        try:
+            if not await self._leases.has(message):
+                return
+        except DssError as error:
+            _log.error("%s of queue %r is not begun: %s", message.id, self._queue.name, error)
+            self._leases.drop(message)
+            return
+        call = _call_of(message)
+        if call is None:
+            shape = '{"task": "name", "args": […], "kwargs": {…}}'
+            await self._bury(message, f"no task: its body is not {shape}")
+            return
+        try:
+            task = self._task_named(call.name)
+            args, kwargs = task.arguments(call.args, call.kwargs)
+        except Invalid as error:
+            if not await defer(self._leases, message, str(error), self._unknown_retries):
+                advice = f"Start a worker that runs it, then: dss queue redrive {self._queue.name}"
+                await self._bury(message, f"{error!s:.500}. {advice}")
+            return
+        if message.tries > 1 + task.rules.retries:
+            await self._bury(
+                message,
+                f"{task.name}: its worker crashed, was stopped or lost the lease in the last of "
+                f"{message.tries - 1} attempts",
+            )
+            return
+        await self._attempt(message, task, partial(task.function, *args, **kwargs))
+
+    def _task_named(self, name: str) -> AnyTask:
+        if name not in self._tasks:
+            known = ", ".join(self._tasks)
+            raise Invalid(f"no task {name!r:.100} in this worker, which has {known:.380}")
+        return self._tasks[name]
+
+    async def _attempt(self, message: Message, task: AnyTask, function: Callable[[], Any]) -> None:
+        attempt = self._running[message.receipt] = Attempt(task.name, message)
+        current_attempt.set(attempt)
+        try:
+            async with asyncio.timeout(task.rules.timeout):
+                if task.is_async:
+                    await task.finish(function())
+                else:
+                    await task.finish(await self._threads.run(attempt.tracked(function)))
+        except BaseException as error:  # PyO3's panics and gevent's Timeout are no Exception
+            if asyncio._get_running_loop() is not attempt.loop:
+                raise  # the loop has closed, and this coroutine is being garbage-collected
+            if self._cut:
+                attempt.abandon()
+                if attempt.has_threads:
+                    self._fail_after_threads(attempt, task)
+                    return
+            del self._running[message.receipt]
+            await self._fail(message, task, error)
+            if task.is_async and _may_be_ctrl_c(error):
+                raise
+        else:
+            del self._running[message.receipt]
+            self._done += 1
+            await self._settle(self._queue.ack, message)
+
+    def _fail_after_threads(self, attempt: Attempt, task: AnyTask) -> None:
+        """Fail a cancelled attempt once its threads have ended, which may be after `until`."""
+        if attempt.has_threads:
+            attempt.loop.call_later(THREAD_POLL_S, self._fail_after_threads, attempt, task)
+            return
+
+        async def fail() -> None:
+            del self._running[attempt.message.receipt]
+            await self._fail(attempt.message, task, asyncio.CancelledError())
+
+        self._start(attempt.message, fail())
+
+    async def _fail(self, message: Message, task: AnyTask, error: BaseException) -> None:
+        self._failed += 1
+        tries, all_tries = message.tries, 1 + task.rules.retries
+        reason = self._reason(task, error)
+        if tries >= all_tries:
+            await self._bury(message, reason, error)
+            return
+        pause_s = 0.0 if self._cut else task.rules.pause_after(tries)
+        _log.warning(
+            "%s %s failed, try %d of %d, again in %.1f s: %s",
+            task.name, message.id, tries, all_tries, pause_s, reason, exc_info=error,
+        )  # fmt: skip
+        await self._settle(self._queue.nack, message, delay=pause_s, reason=reason)
+
+    def _reason(self, task: AnyTask, error: BaseException) -> str:
+        if self._cut:
+            return cut_off_reason(self._grace)
+        if isinstance(error, TimeoutError) and task.rules.timeout and not str(error):
+            return f"it took longer than its timeout of {task.rules.timeout:g} s"
+        return reason_of(error)
+
+    async def _bury(
+        self, message: Message, reason: str, error: BaseException | None = None
+    ) -> None:
+        _log.error(
+            "message %s is a dead letter of queue %r now: %s",
+            message.id, self._queue.name, reason, exc_info=error,
+        )  # fmt: skip
+        await self._settle(self._queue.reject, message, reason=reason)
+
+    async def _settle(self, settle: Callable[..., Any], message: Message, **more: Any) -> None:
+        """Settle the message, even if the task's own code cancels this job too late.
+
+        The message would otherwise stay leased until the worker stops.
+        """
+        while True:
+            try:
+                return await self._leases.settle(settle, message, **more)
+            except asyncio.CancelledError:
+                if self._cut:
+                    raise
+
+    # --- progress ---------------------------------------------------------------------------
+
+    async def _tell(self) -> None:
+        told = self._state()
+        while True:
+            await asyncio.sleep(PROGRESS_S)
+            state = self._state()
+            if state != told:
+                told = state
+                _log.info("queue %r: %s", self._queue.name, state)
+
+    def _state(self) -> str:
+        state = f"{self._done:,} done, {self._failed:,} failed, {len(self._running)} running"
+        oldest = min(self._running.values(), key=lambda attempt: attempt.began_s, default=None)
+        if oldest is None:
+            return state
+        return f"{state}, the longest for {clock_s() - oldest.began_s:.0f} s: {oldest.name}"
+
+
+def _may_be_ctrl_c(error: BaseException) -> bool:
+    """Return True if the user may have interrupted the event loop, which must end the program."""
+    handler = signal.getsignal(signal.SIGINT)
+    return isinstance(error, KeyboardInterrupt) and handler is signal.default_int_handler

@@ -1,0 +1,75 @@
+"""Routes SIGTERM and SIGINT to the workers of this process, but not to processes that it forks."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+from dss.client.worker.attempts import current_attempt
+
+_DEFAULTS: Final[dict[signal.Signals, Any]] = {
+    signal.SIGTERM: signal.SIG_DFL,
+    signal.SIGINT: signal.default_int_handler,
+}
+
+_stops: Final[list[Callable[[], None]]] = []
+_previous_handlers: Final[dict[signal.Signals, Any]] = {}
+_forking: Final = threading.local()
+"""`mask` is the thread's signal mask from before a fork that resets the handlers."""
+
+
+@contextmanager
+def stopped_by_signals(stop: Callable[[], None]) -> Iterator[None]:
+    """Call `stop` on each signal inside the block. Has no effect outside the main thread."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    if not _stops:
+        for number in _DEFAULTS:
+            _previous_handlers[number] = signal.signal(number, _stop_all)
+    _stops.append(stop)
+    try:
+        yield
+    finally:
+        if stop in _stops:  # a forked child has already reset its handlers
+            _stops.remove(stop)
+            if not _stops:
+                for number, handler in _previous_handlers.items():
+                    signal.signal(number, signal.SIG_DFL if handler is None else handler)
+
+
+def _stop_all(*_: object) -> None:
+    for stop in list(_stops):
+        stop()
+
+
+def _before_fork() -> None:
+    # Python discards a signal that reaches the child before its fork hooks have run, as in
+    # `process.start(); process.terminate()`. A blocked signal stays pending instead.
+    if _stops or current_attempt.get() is not None:
+        _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _DEFAULTS)
+
+
+def _restore_mask() -> None:
+    if hasattr(_forking, "mask"):
+        signal.pthread_sigmask(signal.SIG_SETMASK, vars(_forking).pop("mask"))
+
+
+def _reset_in_child() -> None:
+    """Restore the default handlers, on which `Process.terminate()` and `Pool` rely."""
+    if hasattr(_forking, "mask"):
+        _stops.clear()
+        signal.set_wakeup_fd(-1)  # the parent's event loop would receive the child's signals
+        for number, handler in _DEFAULTS.items():
+            signal.signal(number, handler)
+        _restore_mask()
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(
+        before=_before_fork, after_in_parent=_restore_mask, after_in_child=_reset_in_child
+    )

@@ -1,0 +1,94 @@
+"""Makes the asyncio `Task.send` work in `def` tasks, which run in threads and cannot await it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Coroutine, Generator
+from functools import partial, update_wrapper
+from typing import Any, NamedTuple, NoReturn
+
+from dss.base.errors import Invalid
+from dss.client.worker.attempts import current_attempt
+
+
+class WorkerLoop(NamedTuple):
+    """The event loop of a running worker, and the process that it belongs to."""
+
+    loop: asyncio.AbstractEventLoop
+    pid: int
+
+
+class BlockingInThreads(partial[Coroutine[Any, Any, str]]):
+    """Wraps `Task.send`. In a thread of a worker, a call blocks until the message is sent.
+
+    Elsewhere a call returns the coroutine. This is a `partial` so that frameworks which check
+    `inspect.iscoroutinefunction`, such as Starlette's background tasks, still await it.
+    """
+
+    _worker_loop: Callable[[], WorkerLoop | None]
+
+    @classmethod
+    def of(
+        cls,
+        send: Callable[..., Coroutine[Any, Any, str]],
+        worker_loop: Callable[[], WorkerLoop | None],
+    ) -> BlockingInThreads:
+        """Wrap `send`. `worker_loop` returns the loop of the task's worker, if that is running."""
+        wrapper = cls(send)
+        update_wrapper(wrapper, send)
+        wrapper._worker_loop = worker_loop
+        return wrapper
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, str]:
+        loop = self._loop_for_thread()
+        if loop is None:
+            return self.func(*args, **kwargs)
+        sending = self.func(*map(_plain, args), **{name: _plain(kwargs[name]) for name in kwargs})
+        return _SentId(asyncio.run_coroutine_threadsafe(sending, loop).result())
+
+    def _loop_for_thread(self) -> asyncio.AbstractEventLoop | None:
+        """Return the loop that must send for this thread, or None if the caller can await."""
+        if asyncio._get_running_loop() is not None:
+            return None
+        # A thread that a task has started has no attempt. A task that sends to another worker's
+        # queue has an attempt, but that worker need not run here.
+        where, attempt = self._worker_loop(), current_attempt.get()
+        if where is None and attempt is not None:
+            where = WorkerLoop(attempt.loop, attempt.pid)
+        if where is None:
+            return None
+        if where.pid != os.getpid():
+            raise Invalid(
+                "a process that a task has forked cannot send through the worker's client: return "
+                "the arguments to the task, and send them there"
+            )
+        return where.loop if attempt is not None or where.loop.is_running() else None
+
+
+def _plain(argument: Any) -> Any:
+    """Convert the id from an earlier send, because the JSON encoder refuses subclasses of str."""
+    return str(argument) if isinstance(argument, _SentId) else argument
+
+
+class _SentId(str, Coroutine[Any, Any, str]):
+    """The id of a message that was already sent.
+
+    It is also a coroutine that returns the id, for code that returns the result of `send` from a
+    `def` task or passes it to `asyncio.run_coroutine_threadsafe`.
+    """
+
+    __slots__ = ()
+
+    def send(self, value: Any) -> NoReturn:
+        raise StopIteration(str(self))
+
+    def throw(self, error: Any, *details: Any) -> NoReturn:
+        raise error
+
+    def close(self) -> None:
+        pass
+
+    def __await__(self) -> Generator[Any, Any, str]:
+        yield from ()
+        return str(self)

@@ -1,0 +1,52 @@
+"""Clients of two real cache nodes in this process."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+from cache_cluster import cluster
+from cache_http import http
+from waiting import run
+
+from dss.client import Client, connect, sync
+
+
+def run_with_cache_clients(
+    folder: Path, scenario: Callable[[Client, Client], Awaitable[None]], *, over_http: bool = False
+) -> None:
+    """`scenario(one, two)`, each client with a node of its own.
+
+    `over_http`: as behind a proxy that lets no WebSocket through.
+    """
+
+    async def main() -> None:
+        async with (
+            cluster(folder) as made,
+            http(made) as (_, one, two),
+            connect(str(one(""))) as first,
+            connect(str(two(""))) as second,
+        ):
+            if over_http:
+                for client in (first, second):
+                    client.cache._requests.channel._http_until_s = math.inf
+            await scenario(first, second)
+
+    run(main(), 120)
+
+
+def run_blocking(folder: Path, scenario: Callable[[sync.Client], Any]) -> None:
+    """`scenario(client)` in a thread, with the blocking client."""
+
+    def blocking(url: str) -> None:
+        with sync.connect(url) as client:
+            scenario(client)
+
+    async def main() -> None:
+        async with cluster(folder) as made, http(made) as (_, one, _two):
+            await asyncio.to_thread(blocking, str(one("")))
+
+    asyncio.run(main())

@@ -1,0 +1,97 @@
+"""One node with a stream, whose answers a test writes down beforehand."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any
+
+import aiohttp
+import msgspec
+from aiohttp import WSMsgType, web
+from waiting import run
+
+from dss.client.affinity import Affinity
+from dss.client.transport.channel import Channel
+from dss.client.transport.discovery import Nodes
+from dss.client.transport.http import HttpTransport
+from dss.client.transport.send_batcher import SendBatcher
+from dss.client.transport.stream import Stream
+
+
+class FakeNode:
+    """Gives the next of `answers` to each request; None hangs up; () says nothing."""
+
+    def __init__(self) -> None:
+        self.answers: list[tuple[int, Any] | tuple[()] | None] = []
+        self.asked: list[tuple[str, Any]] = []
+        self.together: list[int] = []
+        """Requests of each message."""
+        self.handshakes = 0
+        self.refuse = 0
+        self.posted: list[tuple[str, Any]] = []
+        """Over HTTP, where WebSockets are refused; each gets the next of `answers`."""
+        self.sockets: list[web.WebSocketResponse] = []
+
+    async def handle(self, request: web.Request) -> web.StreamResponse:
+        if "Upgrade" not in request.headers:
+            return web.Response(status=400)
+        self.handshakes += 1
+        if self.refuse:
+            return web.Response(status=self.refuse)
+        ws = web.WebSocketResponse()
+        await ws.prepare(request)
+        self.sockets.append(ws)
+        async for message in ws:
+            assert message.type is WSMsgType.BINARY
+            requests = msgspec.msgpack.decode(message.data)
+            self.together.append(len(requests))
+            for request_id, op, args in requests:
+                self.asked.append((op, args))
+                answer = self.answers.pop(0)
+                if answer is None:
+                    await ws.close()
+                    return ws
+                if answer:
+                    await ws.send_bytes(msgspec.msgpack.encode([(request_id, *answer)]))
+        return ws
+
+    async def post(self, request: web.Request) -> web.StreamResponse:
+        self.posted.append((request.path, await request.json()))
+        answer = self.answers.pop(0)
+        assert answer, "over HTTP there is one"
+        return web.json_response(answer[1], status=answer[0])
+
+
+@asynccontextmanager
+async def running(node: FakeNode, role: str) -> AsyncIterator[Channel]:
+    app = web.Application()
+    path = f"/v1/{role}s:stream" if role == "queue" else "/v1/cache:stream"
+    app.router.add_get(path, node.handle)
+    app.router.add_post("/v1/queues/{name}/{verb}", node.post)
+    runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    async with aiohttp.ClientSession() as http:
+        nodes = Nodes(http, [f"http://127.0.0.1:{runner.addresses[0][1]}"])
+        stream = Stream(partial(nodes.newest, role), http=http, path=path, role=role)
+        channel = Channel(role, stream, HttpTransport(role, http, nodes), Affinity("", ""))
+        if role == "queue":
+            channel.interceptor = SendBatcher(stream)
+        try:
+            yield channel
+        finally:
+            await channel.close()
+            await runner.cleanup()
+
+
+def run_with_fake_node(
+    scenario: Callable[[FakeNode, Channel], Awaitable[None]], role: str = "queue"
+) -> None:
+    async def main() -> None:
+        node = FakeNode()
+        async with running(node, role) as channel:
+            await scenario(node, channel)
+
+    run(main())

@@ -1,0 +1,40 @@
+"""Many cached values in one call, and what a node says to it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from stream_node import FakeNode, run_with_fake_node
+
+from dss.client.cache.cache import READ_TOGETHER, Cache
+from dss.client.transport.channel import Channel
+
+TOO_LARGE = (413, {"code": "too_large", "message": "ask for fewer keys"})
+BUSY = {"ok": False, "code": "overloaded", "message": "too many"}
+VALUE = {"value": b"1", "content_type": "application/json"}
+
+
+def found(keys: str) -> tuple[int, Any]:
+    return 200, {"results": [{"ok": True, "key": key, **VALUE} for key in keys]}
+
+
+def test_more_than_one_answer_holds__each_half_is_asked_for_in_turn() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        node.answers = [TOO_LARGE, found("ab"), TOO_LARGE, found("c"), found("de")]
+        assert list(await Cache(channel).get_many([*"abcde"])) == [*"abcde"]
+        asked = ["abcde", "ab", "cde", "c", "de"]
+        assert node.asked == [("get_many", {"keys": [*keys]}) for keys in asked]
+
+    run_with_fake_node(scenario, "cache")
+
+
+def test_many_are_refused__no_more_are_read_at_once_than_a_client_may_leave_unread() -> None:
+    keys = [f"k/{n}" for n in range(READ_TOGETHER + 2)]
+
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        refused = [{"key": key, **BUSY} for key in keys]
+        node.answers = [(200, {"results": refused}), *[(200, VALUE)] * len(keys)]
+        assert await Cache(channel).get_many(keys) == dict.fromkeys(keys, 1)
+        assert max(node.together) == READ_TOGETHER
+
+    run_with_fake_node(scenario, "cache")

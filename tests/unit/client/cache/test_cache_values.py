@@ -1,0 +1,82 @@
+"""client/cache/values.py: what a cached value comes back as."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import date
+from enum import Enum
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from dss.base.errors import Invalid
+from dss.client.cache.values import Misfit, stored, value_of, version_number
+
+
+class Kind(Enum):
+    A = "a"
+
+
+@dataclass
+class Item:
+    kind: Kind
+    days: dict[int, date]
+
+
+@pytest.mark.parametrize(
+    ("value", "kind"),
+    [
+        (Item(Kind.A, {5: date(2026, 1, 2)}), Item),
+        ([Item(Kind.A, {})], list[Item]),
+        ({1, 2}, set[int]),
+        ((1, "a"), tuple[int, str]),
+        (UUID(int=5), UUID),
+        (Kind.A, Kind),
+        ("5", int | str),
+        ("null", str | None),
+        (b"5", bytes | dict[str, int]),
+        (b"5", bytes),
+        (5, Any),
+    ],
+)
+def test_value__comes_back_equal_where_its_type_is_named(value: Any, kind: Any) -> None:
+    assert value_of(*stored(value), kind) == value
+
+
+def test_text__is_a_number_where_one_is_wanted_and_its_own_bytes() -> None:
+    assert value_of(*stored("5"), int) == 5
+    assert value_of(*stored("YQ=="), bytes) == b"YQ=="
+
+
+@pytest.mark.parametrize(("value", "kind"), [({"a": 1}, Item), ("a", int), (b"a", str), (1, bytes)])
+def test_value_of_another_type__is_a_misfit(value: Any, kind: Any) -> None:
+    with pytest.raises(Misfit):
+        value_of(*stored(value), kind)
+
+
+@pytest.mark.parametrize("version", ["17", 'W/"17"', None, True, 1.5, ""])
+def test_version__what_it_may_be_is_said(version: Any) -> None:
+    assert version_number('"17"') == version_number(17) == 17
+    with pytest.raises(Invalid, match="use add"):
+        version_number(version)
+
+
+@pytest.mark.parametrize(
+    ("data", "content_type", "value"),
+    [
+        (b"caf\xe9", "text/plain; charset=iso-8859-1", "café"),
+        ("café".encode("utf-16"), 'text/plain;CHARSET="UTF-16"; format=flowed', "café"),
+        ("café".encode(), "text/plain", "café"),
+        (b"caf\xe9", "text/plain", b"caf\xe9"),
+        ("café".encode(), "text/plain; charset=us-ascii", "café"),
+        ("café".encode(), "text/plain; charset=utf8mb4", "café"),
+        (b"caf\xe9", "text/plain; charset=unknown", b"caf\xe9"),
+        (b"cafe", "text/plain; charset=hex", "cafe"),
+    ],
+)
+def test_text__is_decoded_by_its_charset_or_stays_bytes(
+    data: bytes, content_type: str, value: str | bytes
+) -> None:
+    assert value_of(data, content_type) == value
+    assert value_of(data, content_type, type(value)) == value

@@ -1,0 +1,102 @@
+"""put_many and delete_many: few requests, and each key's own answer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from stream_node import FakeNode, run_with_fake_node
+
+from dss.base.errors import Indeterminate, Unavailable
+from dss.client.cache.cache import Cache
+from dss.client.cache.requests import CacheLimits
+from dss.client.transport.channel import Channel
+
+AWAY = {"ok": False, "code": "home_unavailable", "message": "its home is not reachable"}
+BUSY = {"ok": False, "code": "overloaded", "message": "too many requests wait for this key"}
+MISSING = {"ok": False, "code": "not_found", "message": "no such key"}
+LOST = {"ok": False, "code": "indeterminate", "message": "it may or may not have happened"}
+NOT_NOW = (503, {"code": "home_unavailable", "message": "away", "retry_after_ms": 60_000})
+
+
+def done(version: int) -> dict[str, Any]:
+    return {"ok": True, "version": version}
+
+
+def test_many_keys__as_few_requests_as_it_takes() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        keys = [f"k{n}" for n in range(2_500)]
+        counts = (1_000, 1_000, 500)
+        node.answers = [(200, {"results": [done(9)] * count}) for count in counts]
+        assert await Cache(channel).put_many(dict.fromkeys(keys, 1)) == dict.fromkeys(keys, '"9"')
+        assert [len(args["items"]) for _, args in node.asked] == [*counts]
+        node.answers = [(200, {"results": [done(9)] * count}) for count in counts]
+        assert await Cache(channel).delete_many(keys + keys[:5]) == 2_500
+        assert [op for op, _ in node.asked] == ["set_many"] * 3 + ["delete_many"] * 3
+
+    run_with_fake_node(scenario, "cache")
+
+
+def test_large_values__so_many_as_fit() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        node.answers = [(200, {"results": [done(9)] * 2})] * 2 + [(200, {"version": 9})]
+        values = {f"k{n}": b"x" * 200_000 for n in range(5)}
+        assert len(await Cache(channel).put_many(values)) == 5
+        assert [op for op, _ in node.asked] == ["set_many", "set_many", "set"]
+
+    run_with_fake_node(scenario, "cache")
+
+
+def test_put__what_was_not_done_is_asked_for_alone_and_what_may_have_been_is_not() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        node.answers = [
+            (200, {"results": [done(1), AWAY, LOST, BUSY]}), (200, {"version": 2}), NOT_NOW,
+        ]  # fmt: skip
+        with pytest.raises(Indeterminate) as lost:
+            await Cache(channel).put_many(dict.fromkeys("abcd", 1) | {"e": float("nan")})
+        assert lost.value.extra["failed"] == ["c", "d", "e"]
+        assert [args.get("key") for _, args in node.asked] == [None, "b", "d"]
+
+    run_with_fake_node(scenario, "cache")
+
+
+def test_delete__what_may_have_been_done_is_repeated_and_never_told_as_not_done() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        batch = (200, {"results": [done(1), MISSING, LOST]})
+        node.answers = [batch, (204, None)]
+        assert await Cache(channel).delete_many([*"abc"]) == 2
+        node.answers = [batch, NOT_NOW]
+        with pytest.raises(Indeterminate) as lost:
+            await Cache(channel).delete_many([*"abc"])
+        assert lost.value.extra["failed"] == ["c"]
+
+    run_with_fake_node(scenario, "cache")
+
+
+def test_nobody_can_do_it__all_fail_with_one_request() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        node.answers = [NOT_NOW]
+        with pytest.raises(Unavailable) as away:
+            await Cache(channel).put_many({"a": 1, "b": 2})
+        assert away.value.extra["failed"] == ["a", "b"]
+
+    run_with_fake_node(scenario, "cache")
+
+
+def test_node_of_a_release_without_it__asked_key_by_key() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        unknown = (422, {"code": "invalid", "message": "unknown op 'delete_many'; known: get"})
+        node.answers = [unknown, (204, None), (404, MISSING)]
+        assert await Cache(channel).delete_many([*"ab"]) == 1
+
+    run_with_fake_node(scenario, "cache")
+
+
+def test_each_call_has_its_time__each_key_has_a_request() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        node.answers = [(200, {"version": 1}), ()]
+        with pytest.raises(Indeterminate) as late:
+            await Cache(channel, CacheLimits(wait_s=0.5)).put_many({"a": 1, "b": 2})
+        assert late.value.extra["failed"] == ["b"]
+
+    run_with_fake_node(scenario, "cache")

@@ -1,0 +1,218 @@
+"""`connect(near_cache=…)` against two real nodes: reads in the client's own memory, never old."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cache_cluster import Cluster, cluster
+from cache_http import http
+from waiting import run, until
+
+from dss.api.cache_near import NearCalls
+from dss.client import Client, connect, sync
+
+
+@asynccontextmanager
+async def nodes(folder: Path) -> AsyncIterator[tuple[Cluster, str, str]]:
+    async with cluster(folder) as made, http(made) as (_, one, two):
+        for node in made.nodes.values():
+            node.service.core.near._lease_ms = 300  # not a third of the tests' short lease
+        yield made, str(one("")), str(two(""))
+
+
+def run_with_near_cache(
+    folder: Path, scenario: Callable[[Cluster, Client, Client], Awaitable[None]]
+) -> None:
+    """`scenario(cluster, near, other)`: a client with a near cache at the first node, and one
+    without at the second."""
+
+    async def main() -> None:
+        async with (
+            nodes(folder) as (made, one, two),
+            connect(one, near_cache="1 MB") as near,
+            connect(two) as other,
+        ):
+            await scenario(made, near, other)
+
+    run(main())
+
+
+async def is_near(client: Client, key: str) -> None:
+    """Read until the value is in the client's own memory."""
+    near = client.cache.near
+    assert near is not None
+    for _ in range(1_000):
+        if near.find(key) is not None:
+            return
+        await client.cache.get(key)
+        await asyncio.sleep(0.005)
+    raise AssertionError(f"{key} is never kept")
+
+
+def test_value_read_often__read_without_a_request(tmp_path: Path) -> None:
+    async def scenario(made: Cluster, near: Client, other: Client) -> None:
+        values: dict[str, Any] = {"text": "t", "bytes": b"\xff", "number": 5, "list": [1, {"a": 2}]}
+        for key, value in values.items():
+            await other.cache.put(key, value, ttl=60)
+            await is_near(near, key)
+            assert await near.cache.get(key) == value
+            entry = await near.cache.entry(key)
+            assert entry is not None
+            assert (entry.value, entry.ttl is not None) == (value, True)
+        await is_near(near, "list")
+        hits = [node.service.core.agent.counters.hits for node in made.nodes.values()]
+        (await near.cache.get("list")).append(3)
+        assert await near.cache.get("list", type=list[Any]) == [1, {"a": 2}]
+        assert await near.cache.get_or_load("list", lambda: None) == [1, {"a": 2}]
+        assert hits == [node.service.core.agent.counters.hits for node in made.nodes.values()]
+
+    run_with_near_cache(tmp_path, scenario)
+
+
+def test_write_elsewhere__no_read_after_it_is_older(tmp_path: Path) -> None:
+    async def scenario(made: Cluster, near: Client, other: Client) -> None:
+        for node in made.nodes.values():
+            node.service.core.near.quiet_ms = 0
+        written = hits = reads = 0
+        ended = False
+
+        async def write() -> None:
+            nonlocal written, ended
+            for number in range(1, 101):
+                writer = near if number % 3 == 0 else other
+                await writer.cache.put("k", number)
+                written = number
+                await asyncio.sleep(0.01)
+            ended = True
+
+        await other.cache.put("k", 0)
+        writing = asyncio.create_task(write())
+        assert near.cache.near is not None
+        while not ended:
+            least = written
+            hits += near.cache.near.find("k") is not None
+            assert await near.cache.get("k") >= least
+            reads += 1
+            await asyncio.sleep(0)
+        await writing
+        assert hits > 100, (hits, reads)
+
+    run_with_near_cache(tmp_path, scenario)
+
+
+def test_nobody_reads__the_lease_ends_and_nothing_is_asked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dss.client.cache.near_cache.IDLE_S", 0.3)
+
+    async def scenario(made: Cluster, near: Client, other: Client) -> None:
+        await other.cache.put("k", "v")
+        await is_near(near, "k")
+        core = made.nodes["cache-1"].service.core
+        await until(lambda: not core.near.clients)
+        await is_near(near, "k")
+
+    run_with_near_cache(tmp_path, scenario)
+
+
+def test_loop_that_stands_still_beyond_the_lease__reads_no_old_value(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with nodes(tmp_path) as (_, one, two), connect(two) as other:
+
+            def blocking() -> None:
+                """In a thread with a loop of its own, which it holds up until the write is done."""
+
+                async def reader() -> None:
+                    async with connect(one, near_cache="1 MB") as near:
+                        await is_near(near, "k")
+                        held_up.set()
+                        written.wait(60)
+                        assert await near.cache.get("k") == "new"
+
+                asyncio.run(reader())
+
+            held_up, written = threading.Event(), threading.Event()
+            await other.cache.put("k", "old")
+            reading = asyncio.create_task(asyncio.to_thread(blocking))
+            await asyncio.to_thread(held_up.wait)
+            try:
+                await other.cache.put("k", "new")  # it waits for the lease, not for the client
+            finally:
+                written.set()
+            await reading
+
+    asyncio.run(main())
+
+
+def test_node_without_near_caches__all_works_as_without(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(NearCalls, "ops", lambda self: {})
+
+    async def scenario(made: Cluster, near: Client, other: Client) -> None:
+        await other.cache.put("k", "v")
+        for _ in range(20):
+            assert await near.cache.get("k") == "v"
+        assert near.cache.near is not None
+        assert near.cache.near.find("k") is None
+
+    run_with_near_cache(tmp_path, scenario)
+
+
+def test_older_cache_node_in_the_cluster__nothing_is_kept(tmp_path: Path) -> None:
+    async def scenario(made: Cluster, near: Client, other: Client) -> None:
+        made.nodes["cache-1"].service._older["cache-2"] = None
+        await other.cache.put("k", "v")
+        for _ in range(20):
+            assert await near.cache.get("k") == "v"
+        assert near.cache.near is not None
+        assert near.cache.near.find("k") is None
+
+    run_with_near_cache(tmp_path, scenario)
+
+
+def test_closed_client__no_write_waits_for_it(tmp_path: Path) -> None:
+    async def scenario(made: Cluster, near: Client, other: Client) -> None:
+        await other.cache.put("k", "v")
+        await is_near(near, "k")
+        await near.aclose()
+        await other.cache.put("k", "new")
+        core = made.nodes["cache-1"].service.core
+        assert core.agent.counters.near_silent == 0
+        assert not core.near.lines
+
+    run_with_near_cache(tmp_path, scenario)
+
+
+def test_blocking_client_and_its_fork__each_reads_what_is_new(tmp_path: Path) -> None:
+    def blocking(url: str) -> None:
+        with sync.connect(url, near_cache="1 MB") as client:
+            client.cache.put("k", {"a": 1})
+            near = client.cache._inner.near
+            assert near is not None
+            for _ in range(1_000):
+                assert client.cache.get("k") == {"a": 1}
+                if near.find("k") is not None:
+                    break
+                time.sleep(0.005)
+            assert near.find("k") is not None
+            client.cache.put("k", "new")
+            assert client.cache.get("k") == "new"
+            child = os.fork()
+            if child == 0:
+                os._exit(0 if near.find("k") is None else 1)
+            assert os.waitpid(child, 0)[1] == 0
+
+    async def main() -> None:
+        async with nodes(tmp_path) as (_, one, _two):
+            await asyncio.to_thread(blocking, one)
+
+    asyncio.run(main())

@@ -1,0 +1,124 @@
+"""The cache at nodes of a release that does not know a request yet."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from aiohttp import web
+from stream_node import FakeNode, run_with_fake_node
+from waiting import until
+
+from dss.base.errors import Conflict
+from dss.client import connect
+from dss.client.cache.cache import Cache
+from dss.client.transport.channel import Channel
+
+UNKNOWN_OP = (422, {"code": "invalid", "message": "unknown op 'x'; known: get"})
+MISSING = (404, {"code": "not_found", "message": "no such key"})
+
+
+def test_load__happens_and_is_not_stored() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        node.answers = [MISSING, UNKNOWN_OP]
+        assert await Cache(channel).get_or_load("k", lambda: 5) == 5
+        assert [op for op, _ in node.asked] == ["get", "claim"]
+
+    run_with_fake_node(scenario, "cache")
+
+
+def test_load_fails__its_claim_is_released_without_the_unknown_field() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        unknown = {"code": "invalid", "message": "unknown field `failed`", "field": "failed"}
+        node.answers = [MISSING, (200, {"claim": "7", "version": 0}), (422, unknown), (204, None)]
+        assert await Cache(channel).get_or_load("k", lambda: None) is None
+        await until(lambda: len(node.asked) == 4)
+        assert node.asked[-1] == ("claim_back", {"key": "k", "claim": "7"})
+
+    run_with_fake_node(scenario, "cache")
+
+
+def test_tags_while_some_nodes_are_older__the_value_is_loaded_all_the_same() -> None:
+    refused = (409, {"code": "feature_level", "message": "upgrade all nodes first"})
+
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        cache = Cache(channel)
+        node.answers = [MISSING, refused]
+        assert await cache.get_or_load("k", lambda: 5, tags=["t"]) == 5
+        node.answers = [refused]
+        with pytest.raises(Conflict, match="upgrade all nodes first"):
+            await cache.put("k", 5, tags=["t"])
+
+    run_with_fake_node(scenario, "cache")
+
+
+def test_request_that_it_does_not_know__says_what_to_do() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        cache = Cache(channel)
+        field = {"code": "invalid", "message": "unknown field `tags`", "field": "tags"}
+        node.answers = [UNKNOWN_OP, (422, field)]
+        for call in (cache.touch("k", 5), cache.put("k", 5, tags=["t"])):
+            with pytest.raises(Conflict, match=r"a cache node of an older release.*upgrade all"):
+                await call
+
+    run_with_fake_node(scenario, "cache")
+
+
+class OlderNode:
+    """Behind a proxy that lets no WebSocket through. It ignores parameters it does not know."""
+
+    def __init__(self) -> None:
+        self.values = {"k": b"1"}
+
+    async def answer(self, request: web.Request) -> web.StreamResponse:
+        if request.path.endswith(":stream"):
+            return web.Response(status=400)
+        key = request.path.removeprefix("/v1/cache/")
+        if key == request.path:
+            return _missing(f"no route {request.method} {request.path}; GET /docs lists them")
+        if request.method == "PUT":
+            self.values[key] = await request.read()
+            return web.json_response({"version": 7}, headers={"ETag": '"7"'})
+        if key not in self.values:
+            return _missing(f"cache key {key!r} is not there")
+        if request.method == "DELETE":
+            del self.values[key]
+            return web.Response(status=204)
+        headers = {"Content-Type": "application/json", "ETag": '"7"'}
+        return web.Response(body=self.values[key], headers=headers)
+
+
+def _missing(why: str) -> web.Response:
+    return web.json_response({"code": "not_found", "detail": why}, status=404)
+
+
+def test_over_http__what_it_would_carry_out_in_part_is_not_done() -> None:
+    async def main() -> None:
+        node = OlderNode()
+        app = web.Application()
+        app.router.add_route("*", "/{path:.*}", node.answer)
+        runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
+        await runner.setup()
+        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        try:
+            async with connect(f"http://127.0.0.1:{runner.addresses[0][1]}") as client:
+                cache = client.cache
+                for call in (
+                    cache.give_back("k", "7"),
+                    cache.put("k", 2, claim="7"),
+                    cache.put("k", 2, tags=["t"]),
+                    cache.touch("k", 60),
+                    cache.delete("https://example.org/"),
+                ):
+                    with pytest.raises(Conflict, match="a cache node of an older release"):
+                        await call
+                assert await cache.get("k") == 1
+                assert await cache.get("https://example.org/") is None
+                assert await cache.get_or_load("l", lambda: 5, tags=["t"]) == 5
+                assert node.values == {"k": b"1"}
+                await cache.put("l", 2)
+                assert [await cache.delete("l"), await cache.delete("l")] == [True, False]
+        finally:
+            await runner.cleanup()
+
+    asyncio.run(asyncio.wait_for(main(), 60))

@@ -1,0 +1,196 @@
+"""What is given back: it goes on when its caller has gone, and tells what was lost before."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from typing import Any
+
+import pytest
+from fake_cluster import FakeCluster, in_thread, run_with_fake_cluster
+from waiting import until, wait_until
+
+from dss.base.errors import Conflict, NoQuorum
+from dss.client import Client, LockLost, connect, sync
+
+NO_QUORUM = (503, {"code": "no_quorum", "message": "electing", "retry_after_ms": 20})
+
+
+def test_time_out_while_a_lock_is_left__its_task_has_it_again_at_once() -> None:
+    async def scenario(fake: FakeCluster, client: Client) -> None:
+        for _ in range(20):
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(None) as limit, client.lock("a"):
+                    limit.reschedule(0)  # over at the next await: the release
+            async with client.lock("a", wait=5):
+                pass
+        assert fake.machine.held == 0
+        assert fake.ops.count("session.create") == 1
+
+    run_with_fake_cluster(scenario)
+
+
+def test_lock_that_its_task_is_still_giving_back__no_deadlock_is_seen_over_it() -> None:
+    async def scenario(fake: FakeCluster, client: Client) -> None:
+        async def other() -> None:
+            async with client.lock("b"):
+                entered.set()
+                async with client.lock("a"):  # until the first task has given it back
+                    pass
+
+        async def work() -> None:
+            async with asyncio.timeout(None) as limit, client.lock("a"):
+                waiting.append(asyncio.create_task(other()))
+                await entered.wait()
+                await until(lambda: fake.machine.waiting)
+                fake.refuse = [NO_QUORUM]
+                limit.reschedule(asyncio.get_running_loop().time() + 0.005)
+
+        entered = asyncio.Event()
+        waiting: list[asyncio.Task[None]] = []
+        with pytest.raises(TimeoutError):
+            await work()
+        assert fake.machine.held == 2
+        async with client.lock("b"):
+            pass
+        await waiting[0]
+        assert fake.machine.deadlocks == 0
+        assert fake.machine.held == 0
+
+    run_with_fake_cluster(scenario)
+
+
+def test_cancelled_while_it_leaves__free_although_its_session_goes_on() -> None:
+    async def scenario(fake: FakeCluster, client: Client) -> None:
+        async with connect(fake.urls[0], name="other") as other, client.lock("stays"):
+
+            async def work() -> None:
+                async with client.locks(["a", "b", "c"]):
+                    fake.refuse = [NO_QUORUM] * 3
+
+            working = asyncio.create_task(work())
+            await until(lambda: not fake.refuse and fake.machine.held == 4)
+            working.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await working
+            async with other.locks(["a", "b", "c"]):
+                assert fake.ops.count("session.create") == 2
+
+    run_with_fake_cluster(scenario)
+
+
+def test_no_quorum_for_longer_than_one_waits__free_as_soon_as_there_is_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("dss.client.locks.manager.RELEASE_S", 0.1)
+
+    async def scenario(fake: FakeCluster, client: Client) -> None:
+        async with client.session() as session, client.lock("stays", session=session):
+            held = client.lock("a", session=session)
+            await held.acquire()
+            fake.refuse = [NO_QUORUM] * 1_000
+            with pytest.raises(NoQuorum):
+                await held.release()
+            assert fake.machine.held == 2
+            fake.refuse = []
+            await until(lambda: fake.machine.held == 1)
+
+    run_with_fake_cluster(scenario)
+
+
+def test_one_of_several_was_lost__the_others_are_given_back_all_the_same() -> None:
+    async def scenario(fake: FakeCluster, client: Client) -> None:
+        async def work() -> None:
+            async with client.locks(["a", "b", "c"]):
+                fake.apply([fake.command("break", {"name": "a"})])
+                assert fake.machine.held == 2
+
+        with pytest.raises(LockLost):
+            await work()
+        assert fake.machine.held == 0
+
+    run_with_fake_cluster(scenario)
+
+
+# --- the end of a block whose lock was lost -------------------------------------------------------
+
+
+def lose(fake: FakeCluster, how: str, held: Any) -> None:
+    if how == "not_holder":
+        fake.apply([fake.command("break", {"name": held.name})])
+    else:
+        session = held.session.id if hasattr(held, "session") else held.session_id
+        fake.apply([fake.command("session.end", {"session": session})])
+
+
+@pytest.mark.parametrize("how", ["not_holder", "session_expired"])
+def test_block_ends_well_and_its_lock_was_lost__told_with_the_code_of_the_refusal(how: str) -> None:
+    fake = FakeCluster()
+
+    async def scenario(fake: FakeCluster, client: Client) -> None:
+        async def work(error: Exception | None) -> None:
+            async with client.lock("a") as held:
+                lose(fake, how, held)
+                if error is not None:
+                    raise error
+
+        with pytest.raises(LockLost) as lost:
+            await work(None)
+        assert isinstance(lost.value, Conflict)
+        assert lost.value.code == how
+        with pytest.raises(ValueError, match="the body's own"):
+            await work(ValueError("the body's own"))
+
+    def blocking(client: sync.Client) -> None:
+        with pytest.raises(LockLost) as lost, client.lock("a") as held:
+            lose(fake, how, held)
+        assert lost.value.code == how
+
+    run_with_fake_cluster(scenario)
+    in_thread(fake, blocking)
+
+
+def test_no_node_confirmed_it_in_time__its_block_ends_with_that(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("dss.client.locks.manager.RELEASE_S", 0.1)
+
+    async def scenario(fake: FakeCluster, client: Client) -> None:
+        async def work() -> None:
+            async with client.lock("a", ttl=0.3) as held:
+                fake.refuse = [NO_QUORUM] * 1_000
+                await held.until_lost()
+
+        with pytest.raises(LockLost, match="no lock node has confirmed") as lost:
+            await work()
+        assert isinstance(lost.value.__cause__, NoQuorum)
+        fake.refuse = []
+
+    run_with_fake_cluster(scenario)
+
+
+def test_callback_for_a_loss_that_fails__is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    fake = FakeCluster()
+    called = threading.Event()
+
+    def stop_the_work() -> None:
+        called.set()
+        raise RuntimeError("cannot stop it")
+
+    def scenario(client: sync.Client) -> None:
+        def work() -> None:
+            with client.lock("a", ttl=0.3) as held, held.guard(on_lost=stop_the_work):
+                lose(fake, "session_expired", held)
+                assert called.wait(10)
+                wait_until("the failure is logged", lambda: caplog.records)
+
+        with pytest.raises(LockLost):
+            work()
+
+    with caplog.at_level(logging.ERROR, "dss.client"):
+        in_thread(fake, scenario)
+    (record,) = [each for each in caplog.records if each.name == "dss.client"]
+    assert "lock 'a' is lost" in record.getMessage()
+    assert record.exc_info is not None
+    assert "cannot stop it" in str(record.exc_info[1])

@@ -1,0 +1,212 @@
+"""The sequence number window against the nodes' rule, and the limit on concurrent waits."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import deque
+
+import pytest
+
+from dss.base.errors import Unavailable
+from dss.base.limits import SEQUENCE_WINDOW
+from dss.client.locks import wait_slots as slots_module
+from dss.client.locks import window as window_module
+from dss.client.locks.wait_slots import (
+    CLIENT_WAITS,
+    SESSION_WAITS,
+    ClientSlots,
+    SessionSlots,
+    size_of,
+)
+from dss.client.locks.window import Window
+
+
+class Server:
+    """Takes numbers as the lock machine does, and answers in the order of the log."""
+
+    def __init__(self) -> None:
+        self.window = Window()
+        self.floor = 0
+        self.inbox: deque[int] = deque()
+        self.waiting: set[int] = set()
+        self.asked_again = 0
+
+    def send(self, seq: int) -> None:
+        self.floor = max(self.floor, self.window.floor)
+        assert self.floor < seq <= self.floor + SEQUENCE_WINDOW, "refused for want of room"
+        self.inbox.append(seq)
+
+    async def short(self, gives_back: bool) -> None:
+        seq = self.window.take(gives_back, None)
+        self.send(seq or await self.window.turn(gives_back, None, 0.0))
+
+    async def acquire(self, busy: bool = True) -> None:
+        """Nobody gives the lock back; if it is free, it is granted at once."""
+
+        def again() -> None:
+            self.asked_again += 1
+            self.waiting.remove(seq)  # superseded
+            self.inbox.append(seq)
+            stand(self.window.follow(again))
+
+        def stand(number: int) -> None:
+            nonlocal seq
+            seq = number
+            self.send(seq)
+            if busy:
+                self.waiting.add(seq)
+
+        seq = 0
+        stand(self.window.take(False, again) or await self.window.turn(False, again, 0.0))
+
+    def answer(self, count: int) -> None:
+        for _ in range(min(count, len(self.inbox))):
+            seq = self.inbox.popleft()
+            if seq not in self.waiting:
+                self.window.done(seq)
+
+
+@pytest.mark.parametrize("waits", [1, 30, SESSION_WAITS])
+def test_long_waits_and_short_commands__no_number_is_refused_and_none_is_stuck(waits: int) -> None:
+    async def scenario() -> None:
+        server = Server()
+        chance = random.Random(waits)
+        tasks: set[asyncio.Task[None]] = set()
+        for _ in range(waits):
+            tasks.add(asyncio.create_task(server.acquire()))
+        for _ in range(400):
+            gives_back = chance.random() < 0.5
+            for _ in range(chance.choice((1, 1, 5, 100))):
+                tasks.add(asyncio.create_task(server.short(gives_back)))
+            await asyncio.sleep(0)
+            server.answer(chance.choice((0, 1, 50, 1_000)))
+        for _ in range(10_000):
+            await asyncio.sleep(0)
+            server.answer(SEQUENCE_WINDOW)
+            if all(task.done() for task in tasks):
+                break
+        for task in tasks:
+            task.result()
+        assert server.window.newest > 10 * SEQUENCE_WINDOW
+        # A wait costs a number per half a window, no more.
+        assert server.asked_again <= waits * server.window.newest / (SEQUENCE_WINDOW // 2)
+
+    asyncio.run(scenario())
+
+
+def test_burst_of_answers_under_way__nothing_is_asked_again() -> None:
+    async def scenario() -> None:
+        server = Server()
+        asked = [asyncio.create_task(server.acquire(busy=False)) for _ in range(1_500)]
+        while not all(task.done() for task in asked):
+            await asyncio.sleep(0)
+            server.answer(100)
+        assert server.asked_again == 0
+
+    asyncio.run(scenario())
+
+
+def fill(window: Window) -> None:
+    for _ in range(window_module.OTHERS):
+        assert window.take(False, None)
+    assert not window.take(False, None)
+
+
+def test_no_room__what_gives_back_goes_first() -> None:
+    async def scenario() -> None:
+        window = Window()
+        fill(window)
+        order: list[str] = []
+
+        async def ask(what: str, gives_back: bool) -> None:
+            await window.turn(gives_back, None, 0.0)
+            order.append(what)
+
+        others = [asyncio.create_task(ask("other", False)) for _ in range(2)]
+        await asyncio.sleep(0)
+        backs = [asyncio.create_task(ask("back", True)) for _ in range(100)]
+        await asyncio.sleep(0.01)
+        assert order == ["back"] * (window_module.GIVE_BACKS - window_module.OTHERS)
+        while window.floor < 102:
+            window.done(window.floor + 1)
+        await asyncio.gather(*others, *backs)
+        assert order == ["back"] * 100 + ["other"] * 2
+
+    asyncio.run(scenario())
+
+
+def test_cancelled_in_line__its_number_is_done_with() -> None:
+    async def scenario() -> None:
+        window = Window()
+        fill(window)
+        first, second = (asyncio.create_task(window.turn(False, None, 0.0)) for _ in range(2))
+        await asyncio.sleep(0)
+        window.done(1)
+        first.cancel()  # its number has come, and nobody is there for it
+        with pytest.raises(asyncio.CancelledError):
+            await first
+        window.done(2)
+        assert await second == window_module.OTHERS + 2
+        for seq in range(3, window.newest + 1):
+            window.done(seq)
+        assert window.floor == window.newest
+
+    asyncio.run(scenario())
+
+
+def test_no_answer_to_anything__says_so_after_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(window_module, "STILL_S", 0.05)
+
+    async def scenario() -> None:
+        window = Window()
+        fill(window)
+        with pytest.raises(Unavailable, match="no answer yet"):
+            await window.turn(False, None, 0.0)
+        waiting = asyncio.create_task(window.turn(False, None, 0.0))
+        await asyncio.sleep(0.01)
+        window.close()  # the session has ended: it may ask, and is told so
+        assert await waiting
+
+    asyncio.run(scenario())
+
+
+# --- slots ---------------------------------------------------------------------------------------
+
+
+def test_places__so_many_of_a_session_and_of_a_client() -> None:
+    client_slots = ClientSlots()
+    sessions = [SessionSlots(client_slots) for _ in range(20)]
+    taken = [sum(each.take(1) for _ in range(SESSION_WAITS + 1)) for each in sessions]
+    assert taken[0] == SESSION_WAITS
+    assert sum(taken) == CLIENT_WAITS
+    sessions[0].leave(1)
+    assert sessions[0].take(1)
+    assert not sessions[0].take(1)
+
+
+def test_wait_for_a_hundred_locks__takes_the_place_of_many() -> None:
+    assert size_of(["a"]) == 1
+    assert 20 < size_of([str(n) for n in range(100)]) < 40
+
+
+def test_place_that_comes_free__is_for_who_stood_in_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slots_module, "SESSION_WAITS", 1)
+
+    async def scenario() -> None:
+        slots = SessionSlots(ClientSlots())
+        assert slots.take(1)
+        cancelled, first = (asyncio.create_task(slots.turn(1, 60.0)) for _ in range(2))
+        await asyncio.sleep(0)
+        slots.leave(1)
+        assert not slots.take(1)
+        cancelled.cancel()  # it was its turn: the next one's now
+        with pytest.raises(asyncio.CancelledError):
+            await cancelled
+        assert not slots.take(1)
+        assert await first
+        assert not await slots.turn(1, 0.01)  # time to try without a place
+        slots.leave(1)
+        assert slots.take(1)
+
+    asyncio.run(scenario())

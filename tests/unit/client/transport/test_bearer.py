@@ -1,0 +1,111 @@
+"""A client's token: what it may be, and whom it reaches."""
+
+from __future__ import annotations
+
+import asyncio
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from threading import Thread
+from typing import Any
+
+import pytest
+
+from dss.base.bearer import authorization
+from dss.base.errors import Invalid
+from dss.cli.http import CliError, Nodes
+from dss.cli.main import main
+from dss.client.client import connect
+from dss.client.transport import discovery as sdk_nodes
+
+TOKEN = "alice-token-0123456789abcdef"
+
+
+@pytest.mark.parametrize("text", [TOKEN, f"{TOKEN}\r\n", f"\ufeff{TOKEN}\r", f" {TOKEN}\n"])
+def test_line_ends_around_it__are_taken_off(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DSS_TOKEN", text)
+    assert authorization() == authorization(text) == {"Authorization": f"Bearer {TOKEN}"}
+
+
+@pytest.mark.parametrize("text", [f"{TOKEN}\r\nother", f"{TOKEN}\x00x", f"{TOKEN}\udcff"])
+def test_what_is_no_header__is_refused_and_not_shown(
+    text: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(Invalid) as refused:
+        connect(token=text)
+    assert TOKEN not in str(refused.value)
+    if "\x00" not in text:  # no environment can hold one
+        monkeypatch.setenv("DSS_TOKEN", text)
+        assert main(["status", "--endpoints", "http://127.0.0.1:9"]) != 0
+        said = capsys.readouterr().err
+        assert "DSS_TOKEN" in said
+        assert TOKEN not in said
+        assert "Traceback" not in said
+
+
+class Server(HTTPServer):
+    """Remembers the headers it got; redirects to `to`, if set."""
+
+    def __init__(self) -> None:
+        self.seen: list[Any] = []
+        self.to = ""
+
+        class Handler(BaseHTTPRequestHandler):
+            def answer(handler) -> None:
+                self.seen.append(handler.headers)
+                handler.send_response(302 if self.to else 200)
+                if self.to:
+                    handler.send_header("Location", self.to)
+                handler.send_header("Content-Length", "2")
+                handler.end_headers()
+                handler.wfile.write(b"{}")
+
+            do_GET = do_POST = answer
+
+            def log_message(handler, *_: Any) -> None:
+                """Quiet."""
+
+        super().__init__(("127.0.0.1", 0), Handler)
+        Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
+
+
+def test_redirect__token_stays_behind_and_a_write_is_not_made_a_read() -> None:
+    first, other = Server(), Server()
+    try:
+        first.to = f"http://localhost:{other.server_port}/x"
+        client = Nodes([f"http://127.0.0.1:{first.server_port}"], token=TOKEN)
+        assert client.ask("any", "GET", "/v1/cluster").status == 200
+        assert first.seen[0]["Authorization"] == f"Bearer {TOKEN}"
+        assert other.seen[0]["Authorization"] is None
+        with pytest.raises(CliError, match="redirects POST to http://localhost"):
+            client.ask("any", "POST", "/v1/x", {})
+        assert len(other.seen) == 1
+    finally:
+        for server in (first, other):
+            server.shutdown()
+            server.server_close()
+
+
+def test_endpoints_all_https__listed_http_addresses_are_not_asked() -> None:
+    listed = [
+        {"id": "lock-1", "role": "lock", "url": "http://10.0.0.1:8000"},
+        {"id": "lock-2", "role": "lock", "url": "http://10.0.0.2:8000"},
+        {"id": "queue-1", "role": "queue", "url": "http://10.0.0.3:8000"},
+    ]
+
+    async def urls(*given: str) -> tuple[list[str], dict[str, str]]:
+        found = sdk_nodes.Nodes(None, given)  # type: ignore[arg-type]
+
+        async def ask(urls: Any, path: str) -> dict[str, Any]:
+            return {given[0]: {"node_id": "lock-1", "nodes": listed}}
+
+        found._ask_all = ask  # type: ignore[method-assign]
+        return [*await found.of_role("lock"), *await found.of_role("queue")], found.passed_over(
+            "queue"
+        )
+
+    safe, passed_over = asyncio.run(urls("https://a.example"))
+    assert set(safe) == {"https://a.example"}
+    assert list(passed_over) == ["http://10.0.0.3:8000"]
+    plain, none = asyncio.run(urls("http://a.example"))
+    assert "http://10.0.0.2:8000" in plain
+    assert none == {}
+    assert Nodes(["https://a.example"]).ask_one("http://127.0.0.1:9", "/healthz") is None

@@ -1,0 +1,147 @@
+"""client/transport/channel.py: what is repeated, what is not, and when HTTP takes over."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import msgspec
+import pytest
+from stream_node import FakeNode, run_with_fake_node
+from waiting import until
+
+from dss.base.errors import Forbidden, Indeterminate, NotFound
+from dss.client.errors import Closed
+from dss.client.transport import channel as channel_module
+from dss.client.transport.channel import Channel
+
+MESSAGE = {"queue": "a", "body_json": b'{"n":1}'}
+
+
+def test_answers__below_400_and_those_accepted_are_returned_others_raise() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        missing = (404, {"code": "unknown_queue", "message": "no"})
+        node.answers = [(201, {"id": "1"}), missing, missing]
+        assert await channel.call("send", {}) == (201, {"id": "1"})
+        assert await channel.call("queue.get", {}, accept=(404,)) == missing
+        with pytest.raises(NotFound, match="no"):
+            await channel.call("queue.get", {})
+
+    run_with_fake_node(scenario)
+
+
+def test_nothing_was_done__repeated_after_the_time_that_the_node_says() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        busy = {"code": "no_quorum", "message": "x", "retry_after_ms": 30}
+        node.answers = [(503, busy), (429, {**busy, "code": "overloaded"}), (200, {})]
+        started_s = asyncio.get_running_loop().time()
+        assert await channel.call("send", {"n": 1}) == (200, {})
+        assert asyncio.get_running_loop().time() - started_s >= 0.06
+        assert node.asked == [("send", {"n": 1})] * 3
+
+    run_with_fake_node(scenario)
+
+
+def test_connection_breaks__a_read_is_repeated_and_a_write_is_indeterminate() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        node.answers = [None, (200, {}), None]
+        assert await channel.call("queue.get", {}) == (200, {})
+        with pytest.raises(Indeterminate):
+            await channel.call("send", {})
+        assert len(node.asked) == 3
+
+    run_with_fake_node(scenario)
+
+
+def test_repeated_ack__a_receipt_that_is_stale_by_now_is_no_error() -> None:
+    stale = {"ok": False, "status": 409, "code": "stale_receipt", "message": "x"}
+
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        node.answers = [None, (200, {"results": [dict(stale)]}), (200, {"results": [dict(stale)]})]
+        _, body = await channel.call("ack", {"receipts": ["1"]})
+        assert body["results"][0]["ok"]
+        _, body = await channel.call("ack", {"receipts": ["1"]})
+        assert body["results"] == [stale], "the first try of another one: it says what is true"
+
+    run_with_fake_node(scenario)
+
+
+def test_connection_breaks_during_a_long_poll__the_next_waits_for_the_rest() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        node.answers = [(), (200, {"messages": []})]
+        polling = asyncio.ensure_future(channel.call("receive", {"max": 1, "wait_ms": 3_000}))
+        await until(lambda: node.asked)
+        await asyncio.sleep(0.1)
+        await node.sockets[0].close()
+        await polling
+        first, second = (args["wait_ms"] for _, args in node.asked)
+        assert first == 3_000
+        assert 0 < second <= 2_900
+
+    run_with_fake_node(scenario)
+
+
+@pytest.mark.parametrize("status", [404, 426, 502])
+def test_no_stream_there__http_is_used_and_the_stream_tried_again_later(
+    status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(channel_module, "HTTP_FALLBACK_S", 0.2)
+
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        node.refuse = status
+        node.answers = [(201, {"id": "1"}), (201, {"id": "2"})]
+        assert await channel.call("send", MESSAGE) == (201, {"id": "1"})
+        assert await channel.call("send", {**MESSAGE, "queue": "c d/e"}) == (201, {"id": "2"})
+        assert node.posted == [
+            ("/v1/queues/a/messages", {"body": {"n": 1}}),
+            ("/v1/queues/c d/e/messages", {"body": {"n": 1}}),
+        ]
+        assert node.handshakes == 1
+        node.refuse, node.answers = 0, [(200, {})]
+        await asyncio.sleep(0.25)
+        assert await channel.call("send", {}) == (200, {})
+        assert node.handshakes == 2
+
+    run_with_fake_node(scenario)
+
+
+def test_refused_token__is_not_hidden_by_http() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        node.refuse = 403
+        with pytest.raises(Forbidden):
+            await channel.call("send", {})
+
+    run_with_fake_node(scenario)
+
+
+def test_cancelled_caller__what_comes_later_is_handed_over_unless_refused() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        unwanted: list[Any] = []
+        for number, (status, body) in enumerate(((200, {"messages": [1]}), (409, {}))):
+            node.answers = [(), ()]
+            task = asyncio.ensure_future(
+                channel.call("receive", {}, on_late_response=unwanted.append)
+            )
+            await until(lambda wanted=number + 1: len(node.asked) == wanted)
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+            answer = msgspec.msgpack.encode([(number + 1, status, body)])
+            await node.sockets[0].send_bytes(answer)
+            await asyncio.sleep(0.05)
+        assert unwanted == [{"messages": [1]}]
+
+    run_with_fake_node(scenario)
+
+
+def test_closed__requests_are_refused_and_told_ones_are_dropped() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        node.answers = [(), (200, {})]
+        channel.stream.notify("nack", {})
+        await until(lambda: node.asked)
+        await channel.close()
+        channel.stream.notify("nack", {})
+        with pytest.raises(Closed):
+            await channel.call("send", {})
+        assert len(node.asked) == 1
+
+    run_with_fake_node(scenario)

@@ -1,0 +1,146 @@
+"""Sends of many tasks in one request: each ends as if it had gone alone."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from stream_node import FakeNode, run_with_fake_node
+
+from dss.base.errors import Indeterminate, Overloaded
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
+from dss.client import Closed
+from dss.client.queues.queue import Queue
+from dss.client.transport import send_batcher
+from dss.client.transport.channel import Channel
+
+TEN = [b"%d" % number for number in range(10)]
+IDS = [f"3-{number}" for number in range(7, 17)]
+BRIEF = (200, {"done": 10, "partition": 3, "first": 7})
+ALONE = [(201, {"id": each}) for each in IDS]
+FULL = (429, {"code": "queue_full", "message": "full", "retry_after_ms": 60_000})
+
+
+def connected(scenario):
+    async def whole(node: FakeNode, channel: Channel) -> None:
+        node.answers = [(200, {})]
+        queue = Queue(channel, "q")
+        await queue.stats()
+        node.asked.clear()
+        await scenario(node, queue)
+
+    run_with_fake_node(whole)
+
+
+async def send_all(queue: Queue, bodies=TEN) -> list:
+    return await asyncio.gather(*map(queue.send, bodies), return_exceptions=True)
+
+
+@pytest.mark.parametrize(
+    "answer", [BRIEF, (200, {"results": [{"ok": True, "id": each} for each in IDS]})]
+)
+@pytest.mark.parametrize(("bodies", "field"), [(TEN, "bodies_bytes"), (range(10), "bodies_json")])
+def test_ten_tasks__one_request_and_each_has_its_id(answer, bodies, field) -> None:
+    async def scenario(node: FakeNode, queue: Queue) -> None:
+        node.answers = [answer]
+        assert await send_all(queue, bodies) == IDS
+        assert node.asked == [("send", {"queue": "q", field: TEN})]
+
+    connected(scenario)
+
+
+def test_others_in_between__all_leave_in_their_order() -> None:
+    async def scenario(node: FakeNode, queue: Queue) -> None:
+        node.answers = [BRIEF, *ALONE[:4], BRIEF]
+        other = Queue(queue._channel, "other")
+        last = [queue.send(b"a", key="k"), queue.send(b"b"), queue.send(1), other.send(2)]
+        await asyncio.gather(*map(queue.send, TEN), *last, queue.send_many(TEN))
+        assert [args for _, args in node.asked] == [
+            {"queue": "q", "bodies_bytes": TEN},
+            {"queue": "q", "body_bytes": b"a", "key": "k"},
+            {"queue": "q", "body_bytes": b"b"},
+            {"queue": "q", "body_json": b"1"},
+            {"queue": "other", "body_json": b"2"},
+            {"queue": "q", "bodies_bytes": TEN},
+        ]
+
+    connected(scenario)
+
+
+@pytest.mark.parametrize(
+    ("size", "each"), [(1, BATCH_ITEMS_MAX), (BODY_BYTES_MAX // 20, 10)], ids=["many", "large"]
+)
+def test_more_than_a_request_has_room_for__several(size: int, each: int) -> None:
+    async def scenario(node: FakeNode, queue: Queue) -> None:
+        node.answers = [BRIEF, BRIEF]
+        await asyncio.gather(*(queue.send(bytes(size)) for _ in range(2 * each)))
+        assert [len(args["bodies_bytes"]) for _, args in node.asked] == [each, each]
+
+    connected(scenario)
+
+
+def test_room_for_some__those_are_sent_and_the_others_refused() -> None:
+    async def scenario(node: FakeNode, queue: Queue) -> None:
+        node.answers = [FULL, *ALONE[:4], *[FULL] * 6]
+        ends = await send_all(queue)
+        assert ends[:4] == IDS[:4]
+        assert [type(end) for end in ends[4:]] == [Overloaded] * 6
+
+    connected(scenario)
+
+
+def test_nothing_was_done__each_is_repeated() -> None:
+    async def scenario(node: FakeNode, queue: Queue) -> None:
+        node.answers = [(503, {"code": "unavailable", "message": "an election"}), *ALONE]
+        assert sorted(await send_all(queue)) == sorted(IDS)
+
+    connected(scenario)
+
+
+@pytest.mark.parametrize("answer", [None, (504, {"code": "indeterminate", "message": "unknown"})])
+def test_outcome_unknown__each_is_told_so_and_none_is_repeated(answer) -> None:
+    async def scenario(node: FakeNode, queue: Queue) -> None:
+        node.answers = [answer]
+        assert [type(end) for end in await send_all(queue)] == [Indeterminate] * 10
+        assert len(node.asked) == 1
+
+    connected(scenario)
+
+
+def test_older_node__they_go_alone_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(node: FakeNode, queue: Queue) -> None:
+        unknown = {"code": "invalid", "message": "unknown field", "field": "bodies_bytes"}
+        node.answers = [(422, unknown), *ALONE, *ALONE, BRIEF]
+        assert [await send_all(queue), await send_all(queue)] == [IDS, IDS]
+        later_s = send_batcher.clock_s() + send_batcher.PAUSE_S
+        monkeypatch.setattr(send_batcher, "clock_s", lambda: later_s)
+        assert await send_all(queue) == IDS
+        assert len(node.asked) == 22
+
+    connected(scenario)
+
+
+@pytest.mark.parametrize(("turns", "sent"), [(1, TEN[1:]), (2, TEN)])
+def test_one_is_cancelled__it_stays_out_if_it_can_and_the_others_go_on(turns, sent) -> None:
+    async def scenario(node: FakeNode, queue: Queue) -> None:
+        node.answers = [BRIEF]
+        first, *others = [asyncio.create_task(queue.send(body)) for body in TEN]
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        first.cancel()
+        assert await asyncio.gather(*others) == IDS[len(sent) - 9 : len(sent)]
+        assert node.asked[0][1]["bodies_bytes"] == sent
+
+    connected(scenario)
+
+
+@pytest.mark.parametrize("count", [1, 10])
+def test_client_is_closed_while_they_gather__none_hangs(count: int) -> None:
+    async def scenario(node: FakeNode, queue: Queue) -> None:
+        sends = [asyncio.create_task(queue.send(body)) for body in TEN[:count]]
+        await asyncio.sleep(0)
+        await queue._channel.close()
+        ends = await asyncio.gather(*sends, return_exceptions=True)
+        assert [type(end) for end in ends] == [Closed] * count
+
+    connected(scenario)

@@ -1,0 +1,488 @@
+"""Workers at three real queue nodes: what they call, try again, bury, and leave behind."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from free_ports import free_port
+from queue_servers import Setting, run_with_queue_servers
+from queue_stats import counter, counts
+from waiting import until
+from worker_scenarios import letters, with_worker
+
+from dss.base.errors import Invalid, NotFound
+from dss.client import Queue, Worker, connect, sync
+from dss.client.queues import leases
+from dss.client.worker import runner
+
+NEVER_S = 60.0
+"""Longer than a test takes."""
+
+
+def test_tasks__called_with_their_arguments_on_the_loop_or_in_threads() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        called: list[Any] = []
+
+        @worker.task("resize")
+        async def resize(path: str, *, width: int = 100) -> None:
+            called.append((path, width, threading.current_thread() is main))
+
+        @worker.task("pack")
+        def pack(names: list[str]) -> None:
+            called.append((names, worker.message.tries, threading.current_thread() is main))
+
+        main = threading.current_thread()
+        await resize.send("a.png")  # makes the queue
+        await resize.with_options(priority=9).send("b.png", width=7)
+        await pack.send(["é"])
+        working = asyncio.create_task(worker.run())
+        await counts(queue, acked=3)
+        worker.stop()
+        await working
+        assert sorted(called, key=str) == [
+            ("a.png", 100, True), ("b.png", 7, True), (["é"], 1, False),
+        ]  # fmt: skip
+
+    with_worker(scenario)
+
+
+def test_task_that_fails__tried_again_and_in_the_end_a_dead_letter_with_its_reason() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        tries: dict[str, list[int]] = {"once": [], "ever": [], "exits": []}
+
+        @worker.task("once", retries=1, pause=0.01)
+        async def once() -> None:
+            tries["once"].append(worker.message.tries)
+            if worker.message.tries == 1:
+                raise ValueError("the first time")
+
+        @worker.task("ever", retries=2, pause=0.01)
+        def ever() -> None:
+            tries["ever"].append(worker.message.tries)
+            raise ValueError("disk is full")
+
+        @worker.task("exits", retries=0)
+        def exits() -> None:
+            raise SystemExit(3)
+
+        @worker.task("slow", retries=0, timeout=0.01)
+        async def slow() -> None:
+            await asyncio.sleep(NEVER_S)
+
+        for task in (once, ever, exits, slow):
+            await task.send()
+        working = asyncio.create_task(worker.run())
+        await counts(queue, acked=1, dead=3)
+        worker.stop()
+        await working
+        assert (tries["once"], tries["ever"]) == ([1, 2], [1, 2, 3])
+        assert await letters(queue) == {
+            "ever": "ValueError: disk is full",
+            "exits": "SystemExit: 3",
+            "slow": "it took longer than its timeout of 0.01 s",
+        }
+
+    with_worker(scenario)
+
+
+def decorated(function: Callable[[], Any]) -> Callable[[], Any]:
+    return functools.wraps(function)(lambda: function())
+
+
+def test_function_that_returns_its_work__it_is_done_or_the_try_fails() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        ran = []
+
+        @worker.task("wrapped")
+        @decorated
+        async def wrapped() -> None:
+            ran.append(worker.message.tries)
+
+        @worker.task("yields", retries=0)
+        def yields() -> Any:
+            yield
+
+        @worker.task("streams", retries=0)
+        async def streams() -> Any:
+            yield
+
+        for task in (wrapped, yields, streams):
+            await task.send()
+        working = asyncio.create_task(worker.run())
+        await counts(queue, acked=1, dead=2)
+        worker.stop()
+        await working
+        assert ran == [1]
+        assert all("leave `yield` out" in reason for reason in (await letters(queue)).values())
+
+    with_worker(scenario)
+
+
+def test_blocking_task_that_hides_async_def__its_try_fails() -> None:
+    async def hidden() -> None:
+        raise AssertionError("on the client's own thread")
+
+    task = sync.Worker().task("hidden")(decorated(hidden))
+    with pytest.raises(TypeError, match="`async def` under its decorator"):
+        asyncio.run(task.finish(task()))
+
+
+class Mute(Exception):
+    def __str__(self) -> str:
+        raise AttributeError
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [
+        (OSError("no file \udcff"), "OSError: no file \\udcff"),
+        (OSError("é" * 5_000), "OSError: " + "é" * 1_015),
+        (Mute(), "Mute"),
+    ],
+    ids=["not UTF-8", "long", "without a text"],
+)
+def test_exception_with_an_odd_text__is_the_reason_all_the_same(error, reason) -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        @worker.task("odd", retries=1, pause=0)
+        async def odd() -> None:
+            raise error
+
+        await odd.send()
+        working = asyncio.create_task(worker.run())
+        await counts(queue, nacked=1, dead=1)
+        worker.stop()
+        await working
+        assert await letters(queue) == {"odd": reason}
+
+    with_worker(scenario)
+
+
+def test_more_retries_than_the_queue_has_tries__it_gets_them() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        @worker.task("stubborn", retries=3, pause=0)
+        async def stubborn() -> None:
+            if worker.message.tries < 4:
+                raise ValueError
+
+        await queue.create(max_deliveries=2, visibility=7)
+        await stubborn.send()
+        working = asyncio.create_task(worker.run())
+        await counts(queue, acked=1, dead=0)
+        worker.stop()
+        await working
+        settings = await queue.settings()
+        assert (settings["max_deliveries"], settings["visibility_ms"]) == (4, 7_000)
+
+    with_worker(scenario)
+
+
+def test_what_cannot_be_called__a_dead_letter_that_says_why() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        @worker.task("resize")
+        async def resize(path: str) -> None: ...
+
+        with pytest.raises(Invalid, match=r"task resize\(path: 'str'\).*missing.*'path'"):
+            await resize.send()
+        await queue.create()
+        await queue.send_many([
+            {"task": "mail", "args": ["ann"]}, {"task": "resize"}, {"task": 7, "args": "x"},
+        ])  # fmt: skip
+        working = asyncio.create_task(worker.run())
+        await counts(queue, dead=3)
+        worker.stop()
+        await working
+        found = await letters(queue)
+        assert found["mail"].startswith("no task 'mail' in this worker, which has resize.")
+        assert "dss queue redrive tasks" in found["mail"]
+        assert "missing a required argument: 'path'" in found["resize"]
+        assert '{"task": "name"' in found["7"]
+        await counts(queue, released=4, nacked=0)  # the malformed message is not retried
+
+    with_worker(scenario, unknown_retries=2)
+
+
+def test_worker_died_in_the_last_try__the_task_is_not_begun_again() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        @worker.task("crash", retries=1)
+        async def crash() -> None:
+            raise AssertionError("called")
+
+        await crash.send()
+        for _ in range(2):
+            [message] = await queue.receive(wait=NEVER_S)
+            await queue.nack(message)  # as the end of a dead worker's lease does
+        working = asyncio.create_task(worker.run())
+        await counts(queue, dead=1)
+        worker.stop()
+        await working
+        assert "lost the lease in the last of 2 attempts" in (await letters(queue))["crash"]
+
+    with_worker(scenario)
+
+
+@pytest.mark.parametrize("how", ["grace is over", "second stop", "cancelled"])
+def test_stop__ends_what_it_can_and_leaves_the_rest_to_others(how: str) -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        both, go_on = asyncio.Barrier(3), asyncio.Event()
+
+        @worker.task("short")
+        async def short() -> None:
+            await both.wait()
+            await go_on.wait()
+
+        @worker.task("long")
+        async def long() -> None:
+            await both.wait()
+            await asyncio.sleep(NEVER_S)
+
+        await short.send()
+        await long.send()
+        await queue.send_many([{"task": "short"}] * 3)  # no room for these
+        working = asyncio.create_task(worker.run())
+        await both.wait()
+        if how == "cancelled":
+            working.cancel()
+            await asyncio.wait([working])
+            await counts(queue, leased=0, ready=5, acked=0, nacked=2)
+            return
+        worker.stop()
+        go_on.set()
+        await counts(queue, acked=1)
+        if how == "second stop":
+            worker.stop()
+        await working
+        await counts(queue, leased=0, ready=4, acked=1, nacked=1)
+
+    grace = 0.5 if how == "grace is over" else NEVER_S
+    with_worker(scenario, concurrency=2, grace=grace)
+
+
+def test_stop_while_no_node_answers__ends_a_worker_that_has_not_begun() -> None:
+    async def scenario() -> None:
+        async with connect(f"http://127.0.0.1:{free_port()}") as client:
+            worker = Worker(client, grace=NEVER_S)
+            working = asyncio.create_task(worker.run())
+            await asyncio.sleep(0.1)
+            worker.stop()
+            await asyncio.wait_for(working, NEVER_S)
+
+    asyncio.run(scenario())
+
+
+def test_concurrency__never_more_and_no_message_waits_in_a_busy_worker() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        running, most = 0, 0
+        go_on = asyncio.Event()
+
+        @worker.task("work")
+        async def work() -> None:
+            nonlocal running, most
+            running += 1
+            most = max(most, running)
+            await go_on.wait()
+            running -= 1
+
+        await work.send()
+        await queue.send_many([{"task": "work"}] * 9)
+        working = asyncio.create_task(worker.run())
+        await counts(queue, leased=3, ready=7)
+        go_on.set()
+        await counts(queue, acked=10)
+        worker.stop()
+        await working
+        assert most == 3
+
+    with_worker(scenario, concurrency=3)
+
+
+def test_stop_during_an_outage__what_has_ended_is_told_and_not_released(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(runner, "CUT_S", 0.1)
+
+    async def scenario(setting: Setting) -> None:
+        async with connect(setting.urls) as client:
+            worker, queue = Worker(client, concurrency=2), client.queue("tasks")
+            both, ended = asyncio.Barrier(3), asyncio.Barrier(3)
+
+            @worker.task("work")
+            async def work(fails: bool) -> None:
+                await both.wait()
+                await ended.wait()
+                if fails:
+                    raise ValueError
+
+            await work.send(True)
+            await work.send(False)
+            working = asyncio.create_task(worker.run())
+            await both.wait()
+            end_outage = setting.world.outage()
+            await ended.wait()
+            worker.stop()
+            worker.stop()
+            asyncio.get_running_loop().call_later(0.5, end_outage)
+            await working
+            await counts(queue, acked=1, nacked=1, released=0, leased=0)
+
+    run_with_queue_servers(scenario)
+
+
+def test_many_at_once__the_event_loop_has_a_turn_between_their_functions() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        seen: list[str] = []
+
+        @worker.task("work")
+        async def work() -> None:
+            seen.append("task")
+            asyncio.get_running_loop().call_soon(seen.append, "turn")
+
+        await queue.create()
+        await queue.send_many([{"task": "work"}] * 16)
+        working = asyncio.create_task(worker.run())
+        await counts(queue, acked=16)
+        worker.stop()
+        await working
+        assert seen == ["task", "turn"] * 16
+
+    with_worker(scenario)
+
+
+def test_stop_before_all_of_many_have_begun__the_others_go_back_at_once() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        called, go_on = 0, asyncio.Event()
+
+        @worker.task("work")
+        async def work() -> None:
+            nonlocal called
+            called += 1
+            if called == 1:
+                worker.stop()
+            await go_on.wait()
+
+        await queue.create()
+        await queue.send_many([{"task": "work"}] * 200)
+        working = asyncio.create_task(worker.run())
+        await until(lambda: counter(queue, "released"))
+        go_on.set()
+        await working
+        await counts(queue, acked=called, ready=200 - called, nacked=0)
+
+    with_worker(scenario, concurrency=200, grace=NEVER_S)
+
+
+def test_task_blocks_for_longer_than_a_lease__what_others_have_is_not_begun(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(leases, "LEASE_S", 0.5)
+    began, go_on = threading.Event(), threading.Event()
+    called: list[int] = []
+
+    async def work(urls: list[str]) -> None:
+        async with connect(urls) as client:
+            worker = Worker(client)
+
+            @worker.task("block")
+            async def block(number: int) -> None:
+                called.append(number)
+                began.set()
+                go_on.wait()
+                worker.stop()
+
+            await worker.run()
+
+    async def scenario(setting: Setting) -> None:
+        async with connect(setting.urls) as client:
+            queue = client.queue("tasks")
+            await queue.create()
+            await queue.send_many([{"task": "block", "args": [number]} for number in range(3)])
+            working = asyncio.create_task(
+                asyncio.to_thread(lambda: asyncio.run(work(setting.urls)))
+            )
+            await asyncio.to_thread(began.wait)
+            others = 0
+            while others < 3:
+                others += len(await queue.receive(3, wait=NEVER_S))
+            go_on.set()
+            await working
+            assert len(called) == 1
+
+    run_with_queue_servers(scenario)
+
+
+def test_queue_deleted_under_a_worker__its_run_ends_with_that() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        await queue.create()
+        working = asyncio.create_task(worker.run())
+        await asyncio.sleep(0.1)
+        await queue.delete()
+        await working
+
+    with pytest.raises(NotFound, match="tasks"):
+        with_worker(scenario)
+
+
+def test_blocking_worker__the_same_from_a_plain_program() -> None:
+    called: list[Any] = []
+    tenant = contextvars.ContextVar("tenant", default="none")
+
+    def work(urls: list[str]) -> None:
+        with sync.connect(urls) as client:
+            worker = sync.Worker(client, concurrency=2)
+
+            @worker.task("count")
+            def count(down: int) -> None:
+                called.append((down, tenant.get()))
+                tenant.set("somebody's")
+                if down:
+                    count.send(down - 1)
+                else:
+                    worker.stop()
+
+            count.send(3)
+            worker.run()
+
+    async def scenario(setting: Setting) -> None:
+        await asyncio.to_thread(work, setting.urls)
+        assert called == [(3, "none"), (2, "none"), (1, "none"), (0, "none")]
+
+    run_with_queue_servers(scenario)
+
+
+@pytest.mark.parametrize(
+    ("make", "says"),
+    [
+        (lambda: Worker(concurrency=0), "concurrency is 1 to 1000"),
+        (lambda: Worker(grace=-1), "grace"),
+        (lambda: Worker(lease=0.1), "lease is 1 to 43200 s"),
+        (lambda: sync.Worker(lease=50_000), "lease is 1 to 43200 s"),
+        (lambda: sync.Worker(unknown_retries=-1), "unknown_retries is 0 to 1000"),
+        (lambda: Worker().task("a", retries=1_000)(print), "retries is 0 to 999"),
+        (lambda: Worker().task("a", timeout=5)(lambda: None), "a thread cannot be stopped"),
+        (lambda: Worker().task(print)(print), "@worker.task"),  # type: ignore[arg-type]
+        (lambda: Worker().message, "no task runs here"),
+        (lambda: Worker().connected(), "no client yet"),
+    ],
+)
+def test_mistake_in_a_program__named_with_the_next_step(make: Any, says: str) -> None:
+    with pytest.raises(Invalid, match=says):
+        make()
+
+
+def test_two_tasks_of_one_name__refused() -> None:
+    worker = Worker()
+    worker.task("a")(lambda: None)
+    with pytest.raises(Invalid, match="two tasks are called 'a'"):
+        worker.task("a")(lambda: None)
+
+
+def test_async_function_for_a_blocking_client__refused() -> None:
+    async def work() -> None: ...
+
+    with pytest.raises(Invalid, match=r"dss\.client\.Worker"):
+        sync.Worker().task("a")(work)

@@ -1,0 +1,403 @@
+"""`dss.django`, beyond what Django's own tests say (tests/processes/test_django_suite.py)."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cache_client import run_blocking
+from free_ports import free_port
+
+pytest.importorskip("django", reason="the extra `django` is not installed")
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.test import override_settings
+
+from dss import django as dss_django
+from dss.base.errors import DssError, Invalid, Unavailable
+from dss.client import sync
+from dss.client.cache import cache as caches
+from dss.client.cache import requests
+from dss.django import DssCache, SessionStore
+
+if not settings.configured:
+    settings.configure(SECRET_KEY="first")
+
+
+def run_with_backend(folder: Path, scenario: Callable[[DssCache, sync.Cache], None]) -> None:
+    """With a backend, and with what else writes to its cluster."""
+
+    def with_backend(client: sync.Client) -> None:
+        url = client.run(_any_url)
+        try:
+            scenario(DssCache(url, {}), client.cache)
+        finally:
+            for used in dss_django._clients.values():
+                used.close()
+            dss_django._clients.clear()
+
+    run_blocking(folder, with_backend)
+
+
+async def _any_url(client: Any) -> str:
+    await client.cache.get("k")
+    return str(client.cache._requests.channel.stream.endpoint)
+
+
+def test_near__read_in_the_process_and_never_old(tmp_path: Path) -> None:
+    def blocking(client: sync.Client) -> None:
+        url = client.run(_any_url)
+        cache = DssCache(url, {"OPTIONS": {"near": "1 MB"}})
+        other = DssCache(url, {})
+        try:
+            near = cache._cache._inner.near
+            assert near is not None
+            other.set("k", [1])
+            until_s = time.monotonic() + 30
+            while near.find(cache._key("k", None)) is None:
+                assert cache.get("k") == [1]
+                assert time.monotonic() < until_s
+            cache.get("k").append(2)
+            assert cache.get("k") == [1]
+            other.set("k", [3])
+            assert cache.get("k") == [3]
+        finally:
+            for used in dss_django._clients.values():
+                used.close()
+            dss_django._clients.clear()
+
+    run_blocking(tmp_path, blocking)
+
+
+def test_whole_numbers__are_counted_where_they_are(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        cache.set("n", 5)
+        assert others.incr(cache._key("n", None)) == 6
+        assert (cache.get("n"), cache.incr("n", 2), cache.decr("n")) == (6, 8, 7)
+        cache.set("large", 2**70)
+        assert cache.incr("large") == 2**70 + 1
+        cache.set("half", 0.5)
+        assert cache.incr("half") == 1.5
+
+    run_with_backend(tmp_path, scenario)
+
+
+@pytest.mark.filterwarnings("ignore:Cache key")
+@pytest.mark.parametrize("prefix", ["", "shop", "a/b: %"])
+def test_clear__forgets_its_own_prefix_and_nothing_else(tmp_path: Path, prefix: str) -> None:
+    def scenario(default: DssCache, others: sync.Cache) -> None:
+        def made(prefix: str, **more: Any) -> DssCache:
+            return DssCache(default._connect["endpoints"], {"KEY_PREFIX": prefix, **more})
+
+        mine = [
+            made(prefix),
+            made(prefix, VERSION=2),
+            made(prefix, KEY_FUNCTION=lambda key, *_: f"own/{key}"),
+        ]
+        theirs = [made(f"{prefix}{more}") for more in ("s", ":1", ":1:", "/", "%")]
+        long = "x" * 300
+        for each in (*mine, *theirs):
+            each.set_many({"n": 1, "text": "a", long: "b"})
+            each.incr("n")
+        plain = ["not/of/django", f"{prefix}:1:n", "django"]
+        others.put_many(dict.fromkeys(plain, 1))
+        mine[0].clear()
+        for each in mine:
+            assert each.get_many(["n", "text", long]) == {}
+        assert mine[0].add("n", 5)
+        for each in theirs:
+            assert each.get_many(["n", "text", long]) == {"n": 2, "text": "a", long: "b"}
+        assert others.get_many(plain) == dict.fromkeys(plain, 1)
+
+    run_with_backend(tmp_path, scenario)
+
+
+class Harmful:
+    """Its pickle calls `harm` when it is read."""
+
+    harmed = 0
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return harm, ()
+
+
+def harm() -> int:
+    Harmful.harmed += 1
+    return 0
+
+
+def test_pickle_that_this_project_has_not_signed__is_not_read(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        data = pickle.dumps(Harmful())
+        for forged in (data, bytes(32) + data, b"", b"short"):
+            others.put(cache._key("k", None), forged)
+            assert cache.get("k", "none") == "none"
+            assert cache.get_many(["k"]) == {}
+        assert cache.get_or_set("k", lambda: "mine") == "mine"
+        assert cache.get("k") == "mine"
+        # What was signed for one key is not good for another one.
+        cache.set("a", "of a")
+        others.put(cache._key("b", None), others.get(cache._key("a", None)))
+        assert cache.get("b") is None
+        assert Harmful.harmed == 0
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_what_nobody_has_signed__is_missing_unless_it_is_a_number(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        made_up = ({"_auth_user_id": "1"}, [1], "text", "9" * 5_000, "\u0663", 2**70, 0.5, True)
+        for value in made_up:
+            others.put(cache._key("k", None), value)
+            assert cache.get("k", "none") == "none"
+            assert cache.get_many(["k"]) == {}
+        for number in (7, "-7"):
+            others.put(cache._key("k", None), number)
+            assert cache.get("k") == int(number)
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_secret_key_changes__the_fallbacks_are_still_good(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        cache.set("k", "v")
+        with override_settings(SECRET_KEY="second", SECRET_KEY_FALLBACKS=[settings.SECRET_KEY]):
+            assert cache.get("k") == "v"
+        with override_settings(SECRET_KEY="second"):
+            assert cache.get("k") is None
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_value_is_too_large__the_old_one_goes(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        cache.set("k", "old")
+        assert cache.set_many({"k": "x" * 2_000_000, "l": 1}) == ["k"]
+        assert cache.get_many(["k", "l"]) == {"l": 1}
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_asynchronous_calls__do_the_same(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        async def main() -> None:
+            assert await cache.aset_many({"n": 1, "t": "a"}) == []
+            assert await cache.aincr("n", 2) == 3
+            assert await cache.aget_many(["n", "t"]) == {"n": 3, "t": "a"}
+            await cache.adelete_many(["n"])
+            assert await cache.aget("n") is None
+            await cache.aclear()
+            assert not await cache.ahas_key("t")
+
+        asyncio.run(main())
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_cache_is_away__reads_are_misses_and_a_page_goes_on() -> None:
+    url = f"http://127.0.0.1:{free_port()}"
+    options = {"wait": 0.2, "on_error": "miss"}
+    try:
+        cache = DssCache(url, {"OPTIONS": options})
+        assert cache.get("k", 5) == 5
+        assert cache.get_many(["k"]) == {}
+        assert cache.get_or_set("k", lambda: "v") == "v"
+        cache.set("k", 1)
+        assert cache.set_many({"k": 1}) == ["k"]
+        for must_be_known in (lambda: cache.delete("k"), lambda: cache.add("k", 1), cache.clear):
+            with pytest.raises(Unavailable):
+                must_be_known()
+        with pytest.raises(Unavailable):
+            DssCache(url, {"OPTIONS": {"wait": 0.2}}).set("k", 1)
+    finally:
+        for used in dss_django._clients.values():
+            used.close()
+        dss_django._clients.clear()
+
+
+def test_values__hang_on_nothing_but_their_key(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        cache.set("a", 1)
+        cache.add("b", 2)
+        cache.get_or_set("c", 3)
+        others.forget("django:")
+        assert cache.get_many("abc") == {"a": 1, "b": 2, "c": 3}
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_key_prefix_is_too_long__is_said() -> None:
+    with pytest.raises(ImproperlyConfigured, match=r"KEY_PREFIX is too long.*may have 120"):
+        DssCache("", {"KEY_PREFIX": "x" * 121})
+    assert DssCache("", {"KEY_PREFIX": "x" * 120}).key_prefix
+
+
+def test_option_that_it_does_not_have__is_named() -> None:
+    with pytest.raises(ImproperlyConfigured, match="no option 'time'; it has: token"):
+        DssCache("", {"OPTIONS": {"time": 5, "MAX_ENTRIES": 30}})
+
+
+@pytest.fixture(params=["current nodes", "older nodes"])
+def either_release(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Older nodes refuse the field `create` of `incr`."""
+
+    async def refuse(*args: Any) -> None:
+        raise Invalid("unknown field `create`", field="create")
+
+    if request.param == "older nodes":
+        monkeypatch.setattr(caches.Cache, "_incr_existing", refuse)
+
+
+@pytest.mark.usefixtures("either_release")
+@pytest.mark.parametrize("delta", [1, 0.5, Decimal(2), 2**63])
+def test_incr__is_atomic_and_keeps_the_expiry(tmp_path: Path, delta: Any) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        cache.set("hour", 1, 3_600)
+        cache.set("never", 1, None)
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(lambda key: cache.incr(key, delta), ["hour", "never"] * 8))
+        assert cache.get("hour") == cache.get("never") == 1 + 8 * delta
+        assert 3_000 < others.entry(cache._key("hour", None)).ttl < 3_601
+        assert others.entry(cache._key("never", None)).ttl is None
+
+    run_with_backend(tmp_path, scenario)
+
+
+@pytest.mark.usefixtures("either_release")
+@pytest.mark.parametrize("delta", [1, 0.5])
+def test_incr_without_a_pause__the_counter_expires_and_stays_gone(
+    tmp_path: Path, delta: Any
+) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        def count_for_ten_seconds() -> None:
+            until_s = time.monotonic() + 10
+            while time.monotonic() < until_s:
+                cache.incr("n", delta)
+
+        cache.set("n", 0, 0.3)
+        with pytest.raises(ValueError, match="Key 'n' not found"):
+            count_for_ten_seconds()
+        assert cache.get("n") is None
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_value_of_another_secret__add_and_get_or_set_replace_it(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        def invalidated_load() -> str:
+            cache.delete("late")
+            return "stale"
+
+        cache.set_many({"flag": "old", "late": "old"})
+        with override_settings(SECRET_KEY="second"):
+            assert [cache.add("flag", "new"), cache.add("flag", "newer")] == [True, False]
+            assert cache.get_or_set("late", invalidated_load) == "stale"
+            assert cache.get_many(["flag", "late"]) == {"flag": "new"}
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_aget_or_set__loads_once_and_stores_no_invalidated_value(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        loads = []
+
+        def load() -> int:
+            loads.append(1)
+            return 7
+
+        def invalidated_load() -> str:
+            others.delete(cache._key("late", None))
+            return "stale"
+
+        async def main() -> None:
+            found = await asyncio.gather(*(cache.aget_or_set("k", load) for _ in range(8)))
+            assert (found, loads) == ([7] * 8, [1])
+            assert await cache.aget_or_set("late", invalidated_load) == "stale"
+            assert await cache.aget("late") is None
+            assert len(await cache.aget_or_set("large", "x" * 2_000_000)) == 2_000_000
+
+        asyncio.run(main())
+
+    run_with_backend(tmp_path, scenario)
+
+
+@pytest.fixture
+def outage(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
+    """Yield the settings of an impatient cache that no node serves."""
+    monkeypatch.setattr(requests, "RETRY_S", 0.1)
+    yield {
+        "BACKEND": "dss.django.DssCache",
+        "LOCATION": f"http://127.0.0.1:{free_port()}",
+        "OPTIONS": {"wait": 0.1, "on_error": "miss"},
+    }
+    while dss_django._clients:
+        dss_django._clients.popitem()[1].close()
+
+
+def test_outage__is_not_reported_as_a_missing_key(outage: dict[str, Any]) -> None:
+    cache = DssCache(outage["LOCATION"], outage)
+    for call in (
+        lambda: cache.incr("n"),
+        lambda: cache.decr("n", 0.5),
+        lambda: cache.incr_version("n"),
+        lambda: asyncio.run(cache.adecr("n")),
+        lambda: asyncio.run(cache.adecr_version("n")),
+    ):
+        with pytest.raises(DssError):
+            call()
+    assert asyncio.run(cache.aget_or_set("k", "loaded")) == "loaded"
+
+
+@pytest.mark.parametrize("instrumented", [False, True])
+def test_outage__the_session_engine_raises_and_keeps_the_session(
+    outage: dict[str, Any], instrumented: bool
+) -> None:
+    with override_settings(CACHES={"default": outage}):
+        if instrumented:  # as a tracing library does
+            cache = dss_django.caches["default"]
+            cache.get = partial(cache.get)
+        session = SessionStore("a" * 32)
+        for load in (session.load, lambda: asyncio.run(session.aload())):
+            with pytest.raises(Unavailable):
+                load()
+        assert not session.is_empty(), "the middleware deletes the cookie of an empty session"
+
+
+@pytest.mark.parametrize("engine", ["dss.django", "django.contrib.sessions.backends.cache"])
+def test_djangos_session_engine_with_wait__is_warned_of(
+    outage: dict[str, Any], engine: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with override_settings(CACHES={"default": outage}, SESSION_ENGINE=engine):
+        DssCache(outage["LOCATION"], outage).get("k")
+    assert ("visitors are logged out" in caplog.text) == (engine != "dss.django")
+
+
+def test_session_engine_over_another_backend__is_refused() -> None:
+    with pytest.raises(ImproperlyConfigured, match="needs a DssCache"):
+        SessionStore()
+
+
+def test_location__may_separate_urls_by_semicolons(tmp_path: Path) -> None:
+    def scenario(cache: DssCache, others: sync.Cache) -> None:
+        cache.set("k", 1)
+        urls = f"http://127.0.0.1:{free_port()};{cache._connect['endpoints']}"
+        assert DssCache(urls, {}).get("k") == 1
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_import_without_django__names_the_extra() -> None:
+    program = "import sys; sys.modules['asgiref'] = None; import dss.django"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert "pip install 'dss-sync[django]'" in done.stderr.splitlines()[-1]
