@@ -1,12 +1,12 @@
-"""`DssCache`: the cluster's cache as Django's, also for sessions.
+"""A Django cache backend and session engine on the DSS cache.
 
     CACHES = {"default": {"BACKEND": "dss.django.DssCache", "LOCATION": "http://127.0.0.1:8021"}}
     SESSION_ENGINE = "dss.django"
 
-Whole numbers are stored as they are, so that `incr` adds to them where they are. All else is
-pickled, as Django's other caches do. To unpickle is to run what the text says, so each pickle is
-signed with Django's SECRET_KEY, and checked first: whoever can write to the cache cannot make one.
-This is the one place where DSS unpickles what came over a network.
+Integers are stored as plain numbers, so that the nodes can increment them. Other values are
+pickled, as in Django's own backends. Unpickling can run code, so each pickle is signed with
+Django's SECRET_KEY and verified first: write access to the cache is not enough to forge one. This
+is the only place where DSS unpickles data from the network.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _OPTIONS: Final = {
     "token": "token", "name": "name", "headers": "headers",
     "wait": "cache_wait", "on_error": "cache_on_error", "near": "near_cache",
 }  # fmt: skip
-"""Those of CACHES, and what `connect` calls them."""
+"""Maps the OPTIONS of a CACHES entry to the arguments of `connect`."""
 _DJANGO_OPTIONS: Final = ("MAX_ENTRIES", "CULL_FREQUENCY")
 _IMPATIENT: Final = ("cache_wait", "cache_on_error")
 """The arguments of `connect` that make a call give up during a failover."""
@@ -59,18 +59,19 @@ _TTL_S_MIN: Final = CACHE_TTL_MS_MIN / 1_000
 _SALT: Final = "dss.django.DssCache"
 _SIGNATURE_BYTES: Final = 32
 _COUNTER: Final = re.compile(r"-?[0-9]{1,19}")
-"""What `incr` makes of a number."""
+"""Matches the text form in which a node returns a counter."""
 START_MAX: Final = 128
-"""Bytes: of keys that are too long, at least so much is kept as it is."""
+"""The longest key prefix, in bytes. Shortening a long key never changes this many leading bytes."""
 _NOTHING: Final = object()
 _log = logging.getLogger("dss.django")
 _clients: Final[dict[str, Client]] = {}
-"""One for each way to connect: Django makes a backend for each thread. After a fork it connects by
-itself."""
+"""One client for each set of connection options, because Django creates a backend per thread. A
+client reconnects by itself after a fork.
+"""
 
 
 class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
-    """Django's cache in DSS. `docs/django.md` has its settings."""
+    """A Django cache backend that stores values in DSS. The manual describes its settings."""
 
     def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
         super().__init__(params)
@@ -90,7 +91,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         self._connect |= {_OPTIONS[name]: value for name, value in given.items()}
         self._passes_over = given.get("on_error") == "miss"
         self._start = f"django:{quote(str(self.key_prefix), safe='')}:"
-        """Of all its keys, whatever KEY_FUNCTION makes of them, and of no other cache's."""
+        """The prefix of all keys of this cache, and of no other, whatever KEY_FUNCTION returns."""
         if len(self._start) > START_MAX:
             raise ImproperlyConfigured(
                 f"CACHES: KEY_PREFIX is too long for DssCache: percent-encoded, it may have "
@@ -131,7 +132,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
     @staticmethod
     def _seconds(timeout: float | None) -> float | None:
-        """A timeout as the cluster takes it: 0 is gone at once, None has no end."""
+        """Clamp a Django timeout to the cluster's TTL range. 0 deletes, and None is no TTL."""
         if timeout is None:
             return None
         return min(max(timeout, _TTL_S_MIN), CACHE_TTL_MS_MAX / 1_000) if timeout > 0 else 0
@@ -154,7 +155,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     def get_or_set(
         self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> Any:
-        """Of all who miss together, one calls `default`, and the others wait for its value."""
+        """Return the cached value. On a miss, one caller in the cluster computes `default`."""
         key = self._key(key, version)
 
         def load() -> int | bytes:
@@ -200,12 +201,12 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         return [own[key] for key in self._put(values, self._ttl(timeout))]
 
     def _put(self, values: dict[str, int | bytes], ttl: float | None) -> list[str]:
-        """The keys of those that were not stored."""
+        """Store the values, and return the keys that could not be stored."""
         try:
             self._cache.put_many(values, ttl=ttl)
         except TooLarge as error:
             failed: list[str] = error.extra["failed"]
-            self._cache.delete_many(failed)  # nobody may go on with the old ones
+            self._cache.delete_many(failed)  # readers must not keep getting the old values
             _log.warning("not cached: %s", error.message.partition(": ")[2])
             return failed
         except OUTAGE_ERRORS as error:
@@ -266,7 +267,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         self._cache.delete_many([self._key(key, version) for key in keys])
 
     def clear(self) -> None:
-        """All that was set with this KEY_PREFIX, and nothing else in the cluster."""
+        """Delete all keys of this KEY_PREFIX. Other keys in the cluster remain."""
         self._cache.delete_prefix(self._start)
 
     # Django builds these from several simpler calls, which loses their guarantees. Its other async
@@ -348,7 +349,7 @@ def _warn_of_logouts() -> None:
 
 
 def _is_counted(value: Any) -> bool:
-    """Whether `incr` can add to it where it is."""
+    """Return True for a 64-bit integer, which is stored as a number so that `incr` works."""
     return type(value) is int and abs(value) < 2**63
 
 
@@ -360,7 +361,7 @@ def _stored(key: str, value: Any) -> int | bytes:
 
 
 def _loaded(key: str, raw: Any) -> Any:
-    """The value, or _NOTHING: also where it is not this project's, or of a class that has gone."""
+    """Decode a stored value. Return _NOTHING if its signature is wrong or its class is gone."""
     if raw is _NOTHING:
         return _NOTHING
     if isinstance(raw, str) and _COUNTER.fullmatch(raw):
@@ -381,7 +382,7 @@ def _loaded(key: str, raw: Any) -> Any:
 
 
 def _signature(secret: str | bytes, key: str, data: bytes) -> bytes:
-    """Over the key, too: a value is good for no other one."""
+    """Sign the data together with its key, so that a value cannot be copied to another key."""
     name = key.encode()
     text = len(name).to_bytes(4) + name + data
     return salted_hmac(_SALT, text, secret, algorithm="sha256").digest()  # type: ignore[no-any-return]

@@ -1,11 +1,11 @@
-"""`DssBroker`: Dramatiq's actors on DSS queues.
+"""`DssBroker`, which runs Dramatiq's actors on DSS queues.
 
     import dramatiq
     from dss.dramatiq import DssBroker
 
     dramatiq.set_broker(DssBroker())
 
-This module can be imported without Dramatiq, the broker cannot.
+This module can be imported without Dramatiq. Accessing `DssBroker` then raises ImportError.
 """
 
 from __future__ import annotations

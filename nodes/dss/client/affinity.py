@@ -1,7 +1,7 @@
-"""Where a client belongs: the event loop, thread and process that connected it.
+"""Ties a client to the event loop, thread and process that connected it.
 
-Its futures and sockets are that loop's: awaited in another one they never end, or break what goes
-on there.
+A client's futures and sockets belong to that loop. Awaiting them in another loop would hang, or
+corrupt the first loop's state, so the client raises a clear error instead.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _log = logging.getLogger("dss.client")
 
 
 def running_loop() -> AbstractEventLoop:
-    """The event loop that runs here. Raises Invalid where none does, or not asyncio's."""
+    """Return the running asyncio event loop, or raise Invalid if there is none."""
     try:
         return get_running_loop()
     except RuntimeError:
@@ -33,7 +33,7 @@ def running_loop() -> AbstractEventLoop:
 
 
 def caller() -> str:
-    """The line outside of the SDK that called it, as `file:line`."""
+    """Return `file:line` of the innermost caller outside the SDK."""
     frame = sys._getframe(1)
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("dss.client"):
         frame = frame.f_back
@@ -41,16 +41,17 @@ def caller() -> str:
 
 
 class Affinity:
-    """The place of one client; made in the loop that it belongs to.
+    """Records where a client may be used. Create it on the client's event loop.
 
-    All that the client hands out refers to it, so it lives as long as something can be used.
+    Every lock handle and queue refers to this object, so it is garbage-collected only when nothing
+    can use the client any more. It then warns if the client was never closed.
 
     Args:
-        name: the client's, for messages, and
-        made_at: the line that connected it.
+        name: the client's name, for error messages.
+        made_at: the source line that connected the client.
 
     Attributes:
-        open: the client is connected, and has not been closed.
+        open: True while the client is connected.
     """
 
     def __init__(self, name: str, made_at: str) -> None:
@@ -63,20 +64,20 @@ class Affinity:
         in_child(self._forked)
 
     def _forked(self) -> None:
-        self._thread_id = 0  # the loop's copy says for ever that it runs
+        self._thread_id = 0  # in the child, the copied loop would still report that it is running
 
     def check(self) -> None:
-        """Raises Closed anywhere else. Call it before anything is touched.
+        """Raise Closed unless the caller runs on the client's event loop.
 
-        A thread runs one loop at a time, so this is the one. To ask which loop runs would cost a
-        system call.
+        A thread runs one loop at a time, so comparing threads is enough. `get_running_loop` would
+        cost a system call.
         """
         if get_ident() != self._thread_id or not self._loop.is_running():
             raise Closed(f"{self._client} belongs to {self._where()}")
 
     @property
     def ended(self) -> bool:
-        """Its loop is closed, and with it all connections."""
+        """True if the client's event loop is closed, and its connections with it."""
         return self._loop.is_closed() and self._pid == os.getpid()
 
     def _where(self) -> str:

@@ -1,6 +1,6 @@
-"""What is asked for, looked at before anything is sent: in the caller's own words and units.
+"""Validates arguments before a request is sent, so that errors use the SDK's names and units.
 
-The servers check it all again.
+The nodes validate every request again.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _TTL_S_MAX: Final = SESSION_TTL_MS_MAX / 1_000
 
 
 def check_name(name: str) -> None:
-    """1 to 256 bytes of UTF-8, no `.`, `..` or empty part between slashes."""
+    """Raise Invalid unless the name has 1 to 256 UTF-8 bytes and no empty, `.` or `..` segment."""
     if not isinstance(name, str):
         raise Invalid(f"a lock's name is a str, not {type(name).__name__}: {name!r:.60}")
     try:
@@ -41,7 +41,7 @@ def check_name(name: str) -> None:
 
 
 def check_names(names: Sequence[str]) -> tuple[str, ...]:
-    """Of several locks."""
+    """Validate the names of locks that are acquired together, and return them as a tuple."""
     if isinstance(names, str):
         raise Invalid(f"locks takes a list of names, not one str: [{names!r:.60}]")
     for name in names:
@@ -57,14 +57,14 @@ def check_names(names: Sequence[str]) -> tuple[str, ...]:
 
 
 def check_ttl(ttl: float) -> int:
-    """In ms."""
+    """Validate a session TTL in seconds, and return it in milliseconds."""
     if not _TTL_S_MIN <= _number("ttl", ttl) <= _TTL_S_MAX:
         raise Invalid(f"ttl is {_TTL_S_MIN:g} to {_TTL_S_MAX:g} seconds, not {ttl:g}")
     return round(ttl * 1_000)
 
 
 def check_wait(wait: float | None) -> float:
-    """In seconds; without an end: infinite."""
+    """Validate a wait in seconds and return it. None becomes infinity."""
     if wait is None:
         return float("inf")
     if not _number("wait", wait) >= 0:
@@ -73,21 +73,21 @@ def check_wait(wait: float | None) -> float:
 
 
 def check_seconds(what: str, seconds: float) -> int:
-    """In ms. The servers know how long is too long."""
+    """Validate a duration in seconds and return it in milliseconds. The nodes check the maximum."""
     if not 0 <= _number(what, seconds) < float("inf"):
         raise Invalid(f"{what} is a number of seconds from 0 on, not {seconds:g}")
     return round(seconds * 1_000)
 
 
 def check_priority(priority: int) -> int:
-    """As an int: other kinds of numbers cannot be sent."""
+    """Validate a priority and return it as an int, because other number types cannot be encoded."""
     if not 0 <= _number("priority", priority) <= PRIORITY_MAX:
         raise Invalid(f"priority is 0 to {PRIORITY_MAX}, not {priority}")
     return _whole("priority", priority)
 
 
 def check_permits(permits: int, limit: int) -> tuple[int, int]:
-    """Both as ints."""
+    """Validate a semaphore's permits and limit, and return both as ints."""
     if not 1 <= _number("limit", limit) <= SEMAPHORE_PERMITS_MAX:
         raise Invalid(f"limit is 1 to {SEMAPHORE_PERMITS_MAX}, not {limit}")
     if not 1 <= _number("permits", permits) <= limit:
@@ -96,7 +96,7 @@ def check_permits(permits: int, limit: int) -> tuple[int, int]:
 
 
 def check_owner(owner: str) -> str:
-    """Up to 128 characters; "": the handle is an owner of its own."""
+    """Validate an owner name of up to 128 characters. An empty name lets the client choose."""
     if not isinstance(owner, str):
         raise Invalid(f"owner is a str, not {type(owner).__name__}: {owner!r:.60}")
     if len(owner) > LABEL_CHARS_MAX:

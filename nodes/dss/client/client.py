@@ -1,4 +1,4 @@
-"""The SDK's entry: `async with connect() as client`. It puts the parts together.
+"""The SDK's entry point: `connect` creates a `Client` and wires its parts together.
 
 Example:
     async with connect("http://127.0.0.1:8001") as client:
@@ -51,9 +51,9 @@ C = TypeVar("C", bound=Channel)
 
 
 class Client:
-    """A connected client; get one from `connect`.
+    """A connected client, created by `connect`.
 
-    It belongs to the event loop that connected it, and raises Closed in any other.
+    A client belongs to the event loop that connected it, and raises Closed in any other loop.
 
     Example:
         async with connect() as client, client.lock("orders/42") as held:
@@ -67,14 +67,14 @@ class Client:
         self.cache = cache
 
     async def aclose(self) -> None:
-        """Give back all that is held, and disconnect. `async with connect(…)` does it."""
+        """Release all locks and disconnect. Leaving `async with connect(…)` calls this."""
         affinity = self._locks.affinity
         if not affinity.ended:
             affinity.check()
         affinity.open = False
         try:
             await self._stack.aclose()
-        except RuntimeError:  # the end of its loop has cut all connections
+        except RuntimeError:  # the event loop has closed, and its connections with it
             if not affinity.ended:
                 raise
 
@@ -90,20 +90,19 @@ class Client:
         session: Session | None = None,
         owner: str = "",
     ) -> LockHandle:
-        """A lock, held inside `async with client.lock(name) as held`.
+        """Return a handle for a lock. Use it as `async with client.lock(name) as held`.
 
         Args:
-            name: up to 256 bytes of UTF-8.
-            ttl: seconds after which it is free when this process dies; kept alive until then. Locks
-                with the same ttl share one session.
-            wait: seconds to wait for it; 0 tries once, None waits for ever.
-            shared: together with other shared holders.
-            priority: 0 to 9: each level counts as having come one second earlier.
-            confirm: the grant counts only once this client has said within so many seconds that it
-                knows of it.
-            session: hold it with this session instead of the one for `ttl`.
-            owner: the same owner of the same session may hold it several times, and a deadlock
-                over its locks is found; default: each handle is an owner of its own.
+            name: the lock's name, up to 256 bytes of UTF-8.
+            ttl: seconds until the lock is released if this process dies. The client renews the lock
+                while it runs. Locks with the same TTL share one session.
+            wait: seconds to wait for a busy lock. 0 tries once, and None waits without limit.
+            shared: hold the lock together with other shared holders.
+            priority: 0 to 9. In the wait queue, each level counts as arriving one second earlier.
+            confirm: seconds within which the client must confirm the grant, or the nodes revoke it.
+            session: hold the lock with this session instead of the shared one for `ttl`.
+            owner: a name for the holder. One owner of a session may acquire a lock repeatedly, and
+                deadlocks between owners are detected. By default the client chooses the owner.
         """
         args: dict[str, Any] = {"name": name}
         if shared:
@@ -124,7 +123,10 @@ class Client:
         session: Session | None = None,
         owner: str = "",
     ) -> LockHandle:
-        """All of these locks, or none: `held.tokens` by name. Their order does not matter."""
+        """Return a handle that acquires all of these locks atomically, in any order, or none.
+
+        `held.tokens` maps each name to its fencing token.
+        """
         args = {"locks": list(check_names(names))}
         request = _request("acquire_many", tuple(names), args, ttl, wait, priority, session)
         return LockHandle(self._locks, request, check_owner(owner))
@@ -139,7 +141,7 @@ class Client:
         session: Session | None = None,
         owner: str = "",
     ) -> RwLock:
-        """`async with client.rwlock(name).read() as held`, or `.write()`."""
+        """Return a read-write lock. Use `async with client.rwlock(name).read()`, or `.write()`."""
         writer = _request("acquire", (name,), {"name": name}, ttl, wait, priority, session)
         shared = {**writer.args, "mode": "shared"}
         reader = _request("acquire", (name,), shared, ttl, wait, priority, session, "shared")
@@ -157,7 +159,11 @@ class Client:
         session: Session | None = None,
         owner: str = "",
     ) -> LockHandle:
-        """`permits` of `limit`, which all who use it must name alike (409 `limit_mismatch`)."""
+        """Return a handle that acquires `permits` of a semaphore's `limit` permits.
+
+        All users of a semaphore must pass the same `limit`, or they get Conflict
+        (`limit_mismatch`).
+        """
         permits, limit = check_permits(permits, limit)
         args = {"name": name, "mode": "semaphore", "limit": limit, "permits": permits}
         request = _request("acquire", (name,), args, ttl, wait, priority, session, "semaphore")
@@ -166,13 +172,16 @@ class Client:
     def election(
         self, name: str, *, ttl: float = DEFAULT_TTL_S, wait: float | None = None, priority: int = 0
     ) -> Election:
-        """One leader among all that campaign under `name`; nobody leads longer than `ttl` dead."""
+        """Return a leader election among the clients that campaign under `name`.
+
+        A leader that dies is replaced after at most `ttl` seconds.
+        """
         request = _request("acquire", (name,), {"name": name}, ttl, wait, priority, None)
         return Election(self._locks, request)
 
     @asynccontextmanager
     async def session(self, ttl: float = DEFAULT_TTL_S) -> AsyncIterator[Session]:
-        """A session of one's own, kept alive inside the block and ended after it."""
+        """Open a dedicated session, keep it alive inside the block, and end it afterwards."""
         session = await self._locks.open_session(check_ttl(ttl))
         try:
             yield session
@@ -180,7 +189,7 @@ class Client:
             await self._locks.end_session(session)
 
     def queue(self, name: str) -> Queue:
-        """A queue by name; nothing is sent until it is used."""
+        """Return the queue with this name. No request is sent until the queue is used."""
         return Queue(self._queues, name)
 
 
@@ -194,20 +203,22 @@ def connect(
     cache_on_error: str = "raise",
     near_cache: str | int | None = None,
 ) -> Connection:
-    """A client for the cluster behind `endpoints`; nodes may start later than it.
+    """Connect to a cluster. Requests are made lazily, so the nodes may start after the client.
 
     Args:
-        endpoints: base URLs of any nodes, or of an ingress; comma-separated or a sequence. One is
-            enough: it tells of the others. Default: DSS_ENDPOINTS, else the local ports.
-        token: bearer token; default: DSS_TOKEN.
-        name: what people see in messages about this client's sessions.
-        headers: sent with every request; for an ingress that wants a certain Host.
-        cache_wait: seconds that a call to the cache may take, beside the wait for somebody else's
-            load. Default: 5 while a part of it is away, and none for who comes after the first.
-        cache_on_error: "miss": what cannot be read counts as not there. Writes raise all the same,
-            since the old value may still be there.
-        near_cache: keep copies of values that are read often in this process, up to this size, such
-            as "16 MB". They are never older than the last acknowledged write.
+        endpoints: base URLs of nodes or of an ingress, as a sequence or a comma-separated string.
+            One is enough, because the client discovers the other nodes. The default is
+            DSS_ENDPOINTS, or else the ports of a local cluster.
+        token: the bearer token. The default is DSS_TOKEN.
+        name: the name under which this client appears in lock listings and error messages.
+        headers: HTTP headers for every request, such as the Host that an ingress requires.
+        cache_wait: the timeout of a cache call in seconds, not counting the wait for another
+            caller's load. By default, the first call to an unavailable node retries for 5 s, and
+            later calls fail at once until the node is back.
+        cache_on_error: "miss" treats a failed read as a miss. Failed writes still raise, because
+            the old value may still be cached.
+        near_cache: the size of an in-process cache for values that were read, such as "16 MB". Its
+            values are never older than the last acknowledged write.
 
     Example:
         async with connect(name="worker-7") as client:
@@ -224,9 +235,9 @@ def connect(
 
 
 class Connection(AsyncOnly):
-    """What `connect` gives: `async with` connects, and disconnects at the end.
+    """The result of `connect`. `async with` connects on entry and disconnects on exit.
 
-    `client = await connect(…)` is for a client that lives longer: end it by `client.aclose()`.
+    For a long-lived client, use `client = await connect(…)` and end it with `client.aclose()`.
     """
 
     def __init__(

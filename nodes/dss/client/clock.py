@@ -1,4 +1,4 @@
-"""The client's clock: leases elsewhere go on while this machine is suspended, and so does it."""
+"""The client's clock. It keeps running while this machine is suspended, as the nodes' leases do."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dss.base.clock import LEASE_CLOCK
 
 
 def clock_s() -> float:
-    """Seconds that go on while the machine is suspended: leases elsewhere do, too.
+    """Return monotonic seconds that include time during which the machine was suspended.
 
     Example:
         async with client.lock("orders/42") as held:
@@ -22,4 +22,4 @@ def clock_s() -> float:
 now_s: Final = (
     partial(time.perf_counter) if LEASE_CLOCK is None else partial(time.clock_gettime, LEASE_CLOCK)
 )
-"""`clock_s` without the cost of a Python call, for the near cache's hot path."""
+"""The same clock as `clock_s`, without the cost of a Python call, for hot paths."""

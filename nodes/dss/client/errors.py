@@ -1,4 +1,4 @@
-"""From an answer's status and body to the error class a caller can catch."""
+"""The SDK's own error classes, and the mapping from a node's response to an exception."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ _ADVICE: Final = {
     error_text.RAISE_ACK_ADVICE: ": repeat it when fewer are under way",
     error_text.CREATE_QUEUE_ADVICE: ": create it with client.queue(name).create(), or with PUT ",
 }
-"""A node's advice for users of HTTP -> the advice for users of the SDK."""
+"""Maps a node's advice, which addresses HTTP clients, to advice for users of the SDK."""
 _PROBLEM_MEMBERS: Final = ("type", "title", "status", "detail", "code", "message", "retry_after_ms")
 _DNS_ERROR: Final = getattr(aiohttp, "ClientConnectorDNSError", socket.gaierror)
 """aiohttp has this class since 3.10.10."""
@@ -73,7 +73,8 @@ class Closed(DssError):
 
 
 class LockTimeout(Conflict):
-    """Busy for all of `wait`; the message says who has it and where one stood in line.
+    """The lock stayed busy for the whole `wait`. The message names the holder and the queue
+    position.
 
     Example:
         holder = client.lock("busy")
@@ -81,16 +82,16 @@ class LockTimeout(Conflict):
         try:
             await client.lock("busy", wait=0.1).acquire()
         except LockTimeout as busy:
-            print(busy)  # who holds it, for how long, where one stood in line
+            print(busy)
         await holder.release()
     """
 
 
 class DeadlockError(Conflict):
-    """Waiting would never end: `cycle` says who waits for which lock, the caller first.
+    """Waiting for the lock would deadlock. `cycle` lists the owners involved, the caller first.
 
-    It still holds what it held. Release that and start over, or enter the same handle again: it
-    has its old place in line.
+    The caller keeps the locks that it holds. Release them and start over. Entering the same handle
+    again keeps its earlier position in the wait queue.
 
     Example:
         async with client.lock("a"):
@@ -103,8 +104,11 @@ class DeadlockError(Conflict):
 
     @property
     def cycle(self) -> list[dict[str, Any]]:
-        """Of each: `session` (its short id), `owner`, `label` for people, `name` (and
-        `names`) of its lock."""
+        """The owners in the deadlock, each with the lock that it waits for.
+
+        Each item has `session` (a short id), `owner`, a readable `label`, and the lock's `name`
+        (and `names`, for a wait for several locks).
+        """
         return list(self.extra.get("cycle", ()))
 
 
@@ -113,7 +117,7 @@ _CONFLICTS: Final[dict[str, type[Conflict]]] = {
 }  # fmt: skip
 
 RETRYABLE: Final = (NoQuorum, Unavailable, Overloaded)
-"""Nothing was done: the same request may be repeated after `retry_after_ms`."""
+"""The errors that mean that a request had no effect, so that it can be retried safely."""
 
 
 def unreachable(role: str, reasons: Mapping[str, str], *, reached_before: bool) -> Unavailable:
@@ -161,10 +165,11 @@ def plain(error: BaseException) -> str:
 
 
 def error_of(status: int, body: Any) -> DssError:
-    """The error that an answer with `status` >= 400 means.
+    """Return the exception for a response with an error status.
 
     Args:
-        body: a problem document, or the stream's `{code, message, …}`; anything else is shown.
+        body: a problem document, or the stream's `{code, message, …}`. Any other body is quoted in
+            the message.
     """
     members = body if isinstance(body, dict) else {"detail": f"HTTP {status}: {str(body)[:200]}"}
     message = str(members.get("detail") or members.get("message") or f"HTTP {status}")

@@ -1,4 +1,4 @@
-"""A value as JSON text, unless it would silently arrive as another one."""
+"""Encodes values as JSON, and rejects those that JSON would silently corrupt."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _BYTES: Final = (bytes, bytearray, memoryview)
 
 
 class _Unfit(Exception):
-    """A part that JSON cannot carry, and the way to it, the innermost step first."""
+    """A nested value cannot be encoded. `path` leads to it, with the innermost step first."""
 
     def __init__(self, kind: type[Exception], what: str) -> None:
         self.kind = kind
@@ -23,14 +23,14 @@ class _Unfit(Exception):
 
 
 def json_text(value: Any, what: str = "body") -> bytes:
-    """Dates, UUID and Decimal become text; dataclasses and msgspec's structs become objects.
+    """Encode a value as JSON. Dates, UUIDs and Decimals become strings, and dataclasses objects.
 
     Args:
-        what: its name in errors.
+        what: what error messages call the value.
 
     Raises:
-        ValueError: NaN or Infinity is in it.
-        TypeError: bytes are in it, or what has no form in JSON.
+        ValueError: the value contains NaN or Infinity.
+        TypeError: the value contains bytes, or an object that has no JSON form.
     """
     try:
         if not _is_plain(value):
@@ -44,7 +44,7 @@ def json_text(value: Any, what: str = "body") -> bytes:
 
 
 def _is_plain(value: Any) -> bool:
-    """Whether JSON surely carries it. Most messages are, so this is quick and says no place."""
+    """Return True if the value certainly encodes without loss. This is the fast, common case."""
     kind = type(value)
     if kind in _SAFE:
         return True

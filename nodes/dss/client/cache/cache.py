@@ -1,4 +1,4 @@
-"""`client.cache`: what programs ask of the cluster's cache."""
+"""`client.cache`: the cache API of the asyncio client."""
 
 from __future__ import annotations
 
@@ -32,20 +32,22 @@ from dss.client.transport.channel import Channel
 P = ParamSpec("P")
 T = TypeVar("T")
 READ_TOGETHER: Final = STREAM_OUTBOX_BYTES_MAX // VALUE_BYTES_MAX // 2
-"""Values that are read so: a node hangs up on who leaves too much unread."""
+"""How many values `get_many` reads singly at once. A node disconnects a client whose unread
+responses exceed a limit.
+"""
 _NOTHING: Final = object()
 _TTL_FROM: Final = ("now", "created")
 _log = logging.getLogger("dss.client")
 
 
 class Cache:
-    """The cluster's cache. bytes and str come back as they were put, anything else as plain JSON.
+    """The cluster's cache. bytes and str values are returned unchanged, and others go through JSON.
 
-    `type` names what JSON is decoded to instead, such as a dataclass. A value that does not fit it
-    counts as missing.
+    Pass `type`, such as a dataclass, to decode a JSON value to that type. A value that does not
+    match the type counts as a miss.
 
     Example:
-        await client.cache.put("price/42", {"eur": 7}, ttl=60)
+        await client.cache.set("price/42", {"eur": 7}, ttl=60)
         assert await client.cache.get("price/42") == {"eur": 7}
         await client.cache.delete("price/42")
     """
@@ -55,15 +57,16 @@ class Cache:
     ) -> None:
         self._requests = CacheRequests(channel, limits, near)
         self.near = near
-        """Copies in this client's own memory."""
+        """The near cache, if the client has one."""
         self._copies = None if near is None else near.copies
         self.loads = Loads(self._requests)
-        """For the blocking client, whose loads run in their caller's thread."""
+        """The single-flight state. The blocking client uses it to run loads in the caller's thread.
+        """
 
     # --- one value ------------------------------------------------------------------------
 
     async def get(self, key: str, default: Any = None, *, type: Any = None) -> Any:
-        """The last committed value of `key`, or `default` when there is none."""
+        """Return the last committed value of `key`, or `default` on a miss."""
         copies = self._copies
         if copies is not None and type is None:
             if now_s() < copies.until_s or copies.goes_on():
@@ -86,9 +89,9 @@ class Cache:
         return default
 
     async def entry(self, key: str, *, type: Any = None) -> Entry | None:
-        """The value with its version and the time it has left; None when there is none.
+        """Return the value with its version and remaining TTL, or None on a miss.
 
-        An error is raised whatever `cache_on_error` says: what follows depends on the version.
+        This raises on errors even with `cache_on_error="miss"`, because callers act on the version.
         """
         status, body = await self._requests.read(key)
         if status != 404:
@@ -108,16 +111,16 @@ class Cache:
         claim: str | None = None,
         tags: Iterable[str] = (),
     ) -> str:
-        """Store `value`; returns its version (the ETag) once main memory has it.
+        """Store a value, and return its version (the ETag) once the backing store has it.
 
         Args:
-            value: bytes and str travel as they are, anything else as JSON. Raises ValueError or
-                TypeError for what JSON would change, such as NaN.
-            ttl: seconds, up to a year; None keeps it until it is deleted, 0 deletes it.
-            if_version: only while the value has this version. Raises Conflict when it has another.
-            claim: an entry's, from `claim`: only if nobody has written or deleted the key since.
-                Raises Conflict (`claim_ended`) otherwise, and if the entry had none.
-            tags: it is gone as soon as one of them is forgotten. Up to 8.
+            value: bytes and str are stored unchanged, and anything else as JSON. NaN and nested
+                bytes raise ValueError or TypeError.
+            ttl: seconds until the value expires, up to a year. None never expires, and 0 deletes.
+            if_version: compare-and-swap: raise Conflict unless the current value has this version.
+            claim: a load lease from `claim`. Raise Conflict (`claim_ended`) if the key was written
+                or deleted since it was granted, or if it is empty.
+            tags: up to 8 tags. `forget` with any of them invalidates the value.
         """
         if claim == "":
             raise Conflict(
@@ -141,16 +144,16 @@ class Cache:
     async def add(
         self, key: str, value: Any, *, ttl: float | None = None, tags: Iterable[str] = ()
     ) -> bool:
-        """Store `value` only where there is none; whether it did."""
+        """Store a value only if the key has none. Return True if it was stored."""
         args = {"key": key, "if_none_match": "*", **_item(value, check_ttl(ttl), tags)}
         return (await self._requests.call("set", args, (412,)))[0] != 412
 
     async def delete(self, key: str) -> bool:
-        """Remove `key`; False when there was none."""
+        """Delete a key. Return False if it had no value."""
         return (await self._requests.call("delete", {"key": key}, (404,)))[0] != 404
 
     async def touch(self, key: str, ttl: float | None) -> bool:
-        """Give a value another end, `ttl` seconds from now, or none; False: there is no value."""
+        """Set a new TTL in seconds, or remove it with None. Return False if the key is missing."""
         ttl_ms = check_ttl(ttl)
         if ttl_ms == 0:
             return await self.delete(key)
@@ -161,14 +164,14 @@ class Cache:
     async def incr(
         self, key: str, by: int = 1, *, ttl: float | None = None, ttl_from: str = "now"
     ) -> int:
-        """Add to a whole number of 64 bits, 0 when there is none; the sum.
+        """Add `by` to a 64-bit counter atomically, and return the sum. A missing key counts as 0.
 
         `get` returns a counter that `incr` created as a str: read it with `type=int`.
 
         Args:
-            ttl: seconds that it has from now on; None: it keeps its end.
-            ttl_from: "created": `ttl` counts from when the counter was made, and later calls leave
-                its end alone. So it counts what happens within a window.
+            ttl: seconds until the counter expires. None keeps its current expiry.
+            ttl_from: with "created", `ttl` applies only when the counter is created, which gives a
+                fixed window for rate limiting. With "now", every call resets the TTL.
         """
         if ttl_from not in _TTL_FROM:
             raise Invalid(f'ttl_from is "now" or "created", not {ttl_from!r:.60}')
@@ -187,7 +190,7 @@ class Cache:
         )
         return None if status == 404 else int(body["value"])
 
-    # --- loaded when it is missing --------------------------------------------------------
+    # --- single-flight loading ------------------------------------------------------------
 
     async def get_or_load(
         self,
@@ -200,18 +203,20 @@ class Cache:
         type: Any = None,
         load_time: float = 10,
     ) -> Any:
-        """The value of `key`; where there is none, what `load` gives, which is then stored.
+        """Return the cached value. On a miss, call `load`, store its result and return that.
 
-        One caller in the whole cluster loads it, and the others wait for that. What it loaded is
-        not stored if the key was written or deleted meanwhile. None is not stored, nor an error.
+        Loading is single-flight: one caller in the whole cluster loads, and the others wait for it,
+        which prevents a cache stampede. The result is not stored if it is None, or if the key was
+        written or deleted during the load.
 
         Args:
-            load: a function or a coroutine function without arguments.
-            ttl: seconds until it is loaded again.
-            stale: for so many seconds more, one caller loads it while others get the old value.
-            type: what to decode it to. A value that does not fit any more is loaded again.
-            load_time: seconds until a waiter takes over from a loader that has died or hangs, 0.1
-                to 600. A caller waits twice as long at most.
+            load: a function or coroutine function without arguments.
+            ttl: seconds for which the value is fresh.
+            stale: for this many more seconds, the old value is served while one caller reloads it.
+            tags: tags for the stored value, as for `set`.
+            type: the type to decode the value to. A value that does not match it is reloaded.
+            load_time: seconds, from 0.1 to 600, until a waiter takes over from a loader that has
+                died or hangs. A caller waits at most twice this long.
         """
         wanted = Wanted.of(key, ttl, stale, tags, type, load_time)
         entry, claim = await self.loads.find(wanted)
@@ -238,14 +243,15 @@ class Cache:
         load_time: float = 10,
         ignore: Iterable[str] = (),
     ) -> Callable[[Callable[P, Awaitable[T]]], Cached[P, Awaitable[T]]]:
-        """A decorator: `get_or_load` around a function, with a key made of its arguments.
+        """Return a decorator that caches a function's results with `get_or_load`.
 
         Args:
-            key: such as "item/{item_id}"; `{user.id}` names an attribute.
-            tags: likewise, such as ["shop/{shop}"]. Calls that differ only in a tag's argument
-                never share a result, but they replace each other's under the one key.
-            type: what to decode results to, instead of the function's return annotation.
-            ignore: arguments that do not change the result, `self` among them.
+            key: a template over the function's arguments, such as "item/{item_id}" or
+                "u/{user.id}".
+            tags: templates for tags, such as ["shop/{shop}"]. Calls that differ only in a tag's
+                argument never share a result, but they replace each other's under the one key.
+            type: the type to decode results to, instead of the function's return annotation.
+            ignore: the arguments, possibly including `self`, that do not affect the result.
         """
         how = How.of(key, tags, ignore, ttl=ttl, stale=stale, type=type, load_time=load_time)
         return lambda function: Cached(function, how, self.get_or_load, self.delete)
@@ -259,15 +265,15 @@ class Cache:
         stale: float = 0,
         tags: Iterable[str] = (),
     ) -> Entry:
-        """`get_or_load` by hand: the value, or the right to load it.
+        """Return the cached value, or a load lease for the key. `get_or_load` is built on this.
 
-        With a `claim` in the entry, load the value and `put` it with that claim, or give it back by
-        `give_back`. Without one and without a `version`, somebody else has been loading it for all
-        of `wait`.
+        If the entry has a `claim`, load the value and `set` it with that claim, or release the
+        lease with `give_back`. If it has neither `claim` nor `version`, another caller held the
+        lease for the whole `wait`.
 
         Args:
-            wait: seconds to wait for somebody else's load; None: as long as it takes.
-            load_time: seconds until others may load it.
+            wait: seconds to wait for another caller's load. None waits without limit.
+            load_time: seconds until the lease expires and another caller may load the value.
         """
         wanted = Wanted.of(key, tags=tags, load_time=load_time)
         wanted = wanted._replace(stale_ms=check_ttl(stale, "stale") or 0)
@@ -277,22 +283,22 @@ class Cache:
         return Entry(None, "", None, body["claim"])
 
     async def give_back(self, key: str, claim: str) -> None:
-        """Nothing is put with this claim: the next one may load the value at once."""
+        """Release a load lease without storing a value, so that another caller can load at once."""
         if not claim:
             return
         await self._requests.call("claim_back", {"key": key, "claim": claim}, (404, 412))
 
-    # --- many -----------------------------------------------------------------------------
+    # --- several keys ---------------------------------------------------------------------
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
-        """The values of those that there are, by key."""
+        """Return the values of these keys as a dict. Missing keys are left out."""
         found: dict[str, Any] = {}
         parts = [*slices(_key_list(keys))][::-1]
         while parts:
             part = parts.pop()
             try:
                 results = (await self._requests.call("get_many", {"keys": part}))[1]["results"]
-            except TooLarge:  # for one answer
+            except TooLarge:  # the values do not fit in one response
                 if len(part) == 1:
                     raise
                 middle = len(part) // 2
@@ -316,9 +322,10 @@ class Cache:
     async def put_many(
         self, values: Mapping[str, Any], *, ttl: float | None = None, tags: Iterable[str] = ()
     ) -> dict[str, str]:
-        """Store all, each for itself; their versions by key.
+        """Store several values, not atomically, and return their versions by key.
 
-        If some fail, the first one's error is raised, and its `extra["failed"]` has their keys.
+        If any write fails, the first error is raised, and its `extra["failed"]` lists the failed
+        keys.
         """
         given = checked_tags(tags)
         size = NAME_BYTES_MAX + sum(map(len, given))
@@ -330,37 +337,39 @@ class Cache:
             args = {"key": key, **_item(values[key], check_ttl(ttl), given)}
             return args, len(args["value"]) + size
 
-        if ttl == 0:  # it deletes
+        if ttl == 0:  # a TTL of 0 deletes, which `set_many` requests cannot do
             return checked(await one_by_one(list(values), alone))
         request = Request("set_many", "items", item, _version, alone, again=False)
         return await many(self._requests, request, list(values))
 
     async def delete_many(self, keys: Iterable[str]) -> int:
-        """Remove all; how many there were. Errors are told as by `put_many`."""
+        """Delete keys and return how many had a value. Errors are raised as in `set_many`."""
         request = Request(
             "delete_many", "keys", lambda key: (key, 0), _deleted, self.delete, again=True
         )
         return sum((await many(self._requests, request, _key_list(keys))).values())
 
-    # --- groups ---------------------------------------------------------------------------
+    # --- tags and prefixes ----------------------------------------------------------------
 
     async def forget(self, *tags: str) -> None:
-        """From now on, nobody reads a value that was put with one of these tags."""
+        """Invalidate every value that was stored with one of these tags."""
         await self._requests.call("forget", {"tags": list(tags)})
 
     async def keys(self, prefix: str = "") -> AsyncIterator[str]:
-        """All that begin so, read a page at a time, in no order. For looking, not for programs: the
-        whole main memory is gone through."""
+        """Yield the keys with this prefix, in no order.
+
+        This scans the whole backing store, so use it for inspection and not on a request path.
+        """
         async for page in self._pages("keys", prefix):
             for key in page["keys"]:
                 yield key
 
     async def delete_prefix(self, prefix: str) -> int:
-        """Delete all keys with this prefix, and invalidate their running loads; how many."""
+        """Delete the keys with this prefix, cancel their load leases, and return their number."""
         return sum([int(page["deleted"]) async for page in self._pages("delete_prefix", prefix)])
 
     async def _pages(self, op: str, prefix: str) -> AsyncIterator[dict[str, Any]]:
-        """The answers for all keys that begin so."""
+        """Yield each page of a paginated operation on a key prefix."""
         args = {"prefix": prefix}
         while True:
             page = (await self._requests.call(op, args))[1]
@@ -370,19 +379,19 @@ class Cache:
             args["after"] = page["next"]
 
     async def clear(self) -> int:
-        """Remove all keys of the whole cluster; how many."""
+        """Delete every key in the cluster's cache, and return their number."""
         return await self.delete_prefix("")
 
 
 def _key_list(keys: Iterable[str]) -> list[str]:
-    """Raises Invalid for one str or bytes, whose characters would be taken for keys."""
+    """Return the keys as a list. Raise Invalid for a single string, which is also an iterable."""
     if isinstance(keys, str | bytes | bytearray):
         raise Invalid(f"keys takes a list of texts, not one {type(keys).__name__}: [{keys!r:.60}]")
     return list(keys)
 
 
 def _item(value: Any, ttl_ms: int | None, tags: Iterable[str]) -> dict[str, Any]:
-    """The arguments that say what is stored, and for how long."""
+    """Return the request arguments for a value with its TTL and tags."""
     args: dict[str, Any] = {}
     if ttl_ms is not None:
         args["ttl_ms"] = ttl_ms

@@ -1,7 +1,7 @@
-"""`cached`: a function whose results are in the cache, under a key made of its arguments.
+"""The `cached` decorator: caches a function's results under keys built from its arguments.
 
-The key is visible text: `item/{item_id}` becomes `item/7`. What a value could break it with is
-percent-encoded, so that `7/price` is no other key's text. What must not live here: requests.
+Keys are readable: `item/{item_id}` becomes `item/7`. Separators inside an argument are
+percent-encoded, so that an argument such as `7/price` cannot produce another call's key.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ R = TypeVar("R", covariant=True)
 
 _ENCODED: Final = re.compile(r"[^\w.-]")
 _SEPARATOR: Final = re.compile(r"[^\w.%!-]")
-"""What the text of a value never has."""
+"""Matches a character that never occurs in an encoded argument."""
 _KINDS: Final = "str, int, float, bool, None, Decimal, UUID, date, time or Enum"
 _FIELD: Final = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
 _RECEIVERS: Final = ("self", "cls")
@@ -45,10 +45,10 @@ _log = logging.getLogger("dss.client")
 
 
 def key_text(name: str, value: Any) -> str:
-    """An argument as a part of a key. 7 and "7" are the same one, None and "None" are not.
+    """Encode an argument as part of a key. 7 and "7" give the same text; None and "None" do not.
 
     Raises:
-        Invalid: it is no plain value; names it.
+        Invalid: the argument's type has no stable text form.
     """
     if isinstance(value, Enum):
         value = value.value
@@ -66,15 +66,15 @@ def key_text(name: str, value: Any) -> str:
 
 
 class Template(NamedTuple):
-    """A text with `{argument}` or `{argument.attribute}` in it."""
+    """A key or tag template, with `{argument}` or `{argument.attribute}` fields."""
 
     text: str
     parts: tuple[tuple[str, str], ...]
-    """Plain text, and the field behind it; "": none."""
+    """Pairs of literal text and the field that follows it. The field may be empty."""
 
     @staticmethod
     def of(text: str) -> Template:
-        """Raises Invalid."""
+        """Parse a template, or raise Invalid."""
         try:
             found = list(Formatter().parse(text))
         except ValueError as error:
@@ -104,7 +104,7 @@ class Template(NamedTuple):
         return {field.partition(".")[0] for field in self.fields()}
 
     def fill(self, arguments: Mapping[str, Any], show: Callable[[str, Any], str]) -> str:
-        """With each value as `show(field, value)` gives it. Raises TypeError where one lacks."""
+        """Return the text with the fields formatted by `show`. A missing one is a TypeError."""
         text = ""
         for before, field in self.parts:
             text += before
@@ -118,17 +118,17 @@ class Template(NamedTuple):
 
 
 class How(NamedTuple):
-    """What `cached` was told."""
+    """The parsed arguments of the `cached` decorator."""
 
     key: Template
     tags: tuple[Template, ...]
     ignore: frozenset[str]
     more: Mapping[str, Any]
-    """For `get_or_load`."""
+    """The keyword arguments that are passed on to `get_or_load`."""
 
     @staticmethod
     def of(key: str, tags: Iterable[str], ignore: Iterable[str], **more: Any) -> How:
-        """Raises Invalid."""
+        """Parse and validate the decorator's arguments, or raise Invalid."""
         if not isinstance(key, str):
             raise Invalid(
                 f"cached takes a key, not a {type(key).__name__}: write "
@@ -137,7 +137,7 @@ class How(NamedTuple):
         for name, given in (("tags", tags), ("ignore", ignore)):
             if isinstance(given, str):
                 raise Invalid(f"{name} takes a list of texts, not one str: [{given!r:.60}]")
-        Wanted.of(key, **more)  # what is wrong is said where the function is made, not called
+        Wanted.of(key, **more)  # report bad options at decoration, and not at the first call
         return How(Template.of(key), tuple(map(Template.of, tags)), frozenset(ignore), more)
 
     def tag_only_fields(self) -> Template:
@@ -148,7 +148,7 @@ class How(NamedTuple):
 
 
 class Cached(Generic[P, R]):
-    """A function whose results are in the cache; `client.cache.cached(…)` makes it.
+    """A function whose results are cached. `client.cache.cached(…)` creates one.
 
     Example:
         @client.cache.cached("item/{item_id}", ttl=60)
@@ -171,7 +171,7 @@ class Cached(Generic[P, R]):
         self._get_or_load = get_or_load
         self._delete = delete
         self._before: tuple[Any, ...] = ()
-        """The object whose method it is."""
+        """The instance as a 1-tuple, if this is a bound method."""
         self._signature = signature_of(function)
         parameters = list(self._signature.parameters.values())
         self._bound_signature = self._signature.replace(parameters=parameters[1:])
@@ -222,7 +222,7 @@ class Cached(Generic[P, R]):
         return self._name
 
     def key(self, *args: Any, **kwargs: Any) -> str:
-        """Where the result of such a call is. Arguments that are not in the key may be left out."""
+        """Return the cache key for a call. Arguments that are not in the key may be omitted."""
         given, signature = (*self._before, *args), self._signature
         # Since Python 3.13, `classmethod` does not call `__get__`, so `cls` is not passed here.
         if self._is_class_method and not any(map(inspect.isclass, given[:1])):
@@ -230,7 +230,10 @@ class Cached(Generic[P, R]):
         return self._key(self._arguments(signature.bind_partial(*given, **kwargs)))
 
     def forget(self, *args: Any, **kwargs: Any) -> Any:
-        """Delete the result of such a call; False when there was none. Do it after the commit."""
+        """Delete a call's cached result, and return False if there was none.
+
+        Call it after the database commit, or a concurrent load may cache the old data again.
+        """
         return self._delete(self.key(*args, **kwargs))
 
     def _arguments(self, bound: inspect.BoundArguments) -> Mapping[str, Any]:
@@ -292,7 +295,7 @@ _FUNCTION_ATTRIBUTES: Final = (
 
 
 def _check_arguments(name: str, signature: inspect.Signature, how: How) -> None:
-    """Raises Invalid where the key would not tell two calls apart, or names what is not there."""
+    """Raise Invalid if the templates name an unknown argument, or leave one out of the key."""
     there = list(signature.parameters)
     named = how.key.names().union(*(tag.names() for tag in how.tags))
     unknown = sorted((named | how.ignore) - {*there})

@@ -1,7 +1,7 @@
-"""Many keys of the cache by few requests, each key with the answer that it would get alone.
+"""Writes or deletes many cache keys in batches, with the outcome that each key would have alone.
 
-What a request for many leaves open is asked for key by key: what could not be done for a moment, a
-batch that was refused for one item, and whatever an older node does not know.
+A key is sent again on its own if it failed temporarily, if its batch was rejected because of one
+item, or if the node is too old for batches.
 """
 
 from __future__ import annotations
@@ -18,27 +18,28 @@ from dss.client.errors import RETRYABLE, error_of
 
 T = TypeVar("T")
 TOGETHER: Final = 256
-"""Requests at once, where each key has one of its own: over HTTP each takes a connection."""
+"""The most single-key requests in flight. Over HTTP, each needs a connection."""
 BATCHES_TOGETHER: Final = 4
-"""A node's homes may have CACHE_PENDING_MAX requests unanswered, of all its clients."""
+"""The most batches in flight. A node limits the pending requests of all its clients together."""
 BATCH_BYTES: Final = BODY_BYTES_MAX // 2
-"""Of values and keys: as Base64 in JSON they still fit a body."""
+"""The limit on a batch's keys and values, so that they fit in a request even as Base64."""
 REFUSED: Final = (Conflict, Invalid, TooLarge)
-"""The whole batch, before anything was done."""
+"""The errors with which a node rejects a whole batch before executing any item."""
 UNKNOWN_STATUS: Final = 504
 
 Outcomes = Mapping[str, T | BaseException]
 
 
 class Request(NamedTuple, Generic[T]):
-    """For many keys.
+    """Describes a batch operation and its single-key equivalent.
 
     Args:
-        op, field: the operation, and its argument that has the items.
-        item: what it says about a key, and its size. What it raises is the key's outcome.
-        done: a result's meaning; None: ask for that key alone.
-        alone: for one key.
-        again: a lost one is repeated.
+        op: the name of the batch operation.
+        field: the request field that holds the items.
+        item: returns a key's item and its size. An exception becomes that key's outcome.
+        parse_result: returns the value for an item's result, or None to send that key alone.
+        alone: performs the operation for one key.
+        idempotent: an item with an unknown outcome may be sent again.
     """
 
     op: str
@@ -50,9 +51,10 @@ class Request(NamedTuple, Generic[T]):
 
 
 async def many(requests: CacheRequests, request: Request[T], keys: Sequence[str]) -> dict[str, T]:
-    """What `request.alone` gives for each key; raises as `checked`."""
+    """Perform the operation for all keys and return the results by key, or raise as `checked`."""
     keys = list(dict.fromkeys(keys))
-    if requests.limits.wait_s is not None:  # which is for each key: one that is late is no other's
+    # the timeout applies per key, so a slow key must not fail others
+    if requests.limits.wait_s is not None:
         return checked(await one_by_one(keys, request.alone))
     outcomes: dict[str, T | BaseException] = {}
     batches = _batches(request, keys, outcomes)
@@ -65,7 +67,7 @@ async def many(requests: CacheRequests, request: Request[T], keys: Sequence[str]
 def _batches(
     request: Request[T], keys: Sequence[str], outcomes: dict[str, T | BaseException]
 ) -> Iterator[dict[str, Any]]:
-    """Items by key; those that cannot be made go to `outcomes`."""
+    """Yield batches of items by key. Record a key whose item cannot be built in `outcomes`."""
     batch: dict[str, Any] = {}
     room = BATCH_BYTES
     for key in keys:
@@ -105,14 +107,15 @@ async def _batch(
     left = [key for key in items if key not in outcomes or (request.again and key in unknown)]
     for key, outcome in (await one_by_one(left, request.alone)).items():
         if key not in unknown or not isinstance(outcome, RETRYABLE):
-            outcomes[key] = outcome  # else it says that nothing was done, which is not known
+            # a failed retry does not make the first attempt's outcome known
+            outcomes[key] = outcome
     return outcomes
 
 
 async def one_by_one(
     keys: Sequence[str], ask: Callable[[str], Awaitable[T]], together: int = TOGETHER
 ) -> Outcomes[T]:
-    """Ask about each, so many side by side."""
+    """Call `call` for each key, at most `concurrency` at a time, and return the outcomes."""
     outcomes: dict[str, T | BaseException] = {}
     for at in range(0, len(keys), together):
         part = keys[at : at + together]
@@ -122,7 +125,7 @@ async def one_by_one(
 
 
 def checked(outcomes: Outcomes[T]) -> dict[str, T]:
-    """Raises the first error; its `extra["failed"]` has the keys of all."""
+    """Return the results, or raise the first error with all failed keys in `extra["failed"]`."""
     found: dict[str, T] = {}
     failed: dict[str, BaseException] = {}
     for key, outcome in outcomes.items():

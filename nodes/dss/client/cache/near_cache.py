@@ -1,10 +1,8 @@
-"""The near cache's requests: what it asks its node for, and what that tells it.
+"""The near cache's protocol: reads that may be kept, lease renewals and invalidations.
 
-Copies belong to one stream. When it breaks, all are gone; the next node begins anew. A node that
-does not know such requests is asked like any client asks.
-
-The lease is renewed while copies are read, and runs out when nobody has read one for a while. What
-must not live here: which copies may be read (near_copies.py).
+Copies belong to one stream connection, and all are dropped when it breaks. A node without
+near-cache support gets plain reads. The lease is renewed while copies are being read, and is
+allowed to expire after a period without reads. near_copies.py decides which copies are valid.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ from dss.client.transport.base import LateResponseHandler, Response
 from dss.client.transport.channel import Channel
 
 IDLE_S: Final = 5.0
-"""Copies that nobody reads are kept for so long."""
+"""How long the lease is still renewed after the last read of a copy."""
 RENEWAL_BACKOFF: Final = Backoff(0.02, 5.0)
 """The delay before a refused lease is requested again."""
 GOODBYE_S: Final = 0.2
@@ -38,7 +36,7 @@ _UNITS: Final = {
 
 
 def size_of(near_cache: str | int | None) -> int:
-    """Bytes, of a number or a text such as "16 MB"; 0: no near cache. Raises Invalid."""
+    """Return the `near_cache` option in bytes, or raise Invalid. 0 means no near cache."""
     if near_cache is None:
         return 0
     size = -1
@@ -55,22 +53,22 @@ def size_of(near_cache: str | int | None) -> int:
 
 
 class NearCache:
-    """That of one client.
+    """A client's near cache. It installs itself as the interceptor of the cache channel.
 
     Args:
-        channel: to the cache nodes.
-        capacity_bytes: of all copies.
+        channel: the channel to the cache nodes.
+        capacity_bytes: the limit on the total size of the copies.
     """
 
     def __init__(self, channel: Channel, capacity_bytes: int) -> None:
         self.copies = NearCopies(capacity_bytes)
         self.find = self.copies.find
-        """See NearCopies."""
+        """`NearCopies.find`, bound here to save an attribute lookup."""
         self._channel = channel
         self._knows = False
-        """The node knows such requests."""
+        """True if the connected node supports near caches."""
         self._asks = False
-        """A renewal is under way."""
+        """True while a renewal request is in flight."""
         self._not_before_s = 0.0
         self._refusals = 0
         self._unread_s = 0.0
@@ -88,7 +86,7 @@ class NearCache:
         return future or self._channel.stream.request(op, args, on_late_response)
 
     def _near_get(self, key: str) -> asyncio.Future[Response] | None:
-        """The first try of a read whose value may be kept. None: ask as without a near cache."""
+        """Send a read whose value may be kept. Return None if a plain `get` must be used."""
         copies = self.copies
         if not copies.lives:
             self._renew()
@@ -142,7 +140,7 @@ class NearCache:
         self._timer = asyncio.get_running_loop().call_later(pause_s, self._look, pause_s)
 
     def _look(self, pause_s: float) -> None:
-        """Renew the lease, unless nobody needs it."""
+        """Renew the lease, unless there are no copies or none was read recently."""
         self._timer = None
         copies = self.copies
         self._unread_s = 0.0 if copies.used else self._unread_s + pause_s
@@ -151,23 +149,25 @@ class NearCache:
             with suppress(DssError):  # the client is closed
                 self._renew()
 
-    # --- what the stream tells --------------------------------------------------------------
+    # --- stream events --------------------------------------------------------------------
 
     def pushed(self, body: Any) -> None:
-        """Copies have to go: a write waits for this client's word."""
+        """Apply an invalidation and confirm it. A write at the node waits for the confirmation."""
         if isinstance(body, dict) and body.get("event") == "near_drop":
             self.copies.drop(body["key"])
             self._channel.stream.notify("near_gone", {"number": body["number"]})
 
     def broken(self) -> None:
-        """Nobody tells any more when a copy has to go."""
+        """Drop all copies when the stream breaks, because invalidations can no longer arrive."""
         self.copies.clear()
         self._knows = False
         self._not_before_s = 0.0
         self._refusals = 0
 
     async def close(self) -> None:
-        """Say that nothing is kept any more, so that no write waits for this client."""
+        """Tell the node that all copies are dropped, so that no write waits for the lease to
+        expire.
+        """
         if self._timer is not None:
             self._timer.cancel()
         kept = len(self.copies)

@@ -1,13 +1,14 @@
-"""Copies of cached values in this client's own memory, and the lease that they live under.
+"""The near cache's in-process copies of values, and the lease under which they may be read.
 
-The node tells when a copy has to go, and lets a write happen only after this client's word, or
-after the end of its lease. So a copy may be read as long as the lease holds. That counts from when
-its renewal was *asked for*, less the bound for clocks that run apart.
+Before a write, the node pushes an invalidation and waits until this client confirms it, or until
+the client's lease expires. A copy is therefore safe to read while the lease is valid. The client
+counts the lease from the time it *sent* the renewal, minus the bound on clock drift.
 
-What is told overtakes answers here, because callers wake later. So a question remembers that it is
-open, and the end of a copy voids it: what it brings is given to who asked, and not kept.
+An invalidation can overtake a read's response, because the reader wakes in a later loop iteration.
+Each pending read is therefore recorded, and an invalidation removes the record. The value of such a
+read goes to its caller, but is not kept.
 
-What must not live here: requests (cache/near_cache.py).
+This module does no I/O: near_cache.py sends the requests.
 """
 
 from __future__ import annotations
@@ -24,19 +25,19 @@ from dss.client.cache.values import value_of
 from dss.client.clock import now_s
 
 ANEW: Final = object()
-"""In place of a value that its reader may change: each gets one of its own."""
+"""Marks a mutable value, which is decoded again for each reader."""
 OVERHEAD_BYTES: Final = 500
-"""What a copy costs beside its key and value."""
+"""The estimated memory that a copy uses besides its key and value."""
 DRIFT: Final = 0.001
-"""How much clocks may run apart."""
+"""The assumed bound on the relative drift between the client's and the node's clock."""
 FOREVER_S: Final = float("inf")
 GRAIN_S: Final = 0.001
-"""The node reads its clock in whole ms."""
+"""An allowance for the node's clock, which has millisecond resolution."""
 _UNCHANGING: Final = frozenset((bytes, str, int, float, bool, type(None)))
 
 
 class Copy:
-    """One value. `ends_s`: when its own time is over."""
+    """One cached value. `expires_s` is when its TTL ends, on the client's clock."""
 
     __slots__ = ("content_type", "data", "ends_s", "size", "value", "version")
 
@@ -52,13 +53,13 @@ class Copy:
         self.size = len(key) + len(data) + decoded + OVERHEAD_BYTES
 
     def read(self, type: Any) -> Any:
-        """The value, as `cache_values.value_of` gives it."""
+        """Return the decoded value, as `values.value_of` does."""
         if type is None and self.value is not ANEW:
             return self.value
         return value_of(self.data, self.content_type, type)
 
     def body(self) -> dict[str, Any]:
-        """As a node answers."""
+        """Return the copy in the form of a node's response to `get`."""
         body = {"value": self.data, "version": self.version, "content_type": self.content_type}
         if self.ends_s < FOREVER_S:
             body["ttl_ms"] = max(1, round(1_000 * (self.ends_s - now_s())))
@@ -66,7 +67,7 @@ class Copy:
 
 
 class Renewal(NamedTuple):
-    """A question for a longer lease."""
+    """A request to renew the near cache's lease."""
 
     number: int
     asked_s: float
@@ -74,43 +75,45 @@ class Renewal(NamedTuple):
 
 
 class NearCopies:
-    """Any thread may call `find`; all else belongs to the client's event loop.
+    """The copies and their lease. Any thread may call `find`; the rest needs the client's loop.
 
-    What is read a million times a second is read by the caller itself: `shared` has it, until
-    `until_s` or as long as `goes_on`.
+    To save a call on the hottest path, `Cache.get` reads `shared` directly, while the time is
+    before `until_s` or `refresh_deadline` returns True.
 
     Args:
-        capacity_bytes: beyond, the oldest copy goes.
-        clock: seconds that go on while the machine sleeps.
+        capacity_bytes: the size above which the oldest copy is evicted.
+        clock: returns seconds, including time during which the machine was suspended.
     """
 
     def __init__(self, capacity_bytes: int, clock: Callable[[], float] = now_s) -> None:
         self.shared: dict[str, Any] = {}
-        """Values that nobody can change, and that have no end of their own."""
+        """The values that are immutable and have no TTL, which all readers can share."""
         self.until_s = 0.0
         self.used = False
-        """Something was read; set again after each renewal."""
+        """True if a copy was read since the last renewal check."""
         self._clock = clock
         self._capacity_bytes = capacity_bytes
         self._bytes = 0
         self._copies: OrderedDict[str, Copy] = OrderedDict()
         self._end_s = 0.0
-        """Of the lease."""
+        """When the lease expires."""
         self._fresh = True
-        """The node has not heard yet that nothing is kept here."""
+        """True until the node has learned that this client holds no copies."""
         self._number = 0
         self._asked: dict[str, int] = {}
-        """Questions whose value may be kept, by key."""
+        """By key, the number of the pending read whose value may be kept."""
         self._renewing = 0
         self._gone: dict[str, None] = {}
-        """Keys that the node believes to be here."""
+        """The evicted keys that the node still lists for this client."""
 
     def __len__(self) -> int:
         return len(self._copies)
 
     def find(self, key: str) -> Copy | None:
-        """The copy of `key`, if it is sure now. The clock comes first: in another thread, the copy
-        may be dropped meanwhile."""
+        """Return the key's copy if it is valid now.
+
+        The clock is read first, because another thread may invalidate the copy during this call.
+        """
         now_s = self._clock()
         if now_s >= self._end_s:
             return None
@@ -121,7 +124,7 @@ class NearCopies:
         return copy
 
     def goes_on(self) -> bool:
-        """Whether `shared` may be read after `until_s`, too."""
+        """Move `until_s` to the lease's expiry, and return True, if the lease is still valid."""
         if not self.lives:
             return False
         self.used = True
@@ -135,7 +138,7 @@ class NearCopies:
         return self._clock() < self._end_s
 
     def renewal(self) -> Renewal:
-        """To be sent at once."""
+        """Create a renewal request. Send it at once, because the lease counts from now."""
         if not self.lives:
             self.clear()
         args: dict[str, Any] = {"fresh": True} if self._fresh else {}
@@ -146,14 +149,17 @@ class NearCopies:
         return Renewal(self._number, self._clock(), args)
 
     def renewed(self, renewal: Renewal, lease_ms: int) -> bool:
-        """The node's answer; whether copies may be read. 0 ms: it has not renewed the lease."""
+        """Apply the response to a renewal, and return True if the lease is valid now.
+
+        A `lease_ms` of 0 means that the node refused the renewal.
+        """
         if renewal.number != self._renewing:
             return self.lives
         self._renewing = 0
         if lease_ms <= 0:
             return self.lives
         if "fresh" not in renewal.args and not self.lives:
-            self.clear()  # the node may have taken them for gone meanwhile
+            self.clear()  # the lease expired meanwhile, so the node may have dropped these copies
             return False
         self._fresh = False
         end_s = renewal.asked_s + lease_ms / 1_000 * (1 - DRIFT) - GRAIN_S
@@ -162,7 +168,7 @@ class NearCopies:
         return self.lives
 
     def clear(self) -> None:
-        """Nothing is kept, and the lease is over."""
+        """Drop all copies and end the lease."""
         self.until_s = self._end_s = 0.0
         self.shared.clear()
         self._copies.clear()
@@ -175,17 +181,20 @@ class NearCopies:
     # --- copies ---------------------------------------------------------------------------
 
     def is_asked(self, key: str) -> bool:
-        """Whether somebody asks already, so that another question's value is not kept."""
+        """Return True if a read of the key is pending. A second read's value is not kept."""
         return key in self._asked
 
     def ask(self, key: str) -> int:
-        """The number of a question that is sent now, for `came`."""
+        """Record a read that is sent now, and return its number for `finish_read`."""
         self._number += 1
         self._asked[key] = self._number
         return self._number
 
     def came(self, key: str, number: int, asked_s: float, body: dict[str, Any] | None) -> None:
-        """The answer, with the node's word whether it may be kept. None: it is not known."""
+        """Keep a read's value, if the node allows that and the read was not invalidated.
+
+        `body` is None if the response was lost.
+        """
         is_open = self._asked.get(key) == number
         if is_open:
             del self._asked[key]
@@ -211,7 +220,7 @@ class NearCopies:
             self._forget(oldest)
 
     def drop(self, key: str | None) -> None:
-        """The node asks for its end; None: for that of all."""
+        """Invalidate the copy and the pending read of a key, or of all keys for None."""
         if key is None:
             self.clear()
             return
@@ -226,10 +235,10 @@ class NearCopies:
             self.shared.pop(key, None)
 
     def _take_gone(self) -> list[str]:
-        """Some of the keys that the node is to be told of, and that are not here again."""
+        """Return evicted keys to report to the node, except those that are cached again."""
         gone = []
         for key in list(islice(self._gone, CACHE_NEAR_KEYS_MAX)):
-            if key in self._asked:  # it may be on its way here
+            if key in self._asked:  # the pending read may cache it again
                 continue
             del self._gone[key]
             if key not in self._copies:
@@ -237,17 +246,17 @@ class NearCopies:
         return gone
 
     def _forget(self, key: str) -> None:
-        """The node is told with the next renewal."""
+        """Report the key as evicted in the next renewal."""
         if not self._fresh:
             self._gone[key] = None
 
 
 def _shared(data: bytes, content_type: str) -> Any:
-    """The value, if nobody can change it."""
+    """Return the decoded value if it is immutable, and MUTABLE otherwise."""
     if content_type.startswith("application/json") and data[:1] in (b"{", b"["):
         return ANEW
     try:
         value = value_of(data, content_type)
-    except (MsgspecError, ValueError):  # its reader is told
+    except (MsgspecError, ValueError):  # the error is raised again when the copy is read
         return ANEW
     return value if type(value) in _UNCHANGING else ANEW

@@ -1,14 +1,14 @@
 """Single-flight loading: one caller in the whole cluster loads a missing value.
 
-The first caller to miss gets the key's claim, loads the value and stores it. The others wait: one
-per client at the key's home, and the rest here, behind that one. A write or delete of the key ends
-the claim, so that a value loaded before it is not stored.
+The first caller to miss gets the key's load lease (`claim` in the API), loads the value and stores
+it. The others wait: one per client at the key's home, and the rest here, behind that one. A write
+or delete of the key ends the lease, so that a value loaded before it is not stored.
 
 If the loader is cancelled, killed, late or invalidated, one waiter takes over. If the load itself
 produces nothing to store (an exception, None), the waiters load concurrently instead: the next load
 would probably end the same way, and they must not queue up for one failure each.
 
-The load itself runs in its caller's task or thread (cache/cache.py, sync_cache.py).
+The load itself runs in its caller's task or thread (cache.py, sync/cache.py).
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ LOADS_AWAITED_MAX: Final = 3
 """Completed loads that a caller waits for. A key that is invalidated faster than it can be loaded
 would otherwise serve its callers one by one."""
 _VARIANT: Final = "; dss-variant="
-"""In a content type, followed by `Variant.digest`."""
+"""The content type parameter that carries `Variant.digest`."""
 _NOT_STORED: Final = ("claim_ended", "feature_level")
-"""The key was written or deleted meanwhile; a node is of an older release."""
+"""The error codes for a key that changed during the load, and for a node that is too old."""
 _log = logging.getLogger("dss.client")
 _running: Final[ContextVar[tuple[set[str], ...]]] = ContextVar("dss_loads", default=())
 """The keys of the loads that enclose the running code. Each is in a set that is emptied when its
@@ -71,18 +71,18 @@ class _Outcome(Enum):
 
 
 class Wanted(NamedTuple):
-    """A value that is loaded where there is none."""
+    """The validated options of one `get_or_load` call."""
 
     key: str
     ttl_ms: int | None
-    """It is fresh for so long,"""
+    """How long the value is fresh."""
     stale_ms: int
-    """and kept for so much longer: one caller loads it anew, others have the old one meanwhile."""
+    """How much longer the old value is served while one caller reloads it."""
     load_ms: int
-    """Whoever loads it has so long."""
+    """The duration of the load lease."""
     tags: list[str]
     type: Any
-    """What to decode it to; None: as it was stored."""
+    """The type to decode the value to. None returns it as it was stored."""
     variant: Variant | None = None
 
     @staticmethod
@@ -94,7 +94,7 @@ class Wanted(NamedTuple):
         type: Any = None,
         load_time: float = 10,
     ) -> Wanted:
-        """Of arguments in seconds. Raises Invalid."""
+        """Convert the public arguments, which are in seconds, or raise Invalid."""
         ttl_ms, stale_ms = check_ttl(ttl), check_ttl(stale, "stale") or 0
         if stale_ms:
             if not ttl_ms:
@@ -131,33 +131,35 @@ class Wanted(NamedTuple):
                 _running.reset(token)
 
     def is_stale(self, entry: Entry) -> bool:
-        """Whether one caller is to load it anew."""
+        """Return True if the value is in its stale period and should be reloaded."""
         return entry.ttl is not None and 1_000 * entry.ttl <= self.stale_ms
 
 
 def checked_tags(tags: Iterable[str]) -> list[str]:
-    """Raises Invalid for one str, whose letters would be the tags."""
+    """Return the tags as a list. Raise Invalid for a single string, which is also an iterable."""
     if isinstance(tags, str):
         raise Invalid(f"tags takes a list of texts, not one str: [{tags!r:.60}]")
     return list(tags)
 
 
 class Loads:
-    """Finds values, or who is to load them. A claim is "" where nothing can be stored.
+    """Coordinates the loads of one client, so that only one caller per key contacts the node.
 
-    Who gets a claim from `find` ends it by `fill` or `give_up`.
+    A caller that gets a load lease from `find` must end it with `fill` or `give_up`. An empty lease
+    means that the caller loads the value without storing it.
     """
 
     def __init__(self, requests: CacheRequests) -> None:
         self._requests = requests
         self._ends: dict[str, asyncio.Future[_Outcome]] = {}
-        """Of the keys that a caller here loads, or waits for: the others wait for that one."""
+        """By key, the future of the caller that is loading or waiting at the node. Others wait on
+        it.
+        """
         self._claims: dict[tuple[str, str], asyncio.TimerHandle] = {}
-        """Those that `find` gave, by key and claim: when a load has taken too long, the next caller
-        is to get a claim, as anywhere else in the cluster."""
+        """By key and lease, a timer that lets the next caller take over when the lease expires."""
 
     async def find(self, wanted: Wanted) -> tuple[Entry | None, str]:
-        """The value, or None and the claim with which the caller is to load it."""
+        """Return `(entry, "")` on a hit, or `(None, lease)` if the caller must load the value."""
         if any(wanted.key in keys for keys in _running.get()):
             # Skip even a stale value, or the enclosing load would build on its own earlier result.
             return None, ""
@@ -207,7 +209,7 @@ class Loads:
         return None
 
     async def _claimed(self, wanted: Wanted, wait_s: float) -> tuple[Entry | None, str]:
-        """Request the claim, and wait for other processes, on behalf of this client's callers."""
+        """Request the load lease, and wait for other processes, for this client's callers."""
         loop, key = asyncio.get_running_loop(), wanted.key
         self._ends[key] = loop.create_future()
         try:
@@ -240,16 +242,17 @@ class Loads:
         self._ends.pop(key).set_result(outcome)
 
     async def claim(self, wanted: Wanted, wait_s: float) -> dict[str, Any]:
-        """An answer with a value, or a claim; with neither when somebody loads for all of `wait_s`.
+        """Request a load lease, and return the response's body with the value or the lease.
 
-        A node holds no request back for longer than WAIT_MS_MAX: then it is asked again.
+        The body has neither if another caller held the lease for the whole `wait_s`. A node waits
+        at most WAIT_MS_MAX, so a longer wait takes several requests.
         """
         end_s = clock_s() + wait_s
         while True:
             asked_s = clock_s()
             wait_ms = max(0, round(min(WAIT_MS_MAX, 1_000 * (end_s - asked_s))))
             body = await self._claim(wanted, wait_ms)
-            # It does not wait at all where it cannot give claims.
+            # A node that cannot grant load leases responds without waiting.
             waited = 1_000 * (clock_s() - asked_s) >= wait_ms / 2
             if body["claim"] or body["version"] or wait_ms < WAIT_MS_MAX or not waited:
                 return body
@@ -269,10 +272,10 @@ class Loads:
         return (await self._requests.call("claim", args, (), unwanted))[1]  # type: ignore[no-any-return]
 
     async def fill(self, wanted: Wanted, claim: str, value: Any) -> Any:
-        """Store what was loaded. It comes back as all others will get it.
+        """Store a loaded value, and return it decoded as other readers will see it.
 
         Raises:
-            TypeError, ValueError: it cannot be stored, or not as `wanted.type`.
+            TypeError, ValueError: the value cannot be stored, or does not match `options.type`.
         """
         try:
             if value is None:
@@ -301,7 +304,7 @@ class Loads:
         return value
 
     async def _store(self, wanted: Wanted, claim: str, data: bytes, content_type: str) -> bool:
-        """Write the value. Return True if the claim has ended, by this write or an earlier one."""
+        """Write the value. Return True if the lease has ended, by this write or an earlier one."""
         if wanted.variant is not None:
             content_type += _VARIANT + wanted.variant.digest
         args: dict[str, Any] = {
@@ -323,7 +326,7 @@ class Loads:
         return False
 
     def give_up(self, key: str, claim: str, error: BaseException | None = None) -> None:
-        """Release a claim under which nothing is stored. `error` is what ended the load, if any."""
+        """Release a load lease without storing a value. `error` is what ended the load, if any."""
         if claim:
             outcome = _outcome_of(error)
             self._give_back(key, claim, failed=outcome is _Outcome.FAILED)
@@ -332,7 +335,7 @@ class Loads:
     def _give_back(self, key: str, claim: str, *, failed: bool = False) -> None:
         async def release() -> None:
             args = {"key": key, "claim": claim}
-            with suppress(DssError):  # the claim expires by itself
+            with suppress(DssError):  # the lease expires by itself
                 if failed:
                     with suppress(Invalid, OlderNode):  # older nodes do not know `failed`
                         await self._requests.call("claim_back", args | {"failed": True}, (404, 412))
@@ -343,5 +346,5 @@ class Loads:
 
 
 def _outcome_of(error: BaseException | None) -> _Outcome:
-    """A cancellation, KeyboardInterrupt or SystemExit says nothing about the value's source."""
+    """Classify why a load ended. A cancellation or exit does not show that the source fails."""
     return _Outcome.FAILED if isinstance(error, Exception | None) else _Outcome.ABANDONED

@@ -1,7 +1,4 @@
-"""A cached value: how it is stored, and what it comes back as.
-
-What must not live here: requests.
-"""
+"""Encodes and decodes cached values, and validates TTLs, keys and versions."""
 
 from __future__ import annotations
 
@@ -22,29 +19,29 @@ _VERSION: Final = re.compile(r'"(\d{1,19})"')
 
 
 class Entry(NamedTuple):
-    """What the cache has under a key.
+    """A cached value with its metadata.
 
     Example:
-        await client.cache.put("cart", ["tea"], ttl=60)
+        await client.cache.set("cart", ["tea"], ttl=60)
         entry = await client.cache.entry("cart")
-        await client.cache.put("cart", [*entry.value, "milk"], ttl=60, if_version=entry.version)
+        await client.cache.set("cart", [*entry.value, "milk"], ttl=60, if_version=entry.version)
     """
 
     value: Any
     version: str
-    """As `put` returns it, and `put(if_version=…)` takes it."""
+    """The value's version, which `set(if_version=…)` takes for compare-and-swap."""
     ttl: float | None = None
-    """Seconds that it has left; None: it stays until it is deleted."""
+    """Seconds until the value expires, or None if it has no TTL."""
     claim: str = ""
-    """Not empty: whoever asked is to load the value, and to put it with this claim."""
+    """A load lease, if `Cache.claim` granted one. The caller then loads and stores the value."""
 
 
 class Misfit(Exception):
-    """The value is not of the type that was asked for."""
+    """The cached value does not match the requested type."""
 
 
 def stored(value: Any) -> tuple[bytes, str]:
-    """Its bytes and what they are. Raises ValueError or TypeError for what JSON would change."""
+    """Return a value's bytes and content type. Raise as `json_text` does."""
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value), BYTES_TYPE
     if isinstance(value, str):
@@ -53,12 +50,8 @@ def stored(value: Any) -> tuple[bytes, str]:
 
 
 def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
-    """The value that was stored, as `type` unless that is None.
-
-    Raises:
-        Misfit: it is none.
-    """
-    if type is None:  # most are one of these
+    """Decode a stored value, to `type` if that is given, or raise TypeMismatch."""
+    if type is None:  # the common cases first
         if content_type == _JSON:
             return msgspec.json.decode(data)
         if content_type == BYTES_TYPE:
@@ -82,7 +75,7 @@ def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
 
 
 def entry_of(body: dict[str, Any], type: Any = None) -> Entry:
-    """Of an answer with a value. Raises Misfit."""
+    """Decode a response that has a value into an Entry, or raise TypeMismatch."""
     ttl_ms = body.get("ttl_ms")
     return Entry(
         value_of(body["value"], body["content_type"], type),
@@ -93,7 +86,7 @@ def entry_of(body: dict[str, Any], type: Any = None) -> Entry:
 
 
 def check_ttl(ttl: float | None, what: str = "ttl") -> int | None:
-    """In ms; 0: gone at once, None: no end. Raises Invalid."""
+    """Validate a TTL in seconds and return it in milliseconds. 0 and None pass unchanged."""
     if ttl is None:
         return None
     if isinstance(ttl, bool) or not isinstance(ttl, int | float):
@@ -105,7 +98,7 @@ def check_ttl(ttl: float | None, what: str = "ttl") -> int | None:
 
 
 def fitting_key(key: str) -> str:
-    """`key`; the end of a longer one than the cache takes is replaced by a digest of all of it."""
+    """Return the key, with its end replaced by a hash of the whole key if it is too long."""
     data = key.encode()
     if len(data) <= NAME_BYTES_MAX:
         return key
@@ -114,7 +107,7 @@ def fitting_key(key: str) -> str:
 
 
 def version_number(version: str | int) -> int:
-    """Of what `put` returns, or a plain number. Raises Invalid."""
+    """Return the number in a version that `set` returned, or raise Invalid."""
     if isinstance(version, int) and not isinstance(version, bool):
         return version
     found = _VERSION.fullmatch(version) if isinstance(version, str) else None

@@ -36,26 +36,26 @@ from dss.client.queues.queue import Queue
 from dss.client.worker.deferrals import check_unknown_retries
 
 HELD: Final = ("ready", "leased", "delayed", "behind")
-"""In `stats`: what is still to be done."""
+"""The message states in a queue's statistics that count as unfinished work."""
 FULL_S: Final = 30.0
 """How long a worker thread waits for capacity in a full queue, and how long retries use a nack
 after one was refused. The wait is bounded because only these threads may be able to drain it."""
 TRACEBACK_CHARS: Final = 2_000
-"""What a retry keeps of its traceback if it is too large otherwise."""
+"""How much of its traceback a retry keeps if the message would otherwise be too large."""
 
 T = TypeVar("T")
 
 
 class DssBroker(Broker):
-    """Give it to `dramatiq.set_broker`.
+    """A Dramatiq broker on DSS queues. Pass it to `dramatiq.set_broker`.
 
     Args:
-        client: of `dss.client.sync`; default: `sync.connect()`.
-        middleware: as every Dramatiq broker takes it.
-        lease: seconds until the messages of a crashed or stalled worker are redelivered;
-            default: 15.
-        unknown_retries: how often a message for an unknown actor is offered to other workers
-            before it becomes a dead letter. 100 lasts about half an hour.
+        client: a client from `dss.client.sync`; default: `sync.connect()`.
+        middleware: the list of middleware, as for every Dramatiq broker.
+        lease: seconds until the messages of a crashed or stalled worker are redelivered; default:
+            15.
+        unknown_retries: how often a message for an unknown actor is offered to other workers before
+            it becomes a dead letter. 100 lasts about half an hour.
     """
 
     def __init__(
@@ -113,14 +113,14 @@ class DssBroker(Broker):
             self.client.close()
 
     def declare_queue(self, queue_name: str) -> None:
-        """Nodes are not asked before the queue is used."""
+        """Register a queue. It is created on the nodes when it is first used."""
         if queue_name not in self.queues:
             self.emit_before("declare_queue", queue_name)
             self.queues.add(queue_name)
             self.emit_after("declare_queue", queue_name)
 
     def get_declared_queues(self) -> set[str]:
-        """Their names."""
+        """Return the names of the declared queues."""
         return set(self.queues)
 
     def enqueue(self, message: Message[Any], *, delay: int | None = None) -> Message[Any]:
@@ -208,7 +208,7 @@ class DssBroker(Broker):
         self.ask(message.queue_name, send)
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 5_000) -> Consumer:
-        """Its messages, up to `prefetch` at a time; None after `timeout` ms without one."""
+        """Return a consumer of the queue. It yields None after `timeout` ms without a message."""
         if queue_name not in self.queues:
             raise QueueNotFound(queue_name)
 
@@ -227,7 +227,7 @@ class DssBroker(Broker):
         )  # fmt: skip
 
     def flush(self, queue_name: str) -> None:
-        """Delete its messages and dead letters; what a worker has received stays."""
+        """Delete the queue's waiting messages and dead letters. Leased messages remain."""
 
         async def empty(queue: Queue) -> None:
             await queue.purge()
@@ -236,19 +236,19 @@ class DssBroker(Broker):
         self.ask(queue_name, empty)
 
     def flush_all(self) -> None:
-        """`flush` all that are declared."""
+        """Flush every declared queue."""
         for queue_name in self.queues:
             self.flush(queue_name)
 
     def join(self, queue_name: str, *, interval: int = 100, timeout: int | None = None) -> None:
-        """Wait until all its messages are done, those with a delay, too.
+        """Wait until all messages of the queue are processed, including delayed ones.
 
         Raises:
-            QueueJoinTimeout: after `timeout` ms.
+            QueueJoinTimeout: messages remain after `timeout` ms.
         """
         end_s = float("inf") if timeout is None else time.monotonic() + timeout / 1_000
         empty = 0
-        while empty < 2:  # what moves from one partition to another can be missed once
+        while empty < 2:  # one sample can miss a message that moves between partitions
             stats = self.ask(queue_name, Queue.stats)
             empty = 0 if any(stats[state] for state in HELD) else empty + 1
             if not empty:
@@ -257,7 +257,7 @@ class DssBroker(Broker):
                 time.sleep(interval / 1_000)
 
     def ask(self, queue_name: str, work: Callable[[Queue], Coroutine[Any, Any, T]]) -> T:
-        """What `work(queue)` comes to; a queue that is not there is made first."""
+        """Run `work(queue)` in the I/O thread, and create the queue first if it does not exist."""
 
         async def made(client: Client) -> T:
             queue = client.queue(queue_name)

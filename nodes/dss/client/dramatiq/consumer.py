@@ -34,7 +34,7 @@ class Delivery(NamedTuple):
 
 
 class Redelivery(NamedTuple):
-    """Asks for a nack in place of an ack."""
+    """Marks a message to be nacked with this delay and reason, instead of acknowledged."""
 
     delay_s: float
     reason: str
@@ -110,7 +110,7 @@ class InFlight:
 
 
 class DssConsumer(Consumer):
-    """Dramatiq asks for the next message in one thread, and settles messages in others."""
+    """A Dramatiq consumer. One thread fetches its messages, and other threads settle them."""
 
     def __init__(
         self,

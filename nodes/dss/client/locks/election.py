@@ -1,4 +1,4 @@
-"""`client.election(name)`: one leader among those that campaign; it is the holder of a lock."""
+"""`client.election(name)`: leader election. The leader is the holder of a lock."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ from dss.client.locks.manager import Locks
 from dss.client.locks.wait import LockRequest
 
 LOOK_AGAIN_S: Final = 5.0
-"""Between looks beside the events: their node may be cut off from the others."""
+"""How often `observe` polls in addition to the events, whose node may be partitioned."""
 LOOK_S: Final = 5.0
-"""How long a look at the leader is repeated while nobody can answer."""
+"""How long reading the leader is retried while no node can respond."""
 
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """Who leads.
+    """The current leader of an election.
 
     Example:
         leader = await client.election("scheduler").leader()
-        print("nobody" if leader is None else (leader.name, leader.token))
+        print("no leader" if leader is None else (leader.name, leader.token))
     """
 
     name: str
-    """What its client is called (`connect(name=…)`); without a name `session 0123abcd…`."""
+    """The leader's client name from `connect(name=…)`, or else `session 0123abcd…`."""
     token: int
-    """Grows with every election."""
+    """The leader's fencing token, which increases with each election."""
 
 
 class Election(AsyncOnly):
-    """Get one from `client.election(name)`.
+    """A leader election, returned by `client.election(name)`. `async with` campaigns and resigns.
 
     Example:
         election = client.election("scheduler", ttl=5)
@@ -53,11 +53,11 @@ class Election(AsyncOnly):
         self._handle = LockHandle(locks, request)
 
     async def campaign(self) -> Held:
-        """Wait until elected; give it up with `resign`. Lost with the lease: use `guard()`."""
+        """Wait until this client is elected. The result's `guard()` detects lost leadership."""
         return await self._handle.acquire()
 
     async def resign(self) -> None:
-        """Let the next one lead."""
+        """Give up the leadership, so that the next candidate is elected."""
         await self._handle.release()
 
     async def __aenter__(self) -> Held:
@@ -67,7 +67,7 @@ class Election(AsyncOnly):
         await self._handle.__aexit__(*error)  # type: ignore[arg-type]
 
     async def leader(self) -> Leader | None:
-        """Who leads now, or None."""
+        """Return the current leader, or None if there is none."""
         args = {"name": self._request.names[0]}
         until_s = clock_s() + LOOK_S
         found = await self._locks.channel.call_until("get", args, until_s)
@@ -75,13 +75,11 @@ class Election(AsyncOnly):
         return _leader(holders[0], holders[0]["label"]) if holders else None
 
     async def observe(self, *, every: float = 0.5) -> AsyncGenerator[Leader | None, None]:
-        """The leader now, and each change, for ever; None: nobody leads.
-
-        The nodes tell of changes at once, and of each one.
+        """Yield the current leader and then every change, without end. None means no leader.
 
         Args:
-            every: seconds between looks where no event stream gets through (some proxies); a leader
-                shorter than that may be missed there.
+            every: the polling interval in seconds, used if a proxy blocks the event stream. Polling
+                can miss a leader whose term is shorter than this.
         """
         seen = _Seen()
         async with self._locks.events(self._request.names[0]).follow() as events:
@@ -91,7 +89,7 @@ class Election(AsyncOnly):
                     try:
                         now = await self.leader()
                     except (*RETRYABLE, Indeterminate):
-                        pass  # nobody can say: what was seen last still stands
+                        pass  # no node responds, so keep the last known leader
                     else:
                         if seen.look(now):
                             yield now
@@ -101,7 +99,7 @@ class Election(AsyncOnly):
 
 
 class _Seen:
-    """The leader seen last. Tokens grow, so what is older is known from what is newer."""
+    """The last known leader. Tokens increase, so outdated polls and events can be ignored."""
 
     def __init__(self) -> None:
         self.leader: Leader | None = None
@@ -109,7 +107,7 @@ class _Seen:
         self._newest = 0
 
     def look(self, now: Leader | None) -> bool:
-        """Whether a look at the lock is news."""
+        """Record the result of a poll, and return True if it is a change to report."""
         if self._answered and (now == self.leader or (now and now.token < self._newest)):
             return False
         self._answered = True
@@ -119,7 +117,7 @@ class _Seen:
         return True
 
     def change(self, event: dict[str, Any]) -> bool:
-        """Whether an event is news."""
+        """Record a lock event, and return True if it changed the leader."""
         kind = event["event"]
         if kind == "granted" and event["token"] > self._newest:
             self._answered = True

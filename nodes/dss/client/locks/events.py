@@ -1,4 +1,4 @@
-"""What happens to one lock, as the nodes tell it: server-sent events, gone on with on any node.
+"""Follows the events of one lock over server-sent events, and resumes on any node.
 
 Source: WHATWG HTML § Server-sent events.
 """
@@ -20,21 +20,20 @@ from dss.client.backoff import Backoff
 from dss.client.transport.discovery import Nodes
 
 CONNECT_S: Final = 3.0
-"""For the answer's first line: behind a proxy that keeps lines back there is no stream."""
+"""The timeout for the response's first event. A buffering proxy never delivers it."""
 RECONNECT_BACKOFF: Final = Backoff(0.2, 2.0)
 KEPT_MAX: Final = 1_000
-"""Events that the reader has not taken yet; beyond, it is told of a gap."""
+"""The most unread events. If more arrive, they are replaced by GAP."""
 
 GAP: Final[dict[str, Any]] = {"event": "gap"}
-"""Something may have happened that no event tells of: look at the lock."""
+"""Signals that events may have been missed, so the reader must fetch the lock's state."""
 
 
 class LockEvents:
-    """The events of one lock, while `follow` is open.
+    """The events of one lock, received while `follow` is open.
 
     Attributes:
-        connected: a node tells what happens; without one nothing is known, and `next` says so by
-            returning None when its time is over.
+        connected: True while a node is sending events. Otherwise the reader must poll.
     """
 
     def __init__(self, http: aiohttp.ClientSession, nodes: Nodes, name: str) -> None:
@@ -46,7 +45,7 @@ class LockEvents:
         self.connected = False
 
     async def next(self, timeout_s: float) -> dict[str, Any] | None:
-        """The next event in order, or None. After each (re)connection comes GAP."""
+        """Return the next event, or None after the timeout. The first event is GAP."""
         try:
             async with asyncio.timeout(timeout_s):
                 return await self._found.get()
@@ -55,7 +54,7 @@ class LockEvents:
 
     @asynccontextmanager
     async def follow(self) -> AsyncIterator[LockEvents]:
-        """Connected, and connected again, in the background."""
+        """Keep the event stream connected in a background task inside the block."""
         task = asyncio.create_task(self._run(), name="dss-lock-events")
         try:
             yield self
@@ -75,10 +74,10 @@ class LockEvents:
             await asyncio.sleep(RECONNECT_BACKOFF.delay_s(retries))
             retries += 1
             await self._nodes.refresh()
-        self._put(GAP)  # the reader then looks at the lock, which raises Closed
+        self._put(GAP)  # the reader then fetches the lock's state, which raises Closed
 
     async def _read(self, url: str) -> bool:
-        """One node's stream until it breaks; whether it was one."""
+        """Read one node's events until the connection ends. Return True if it was established."""
         query = f"prefix={quote(self._name, safe='')}" + (
             f"&since={self._since}" if self._since else ""
         )
@@ -98,7 +97,7 @@ class LockEvents:
                                 self._put(GAP)
                         self._take(text)
         except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError, ValueError):
-            pass  # the node is gone: another one goes on
+            pass  # the caller tries the next node
         was, self.connected = self.connected, False
         return was
 
@@ -120,7 +119,7 @@ class LockEvents:
 
 
 async def _events(content: aiohttp.StreamReader) -> AsyncGenerator[dict[str, str], None]:
-    """The fields of each block."""
+    """Parse a server-sent event stream, and yield the fields of each event."""
     fields: dict[str, str] = {}
     async for raw in content:
         line = raw.decode().rstrip("\r\n")
@@ -129,5 +128,5 @@ async def _events(content: aiohttp.StreamReader) -> AsyncGenerator[dict[str, str
             fields = {}
             continue
         key, _, value = line.partition(":")
-        if key:  # else a comment
+        if key:  # a line without a key is a comment
             fields[key] = value.removeprefix(" ")

@@ -1,4 +1,4 @@
-"""What `client.lock`, `locks`, `rwlock` and `semaphore` give: `async with` takes and gives back."""
+"""The handles that `client.lock`, `locks`, `rwlock` and `semaphore` return."""
 
 from __future__ import annotations
 
@@ -23,10 +23,11 @@ from dss.client.locks.wait import LockRequest
 
 
 class LockHandle(AsyncOnly):
-    """`async with client.lock(...) as held`: acquired on entry, released on exit.
+    """A lock that `async with` acquires on entry and releases on exit.
 
-    Any number of tasks may enter one handle, made at the top of a module for instance: they wait
-    for each other. After a `deadlock` the same handle entered again has its old place in line.
+    Any number of tasks may share one handle, such as a module-level one, and they exclude each
+    other. After a DeadlockError, entering the same handle again keeps its position in the wait
+    queue.
 
     Example:
         async with client.lock("orders/42", wait=5) as held:
@@ -41,10 +42,14 @@ class LockHandle(AsyncOnly):
         self._request = request
         self._given_owner = owner
         self._turn = asyncio.Lock() if owner else None
-        """An owner of the user's holds by one entry at a time: for the servers all are the same."""
+        """Serializes the entries if the user named the owner, because the nodes cannot distinguish
+        them.
+        """
         self._owner = ""
         self._holds: list[tuple[object, Held | None]] = []
-        """By whom each was acquired. None: it was given back before its block has ended."""
+        """Each hold with the task or thread that entered it. None marks a hold released inside its
+        block.
+        """
         self._waiting = 0
 
     def __repr__(self) -> str:
@@ -68,17 +73,19 @@ class LockHandle(AsyncOnly):
                 )
 
     async def acquire(self) -> Held:
-        """Without `async with`: give it back with `release`, from any task.
+        """Acquire the lock without `async with`. Any task may then call `release`.
 
         Raises:
-            LockTimeout: busy for all of `wait`, also by another `acquire` of this handle.
-            DeadlockError: its `cycle` says who waits for whom.
-            Indeterminate: nobody could say whether it was granted; if so, it is given back.
+            LockTimeout: the lock stayed busy for the whole `wait`, possibly through this handle.
+            DeadlockError: waiting would deadlock. Its `cycle` lists the owners involved.
+            Indeterminate: the outcome is unknown. If the lock was granted, the client releases it.
         """
         return await self.acquire_as(None)
 
     async def acquire_as(self, doer: object) -> Held:
-        """`acquire` for what a task (or a thread) enters and leaves: see owners.py."""
+        """Acquire the lock for `doer`, the task or thread that enters a block. For the SDK's own
+        use.
+        """
         self._locks.affinity.check()
         owner = self._given_owner or self._locks.owners.pick(doer, self._request, self._owner)
         self._owner = ""
@@ -130,7 +137,7 @@ class LockHandle(AsyncOnly):
             raise
 
     async def release(self) -> None:
-        """Give back what `acquire` took. Raises LockLost when it was lost before."""
+        """Release the lock that `acquire` took. Raise LockLost if it had already been lost."""
         self._locks.affinity.check()
         held = [place for place, (_, held) in enumerate(self._holds) if held]
         if not held:
@@ -140,8 +147,11 @@ class LockHandle(AsyncOnly):
         await self._release(place, early=doer is not None)
 
     async def release_as(self, doer: object) -> None:
-        """Of a block's end: what this task or thread has entered last. What it leaves for another
-        one is what was entered first."""
+        """Release the latest hold of `doer`, the task or thread that leaves a block.
+
+        If `doer` has none, another task entered the block, and the oldest hold is released. For the
+        SDK's own use.
+        """
         self._locks.affinity.check()
         if not self._holds:
             raise self._not_held()
@@ -163,10 +173,7 @@ class LockHandle(AsyncOnly):
         )
 
     async def _release(self, place: int, *, early: bool) -> None:
-        """
-        Args:
-            early: its block goes on, and will end.
-        """
+        """Release the hold at `index`. With `early`, keep a placeholder for its block's exit."""
         doer, held = self._holds[place]
         if early:
             self._holds[place] = doer, None
@@ -190,12 +197,12 @@ class LockHandle(AsyncOnly):
         try:
             await self.release_as(asyncio.current_task())
         except DssError:
-            if error is None:  # else the body's own failure is the one to see
+            if error is None:  # the block's own exception takes precedence
                 raise
 
 
 class RwLock:
-    """`client.rwlock(name)`: any number of readers, or one writer.
+    """A read-write lock, returned by `client.rwlock(name)`: many readers, or one writer.
 
     Example:
         lock = client.rwlock("catalogue")
@@ -214,9 +221,9 @@ class RwLock:
         self._owner = owner
 
     def read(self) -> LockHandle:
-        """Held together with other readers; `held.upgrade()` makes it the writer."""
+        """Return a handle for a shared hold. `held.upgrade()` makes the hold exclusive."""
         return LockHandle(self._locks, self._reader, self._owner)
 
     def write(self) -> LockHandle:
-        """Held alone; `held.downgrade()` lets readers in."""
+        """Return a handle for an exclusive hold. `held.downgrade()` makes the hold shared."""
         return LockHandle(self._locks, self._writer, self._owner)

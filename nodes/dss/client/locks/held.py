@@ -1,4 +1,4 @@
-"""What a holder has in hand: the token, how long it is safe, the guard, other modes."""
+"""A held lock: its fencing token, how long it is safe to use, and the guard against its loss."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ GIVEN_BACK: Final = "it was given back"
 
 
 class LockLost(Conflict):
-    """The lock may be somebody else's: what it protected must not be touched any more.
+    """Another client may hold the lock now, so the protected resource must not be used any more.
 
     Example:
         async with client.lock("report") as held:
@@ -37,13 +37,13 @@ class LockLost(Conflict):
 
 
 class Held:
-    """A lock that is held.
+    """A lock that this client holds.
 
     Attributes:
-        name: the lock's; of several, the first one's.
-        token: pass it to what the lock protects. It grows with every grant, so what refuses
-            smaller tokens is safe from late holders.
-        tokens: of several locks, by name.
+        name: the lock's name, or the first name if several locks are held together.
+        token: the fencing token. It increases with every grant, so a resource that rejects smaller
+            tokens is safe from a holder whose lock has expired.
+        tokens: the fencing token of each lock, by name.
         mode: `exclusive`, `shared` or `semaphore`.
 
     Example:
@@ -63,10 +63,10 @@ class Held:
         self._locks = locks
         self._is_lost = False
         self._lost: asyncio.Event | None = None
-        """Made when somebody waits for it."""
+        """Set when the lock is lost. It is created only when a caller waits for that."""
         self._reason = ""
         self.changing = False
-        """See sessions.Holder."""
+        """True during an upgrade or downgrade."""
         self._watch()
 
     def __repr__(self) -> str:
@@ -81,12 +81,14 @@ class Held:
             self.session.holders[key] = self
 
     def unwatch(self) -> None:
-        """It is about to be given back: its end is no loss."""
+        """Stop the session from reporting this hold as lost, before a release. For the SDK's own
+        use.
+        """
         for key in self.tokens.items():
             self.session.holders.pop(key, None)
 
     def lose(self, reason: str) -> None:
-        """See sessions.Holder."""
+        """Mark the hold as lost, and wake the callers of `until_lost`."""
         self._reason = self._reason or reason
         self._is_lost = True
         if self._lost is not None:
@@ -94,30 +96,30 @@ class Held:
 
     @property
     def safe_until(self) -> float:
-        """On `dss.client.clock_s()`: until then nobody else can have it. Grows by keepalives."""
+        """The time on `clock_s()` before which the lock cannot expire. Keepalives advance it."""
         return self.session.safe_until_s
 
     @property
     def is_safe(self) -> bool:
-        """The lock is certainly still held (its session's TTL has not run out unrenewed)."""
+        """True if the lock was not revoked, and its session cannot have expired yet."""
         return not self._is_lost and self.session.is_safe
 
     def check(self) -> None:
-        """Raises LockLost unless `is_safe`."""
+        """Raise LockLost unless `is_safe` is true."""
         if not self.is_safe:
             raise self.loss()
 
     def loss(self) -> LockLost:
-        """The error that says why it is not safe."""
+        """Return the LockLost error that explains why the hold is not safe."""
         return LockLost(self.name, self._reason or "no lock node has confirmed its session in time")
 
     def give_back(self) -> None:
-        """From now on somebody else may have it: whoever still works with it is told."""
+        """Mark the hold as released, which triggers its guards. This sends no request."""
         if not self._is_lost:
             self.lose(GIVEN_BACK)
 
     def lost_before(self, refusal: Conflict) -> LockLost:
-        """The error of a give-back that was refused; its `code` is the refusal's."""
+        """Return the LockLost error for a refused release, with the refusal's code."""
         if self._reason == GIVEN_BACK:
             self._reason = (
                 "its session has ended"
@@ -129,7 +131,7 @@ class Held:
         return loss
 
     async def until_lost(self) -> LockLost:
-        """Wait until it is lost, or may be; says why."""
+        """Wait until the lock is lost or may have expired, and return the error that says why."""
         if self._lost is None:
             self._lost = asyncio.Event()
         while self.is_safe:
@@ -141,23 +143,23 @@ class Held:
         return self.loss()
 
     def guard(self) -> Guard:
-        """`async with held.guard():` cancels the block when the lock is lost; raises LockLost."""
+        """Return a context manager that cancels its block with LockLost if the lock is lost."""
         return Guard(self)
 
     async def upgrade(self, *, wait: float = 5.0) -> int:
-        """A shared hold becomes exclusive once the other readers have gone; the new token.
+        """Make a shared hold exclusive once the other readers have left, and return the new token.
 
         Raises:
-            Conflict: `deadlock` when another reader upgrades already, `lock_timeout`.
+            Conflict: `deadlock` if another reader is already upgrading, or `lock_timeout`.
         """
         return await self._locks.change(self, "upgrade", check_wait(wait))
 
     async def downgrade(self) -> None:
-        """An exclusive hold becomes shared; readers come in. The token stays."""
+        """Make an exclusive hold shared, which admits other readers. The token does not change."""
         await self._locks.change(self, "downgrade", 0.0)
 
     def became(self, mode: str, token: int) -> None:
-        """The server has changed it."""
+        """Record the mode and token after an upgrade or downgrade. For the SDK's own use."""
         self.unwatch()
         self.token = self.tokens[self.name] = token
         self.mode = mode
@@ -165,7 +167,7 @@ class Held:
 
 
 class Guard:
-    """Cancels the block inside when the lock is lost; get one from `held.guard()`.
+    """Cancels its `async with` block if the lock is lost. `held.guard()` returns one.
 
     Example:
         async with client.lock("report") as held, held.guard():

@@ -1,8 +1,8 @@
-"""Acquiring and releasing for the handles, exactly once.
+"""Acquires, releases, upgrades and downgrades locks for the handles, exactly once.
 
-Commands carry sequence numbers: a lost answer is asked for again. What a caller has given up
-(cancelled, or no answer) is finished in the background: its wait is ended, what was granted after
-all is released, and a release is tried until it has an answer.
+Commands carry sequence numbers, so they can be retried after a lost response. If a caller is
+cancelled or times out, a background task cleans up: it cancels the wait, releases a grant that
+arrives late, and retries a release until a node responds.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ RELEASE_S: Final = 5.0
 
 
 class Locks(SessionPool):
-    """Sessions and locks of one client."""
+    """Manages the locks of one client, on top of its pool of sessions."""
 
     def __init__(
         self,
@@ -42,12 +42,12 @@ class Locks(SessionPool):
         self.owners = Owners()
 
     async def acquire(self, request: LockRequest, owner: str) -> Held:
-        """LockWait up to `request.wait_s`.
+        """Acquire the requested locks, waiting up to `request.wait_s`.
 
         Raises:
-            LockTimeout, DeadlockError.
-            Conflict: `session_expired` (of a session of one's own).
-            Indeterminate: nobody could say whether it was granted; it is undone when one can.
+            LockTimeout, DeadlockError: the locks were not granted.
+            Conflict: `session_expired`, if the caller supplied the session.
+            Indeterminate: the outcome is unknown. A grant is released once it becomes known.
         """
         until_s = clock_s() + request.wait_s
         renewed = crowded = False
@@ -75,7 +75,7 @@ class Locks(SessionPool):
             except (asyncio.CancelledError, Indeterminate, *RETRYABLE) as error:
                 if self._closed and isinstance(error, DssError):  # any grant ends with its session
                     raise Closed from error
-                raise  # its undoing frees the owner
+                raise  # the background cleanup frees the owner
             except DssError as error:
                 expired = error.code == "session_expired" and request.own is None
                 if not expired or renewed:
@@ -90,7 +90,8 @@ class Locks(SessionPool):
             await self._give_back(session, owner, tokens_of(request, body))
 
         args = {**request.args, "owner": owner}
-        # All that an owner holds and wants is with one session, so that deadlocks are seen.
+        # An owner's holds and waits must share one session, or the nodes could not detect
+        # deadlocks.
         movable = (
             self._use(session, owner) and request.own is None and not self._client_slots.is_full
         )
@@ -111,7 +112,8 @@ class Locks(SessionPool):
                 session.lose(error.message)
                 self._forget(session)
             raise
-        except Exception:  # an argument or an answer that nobody foresaw
+        # an unexpected argument or response, so the session may hold an unknown lock
+        except Exception:
             self._retire(session)
             self._leave(session, owner)
             self.owners.free(owner, request.names)
@@ -140,7 +142,7 @@ class Locks(SessionPool):
             self._leave(session, owner)
 
     async def _give_back(self, session: Session, owner: str, tokens: Mapping[str, int]) -> None:
-        """What nobody has in hand."""
+        """Release a grant that no caller has received."""
         giving_back = _GiveBack(session, owner, tokens)
         try:
             await giving_back.go_on()
@@ -150,12 +152,12 @@ class Locks(SessionPool):
                 raise
 
     async def release(self, held: Held) -> None:
-        """Give it back, each of several.
+        """Release all locks of a hold.
 
         Raises:
-            LockLost: it was lost before.
-            Indeterminate, NoQuorum, Unavailable, Overloaded: nobody could say in time. It goes on
-                in the background, as after a cancellation, until somebody can.
+            LockLost: the hold had already been lost.
+            Indeterminate, NoQuorum, Unavailable, Overloaded: no node confirmed the release in time.
+            It is retried in the background, as it is after a cancellation.
         """
         loss = None if held.is_safe else held.loss()
         held.unwatch()
@@ -188,7 +190,7 @@ class Locks(SessionPool):
         self.owners.free(held.owner, held.tokens)
 
     async def change(self, held: Held, op: str, wait_s: float) -> int:
-        """Upgrade or downgrade; the token from now on."""
+        """Upgrade or downgrade a hold, and return its fencing token afterwards."""
         self.affinity.check()
         mode = "exclusive" if op == "upgrade" else "shared"
 
@@ -202,7 +204,7 @@ class Locks(SessionPool):
         try:
             body = await wait.answer()
         except (asyncio.CancelledError, Indeterminate, *RETRYABLE):
-            # The caller gives up, but what is held must be known.
+            # The caller has given up, but the client must still learn which mode it holds.
             self._chore(self._undo_change(wait, held))
             raise
         except DssError:
@@ -218,10 +220,10 @@ class Locks(SessionPool):
 
 
 class _GiveBack:
-    """The release of one lock or several, until each has its answer.
+    """Releases one or several locks, and tracks which releases are still unconfirmed.
 
     Attributes:
-        refusal: one of them was not held any more.
+        refusal: the error for a lock that was no longer held, if any.
     """
 
     def __init__(self, session: Session, owner: str, tokens: Mapping[str, int]) -> None:
@@ -232,7 +234,7 @@ class _GiveBack:
         self.refusal: Conflict | None = None
 
     def go_on(self) -> Coroutine[Any, Any, None]:
-        """For RELEASE_S. Raises why there is no answer."""
+        """Retry the unconfirmed releases for up to RELEASE_S, and raise if one remains."""
         return self._one(*self._open) if len(self._open) == 1 else self._all()
 
     async def _all(self) -> None:
@@ -249,7 +251,7 @@ class _GiveBack:
         del self._open[name]
 
     async def finish(self) -> None:
-        """However long it takes; what is held ends with its session."""
+        """Retry until every release is confirmed or the session has ended."""
         while self._open and not self._session.lost:
             try:
                 await self.go_on()

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from dss.client.locks.wait import LockRequest
 
 POLL_S: Final = 0.025
-"""The interval before the first poll. It doubles up to POLL_S_MAX."""
+"""The polling interval, which starts short because most deadlocks exist from the start."""
 POLL_S_MAX: Final = 1.0
 _NESTED: Final = re.compile(r"~\d+@(\d+)")
 
@@ -58,7 +58,7 @@ async def acquire_nested(
                 continue
             before, found = found, _find_deadlock(state, request, owner, outer)
             if found is not None and found.is_victim and fail_early:
-                # A wait that was just cancelled is still listed for a moment, so look twice.
+                # A wait that was just cancelled is still listed for a moment, so check twice.
                 if before is not None and before.is_victim:
                     scope.reschedule(0)
                     return

@@ -1,10 +1,12 @@
-"""Who holds: a lock's holder is `(session, owner)`, and the servers see deadlocks between owners.
+"""Chooses the owner for each acquire, so that the nodes can detect deadlocks between callers.
 
-What a task enters (`async with`) is held by one owner, the task's: so a deadlock over what it
-holds and what it waits for is found. What it takes by `acquire` may be given back by any other
-task, so each such hold is an owner of its own. Two handles exclude each other either way: an owner
-that has or wants a lock already never asks for it twice. nested.py finds the deadlocks that this
-hides from the servers.
+The nodes identify a holder by `(session, owner)`. All locks that one task enters with `async with`
+share that task's owner, so a cycle between what it holds and what it waits for is detected. A lock
+taken with `acquire` may be released by any task, so each such hold gets its own owner.
+
+The nodes let an owner re-enter its lock, but two handles must exclude each other. So a second
+request for a lock that the owner already holds or awaits uses a new owner. nested.py detects the
+deadlocks that this hides from the nodes.
 """
 
 from __future__ import annotations
@@ -25,25 +27,25 @@ if TYPE_CHECKING:
 
 
 class Owners:
-    """The owners of one client. A doer is a task, or in `dss.client.sync` a thread."""
+    """The owners of one client. A caller is a task, or a thread in `dss.client.sync`."""
 
     def __init__(self) -> None:
         self._names = (f"~{number}" for number in itertools.count(1))
-        """Of owners: none that a user would give (`owner=`), or two would be inside at once."""
+        """Generates owner names. The prefix keeps them distinct from the names that users pass."""
         self._of_doer: WeakKeyDictionary[object, str] = WeakKeyDictionary()
         self._taken: dict[tuple[str, str], Held | None] = {}
-        """(owner of a doer, lock) -> what it holds there; None while it comes or goes."""
+        """By (owner, lock name), the hold, or None while it is being acquired or released."""
 
     def pick(self, doer: object, request: LockRequest, before: str) -> str:
-        """The doer's own; without one `before`; a new one where that has or wants the lock.
+        """Return the owner for a request: the caller's, or a new one if that has the lock in use.
 
         Args:
-            doer: None: whoever gives it back.
-            before: what the handle was refused as: a deadlock's victim has its old place.
+            caller: the task or thread that enters a block, or None for `acquire`.
+            previous: without a caller, the owner whose request was refused as a deadlock. Reusing
+                it keeps the position in the wait queue.
 
         Raises:
-            DeadlockError: the doer would wait for itself. (What a thread has entered another one
-                may leave: if its wait has an end it waits, and see `refuse_own`.)
+            DeadlockError: the caller would wait for itself, and `fails_early` is true.
         """
         owner = before if doer is None else self._of(doer)
         keys = [(owner, name) for name in request.names]
@@ -55,7 +57,7 @@ class Owners:
         return owner
 
     def outer_hold(self, doer: object, request: LockRequest) -> Held | None:
-        """Return the read lock or semaphore that `doer` holds and would wait for again."""
+        """Return the read lock or semaphore that `caller` holds and would wait for again."""
         if doer is None or request.mode == "exclusive" or not request.wait_s:
             return None
         return self._taken.get((self._of(doer), request.names[0]))
@@ -67,34 +69,37 @@ class Owners:
         return owner
 
     def holds(self, held: Held) -> None:
-        """It was granted."""
+        """Record a granted hold."""
         for name in held.tokens:
             if (held.owner, name) in self._taken:
                 self._taken[held.owner, name] = held
 
     def leaves(self, held: Held) -> None:
-        """It is being given back: its doer may ask for it again, and waits for that."""
+        """Record that a hold is being released. Its caller may now wait for the lock again."""
         for name in held.tokens:
             if (held.owner, name) in self._taken:
                 self._taken[held.owner, name] = None
 
     def part(self, owner: str) -> None:
-        """It gives back what its doer has left: that may go on, and nobody waits for it by this."""
+        """Detach the owner from its caller, because a release continues in the background.
+
+        The caller gets a new owner, so the nodes do not count the old hold in its deadlock checks.
+        """
         for doer, its in list(self._of_doer.items()):
             if its == owner:
                 del self._of_doer[doer]
 
     def free(self, owner: str, names: Iterable[str]) -> None:
-        """Neither held nor wanted any more, for certain."""
+        """Record that the owner certainly neither holds nor awaits these locks."""
         for name in names:
             self._taken.pop((owner, name), None)
 
     def refuse_own(self, doer: object, request: LockRequest) -> None:
-        """Raises DeadlockError when the doer itself holds what it waits for."""
+        """Raise DeadlockError if the caller itself holds the lock that it waits for."""
         owner = self._of(doer)
         for name in request.names:
             held = self._taken.get((owner, name))
-            # Only a hold that is surely there, and excludes what is wanted, is waited for in vain.
+            # Only a hold that is certainly valid and conflicts with the request is a deadlock.
             if held is None or not held.is_safe or not request.wait_s:
                 continue
             if held.mode != request.mode or held.mode == "exclusive":

@@ -1,8 +1,8 @@
-"""The sessions of a client, and which one a lock is held with.
+"""A client's lock sessions, and the choice of a session for each acquire.
 
-Locks of one TTL share a session: one is kept alive, and deadlocks between tasks are seen. Only so
-many waits stand in line for one session (wait_slots.py): who finds no slot there waits with
-another one, unless its owner holds or wants something there already.
+Locks with the same TTL share a session, so that one keepalive covers them and the nodes can detect
+deadlocks between tasks. A session has a limited number of wait slots (wait_slots.py). A request
+that finds none uses another session, unless its owner already holds or awaits a lock in this one.
 """
 
 from __future__ import annotations
@@ -22,43 +22,44 @@ from dss.client.locks.sessions import Session
 from dss.client.locks.wait_slots import ClientSlots
 
 CLOSE_S: Final = 5.0
-"""For what is being undone when the client closes: sessions end, so nothing stays held."""
+"""How long `close` waits for background cleanup. Ending the sessions releases all locks anyway."""
 
 
 class SessionPool:
-    """See the module."""
+    """Opens, shares and ends the sessions of one client, and handles the nodes' push messages."""
 
     def __init__(self, channel: LockChannel, affinity: Affinity, name: str) -> None:
         self.affinity = affinity
-        """Whoever begins something here asks it first."""
+        """Every entry point calls `affinity.check` first."""
         self.channel = channel
         self._name = name
         self._closed = False
         self._client_slots = ClientSlots()
         self._live: dict[str, Session] = {}
         self._shared: dict[int, list[Session]] = {}
-        """By TTL, and ended by the client. The first one is taken while it has slots."""
+        """The shared sessions by TTL. The first is used for as long as it has free wait slots."""
         self._opening: dict[int, asyncio.Task[Session]] = {}
         self._retired: set[Session] = set()
-        """They take no new locks and end with their last one."""
+        """Sessions that take no new locks, and end when their last lock is released."""
         self._uses: dict[Session, dict[str, int]] = {}
-        """By owner: how much it holds and wants there."""
+        """By session and owner, the number of holds and waits."""
         self._chores: set[asyncio.Task[None]] = set()
         in_child(self._forked)
 
     def _forked(self) -> None:
-        """In a child process: nothing of the parent's is held here."""
+        """Mark all sessions and holds as lost in a forked child, because they are the parent's."""
         for session in self._live.values():
             session.lost = True
             for holder in session.holders.values():
-                # asyncio's debug mode minds who wakes tasks; here none will run.
+                # asyncio's debug mode raises when a task is woken from here. No such task runs in
+                # the child.
                 with contextlib.suppress(RuntimeError):
                     holder.lose("it is the parent process's, which has forked this one")
 
-    # --- what nodes tell ------------------------------------------------------------------
+    # --- stream events --------------------------------------------------------------------
 
     def pushed(self, body: Any) -> None:
-        """A message the node sends unasked: sessions and locks that were lost."""
+        """Handle a push message that reports a lost session or lock."""
         if not isinstance(body, dict):
             return
         session = self._live.get(str(body.get("session")))
@@ -74,14 +75,14 @@ class SessionPool:
                 holder.lose(reason)
 
     def disconnected(self) -> None:
-        """The stream broke: no losses are told until sessions are kept alive over another."""
+        """Send early keepalives after the stream broke, to subscribe to losses again."""
         for session in self._live.values():
             session.hurry()
 
-    # --- beginning and end ----------------------------------------------------------------
+    # --- opening and ending sessions ------------------------------------------------------
 
     async def open_session(self, ttl_ms: int) -> Session:
-        """A session of one's own."""
+        """Create a session with this TTL, and start its keepalives."""
         self.affinity.check()
         if self._closed:  # a wait whose session `close` has ended must not open another one
             raise Closed
@@ -92,21 +93,22 @@ class SessionPool:
         try:
             body = await self.channel.call_once("session.create", args)
         except Indeterminate as error:
-            # Nobody knows its id, so it can only run out: asking again does no harm.
+            # If the session was created, no client has its id and it just expires, so a retry is
+            # safe.
             raise Unavailable(error.message) from error
         session = Session(self.channel, body["session"], ttl_ms, sent_s, self._client_slots)
         self._live[session.id] = session
         return session
 
     async def end_session(self, session: Session) -> None:
-        """End it and all that it holds."""
+        """End a session, which releases its locks."""
         self.affinity.check()
         self._live.pop(session.id, None)
         self._forget(session)
         await session.end()
 
     async def close(self) -> None:
-        """End all sessions: whatever is held is given back."""
+        """End all sessions, which releases all locks, and stop the background tasks."""
         self._closed = True
         for task in self._opening.values():
             task.cancel()
@@ -124,10 +126,10 @@ class SessionPool:
         self._chores.add(task)
         task.add_done_callback(self._chores.discard)
 
-    # --- those that locks share -----------------------------------------------------------
+    # --- shared sessions ------------------------------------------------------------------
 
     def _known_session(self, ttl_ms: int, owner: str) -> Session | None:
-        """The one to hold a lock with, if it is there: all of an owner's are held with one."""
+        """Return an open shared session for this TTL, preferring one that the owner uses."""
         sessions = self._shared.get(ttl_ms)
         if not sessions:
             return None
@@ -141,10 +143,10 @@ class SessionPool:
         return sessions[0]
 
     async def _shared_session(self, ttl_ms: int, *, with_slot: bool = False) -> Session:
-        """The client's session with this TTL, or another one.
+        """Return a shared session for this TTL, and open one if necessary.
 
         Args:
-            with_slot: one with a slot for a wait, unless the client has none left at all.
+            with_slot: require a free wait slot, unless the whole client has none left.
         """
         while True:
             any_will_do = not with_slot or self._client_slots.is_full
@@ -166,7 +168,7 @@ class SessionPool:
         return session
 
     def _forget(self, session: Session) -> None:
-        """No new lock is taken with it."""
+        """Remove a session from the shared ones, so that no new lock uses it."""
         sessions = self._shared.get(session.ttl_ms, [])
         if session in sessions:
             sessions.remove(session)
@@ -175,24 +177,25 @@ class SessionPool:
             self._retired.discard(session)
 
     def _retire(self, session: Session) -> None:
-        """It may hold what nobody knows of: it ends when nothing known is held.
+        """Retire a session that may hold an unknown lock. It ends when its known locks are
+        released.
 
-        A session of the user's own is not ours to end: its user is told, and decides.
+        A session that the user opened is left alone: the user gets the error, and decides.
         """
         if session in self._shared.get(session.ttl_ms, ()):
             self._forget(session)
             self._retired.add(session)
 
-    # --- their use ------------------------------------------------------------------------
+    # --- reference counting ---------------------------------------------------------------
 
     def _use(self, session: Session, owner: str) -> bool:
-        """It must not end under its owner, who wants something; whether that is its only use."""
+        """Count one hold or wait of the owner, and return True if it is the owner's only one."""
         owners = self._uses.setdefault(session, {})
         uses = owners[owner] = owners.get(owner, 0) + 1
         return uses == 1
 
     def _leave(self, session: Session, owner: str) -> None:
-        """The inverse of `_use`."""
+        """Undo one `_add_use`, and end retired or spare sessions that are no longer used."""
         owners = self._uses[session]
         owners[owner] -= 1
         if owners[owner]:

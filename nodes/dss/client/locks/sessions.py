@@ -1,4 +1,4 @@
-"""A session of the client: kept alive, its commands numbered, its end told to what it holds."""
+"""A lock session: sends keepalives, numbers its commands, and notifies holders when it is lost."""
 
 from __future__ import annotations
 
@@ -19,40 +19,42 @@ from dss.client.locks.window import Window
 KEEPALIVES_PER_TTL: Final = 3
 """Two lost keepalives in a row still leave the session alive."""
 SILENT_S_MIN: Final = 0.5
-"""A node that lives says something in this time, if only that there is no leader."""
+"""The least time to wait for any message after a keepalive. A live node responds within it, even if
+only to say that there is no leader.
+"""
 SILENT_S_MAX: Final = 2.0
 HURRY_S_MAX: Final = 0.3
-"""After a lost connection: within this time the session is known at another node."""
+"""After a lost connection, each session sends a keepalive within this random delay."""
 LOOKED_AT_MAX: Final = 1_000
-"""Holds of one session that are looked at together; over HTTP, at each keepalive."""
+"""The most holds that are verified at once. Over HTTP, one such page is verified per keepalive."""
 DRIFT: Final = 0.001
-"""Clocks may run apart by 1,000 ppm: a holder stops trusting its lock that much early."""
+"""The assumed clock drift of 1,000 ppm. A holder stops trusting its lock that much early."""
 RESOLVE_S: Final = 5.0
-"""How long an unknown outcome is asked for: several elections."""
+"""How long a command with an unknown outcome is retried: enough for several leader elections."""
 END_S: Final = 5.0
-"""How long the end of a session is tried: beyond, it ends by its TTL."""
+"""How long the client tries to end a session. After that, the session expires by its TTL."""
 GIVE_BACKS: Final = ("release", "downgrade")
-"""They make room for others, so they go first."""
+"""The commands that let other callers proceed, and so get sequence numbers first."""
 
 
 class Holder(Protocol):
-    """What a session tells of a loss."""
+    """An object that its session notifies when a lock is lost."""
 
     changing: bool
-    """Its token may be another one already, by an upgrade whose answer is on its way."""
+    """True during an upgrade or downgrade, when the nodes may already have issued a new token."""
 
     def lose(self, reason: str) -> None: ...
 
 
 class Session:
-    """A live session; get one from `client.session(ttl)`.
+    """A session, created by `client.session(ttl)`. Its locks are released when it ends.
 
     Attributes:
-        id: what the server calls it; whoever knows it may act for it.
-        ttl_ms: it ends when no keepalive has come for so long.
-        safe_until_s: on `clock_s()`; until then no node can have ended it.
-        lost: it has ended, and all that it held with it.
-        slots: for its waits.
+        id: the session's id. Keep it secret: it is enough to act for the session.
+        ttl_ms: the session expires after this long without a keepalive.
+        safe_until_s: the time on `clock_s()` before which the session cannot have expired.
+        lost: True if the session has ended, and its locks with it.
+        slots: limits the session's concurrent waits.
 
     Example:
         async with client.session(ttl=30) as session:
@@ -73,23 +75,23 @@ class Session:
         self.safe_until_s = sent_s + ttl_ms / 1_000 * (1 - DRIFT)
         self.lost = False
         self.holders: dict[tuple[str, int], Holder] = {}
-        """By name and token: whom to tell when they are lost."""
+        """By lock name and token, the holders to notify of a loss."""
         self.slots = SessionSlots(client_slots or ClientSlots())
         self._channel = channel
         self._window = Window()
         self._connection = channel.connection
         self._unlooked: list[tuple[str, int]] = []
-        """Holds that are still to be looked for since the connection is another one."""
+        """The holds that have not been verified since the connection changed."""
         self._hurried = asyncio.Event()
         self._task = asyncio.create_task(self._keep_alive(), name=f"dss-keepalive-{ttl_ms}")
 
     def __repr__(self) -> str:
         state = "lost" if self.lost else f"ttl {self.ttl_ms / 1_000:g} s"
-        return f"<Session {short_id(self.id)}…, {state}>"  # whoever knows all of the id may use it
+        return f"<Session {short_id(self.id)}…, {state}>"  # the full id is a secret
 
     @property
     def is_safe(self) -> bool:
-        """What it holds is certainly still held."""
+        """True if the session certainly has not expired, so its locks are still held."""
         return not self.lost and clock_s() < self.safe_until_s
 
     async def do(
@@ -99,17 +101,17 @@ class Session:
         until_s: float,
         ask_again: Callable[[], None] | None = None,
     ) -> Any:
-        """Carry out `op` exactly once; its answer.
+        """Execute a command exactly once, and return the response's body. For the SDK's own use.
 
         Args:
-            until_s: on `clock_s()`: how long to repeat it while it is refused for now. The time
-                that it stands in line for its number comes on top.
-            ask_again: of what may wait: see Window.take.
+            until_s: the time on `clock_s()` until which to retry. Time spent waiting for a sequence
+                number extends it.
+            ask_again: for a command that may wait, the `renumber` callback of `Window.take`.
 
         Raises:
-            Indeterminate: no answer for RESOLVE_S after that.
-            NoQuorum, Unavailable, Overloaded: this time nothing was done.
-                Of both the number stays open: do it again with the same `args`, or `skip` it.
+            Indeterminate: the outcome is still unknown RESOLVE_S after `until_s`.
+            NoQuorum, Unavailable, Overloaded: the last attempt had no effect. After any of these
+            errors the sequence number stays open: call `do` again with the same `args`, or `skip`.
         """
         window = self._window
         if "seq" not in args:
@@ -122,7 +124,7 @@ class Session:
             args["seq"], args["session"], args["ack"] = seq, self.id, window.floor
 
         def should_retry(error: DssError, _: float, retry_at_s: float) -> bool:
-            args["ack"] = window.floor  # a repeat makes room, too
+            args["ack"] = window.floor  # each retry lets the nodes drop more stored results
             extra_s = RESOLVE_S if isinstance(error, Indeterminate) else 0.0
             return not self.lost and retry_at_s <= until_s + extra_s
 
@@ -130,24 +132,24 @@ class Session:
             _, body = await self._channel.call_unchecked(op, args, should_retry)
         except (*RETRYABLE, Indeterminate):
             raise
-        except Exception:  # nobody asks for it again, also when it could not even be sent
+        except Exception:  # the command is not retried, even if it could not be sent
             window.done(args["seq"])
             raise
         window.done(args["seq"])
         return body
 
     def follow(self, args: dict[str, Any], ask_again: Callable[[], None]) -> None:
-        """Give a wait that is asked again its new number: see Window.take."""
+        """Give a waiting command a new sequence number. For the SDK's own use."""
         args["seq"] = self._window.follow(ask_again)
         args["session"], args["ack"] = self.id, self._window.floor
 
     def skip(self, args: dict[str, Any]) -> None:
-        """Nobody will ask for its answer; should it still be on its way, it is refused."""
+        """Abandon a command's sequence number, so that the nodes reject it if it arrives late."""
         if "seq" in args:
             self._window.done(args["seq"])
 
     def lose(self, reason: str) -> None:
-        """It has ended."""
+        """Mark the session as ended, stop its keepalives, and notify its holders."""
         if self.lost:
             return
         self.lost = True
@@ -158,11 +160,11 @@ class Session:
             holder.lose(reason)
 
     def hurry(self) -> None:
-        """Be kept alive soon: until then no node tells of its losses."""
+        """Send a keepalive soon, which subscribes a new connection to the session's losses."""
         self._hurried.set()
 
     async def end(self) -> None:
-        """Give back everything it holds. It ends by itself when this cannot be said."""
+        """End the session, which releases its locks. If no node responds, it expires by its TTL."""
         if self.lost:
             return
         self.lose("its session was ended")
@@ -195,21 +197,25 @@ class Session:
             wait_s = max(0.0, sent_s + pause_s - clock_s())
 
     async def _pause(self, wait_s: float) -> None:
-        """Shorter when hurried, but not for all clients of a lost node at the same moment."""
+        """Sleep until the next keepalive, or until `hurry` plus jitter to spread reconnects."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 await self._hurried.wait()
                 self._hurried.clear()
-                await asyncio.sleep(HURRY_S_MAX * random.random())  # noqa: S311 (no secret)
+                # jitter, not a secret
+                await asyncio.sleep(HURRY_S_MAX * random.random())  # noqa: S311
 
     async def _look_at_holds(self) -> None:
-        """A node tells of locks that are broken from this session's first keepalive on it: what
-        was broken before, and over HTTP, is looked for."""
+        """Verify the holds whose loss the client may not have been notified of.
+
+        A node pushes losses only over the stream, and only after the session's first keepalive on
+        that connection. So holds are verified after each reconnect, and continuously over HTTP.
+        """
         before, self._connection = self._connection, self._channel.connection
         is_told = self._connection is not None
         if self._connection is not before or (not is_told and not self._unlooked):
             self._unlooked = list(self.holders)
-        while self._unlooked:  # what fails or comes too late stays for the next time
+        while self._unlooked:  # a page that fails or times out is retried after the next keepalive
             keys = self._unlooked[:LOOKED_AT_MAX]
             looks = [self._channel.call_once("verify", {"name": n, "token": t}) for n, t in keys]
             found = await asyncio.gather(*looks)

@@ -1,8 +1,9 @@
-"""One wait in line, of any length, however often the connection, a node or the leader is lost.
+"""One wait for a lock, of any length, that survives the loss of connections, nodes and leaders.
 
-Servers wait at most WAIT_MS_MAX, so a longer wait is asked for again in time, under a new number:
-the same owner asking again takes its own wait over, with its place. What was asked and has no
-certain answer stays open until it has one, so nothing is held twice or by nobody.
+A node holds a request for at most WAIT_MS_MAX, so a longer wait is renewed in time under a new
+sequence number. A new request from the same owner replaces the old one and keeps its position in
+the wait queue. Every request is tracked until its outcome is known, so that a lock is never held
+twice, or held without a caller that knows of it.
 """
 
 from __future__ import annotations
@@ -24,15 +25,15 @@ from dss.client.locks.sessions import Session
 from dss.client.locks.wait_slots import size_of
 
 ASK_AGAIN_S: Final = 20.0
-"""The rest of WAIT_MS_MAX is for a time without a leader."""
+"""When a long wait is renewed. The rest of WAIT_MS_MAX allows for a period without a leader."""
 LATE_S: Final = 0.05
-"""The servers' clock and ours need not agree to the millisecond on when a wait is over."""
+"""A wait with less than this left counts as over, because the clocks do not agree exactly."""
 LOOK_S: Final = 1.0
-"""Between two tries to end a wait that is not wanted any more."""
+"""The interval between attempts to cancel an abandoned wait."""
 
 
 class LockRequest(msgspec.Struct, frozen=True):
-    """What to acquire: `op` and its arguments but session, owner and wait."""
+    """The locks to acquire. `args` has the arguments of `op`, except session, owner and wait."""
 
     op: str
     names: tuple[str, ...]
@@ -40,13 +41,13 @@ class LockRequest(msgspec.Struct, frozen=True):
     mode: str = "exclusive"
     ttl_ms: int = 0
     own: Session | None = None
-    """A session of the user's, instead of the one for `ttl_ms`."""
+    """The caller's own session, to use instead of the shared one for `ttl_ms`."""
     wait_s: float = math.inf
     confirm_s: float = 0.0
 
 
 def tokens_of(request: LockRequest, body: Any) -> dict[str, int]:
-    """Name and token of each lock, in the order asked for."""
+    """Return the fencing tokens of a grant by lock name, in the requested order."""
     if request.op != "acquire_many":
         return {request.names[0]: int(body["token"])}
     tokens = {str(one["name"]): int(one["token"]) for one in body["locks"]}
@@ -54,18 +55,18 @@ def tokens_of(request: LockRequest, body: Any) -> dict[str, int]:
 
 
 class NoSlot(Exception):
-    """The lock is busy, and its session has no slot for another wait: wait with another one."""
+    """The lock is busy and the session has no free wait slot, so another session must wait."""
 
 
 class LockWait:
-    """One `acquire`, `acquire_many` or `upgrade`.
+    """The state of one `acquire`, `acquire_many` or `upgrade`.
 
     Args:
-        args: of `op`, without `wait_ms`; `owner` included.
-        names: of the locks; the first one is enough to end the wait.
-        until_s: on `clock_s()`.
-        unwanted: called with a grant's body that nobody waits for.
-        movable: it may as well wait with another session: raises NoSlot where it finds no slot.
+        args: the arguments of `op`, with `owner` but without `wait_ms`.
+        names: the lock names. The first is enough to cancel the wait.
+        until_s: the deadline, on `clock_s()`.
+        on_surplus_grant: called with the body of a grant that no caller will receive.
+        movable: raise NoSlot if the session has no free slot, because another session would do.
     """
 
     __slots__ = (
@@ -93,34 +94,34 @@ class LockWait:
         self._unwanted = unwanted
         self._movable = movable
         self._open: dict[asyncio.Task[Any], dict[str, Any]] = {}
-        """Questions without a certain answer, and their arguments."""
+        """The requests whose outcome is not known yet, with their arguments."""
         self._again_s = math.inf
         self._granted: Any = None
         self._unsure: dict[str, Any] | None = None
-        """A question's arguments: nobody waits for its answer, and what came of it is unknown."""
+        """The arguments of a request that was interrupted, and whose outcome is unknown."""
         self._over = False
         """The caller has given up."""
         self._size = 0
-        """Slots that it has taken: see wait_slots.py."""
+        """The number of wait slots that this wait occupies (wait_slots.py)."""
 
     async def answer(self) -> Any:
-        """The grant's body.
+        """Wait for the grant and return its body.
 
         Raises:
-            Conflict: it was refused, or is not granted in time.
-            Indeterminate, NoQuorum, Unavailable, Overloaded: `undo` is needed. So it is after a
-                cancellation.
+            Conflict: the request was refused, or not granted in time.
+            Indeterminate, NoQuorum, Unavailable, Overloaded: the caller must call `undo`, as it
+            must after a cancellation.
         """
         left_s = self._until_s - clock_s()
         try:
             if left_s <= WAIT_MS_MAX / 1_000:
-                # The usual case, without a task: one question.
+                # The usual case: one request, without a task.
                 args = self._arguments(left_s)
                 try:
                     self._granted = await self._do(args, self._until_s)
                 except (asyncio.CancelledError, DssError) as error:
                     refusal = self._not_granted(args, error)
-                    if not self._open:  # else it was asked again meanwhile
+                    if not self._open:  # otherwise the wait was renumbered meanwhile
                         await self._ask_anew_after(refusal)
             else:
                 self._ask()
@@ -138,7 +139,9 @@ class LockWait:
     def _not_granted(
         self, args: dict[str, Any], error: asyncio.CancelledError | DssError
     ) -> DssError:
-        """Its refusal; raises what needs `undo`."""
+        """Return the error if it is a definite refusal. Otherwise note what `undo` needs, and
+        raise.
+        """
         if isinstance(error, DssError) and not isinstance(error, (Indeterminate, *RETRYABLE)):
             return error
         if _may_stand(args) or ("seq" in args and not isinstance(error, RETRYABLE)):
@@ -161,7 +164,7 @@ class LockWait:
                     continue
                 if self._granted is None:
                     self._granted, self._again_s = body, math.inf
-                else:  # asked again just as it was granted: it counts twice now
+                else:  # a renewal crossed with the grant, so the lock is now held twice
                     await self._unwanted(body)
             if not self._open and self._granted is None:
                 assert refusal is not None, "answered neither way"
@@ -169,8 +172,8 @@ class LockWait:
                 refusal = None
 
     async def _answered(self) -> set[asyncio.Task[Any]]:
-        """Questions that have an answer; none when it is time to ask again, which is done."""
-        # Two questions open mean that no server answers: a third would not help.
+        """Wait for requests to complete and return them. If a renewal is due first, send it."""
+        # Two open requests mean that no node is responding, and a third would not help.
         again_s = self._again_s if len(self._open) == 1 else math.inf
         pause_s = None if math.isinf(again_s) else max(0.0, again_s - clock_s())
         done, _ = await asyncio.wait(
@@ -181,11 +184,11 @@ class LockWait:
         return done
 
     def _ask(self) -> None:
-        """Take a place in line, or keep it."""
+        """Send a request that joins the wait queue, or renews the position in it."""
         self._put(self._next_arguments(), self._until_s)
 
     def _ask_again(self) -> None:
-        """Keep the place under a new number: see Window.take."""
+        """Renew the wait under a new sequence number, so that the session's window can advance."""
         if self._over or self._granted is not None:
             return
         args = self._next_arguments()
@@ -226,7 +229,7 @@ class LockWait:
         return self._session.do(self._op, args, until_s, ask_again)
 
     def _answer_of(self, task: asyncio.Task[Any]) -> Any:
-        """Its body; raises its refusal. It stays open when what has come of it is unknown."""
+        """Return a finished request's body, or raise. Keep it open if its outcome is unknown."""
         args = self._open[task]
         try:
             body = task.result()
@@ -244,7 +247,7 @@ class LockWait:
         return body
 
     async def _ask_anew_after(self, refusal: DssError) -> None:
-        """The place is lost, or there was none, but there is time left; else raises the refusal."""
+        """Wait again if the node ended the wait early and time is left. Otherwise raise."""
         left_s = self._until_s - clock_s()
         if refusal.code == "cancelled" and left_s <= LATE_S:
             raise LockTimeout("lock_timeout", f'lock "{self._names[0]}": not granted in time')
@@ -259,7 +262,7 @@ class LockWait:
         self._ask()
 
     async def undo(self) -> None:
-        """End the wait; what was granted, before or after all, is unwanted."""
+        """Cancel the wait, and pass any grant, earlier or late, to `on_surplus_grant`."""
         cancel = {
             "session": self._session.id, "name": self._names[0], "owner": self._args["owner"],
         }  # fmt: skip
@@ -297,12 +300,12 @@ class LockWait:
 
 
 def _may_stand(args: dict[str, Any]) -> bool:
-    """Refused for now, it may still stand in line: a node that stops may have left it there."""
+    """Return True if a request that failed may still be queued, as after a node's shutdown."""
     return "wait_ms" in args and "seq" in args
 
 
 class _Unknown(Exception):
-    """What has come of a question cannot be said now; `error` is the one to raise."""
+    """A request's outcome is not known yet. `error` is the exception for the caller."""
 
     def __init__(self, error: DssError) -> None:
         super().__init__(error.message)

@@ -1,8 +1,8 @@
-"""How many requests of a client stand in line at the servers at once.
+"""Limits how many of a client's requests wait in the nodes' wait queues at once.
 
-Each one keeps a number of its session open, and a place among the stream's unanswered requests: too
-many would leave no room for anything else. Who finds no place tries without waiting, stands in line
-here, and tries again now and then.
+Each waiting request occupies one of its session's sequence numbers and one of the stream's
+in-flight requests. Without a limit, waits would starve releases and keepalives. A request that gets
+no slot is queued in the client, and periodically tries to acquire its lock without waiting.
 """
 
 from __future__ import annotations
@@ -21,24 +21,27 @@ from dss.base.limits import (
 )
 
 SESSION_WAITS: Final = SEQUENCE_WINDOW // 2
-"""Of one session. Each is asked again while the rest of the numbers is used (window.py), so as many
-waits as this cost at most twice as much as all other commands."""
+"""The wait slots of one session. Waits are renumbered as the other half of the window is used
+(window.py), so at this limit they cost at most twice as much as all other commands.
+"""
 MOVABLE_WAITS: Final = SESSION_WAITS * 3 // 4
-"""Beyond, who can as well wait with another session does: see locks/session_pool.py."""
+"""The number of used slots from which a wait moves to another session if it can."""
 CLIENT_WAITS: Final = STREAM_IN_FLIGHT_MAX * 3 // 4
-"""Of all sessions together."""
+"""The wait slots of all sessions of a client together."""
 LOOK_S: Final = 1.0
-"""Between two tries of one that has no place, but no more than TRIES_PER_S of a client."""
+"""The least interval between the attempts of a request that has no slot. It grows so that a client
+makes at most TRIES_PER_S such attempts per second.
+"""
 TRIES_PER_S: Final = 50
 
 
 def size_of(names: Sequence[str]) -> int:
-    """Slots that a wait for these locks takes: the servers keep room for its answer."""
+    """Return the slots that a wait for these locks takes. Larger results take more slots."""
     return 1 + len(names) * (ANSWER_ITEM_BYTES + NAME_BYTES_MAX) // KIB
 
 
 class ClientSlots:
-    """Of all sessions of a client."""
+    """Counts the used wait slots, and the requests without one, over all sessions of a client."""
 
     def __init__(self) -> None:
         self.size = 0
@@ -50,7 +53,7 @@ class ClientSlots:
 
 
 class SessionSlots:
-    """Of one session's waits."""
+    """The wait slots of one session, with a FIFO queue of the requests that need one."""
 
     def __init__(self, client_slots: ClientSlots) -> None:
         self._client_slots = client_slots
@@ -59,7 +62,7 @@ class SessionSlots:
 
     @property
     def has_room(self) -> bool:
-        """For a wait that another session could have as well."""
+        """True if the session should take a wait that another session could take as well."""
         return self._taken < MOVABLE_WAITS and not self._client_slots.is_full
 
     @property
@@ -67,7 +70,7 @@ class SessionSlots:
         return self._taken < MOVABLE_WAITS // 2
 
     def take(self, size: int, *, movable: bool = False) -> bool:
-        """Whether there is room for a wait, and nobody stands in line for it; then `leave` it."""
+        """Take slots and return True, unless none are free or other requests are queued."""
         most = MOVABLE_WAITS if movable else SESSION_WAITS
         if self._line or self._taken >= most or self._client_slots.size >= CLIENT_WAITS:
             return False
@@ -80,7 +83,7 @@ class SessionSlots:
         return self._taken < SESSION_WAITS and not self._client_slots.is_full
 
     def leave(self, size: int) -> None:
-        """The wait is over: the next ones in line have theirs."""
+        """Free slots, and grant them to the queued requests in order."""
         self._taken -= size
         self._client_slots.size -= size
         while self._line and self._has_any:
@@ -90,7 +93,7 @@ class SessionSlots:
             future.set_result(None)
 
     async def turn(self, size: int, within_s: float) -> bool:
-        """Stand in line; whether it has a place now, else it is time to try without one."""
+        """Queue for slots. Return True once granted, or False when the next attempt is due."""
         turn = asyncio.get_running_loop().create_future(), size
         self._line.append(turn)
         self._client_slots.without_slot += 1

@@ -1,10 +1,10 @@
-"""A session's numbers, in turn: the servers take a number only near those that are answered.
+"""Flow control for a session's sequence numbers, as a sliding window.
 
-They keep the answers of SEQUENCE_WINDOW commands above `floor`, up to which the client has all of
-them. A command that waits for a lock would hold the floor down, and with it every other command. So
-it is asked again under a new number before the window is full: the server lets the wait go on,
-with its place, and answers the old number. What finds no room stands in line here: first what gives
-something back.
+To deduplicate retries, the nodes store the results of the SEQUENCE_WINDOW commands above `floor`,
+and reject numbers beyond that. A command that waits for a lock would hold the floor down, and so
+block every other command. It is therefore sent again under a new number before the window fills.
+The node keeps the wait's position, and completes the old number. Commands that find the window full
+are queued here, releases first.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ from dss.base.limits import SEQUENCE_WINDOW
 from dss.client.clock import clock_s
 
 OTHERS: Final = SEQUENCE_WINDOW * 3 // 4
-"""Numbers above the floor for everything."""
+"""How many numbers above the floor any command may use."""
 GIVE_BACKS: Final = OTHERS + SEQUENCE_WINDOW // 16
-"""For what gives a lock back. The rest is for waits that are asked again: each finds a number."""
+"""How many numbers releases may use. The rest of the window is reserved for renumbered waits."""
 ASK_AGAIN_AT: Final = SEQUENCE_WINDOW // 2
-"""Once there is no room, the waits that are so many numbers old are asked again."""
+"""When the window is full, waits that are this many numbers old are renumbered."""
 STILL_S: Final = 5.0
-"""Nothing was answered for so long: no node can be reached, or none has a leader."""
+"""If the floor has not moved for this long, no node is reachable or there is no leader."""
 
 _Turn = tuple["asyncio.Future[int]", Callable[[], None] | None]
 
 
 class Window:
-    """The numbers of one session.
+    """Assigns the sequence numbers of one session.
 
     Attributes:
-        floor: the client has the answers of all commands up to here.
-        newest: the number given last.
+        floor: the client has the results of all commands up to this number.
+        newest: the last number assigned.
     """
 
     def __init__(self) -> None:
@@ -43,27 +43,29 @@ class Window:
         self.newest = 0
         self._answered: set[int] = set()
         self._latest = 0
-        """The largest number that was answered: an older one that was not does wait."""
+        """The highest completed number. An older number that is still open must be waiting for a
+        lock.
+        """
         self._waits: dict[int, Callable[[], None]] = {}
-        """Open numbers of waits, in order, and how to ask again."""
+        """The open numbers of waits, oldest first, each with the callback that renumbers it."""
         self._give_backs: deque[_Turn] = deque()
         self._others: deque[_Turn] = deque()
         self._closed = False
 
     def take(self, gives_back: bool, ask_again: Callable[[], None] | None) -> int:
-        """The next number; 0: there is none now, see `turn`.
+        """Return the next number, or 0 if the caller must queue for one with `wait_for_number`.
 
         Args:
-            gives_back: it makes room for others.
-            ask_again: of a wait: called at most once, while the number has no answer. It takes
-                another one by `follow`, unless the wait is over.
+            is_release: the command frees a lock.
+            renumber: for a wait, a callback that is called at most once while its number is open.
+                It takes a new number with `follow`, unless the wait has ended.
         """
         if self.newest - self.floor >= OTHERS or self._give_backs or self._others:
             return 0
         return self.follow(ask_again)
 
     def follow(self, ask_again: Callable[[], None] | None) -> int:
-        """The next number, without standing in line for it."""
+        """Return the next number, even if the window is full for other commands."""
         self.newest += 1
         if ask_again is not None:
             self._waits[self.newest] = ask_again
@@ -72,10 +74,10 @@ class Window:
     async def turn(
         self, gives_back: bool, ask_again: Callable[[], None] | None, until_s: float
     ) -> int:
-        """The next number, as soon as there is room.
+        """Wait until the window has advanced, and return the next number.
 
         Raises:
-            Unavailable: none by `until_s`, and nothing was answered lately.
+            Unavailable: `until_s` has passed, and no command has completed recently.
         """
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         (self._give_backs if gives_back else self._others).append((future, ask_again))
@@ -96,7 +98,7 @@ class Window:
         return future.result()
 
     def done(self, seq: int) -> None:
-        """It has its answer, or nobody will ask for it."""
+        """Mark a number as completed or abandoned, and advance the floor if possible."""
         if seq <= self.floor:
             return
         self._waits.pop(seq, None)
@@ -113,12 +115,12 @@ class Window:
             self._serve()
 
     def close(self) -> None:
-        """The session has ended: whatever is asked is refused, under any number."""
+        """Let all queued commands proceed. The session has ended, so the nodes reject them."""
         self._closed = True
         self._serve()
 
     def _serve(self) -> None:
-        """Give numbers in turn while there is room: first to waits that hold the floor down."""
+        """Assign numbers to queued commands, after renumbering waits that hold the floor down."""
         while self._give_backs or self._others:
             used = 0 if self._closed else self.newest - self.floor
             oldest = next(iter(self._waits), self.newest)

@@ -1,7 +1,7 @@
-"""Requests about many messages, with a result for each.
+"""Batch requests to queue nodes, with one result for each message.
 
-They are cut to what one request may have, and what a partition could not do for a moment is asked
-for again, as it is for one message.
+Large batches are split to fit the request limits. Items that failed temporarily, for example
+because their partition had no leader, are retried under the same rules as single requests.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from dss.client.transport.operations import QUEUE
 from dss.client.transport.retries import BACKOFF, RETRY_S
 
 Ask = Callable[[str, dict[str, Any]], Awaitable[Any]]
-"""ask(op, args): the answer's body."""
+"""A function that sends `(op, args)` to the queue, and returns the response's body."""
 _ERROR: Final = attrgetter("error")
 
 
 class Result(msgspec.Struct, frozen=True):
-    """What became of one of many.
+    """The outcome for one item of a batch operation.
 
     Example:
         mails = client.queue("mails")
@@ -40,16 +40,16 @@ class Result(msgspec.Struct, frozen=True):
     """
 
     item: Any
-    """What was given: a message, a receipt, an id."""
+    """The message, receipt or id that the caller passed."""
     error: DssError | None = None
     id: str | None = None
-    """Of a message that was sent."""
+    """The message's id, after a successful send."""
     duplicate: bool = False
-    """Its `dedup_id` was there before: nothing was added, and `id` is the first one's."""
+    """True if the `dedup_id` was already known. `id` is then that of the original message."""
 
     @property
     def ok(self) -> bool:
-        """Whether it was done."""
+        """True if the operation succeeded for this item."""
         return self.error is None
 
 
@@ -61,10 +61,12 @@ async def each(
     batches: Iterable[Sequence[Any]],
     **more: Any,
 ) -> list[Result]:
-    """Ask for `op` with every batch in `field`, one after another, until one is refused.
+    """Send the batches in order, each in the request field `field`, until one is rejected.
+
+    The items of later batches then fail without being sent.
 
     Raises:
-        OlderNode: nothing was done.
+        OlderNode: the node does not support the request, and no item was sent.
     """
     results: list[Result] = []
     waiting = deque(batches)
@@ -77,7 +79,7 @@ async def each(
             if isinstance(error, OlderNode) and not results:
                 raise
             if isinstance(error, Invalid) and error_text.is_about_item(error.message, field):
-                if len(batch) > 1:  # one is wrong, and the node does not say which
+                if len(batch) > 1:  # the node does not say which item is invalid, so bisect
                     half = len(batch) // 2
                     waiting.extendleft((batch[half:], batch[:half]))
                     continue
@@ -90,14 +92,14 @@ async def each(
 
 
 def slices(items: Sequence[Any]) -> Iterable[Sequence[Any]]:
-    """As many as one request may name."""
+    """Split items into batches of the largest size that a request allows."""
     return (items[at : at + BATCH_ITEMS_MAX] for at in range(0, len(items), BATCH_ITEMS_MAX))
 
 
 async def one_batch(
     ask: Ask, op: str, field: str, items: Sequence[Any], args: Sequence[Any], more: dict[str, Any]
 ) -> list[Result]:
-    """`each`, where one request has room for all, and what it raises is for the caller."""
+    """Send one batch and return its results. Raise if the node rejects the whole request."""
     body = await ask(op, {field: args, **more})
     if "done" in body:
         return _all_done(items, body)
@@ -107,13 +109,13 @@ async def one_batch(
         for item, one in zip(items, found, strict=False)
         if one.get("ok")
     ]
-    if len(good) == len(items):  # mostly so
+    if len(good) == len(items):  # the usual case
         return good
     return await _complete(ask, op, field, items, args, more, body)
 
 
 def _all_done(items: Sequence[Any], body: dict[str, Any]) -> list[Result]:
-    """Of a brief answer."""
+    """Return the results for a compact response, which says that every item succeeded."""
     if "first" not in body:
         return list(map(Result, items))
     return list(map(Result, items, repeat(None), sent_ids(body, len(items))))
@@ -128,11 +130,11 @@ async def _complete(
     more: dict[str, Any],
     body: dict[str, Any],
 ) -> list[Result]:
-    """Ask again for what the first answer, `body`, leaves open."""
+    """Retry the items that failed temporarily in the first response, and return all results."""
     results = [Result(item) for item in items]
     left = list(range(len(items)))
     unknown: dict[int, Indeterminate] = {}
-    """What may have been carried out: no later refusal says that it was not."""
+    """By index, the items whose outcome is unknown. A later rejection does not make it known."""
     end_s = clock_s() + RETRY_S
     retries = 0
     while True:
@@ -156,7 +158,7 @@ async def _complete(
         retries += 1
         try:
             body = await ask(op, {field: [args[at] for at in left], **more})
-        except DssError as refusal:  # the others are done
+        except DssError as refusal:  # the other items already have their results
             for at in left:
                 results[at] = Result(items[at], unknown.get(at, refusal))
             return results
@@ -173,13 +175,16 @@ def _again(op: str, error: DssError | None, args: Any) -> bool:
 
 
 def _on_repeat(op: str, found: dict[str, Any]) -> dict[str, Any]:
-    """What it means when an earlier try may have been carried out."""
+    """Correct one item's result for an earlier attempt that may have been executed."""
     adjust = QUEUE[op].adjust_retried
     return adjust({"results": [found]})["results"][0] if adjust else found
 
 
 def checked(results: list[Result], check: bool) -> list[Result]:
-    """Raises the first refusal if `check`; its `extra["failed"]` has the places of all."""
+    """Return the results, or raise the first error if `check` is set.
+
+    The error's `extra["failed"]` lists the indexes of all failed items.
+    """
     if not check or not any(map(_ERROR, results)):
         return results
     failed = [at for at, result in enumerate(results) if result.error is not None]

@@ -1,7 +1,7 @@
-"""`async for message in queue.consume()`: one message after another, acknowledged when it is done.
+"""`async for message in queue.consume()`: delivers messages one by one and acknowledges them.
 
-What was received and not begun waits here, leased. The loop tells nobody how it was left, so only
-who asks for the next message has done the one before.
+Prefetched messages wait here while their leases are extended. Python does not tell an iterator how
+its loop ended, so a message counts as processed only when the loop requests the next one.
 """
 
 from __future__ import annotations
@@ -26,36 +26,36 @@ if TYPE_CHECKING:
     from dss.client.queues.queue import Queue
 
 END_S: Final = 5.0
-"""How long a loop's end waits for nodes that do not answer."""
+"""How long a consumer that is ending waits for unavailable nodes."""
 TURN_S: Final = 0.001
-"""Acknowledgements of so much work may leave together."""
+"""Acks are batched for at most this much processing time before the consumer yields to send them.
+"""
 ONE_LOOP: Final = "one loop per consumer: call queue.consume() in each"
 _TRIES: Final = attrgetter("tries")
 
 BeforeClose = Callable[[Coroutine[Any, Any, None]], None]
-"""Has something carried out at the latest when the client disconnects."""
+"""Starts a background task that the client waits for before it disconnects."""
 
 
 def reason_of(error: BaseException) -> str:
-    """What a dead letter says of the exception that ended its try."""
+    """Format an exception as the reason of a failed attempt."""
     try:
         text = str(error)
-    except Exception:  # its message must be settled all the same
+    except Exception:  # a broken `__str__` must not keep the message from being settled
         text = ""
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
 class Consumer:
-    """The messages of a queue, for one loop; get one from `queue.consume()`.
+    """Iterates over the messages of a queue. `queue.consume()` returns one.
 
-    The next message is asked for: the one before is acknowledged. The loop is left, by an exception
-    or `break`: its message was not done, which is a failed try, and comes again. What had not been
-    begun goes back at once and is no try. Settle a message yourself (`ack`, `nack`, `reject`), and
-    the loop leaves it alone. Each loop has a consumer of its own: a second one at the same time is
-    refused.
+    A message is acknowledged when the loop requests the next one. If an exception or `break` leaves
+    the loop, the current message is nacked, and the prefetched ones are released without using up
+    an attempt. A message that you settle yourself (`ack`, `nack`, `reject`) is left alone. A
+    consumer serves one loop at a time.
 
-    `async with` around the loop waits until all of this is done, and keeps the text of an exception
-    as the reason of a dead letter.
+    Put `async with` around the loop to wait for these settlements when it ends, and to record the
+    exception's text as the reason of the failed attempt.
 
     Example:
         async with client.queue("mails").consume(idle=0) as mails:
@@ -68,7 +68,7 @@ class Consumer:
     ) -> None:
         self._work = _Work(queue, prefetch, idle, before_close)
         self._loop: Callable[[], _Loop | None] = lambda: None
-        """The one that goes on, if any."""
+        """A weak reference to the iterator of the running `async for`, if any."""
         self._entered = False
         if not 1 <= prefetch <= BATCH_ITEMS_MAX:
             raise Invalid(f"prefetch is 1 to {BATCH_ITEMS_MAX} messages, not {prefetch}")
@@ -76,7 +76,7 @@ class Consumer:
             check_seconds("idle", idle)
 
     def __aiter__(self) -> _Loop:
-        if self._loop() is not None:  # each would acknowledge what the other works on
+        if self._loop() is not None:  # two loops would acknowledge each other's messages
             raise Invalid(ONE_LOOP)
         self._work.leave()
         loop = _Loop(self)
@@ -90,7 +90,7 @@ class Consumer:
         return message
 
     def _loop_left(self) -> None:
-        """What it had goes back, unless `async with` will see to that. Another one may follow."""
+        """Settle the loop's messages, unless `__aexit__` will, and prepare for another loop."""
         if not self._entered:
             self._work.abandon()
             self._work = self._work.following()
@@ -112,7 +112,7 @@ class Consumer:
 
 
 class _Loop:
-    """One `async for`. Python forgets it when the loop is left, in whatever task or thread."""
+    """The iterator of one `async for`. Its garbage collection signals that the loop has ended."""
 
     def __init__(self, consumer: Consumer) -> None:
         self._consumer = consumer
@@ -128,7 +128,7 @@ class _Loop:
 
 
 class _Work:
-    """What goes on for a Consumer. It does not refer to it, so that a loop's end is noticed."""
+    """A consumer's state. It has no reference to the Consumer, so that one can be collected."""
 
     def __init__(
         self, queue: Queue, prefetch: int, idle: float | None, before_close: BeforeClose
@@ -141,27 +141,30 @@ class _Work:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._waiting: deque[Message] = deque()
         self._asker: asyncio.Task[Any] | None = None
-        """Asked last: as long as it runs, it works on what is in hand."""
+        """The task that requested the current message. It is processing it for as long as it runs.
+        """
         self._in_hand: Message | None = None
         self._left: Message | None = None
-        """Was in hand when its loop was left."""
+        """The message that was being processed when the loop was left."""
         self._done: list[Message] = []
-        """For the next acknowledgement."""
+        """Processed messages for the next ack request."""
         self._settling: set[asyncio.Task[None]] = set()
         self._unanswered = 0
-        """Messages in the acknowledgements among them."""
+        """The number of messages in ack requests that are in flight."""
         self._turned_s = 0.0
-        """When the event loop last had a turn between two messages."""
+        """When the consumer last yielded to the event loop between two messages."""
         self._alone_from = 0
-        """The try from which on a message is received alone; 0: the queue has not been asked."""
+        """The attempt from which a message is received alone; 0 until the queue's settings are
+        read.
+        """
         self._wanted = prefetch
-        """Of the next receive."""
+        """How many messages the next `receive` requests."""
         self._before: _Work | None = None
-        """Of the last loop, until that has handed back what it had."""
+        """The previous loop's state, until its messages are settled."""
         self._ending: asyncio.Task[None] | None = None
 
     def following(self) -> _Work:
-        """For another loop."""
+        """Return the state for the consumer's next loop."""
         if self._loop is None:
             return self
         work = _Work(self._queue, self._prefetch, self._idle, self._before_close)
@@ -169,7 +172,7 @@ class _Work:
         return work
 
     async def next(self) -> Message | None:
-        """The one before is done. None: nothing came for `idle` seconds."""
+        """Acknowledge the current message and return the next, or None after `idle` seconds."""
         if self._ending is not None:
             return None
         if self._loop is None:
@@ -184,7 +187,8 @@ class _Work:
             if not self._done:
                 self._begin_ack()
             self._done.append(done)
-            # One that comes again may be what killed its last process.
+            # Send the acks before a redelivered message, because it may have crashed its last
+            # consumer.
             if self._waiting and (
                 self._waiting[0].deliveries > 1 or clock_s() - self._turned_s >= TURN_S
             ):
@@ -203,8 +207,10 @@ class _Work:
                 return message
 
     def _begin_ack(self) -> None:
-        """One request for all that is done by the event loop's next turn. Its answer is waited for
-        beside the next messages."""
+        """Start one ack request for all messages that are processed by the next loop iteration.
+
+        The consumer continues without waiting for the response.
+        """
 
         async def acknowledge() -> None:
             done, self._done = self._done, []
@@ -217,7 +223,7 @@ class _Work:
         self._beside(acknowledge())
 
     def _beside(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """What settles messages, and the end waits for."""
+        """Run a settlement in a background task that `end` waits for."""
         assert self._loop is not None
         task = self._loop.create_task(work)
         self._settling.add(task)
@@ -225,20 +231,20 @@ class _Work:
         return task
 
     async def _let_acks_leave(self) -> None:
-        """Before the next body can block the event loop for long: only what was done within TURN_S
-        may wait for that body."""
+        """Yield until pending acks are sent, because the next message may block the event loop."""
         for _ in range(2):
             await asyncio.sleep(0)
         self._turned_s = clock_s()
 
     async def _receive(self) -> None:
-        """In one message with the last acknowledgements, unless earlier ones are not answered."""
+        """Receive the next batch. The request shares a stream message with the latest acks."""
         if not self._alone_from:
             await self._begin()
         if self._done:
             await asyncio.sleep(0)
         if self._idle is not None and self._settling:
-            # It may end now, and the next message of a key comes only after them.
+            # The loop ends if nothing arrives, and a key's next message is delivered only after the
+            # ack.
             await asyncio.wait(self._settling, timeout=END_S)
         while self._unanswered > self._prefetch:
             await asyncio.wait(self._settling, return_when=asyncio.FIRST_COMPLETED)
@@ -247,7 +253,8 @@ class _Work:
         self._wanted = self._prefetch
         if max(map(_TRIES, messages), default=1) >= self._alone_from:
             self._wanted = 1
-            if messages and messages[0].token is not None:  # else a release would be a try
+            # older nodes count a release as an attempt
+            if messages and messages[0].token is not None:
                 kept = next(at for at, one in enumerate(messages) if one.tries >= self._alone_from)
                 kept = max(1, kept)
         self._waiting.extend(messages[:kept])
@@ -271,7 +278,7 @@ class _Work:
             self._waiting.appendleft(message)
 
     def leave(self) -> None:
-        """A loop ends, or another one begins: what is in hand was not done."""
+        """Mark the current message as unprocessed, because its loop has ended."""
         self._left, self._in_hand = self._in_hand or self._left, None
         self._asker = None
 
@@ -283,8 +290,7 @@ class _Work:
         await self._leases.settle(self._queue.nack, failed, reason=reason)
 
     async def end(self, reason: str) -> None:
-        """Settle all that is here. Who is cancelled meanwhile leaves the rest to the client's
-        end."""
+        """Settle all messages. If the caller is cancelled, this continues in the background."""
         if self._ending is None:
             self.leave()
             self._waiting.clear()
@@ -298,16 +304,17 @@ class _Work:
     async def _settle(self, reason: str) -> None:
         settling = {asyncio.create_task(self._fail(reason)), *self._settling}
         _, unsettled = await asyncio.wait(settling, timeout=END_S)
-        for task in unsettled:  # no node answers: others get these when their leases are over
+        # no node responds, so these messages are redelivered when their leases expire
+        for task in unsettled:
             task.cancel()
         await self._leases.end()
 
     def abandon(self) -> None:
-        """`end`, for a loop that was left, in whatever thread that is noticed."""
+        """Schedule `end` for a loop that was left. This is safe in any thread."""
         if self._loop is None or self._ending is not None or self._loop.is_closed():
             return
         if self._loop is asyncio._get_running_loop():
-            self._end_soon()  # before the client can disconnect
+            self._end_soon()  # at once, before the client can disconnect
         else:
             self._loop.call_soon_threadsafe(self._end_soon)
 

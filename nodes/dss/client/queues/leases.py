@@ -1,7 +1,7 @@
-"""The messages of one queue that somebody works on: leased for as long as it takes, and no longer.
+"""Keeps a consumer's messages leased for as long as it works on them.
 
-Leases are short and are extended, all by one request. So a process that dies loses its messages to
-others within seconds, and a job may take hours.
+Leases are short, and one request extends them all. A job can therefore take hours, while the
+messages of a process that dies are redelivered within seconds.
 """
 
 from __future__ import annotations
@@ -26,20 +26,22 @@ if TYPE_CHECKING:
     from dss.client.queues.queue import Queue
 
 LEASE_S: Final = 15.0
-"""How soon others get what a dead process had. It also bounds for how long an event loop may stand
-still before it loses what it has: two thirds of this."""
+"""The default lease, which is how soon a dead process's messages are redelivered. An event loop
+that is blocked for more than two thirds of it may lose its leases.
+"""
 LEASE_S_MIN: Final = 1.0
 """A shorter lease would expire during an ordinary network delay."""
 ROUNDS: Final = 3
-"""Extensions in each lease: one may be lost on its way. So long before its end a lease counts as
-over, since it began before its message was here."""
+"""How often a lease is extended within its duration, so that one extension may be lost. A lease
+counts as expired one interval early, because it started before the message arrived.
+"""
 OUTAGE_S: Final = 1.0
-"""Between two tries while no node answers."""
+"""The delay between attempts while no queue node is available."""
 POSTPONED_MAX: Final = 5_000
-"""Messages that wait for `release_later`: five requests extend them all."""
+"""The most messages that may wait in `release_later`. Five requests can extend them all."""
 
 _OUTAGE: Final = (Indeterminate, *RETRYABLE)
-"""Errors that pass by themselves."""
+"""The errors that are temporary."""
 
 T = TypeVar("T")
 
@@ -56,7 +58,7 @@ def lease_seconds(lease: float | None) -> float:
 
 
 async def patiently(queue: Queue, ask: Callable[[], Awaitable[T]]) -> T:
-    """Return the result of `ask`, retrying for as long as the queue's nodes are unavailable.
+    """Return the result of `call`, retrying for as long as the queue's nodes are unavailable.
 
     A full queue is not an outage: the caller may be the consumer that has to drain it.
     """
@@ -80,12 +82,10 @@ async def _wait_out(queue: Queue, outage: DssError) -> None:
 
 
 class Leases:
-    """Between `begin` and `end`, what was received stays leased.
-
-    The end settles what still waits for that, and releases the rest.
+    """Extends the leases of received messages, from `start` until `end`.
 
     Args:
-        queue: where the messages come from.
+        queue: the queue that the messages come from.
         seconds: the length of a lease; default: LEASE_S.
     """
 
@@ -95,9 +95,9 @@ class Leases:
         self._held: dict[str, Message] = {}
         self._sure_s = self.seconds * (1 - 1 / ROUNDS)
         self._until_s: dict[str, float] = {}
-        """By receipt: before this a lease does not end by itself."""
+        """By receipt, the time until which the lease certainly has not expired."""
         self._settling: dict[str, Callable[[Message], Awaitable[Any]]] = {}
-        """By receipt, what its node has yet to be told."""
+        """By receipt, the ack, nack or reject that the node has not confirmed yet."""
         self._postponed: dict[str, asyncio.TimerHandle] = {}
         """By receipt, the timers of `release_later`."""
         self._releasing: set[asyncio.Task[None]] = set()
@@ -138,7 +138,7 @@ class Leases:
         )
 
     async def receive(self, max: int, wait: float | None) -> list[Message]:
-        """As `Queue.receive`. With `wait=None` it waits until nodes answer again, too."""
+        """Receive messages and track their leases. With `wait=None`, also wait out an outage."""
         ask = partial(self.queue.receive, max, wait=wait, visibility=self.seconds)
         stalls = self._stalls
         messages = await (patiently(self.queue, ask) if wait is None else ask())
@@ -150,19 +150,20 @@ class Leases:
         return messages
 
     def surely_has(self, message: Message, now_s: float) -> bool:
-        """`has`, as far as it is known without asking."""
+        """Return True if the message's lease is valid according to local state alone."""
         return now_s < self._until_s.get(message.receipt, 0.0)
 
     async def has(self, message: Message) -> bool:
-        """Whether nobody else can have it yet. Ask before work on it begins.
+        """Return True if this process still holds the message's lease. Check before processing it.
 
         Raises:
-            DssError: the queue is gone, or its nodes refuse this client.
+            DssError: the queue was deleted, or its nodes refuse this client.
         """
         while message.receipt in self._held:
             if self.surely_has(message, clock_s()):
                 return True
-            refused = await self._extend()  # this process, or all nodes, stood still
+            # this process was stalled, or the nodes were unavailable
+            refused = await self._extend()
             error = refused.get(message.receipt)
             if error is not None:
                 if not isinstance(error, _OUTAGE):
@@ -171,7 +172,7 @@ class Leases:
         return False
 
     def drop(self, *messages: Message) -> None:
-        """Let these go: they were acknowledged or given back."""
+        """Stop tracking messages that were settled or released."""
         for message in messages:
             self._held.pop(message.receipt, None)
             self._until_s.pop(message.receipt, None)
@@ -180,7 +181,7 @@ class Leases:
                 self._postponed.pop(message.receipt).cancel()
 
     async def release(self, *messages: Message) -> None:
-        """Others may have these at once, and it is no try."""
+        """Requeue messages for immediate redelivery, without using up an attempt."""
         self.drop(*messages)
         if not messages:
             return
@@ -214,16 +215,16 @@ class Leases:
     async def settle(
         self, settle: Callable[..., Awaitable[Any]], message: Message, **more: Any
     ) -> None:
-        """Acknowledge, nack or reject it; as long as no node answers, it stays leased.
+        """Ack, nack or reject a message. During an outage, keep it leased and keep retrying.
 
-        Who is cancelled leaves the last try to `end`.
+        If the caller is cancelled, `end` makes one last attempt.
         """
         if message.receipt in self._held:
             ask = self._settling[message.receipt] = partial(settle, **more)
             await self._settled(message, patiently(self.queue, partial(ask, message)))
 
     async def acknowledge(self, messages: Sequence[Message]) -> None:
-        """As `settle` with `ack`, of many by one request."""
+        """Acknowledge messages in one request, and retry those that fail during an outage."""
         while held := {one.receipt: one for one in messages if one.receipt in self._held}:
             self._settling.update(dict.fromkeys(held, self.queue.ack))
             results = await self.queue.ack(*held.values(), check=False)
@@ -241,7 +242,7 @@ class Leases:
             await _wait_out(self.queue, away)
 
     def settles(self, message: Message) -> bool:
-        """Whether work on it has ended, and its node has yet to say so."""
+        """Return True if the message is processed, but its settlement is not confirmed yet."""
         return message.receipt in self._settling
 
     async def _settled(self, message: Message, answer: Awaitable[Any]) -> None:
@@ -260,9 +261,10 @@ class Leases:
         self.drop(message)
 
     def _let_go(self, messages: Sequence[Message]) -> None:
-        """A node says that these are not leased to this process any more.
+        """Stop tracking messages whose receipts are stale, and warn about leases that expired.
 
-        Before its lease can have ended, the program has settled a message itself, which is fine.
+        A receipt that is stale before its lease could expire means that the program has settled the
+        message itself, which needs no warning.
         """
         now_s = clock_s()
         lost = [each for each in messages if self._until_s.get(each.receipt, now_s + 1) <= now_s]
@@ -295,7 +297,7 @@ class Leases:
                 return
 
     async def _extend(self) -> dict[str, DssError]:
-        """All of them, from now on; why not, by receipt."""
+        """Extend all leases, and return the errors by receipt."""
         until_s = clock_s() + self._sure_s
         held = list(self._held.values())
         results = await self.queue.extend(*held, visibility=self.seconds, check=False)
@@ -313,7 +315,7 @@ class Leases:
 
 
 def _refused(results: Iterable[Result]) -> dict[str, DssError]:
-    """Why, by receipt; without those that were settled or are somebody else's."""
+    """Return the errors by receipt, leaving out stale receipts."""
     return {
         result.item.receipt: result.error
         for result in results

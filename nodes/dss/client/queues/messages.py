@@ -1,4 +1,4 @@
-"""Messages of a queue as they come: received, looked at, dead."""
+"""Received messages, peeked messages and dead letters, and their decoding from responses."""
 
 from __future__ import annotations
 
@@ -11,30 +11,32 @@ from dss.base.numbering import numbered
 
 
 class _Content(msgspec.Struct, frozen=True, kw_only=True):
-    """What was sent, and how often somebody had it."""
+    """The fields that received, peeked and dead messages share."""
 
     id: str
     body: Any = None
     """The JSON value that was sent; None for bytes."""
     body_bytes: bytes | None = None
-    """The bytes that were sent; None for a JSON value. Also the text of a JSON value that Python
-    cannot hold, such as 1e400."""
+    """The bytes that were sent; None for a JSON value. It also holds the text of a JSON value that
+    Python cannot represent, such as 1e400.
+    """
     headers: dict[str, str] = {}
     key: str | None = None
     deliveries: int = 1
-    """1 on the first delivery."""
+    """How often the message has been delivered, starting at 1."""
     tries: int = 1
-    """Deliveries that were not released: after `max_deliveries` of them the message becomes a dead
-    letter."""
+    """The number of attempts: deliveries that were not released. After `max_deliveries` attempts,
+    the message becomes a dead letter.
+    """
 
     @property
     def data(self) -> bytes:
-        """The raw bytes of a message that was sent as bytes, else its JSON."""
+        """The body as bytes: unchanged if it was sent as bytes, and encoded as JSON otherwise."""
         return msgspec.json.encode(self.body) if self.body_bytes is None else self.body_bytes
 
 
 class Message(_Content, frozen=True, kw_only=True):
-    """A received message; `receipt` names this delivery until its visibility ends.
+    """A received message. Its `receipt` identifies this delivery until the lease expires.
 
     Example:
         await client.queue("mails").send({"to": "a@example.org"})
@@ -45,12 +47,14 @@ class Message(_Content, frozen=True, kw_only=True):
 
     receipt: str
     token: int | None = None
-    """Rises with every delivery, also from one message of a key to the next. Write it beside what
-    you change, and refuse smaller ones. None while nodes of an older release are there."""
+    """A fencing token that increases with each delivery, also across the messages of one key. Store
+    it with the data that you change, and reject smaller ones. It is None while the cluster has
+    nodes of an older release.
+    """
 
 
 class PeekedMessage(_Content, frozen=True, kw_only=True):
-    """A message that was looked at and not taken.
+    """A message that `peek` returned without receiving it.
 
     Example:
         for message in await client.queue("mails").peek():
@@ -60,14 +64,14 @@ class PeekedMessage(_Content, frozen=True, kw_only=True):
     state: str
     """`ready`, `leased`, `delayed`, or `behind` an earlier message of its key."""
     age: float
-    """Seconds since it was sent."""
+    """Seconds since the message was sent."""
     due: float | None = None
-    """Seconds until its lease or delay ends."""
+    """Seconds until the message's lease or delay ends."""
     priority: int = 0
 
 
 class DeadLetter(_Content, frozen=True, kw_only=True):
-    """A message that is not delivered any more.
+    """A message that was rejected or has used up its attempts, and is no longer delivered.
 
     Example:
         async for letter in client.queue("mails").dead_letters():
@@ -75,18 +79,18 @@ class DeadLetter(_Content, frozen=True, kw_only=True):
     """
 
     cause: str | None = None
-    """How its last try ended: `nacked`, `expired` (its lease) or `rejected`."""
+    """How the last attempt ended: `nacked`, `expired` (the lease ran out) or `rejected`."""
     reason: str | None = None
-    """What the consumer said."""
+    """The reason that the consumer gave with its nack or reject."""
     age: float
-    """Seconds since it was sent."""
+    """Seconds since the message was sent."""
     dead: float | None = None
-    """Seconds since it died."""
+    """Seconds since the message became a dead letter."""
     priority: int = 0
 
 
 class _Packed(msgspec.Struct, array_like=True, gc=False):
-    """A message in a brief answer."""
+    """A message in the compact encoding of a `receive` response."""
 
     sequence: int
     deliveries: int
@@ -97,7 +101,7 @@ class _Packed(msgspec.Struct, array_like=True, gc=False):
     tries: int
     token: int
     more: tuple[bytes, ...]
-    """Bodies of messages whose sequences and tokens count on: all are first deliveries."""
+    """The bodies of following first deliveries, with consecutive sequence numbers and tokens."""
 
 
 class _From(msgspec.Struct, array_like=True, gc=False):
@@ -109,7 +113,7 @@ _unpack: Final = msgspec.msgpack.Decoder(list[_From]).decode
 
 
 def messages_of(answer: dict[str, Any]) -> list[Message]:
-    """Those of a receive's answer, as the stream or HTTP carries it."""
+    """Decode the messages of a `receive` response, in the JSON or the compact encoding."""
     if "packed" not in answer:
         return [msgspec.convert(_decoded(one), Message) for one in answer["messages"]]
     messages: list[Message] = []
@@ -161,12 +165,12 @@ def _run_of(prefix: str, first: _Packed) -> list[Message]:
 
 
 def peeked_of(found: dict[str, Any]) -> PeekedMessage:
-    """As the stream or HTTP carries it."""
+    """Decode one item of a `peek` response."""
     return msgspec.convert(_in_seconds(_decoded(found)), PeekedMessage)
 
 
 def dead_letter_of(found: dict[str, Any]) -> DeadLetter:
-    """As `peeked_of`."""
+    """Decode one item of a `dead.list` response."""
     return msgspec.convert(_in_seconds(_decoded(found)), DeadLetter)
 
 
@@ -176,12 +180,12 @@ def _decoded(found: dict[str, Any]) -> dict[str, Any]:
         found["body"], found["body_bytes"] = _json_body(text)
     elif encoded is not None:
         found["body_bytes"] = base64.b64decode(encoded)
-    found.setdefault("tries", found["deliveries"])  # of an older node
+    found.setdefault("tries", found["deliveries"])  # older nodes do not report `tries`
     return found
 
 
 def _json_body(text: bytes) -> tuple[Any, bytes | None]:
-    """(body, body_bytes)."""
+    """Decode a JSON body into `(body, None)`, or return `(None, text)` if Python cannot."""
     try:
         return msgspec.json.decode(text), None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

@@ -1,4 +1,4 @@
-"""What a producer says of a message, in seconds, and how it travels."""
+"""Converts outgoing messages and their options to request arguments, and splits large batches."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dss.client.json_text import json_text
 _BYTES: Final = (bytes, bytearray, memoryview)
 _TEXTS: Final = ("key", "dedup_id", "headers")
 _FRAME_BYTES: Final = 128
-"""Names of fields and numbers, rounded up: of a message, and of the request around all."""
+"""An upper bound for the encoding overhead of one message, and of the request around them."""
 
 
 class _Body(msgspec.Struct, frozen=True):
@@ -24,7 +24,7 @@ class _Body(msgspec.Struct, frozen=True):
 
 
 class NewMessage(_Body, frozen=True, kw_only=True):
-    """One of `send_many`, with what `send` takes.
+    """A message for `send_many`, with the options of `send`.
 
     Example:
         mails = client.queue("mails")
@@ -40,7 +40,7 @@ class NewMessage(_Body, frozen=True, kw_only=True):
     headers: dict[str, str] | None = None
 
     def arguments(self) -> dict[str, Any]:
-        """As the stream takes them. Raises Invalid, ValueError, TypeError: see `Queue.send`."""
+        """Return the message as request arguments. Raise what `Queue.send` raises for bad input."""
         args = body_arguments(self.body)
         if self.delay:
             args["delay_ms"] = check_seconds("delay", self.delay)
@@ -59,7 +59,7 @@ class NewMessage(_Body, frozen=True, kw_only=True):
 
 
 def body_arguments(body: Any) -> dict[str, Any]:
-    """Of a message that has nothing else. Raises as `NewMessage.arguments`."""
+    """Return the request arguments for a message without options."""
     if isinstance(body, _BYTES):
         return {"body_bytes": bytes(body)}
     if isinstance(body, NewMessage):
@@ -68,7 +68,7 @@ def body_arguments(body: Any) -> dict[str, Any]:
 
 
 def listed(messages: Iterable[NewMessage | Any]) -> list[NewMessage | Any]:
-    """Raises TypeError for one body, which would go as its letters, numbers or keys."""
+    """Return the messages as a list. Raise TypeError for a single string, bytes or mapping."""
     if isinstance(messages, (str, Mapping, *_BYTES)):
         raise TypeError(
             f"send_many takes a list of messages, not one {type(messages).__name__}: put it into "
@@ -78,7 +78,7 @@ def listed(messages: Iterable[NewMessage | Any]) -> list[NewMessage | Any]:
 
 
 def arguments_of(items: Sequence[NewMessage | Any]) -> list[dict[str, Any]]:
-    """Of each, which may also be a mere body. Raises as `NewMessage.arguments`, with the place."""
+    """Return the request arguments of each body or NewMessage. An error names the item's index."""
     found = []
     for at, one in enumerate(items):
         try:
@@ -92,7 +92,7 @@ def arguments_of(items: Sequence[NewMessage | Any]) -> list[dict[str, Any]]:
 
 
 def in_batches(messages: Sequence[dict[str, Any]]) -> Iterator[Sequence[dict[str, Any]]]:
-    """Their arguments, in order, in as many requests as they need."""
+    """Split messages, in order, into batches that each fit in one request."""
     begin, size = 0, _FRAME_BYTES
     for at, message in enumerate(messages):
         own = _size(message)
@@ -105,7 +105,10 @@ def in_batches(messages: Sequence[dict[str, Any]]) -> Iterator[Sequence[dict[str
 
 
 def bare_bodies(items: Sequence[Any]) -> tuple[str, Sequence[bytes]] | None:
-    """(field, bodies), where these are good bodies of one form that one request has room for."""
+    """Return `(field, bodies)` for the compact batch request, or None if it cannot be used.
+
+    The items must be valid bodies without options, all bytes or all JSON, and fit in one request.
+    """
     if not 0 < len(items) <= BATCH_ITEMS_MAX:
         return None
     kinds = set(map(type, items))
@@ -116,14 +119,14 @@ def bare_bodies(items: Sequence[Any]) -> tuple[str, Sequence[bytes]] | None:
     else:
         try:
             field, bodies = "bodies_json", list(map(json_text, items))
-        except (TypeError, ValueError):  # `arguments_of` says which
+        except (TypeError, ValueError):  # `arguments_of` raises it again, with the item's index
             return None
     size = (len(items) + 1) * _FRAME_BYTES + 4 * sum(map(len, bodies)) // 3
     return (field, bodies) if size <= BODY_BYTES_MAX else None
 
 
 def _size(message: dict[str, Any]) -> int:
-    """At most so many bytes, also over HTTP, where bytes are Base64."""
+    """Return an upper bound for the message's encoded size, allowing for Base64 over HTTP."""
     body = len(message.get("body_json", b"")) + 4 * len(message.get("body_bytes", b"")) // 3
     if len(message) == 1:
         return _FRAME_BYTES + body

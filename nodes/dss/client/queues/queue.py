@@ -1,7 +1,6 @@
-"""`client.queue(name)`: send, receive, say what became of it, and look after the queue.
+"""`client.queue(name)`: sends, receives and settles messages, and administers the queue.
 
-What many tasks ask for in one loop iteration leaves as one message, which the node carries out as
-one batch. Times are seconds here, and milliseconds on their way.
+Durations are seconds in this API, and milliseconds on the wire.
 """
 
 from __future__ import annotations
@@ -43,15 +42,16 @@ from dss.client.transport.retries import BACKOFF
 LEASE_S: Final = VISIBILITY_MS_DEFAULT / 1_000
 _WAIT_S_MAX: Final = WAIT_MS_MAX / 1_000
 _IN_SECONDS: Final = ("visibility", "dedup_window", "expires")
-"""Settings that have a name with `_ms` at the nodes."""
+"""The settings that the SDK takes in seconds, and the nodes in milliseconds with the suffix `_ms`.
+"""
 
 
 class Queue:
-    """One queue. Get it from `client.queue(name)`; it holds no connection of its own.
+    """A queue, returned by `client.queue(name)`. It uses the client's connection.
 
-    Methods that take many messages return a `Result` for each, in order. If some failed, they raise
-    the first one's error, whose `extra["failed"]` has the places of all; with `check=False` they
-    return all the same.
+    Methods that take several messages return a `Result` for each, in order. If any failed, they
+    raise the first error, whose `extra["failed"]` lists the indexes of all failures. With
+    `check=False` they return the results instead.
 
     Example:
         queue = client.queue("mails")
@@ -63,7 +63,7 @@ class Queue:
         self.name = name
         self._channel = channel
 
-    # --- messages go in -------------------------------------------------------------------
+    # --- sending --------------------------------------------------------------------------
 
     async def send(
         self,
@@ -78,22 +78,23 @@ class Queue:
         headers: dict[str, str] | None = None,
         **more: Any,
     ) -> str:
-        """Send one message; returns its id once a quorum has it on disk.
+        """Send one message, and return its id once a quorum of replicas has it on disk.
 
         Args:
-            body: any JSON-able value, or bytes. Dates, UUID and Decimal arrive as text.
-            key: messages of one key keep their order.
-            delay: seconds before it can be received, up to a year.
-            at: a time instead of a delay: a datetime, or Unix time in seconds.
-            ttl: seconds after which it is not delivered any more.
-            priority: 0 to 9; higher ones are received first.
-            dedup_id: a repeat with the same one adds nothing within the queue's `dedup_window`, so
-                a send whose outcome is unknown is repeated for you.
-            more: further members of the API, under their own names.
+            body: bytes, or any JSON value. Dates, UUIDs and Decimals arrive as strings.
+            key: messages with the same key are delivered in FIFO order.
+            delay: seconds before the message can be received, up to a year.
+            at: the earliest delivery time, as a datetime or Unix seconds, instead of `delay`.
+            ttl: seconds after which the message expires if it has not been delivered.
+            priority: 0 to 9. Messages with a higher priority are delivered first.
+            dedup_id: further sends with this id are ignored within the queue's `dedup_window`. The
+                SDK then also retries a send whose outcome is unknown.
+            headers: up to 32 string headers.
+            more: further fields of the HTTP API, passed on unchanged.
 
         Raises:
-            ValueError: NaN or Infinity is in the body.
-            TypeError: bytes are inside the body, or what has no form in JSON.
+            ValueError: the body contains NaN or Infinity.
+            TypeError: the body contains nested bytes, or an object that has no JSON form.
         """
         if delay or priority or (key, at, ttl, dedup_id, headers) != (None,) * 5:
             args = NewMessage(
@@ -110,7 +111,7 @@ class Queue:
     async def send_many(
         self, messages: Iterable[NewMessage | Any], *, check: bool = True
     ) -> list[Result]:
-        """Send any number, each a body or a `NewMessage`; a result for each, with its id."""
+        """Send any number of bodies or `NewMessage`s, and return a result with the id of each."""
         items = listed(messages)
         if (bare := bare_bodies(items)) is not None:
             results = None
@@ -122,21 +123,25 @@ class Queue:
         return checked(await each(self._ask, "send", "messages", items, batches), check)
 
     async def withdraw(self, *ids: Message | str, check: bool = True) -> list[Result]:
-        """Take back what was sent, unless somebody has it (409 `leased`) or had it (404)."""
+        """Delete messages by id before they are consumed.
+
+        A leased message fails with Conflict (`leased`), and one that is gone fails with NotFound.
+        """
         return await self._each("withdraw", "ids", [_id(one) for one in ids], ids, check)
 
-    # --- and out --------------------------------------------------------------------------
+    # --- receiving and settling -----------------------------------------------------------
 
     async def receive(
         self, max: int = 1, *, wait: float | None = 0.0, visibility: float | None = None
     ) -> list[Message]:
-        """Up to `max` messages; waits up to `wait` seconds for the first, None for ever.
+        """Receive up to `max` messages. Wait up to `wait` seconds for the first; None is no limit.
 
-        Cancel it whenever you like (`asyncio.timeout`, Ctrl-C): the node then takes no message for
-        it any more, and one that was on its way goes back, which is no try.
+        Cancellation is safe. A message that was already on its way to the caller is released, which
+        does not count as an attempt.
 
         Args:
-            visibility: seconds until an unacknowledged message is delivered again.
+            visibility: the visibility timeout: seconds until an unacknowledged message is
+                redelivered.
         """
         end_s = clock_s() + check_wait(wait)
         args: dict[str, Any] = {"max": max}
@@ -148,50 +153,55 @@ class Queue:
             messages = messages_of(await self._ask("receive", args, self._give_back))
             if messages or clock_s() >= end_s:
                 return messages
-            await asyncio.sleep(BACKOFF.initial_s)  # a node that stops may answer early
+            await asyncio.sleep(BACKOFF.initial_s)  # a node that is shutting down responds early
 
     def _give_back(self, body: Any) -> None:
-        """Messages for a caller who was cancelled: others need not wait for their visibility."""
+        """Release messages that arrived for a cancelled caller, for prompt redelivery."""
         receipts = [message.receipt for message in messages_of(body)]
         if receipts:
             self._channel.run_in_background(self._release_late(receipts))
 
     async def _release_late(self, receipts: list[str]) -> None:
-        with suppress(DssError):  # nobody waits for it, and their leases end by themselves
+        with suppress(DssError):  # if this fails, the visibility timeout releases the messages
             await self.release(*receipts)
 
     async def ack(self, *messages: Message | str, check: bool = True) -> list[Result]:
-        """Done with these messages (or receipts), for good. Refused (409) if a lease was over."""
+        """Acknowledge messages (or receipts), which deletes them.
+
+        This fails with Conflict (`stale_receipt`) if a message's lease has expired.
+        """
         return await self._settle("ack", messages, check)
 
     async def nack(
         self, *messages: Message | str, delay: float = 0.0, reason: str = "", check: bool = True
     ) -> list[Result]:
-        """A try failed: deliver these again after `delay` seconds, unless it was the last.
+        """Report a failed attempt, so that the messages are redelivered after `delay` seconds.
+
+        A message that has used its last attempt becomes a dead letter.
 
         Args:
-            reason: its first 1,024 characters are kept with the dead letter.
+            reason: the first 1,024 characters are stored with the dead letter.
         """
         more: dict[str, Any] = {"delay_ms": check_seconds("delay", delay)} if delay else {}
         if reason:
             more["reason"] = _sendable(reason)
         try:
             return await self._settle("nack", messages, check, **more)
-        except OlderNode:  # it keeps no reasons
+        except OlderNode:  # older nodes do not store a reason
             more.pop("reason", None)
             return await self._settle("nack", messages, check, **more)
 
     async def reject(
         self, *messages: Message | str, reason: str = "", check: bool = True
     ) -> list[Result]:
-        """These are dead letters now, whatever tries they have left."""
+        """Make the messages dead letters now, even if they have attempts left."""
         more = {"reason": _sendable(reason)} if reason else {}
         return await self._settle("reject", messages, check, **more)
 
     async def release(self, *messages: Message | str, check: bool = True) -> list[Result]:
-        """Give these back that you have not begun with: others get them at once, and it is no try.
+        """Requeue unprocessed messages for immediate redelivery, without using up an attempt.
 
-        While nodes of an older release are in the cluster, it counts as one.
+        While the cluster has nodes of an older release, a release does count as an attempt.
         """
         try:
             return await self._settle("release", messages, check)
@@ -201,7 +211,7 @@ class Queue:
     async def extend(
         self, *messages: Message | str, visibility: float = LEASE_S, check: bool = True
     ) -> list[Result]:
-        """The leases of these end `visibility` seconds from now, sooner or later than before."""
+        """Make the leases expire `visibility` seconds from now, which may also shorten them."""
         visibility_ms = check_seconds("visibility", visibility)
         return await self._settle("extend", messages, check, visibility_ms=visibility_ms)
 
@@ -227,30 +237,31 @@ class Queue:
         return checked(results, check)
 
     def consume(self, prefetch: int = 32, *, idle: float | None = None) -> Consumer:
-        """`async for message in queue.consume()`: leased while you work on it, then acknowledged.
+        """Return a consumer for `async for`. It keeps each message leased, then acknowledges it.
 
         Args:
-            prefetch: so many are received at once, and wait here for their turn. Take 1 for long
-                work, so that no message waits behind it.
-            idle: the loop ends when nothing has come for so many seconds; None: never.
+            prefetch: how many messages to receive at once. Use 1 for long jobs, so that no message
+                waits in this process while other consumers are idle.
+            idle: end the loop after this many seconds without a message. None never ends it.
         """
         return Consumer(self, prefetch, idle, self._channel.run_in_background)
 
-    # --- the queue itself -----------------------------------------------------------------
+    # --- administration -------------------------------------------------------------------
 
     async def create(self, **settings: Any) -> None:
-        """Make the queue, or change settings of it; those that are not named stay as they are.
+        """Create the queue, or change the given settings of an existing queue and keep the others.
 
-        Args:
-            settings: `visibility`: seconds that a received message is hidden (default 30);
-                `max_deliveries`: tries before it becomes a dead letter (default 20);
-                `max_length`: messages in the queue; `max_bytes`: bytes of its bodies, headers and
-                keys, including dead letters; `max_dead_letters`: beyond, the oldest go;
-                `dead_letter_queue`: the queue where they go instead;
-                `ordered`: only one message of a key at a time, fixed when the queue is made;
-                `dedup_window`: seconds that a `dedup_id` is remembered (default 300);
-                `expires`: seconds without any use after which the queue is deleted.
-                A setting's name at the nodes (`visibility_ms`) will do as well.
+        The settings are below. The HTTP API's names, such as `visibility_ms`, are accepted too.
+
+        * `visibility`: the visibility timeout in seconds (default 30).
+        * `max_deliveries`: attempts before a message becomes a dead letter (default 20).
+        * `max_length`: the most messages that the queue holds.
+        * `max_bytes`: the most bytes of bodies, headers and keys, including dead letters.
+        * `max_dead_letters`: the most dead letters to keep. The oldest are dropped.
+        * `dead_letter_queue`: another queue that receives the dead letters.
+        * `ordered`: deliver only one message per key at a time. It cannot be changed later.
+        * `dedup_window`: seconds for which a `dedup_id` is remembered (default 300).
+        * `expires`: delete the queue after this many seconds without use.
         """
         for name in _IN_SECONDS:
             if name in settings:
@@ -263,36 +274,36 @@ class Queue:
             await older_nodes.change(self._ask, settings)
 
     async def settings(self) -> dict[str, Any]:
-        """All of them, by their names at the nodes; `version` rises with each change."""
+        """Return the settings under the HTTP API's names. `version` increases with each change."""
         return dict(await self._ask("queue.get", {}))
 
     async def pause(self) -> None:
-        """Deliver nothing until `resume`; sends and acknowledgements go on."""
+        """Stop deliveries until `resume`. Sends and acknowledgements still work."""
         await self._pause(True)
 
     async def resume(self) -> None:
-        """Deliver again."""
+        """Resume deliveries after `pause`."""
         await self._pause(False)
 
     async def _pause(self, paused: bool) -> None:
-        await self.settings()  # a change would make the queue
+        await self.settings()  # raises NotFound, whereas `queue.change` would create the queue
         await self._ask("queue.change", {"settings": {"paused": paused}})
 
     async def stats(self) -> dict[str, Any]:
-        """How many messages are `ready`, `leased`, `delayed`, `dead`, and what was done so far."""
+        """Return the numbers of `ready`, `leased`, `delayed` and `dead` messages, and counters."""
         return dict(await self._ask("queue.stats", {}))
 
     async def peek(self, limit: int = 10, *, newest: bool = False) -> list[PeekedMessage]:
-        """Look at the oldest messages, or the newest; none is taken."""
+        """Return the oldest messages, or the newest, without receiving them."""
         body = await self._ask("peek", {"limit": limit, "newest": newest})
         return [peeked_of(one) for one in body["items"]]
 
     async def purge(self) -> int:
-        """Delete all that nobody has; how many. Leased messages and dead letters stay."""
+        """Delete the waiting messages and return their number. Leased and dead ones remain."""
         return int((await self._ask("purge", {}))["count"])
 
     async def delete(self) -> bool:
-        """Delete the queue and all that is in it; False when there was none."""
+        """Delete the queue with all its messages. Return False if it did not exist."""
         try:
             await self._ask("queue.delete", {})
         except NotFound:
@@ -302,7 +313,7 @@ class Queue:
     # --- dead letters ---------------------------------------------------------------------
 
     async def dead_letters(self) -> AsyncIterator[DeadLetter]:
-        """All of them, read a page at a time."""
+        """Yield all dead letters, fetching them one page at a time."""
         cursor: dict[str, Any] = {}
         while True:
             page = await self._ask("dead.list", cursor)
@@ -315,15 +326,15 @@ class Queue:
     async def redrive(
         self, letters: Iterable[DeadLetter | str] | None = None, *, to: str | None = None
     ) -> int:
-        """Send dead letters (or ids) again, all unless some are named; how many were.
+        """Requeue the given dead letters (or ids), by default all, and return their number.
 
         Args:
-            to: another queue.
+            to: the destination queue, if not this one.
         """
         return await self._dead("dead.redrive", letters, {"to": to} if to is not None else {})
 
     async def drop_dead(self, letters: Iterable[DeadLetter | str] | None = None) -> int:
-        """Delete dead letters (or ids), all unless some are named; how many were."""
+        """Delete the given dead letters (or ids), by default all, and return their number."""
         return await self._dead("dead.drop", letters, {})
 
     async def _dead(
@@ -347,7 +358,7 @@ def _id(one: Message | DeadLetter | str) -> str:
 
 
 def _text(one: object) -> str:
-    """An id or a receipt."""
+    """Return an id or receipt that was given as a string, or raise TypeError."""
     if not isinstance(one, str):
         raise TypeError(
             f"{one!r:.60} is neither a message nor its id or receipt; name several as `*messages`"
@@ -356,5 +367,5 @@ def _text(one: object) -> str:
 
 
 def _sendable(reason: object) -> str:
-    """No text of an exception keeps its message from being settled, be it long or not UTF-8."""
+    """Truncate a failure reason and make it valid UTF-8, so that it cannot make a request fail."""
     return str(reason).encode(errors="backslashreplace").decode()[:REASON_CHARS_MAX]

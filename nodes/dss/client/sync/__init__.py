@@ -1,13 +1,13 @@
-"""`dss.client.sync`: the same client for code that blocks.
+"""The blocking client, for code that does not use asyncio.
 
     from dss.client.sync import connect
 
     with connect() as client, client.lock("orders/42", ttl=10, wait=5) as held:
         update(..., token=held.token)
 
-One thread runs the async client, so leases are kept alive while the caller computes. All methods
-may be called from any thread. A thread cannot be cancelled: ask `held.check()`, or give
-`held.guard(on_lost=…)` something to stop.
+An I/O thread runs the asyncio client, so leases are renewed while the caller computes. All methods
+are thread-safe. A thread cannot be cancelled when its lock is lost, so call `held.check()`, or pass
+a callback that stops the work to `held.guard(on_lost=…)`.
 """
 
 from __future__ import annotations
@@ -62,10 +62,10 @@ T = TypeVar("T")
 
 
 class Client(BlockingOnly):
-    """A connected client; get one from `connect`. Arguments are those of `dss.client.Client`.
+    """A blocking client, created by `connect`. Its methods are those of `dss.client.Client`.
 
-    `with` closes it at the end; without, call `close`. One that is left open closes with the
-    process. After a fork the child connects by itself; what is held stays the parent's.
+    Close it with `with` or `close`; otherwise it closes when the process exits. After a fork, the
+    child connects again by itself, and the parent keeps its locks.
 
     Example:
         client = connect(name="worker-7")
@@ -80,7 +80,7 @@ class Client(BlockingOnly):
         atexit.register(self.close)
 
     def close(self) -> None:
-        """Release all that is held, and disconnect. Calls that are still waiting raise."""
+        """Release all locks and disconnect. Calls that are still waiting raise an error."""
         self._loop.close()
         atexit.unregister(self.close)
 
@@ -102,7 +102,7 @@ class Client(BlockingOnly):
         session: Session | None = None,
         owner: str = "",
     ) -> LockHandle:
-        """A lock, held inside `with client.lock(name) as held`."""
+        """Return a handle for a lock. Use it as `with client.lock(name) as held`."""
         return LockHandle(
             self._loop,
             lambda client: client.lock(
@@ -127,7 +127,7 @@ class Client(BlockingOnly):
         session: Session | None = None,
         owner: str = "",
     ) -> LockHandle:
-        """All of these locks, or none."""
+        """Return a handle that acquires all of these locks atomically, or none."""
         return LockHandle(
             self._loop,
             lambda client: client.locks(
@@ -145,7 +145,7 @@ class Client(BlockingOnly):
         session: Session | None = None,
         owner: str = "",
     ) -> RwLock:
-        """`with client.rwlock(name).read() as held`, or `.write()`."""
+        """Return a read-write lock. Use `with client.rwlock(name).read()`, or `.write()`."""
         return RwLock(
             self._loop,
             lambda client: client.rwlock(
@@ -165,7 +165,7 @@ class Client(BlockingOnly):
         session: Session | None = None,
         owner: str = "",
     ) -> LockHandle:
-        """`permits` of `limit`, which all who use it must name alike."""
+        """Return a handle for `permits` of a semaphore. All users must pass the same `limit`."""
         return LockHandle(
             self._loop,
             lambda client: client.semaphore(
@@ -183,7 +183,7 @@ class Client(BlockingOnly):
     def election(
         self, name: str, *, ttl: float = DEFAULT_TTL_S, wait: float | None = None, priority: int = 0
     ) -> Election:
-        """One leader among all that campaign under `name`."""
+        """Return a leader election among the clients that campaign under `name`."""
         return Election(
             self._loop,
             lambda client: client.election(name, ttl=ttl, wait=wait, priority=priority),
@@ -191,7 +191,7 @@ class Client(BlockingOnly):
 
     @contextmanager
     def session(self, ttl: float = DEFAULT_TTL_S) -> Iterator[Session]:
-        """A session of one's own, kept alive inside the block and ended after it."""
+        """Open a dedicated session, keep it alive inside the block, and end it afterwards."""
         opened = self._loop.client.session(ttl)
         session = self._loop.run(_enter(opened), undo=lambda _: _leave(opened))
         try:
@@ -207,7 +207,7 @@ class Client(BlockingOnly):
         return self._loop.run(work(self._loop.client))
 
     def queue(self, name: str) -> Queue:
-        """A queue by name; nothing is sent until it is used."""
+        """Return the queue with this name. No request is sent until the queue is used."""
         return Queue(self._loop, lambda client: client.queue(name))
 
 
@@ -221,7 +221,7 @@ def connect(
     cache_on_error: str = "raise",
     near_cache: str | int | None = None,
 ) -> Client:
-    """A client for the cluster behind `endpoints`; arguments as of `dss.client.connect`.
+    """Connect to a cluster with a blocking client. `dss.client.connect` documents the arguments.
 
     Example:
         with connect() as client, client.lock("orders/42") as held:

@@ -1,4 +1,4 @@
-"""The cache of `dss.client.sync`. What is loaded on a miss is loaded in the caller's thread.
+"""The cache of the blocking client. Load functions run in the caller's thread.
 
 Iterables are consumed in the caller's thread, too: they may block, as `keys()` or a QuerySet does.
 """
@@ -21,15 +21,15 @@ T = TypeVar("T")
 
 
 class Cache(Wrapper[caches.Cache]):
-    """See `dss.client.Cache`.
+    """The blocking form of `dss.client.Cache`, which documents the arguments.
 
     Example:
-        client.cache.put("price/42", {"eur": 7}, ttl=60)
+        client.cache.set("price/42", {"eur": 7}, ttl=60)
         assert client.cache.get("price/42") == {"eur": 7}
     """
 
     def get(self, key: str, default: Any = None, *, type: Any = None) -> Any:
-        """The last committed value of `key`, or `default`."""
+        """Return the last committed value of `key`, or `default` on a miss."""
         near = self._inner.near
         if near is not None and type is None:
             copy = near.find(key)
@@ -38,7 +38,7 @@ class Cache(Wrapper[caches.Cache]):
         return self._loop.run(self._inner.get(key, default, type=type))
 
     def entry(self, key: str, *, type: Any = None) -> Entry | None:
-        """The value with its version and the time it has left; None when there is none."""
+        """Return the value with its version and remaining TTL, or None on a miss."""
         return self._loop.run(self._inner.entry(key, type=type))
 
     def put(
@@ -51,7 +51,7 @@ class Cache(Wrapper[caches.Cache]):
         claim: str | None = None,
         tags: Iterable[str] = (),
     ) -> str:
-        """Store `value`; its version."""
+        """Store a value, and return its version."""
         tags = checked_tags(tags)
         return self._loop.run(
             self._inner.put(key, value, ttl=ttl, if_version=if_version, claim=claim, tags=tags)
@@ -60,21 +60,21 @@ class Cache(Wrapper[caches.Cache]):
     def add(
         self, key: str, value: Any, *, ttl: float | None = None, tags: Iterable[str] = ()
     ) -> bool:
-        """Store `value` only where there is none; whether it did."""
+        """Store a value only if the key has none. Return True if it was stored."""
         return self._loop.run(self._inner.add(key, value, ttl=ttl, tags=checked_tags(tags)))
 
     def delete(self, key: str) -> bool:
-        """Remove `key`; False when there was none."""
+        """Delete a key. Return False if it had no value."""
         return self._loop.run(self._inner.delete(key))
 
     def touch(self, key: str, ttl: float | None) -> bool:
-        """Give a value another end; False when there is none."""
+        """Set a new TTL in seconds, or remove it with None. Return False if the key is missing."""
         return self._loop.run(self._inner.touch(key, ttl))
 
     def incr(
         self, key: str, by: int = 1, *, ttl: float | None = None, ttl_from: str = "now"
     ) -> int:
-        """Add to a whole number; the sum."""
+        """Add `by` to a counter atomically, and return the sum."""
         return self._loop.run(self._inner.incr(key, by, ttl=ttl, ttl_from=ttl_from))
 
     def get_or_load(
@@ -88,7 +88,7 @@ class Cache(Wrapper[caches.Cache]):
         type: Any = None,
         load_time: float = 10,
     ) -> Any:
-        """The value of `key`; where there is none, what `load` gives in this thread."""
+        """Return the cached value. On a miss, call `load` in this thread and store its result."""
         wanted = Wanted.of(key, ttl, stale, tags, type, load_time)
         loads = self._inner.loads
 
@@ -119,7 +119,7 @@ class Cache(Wrapper[caches.Cache]):
         load_time: float = 10,
         ignore: Iterable[str] = (),
     ) -> Callable[[Callable[P, T]], Cached[P, T]]:
-        """A decorator: `get_or_load` around a function, with a key made of its arguments."""
+        """Return a decorator that caches a function's results with `get_or_load`."""
         how = How.of(key, tags, ignore, ttl=ttl, stale=stale, type=type, load_time=load_time)
         return lambda function: Cached(function, how, self.get_or_load, self.delete)
 
@@ -132,43 +132,43 @@ class Cache(Wrapper[caches.Cache]):
         stale: float = 0,
         tags: Iterable[str] = (),
     ) -> Entry:
-        """The value, or the right to load it."""
+        """Return the cached value, or a load lease for the key."""
         cache, tags = self._inner, checked_tags(tags)
         claim = cache.claim(key, wait=wait, load_time=load_time, stale=stale, tags=tags)
         return self._loop.run(claim, undo=lambda entry: cache.give_back(key, entry.claim))
 
     def give_back(self, key: str, claim: str) -> None:
-        """Nothing is put with this claim: the next one may load the value at once."""
+        """Release a load lease without storing a value, so that another caller can load at once."""
         self._loop.run(self._inner.give_back(key, claim))
 
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
-        """The values of those that there are, by key."""
+        """Return the values of these keys as a dict. Missing keys are left out."""
         return self._loop.run(self._inner.get_many(_listed(keys)))
 
     def put_many(
         self, values: Mapping[str, Any], *, ttl: float | None = None, tags: Iterable[str] = ()
     ) -> dict[str, str]:
-        """Store all, each for itself; their versions by key."""
+        """Store several values, not atomically, and return their versions by key."""
         return self._loop.run(self._inner.put_many(dict(values), ttl=ttl, tags=checked_tags(tags)))
 
     def delete_many(self, keys: Iterable[str]) -> int:
-        """Remove all; how many there were."""
+        """Delete keys and return how many had a value."""
         return self._loop.run(self._inner.delete_many(_listed(keys)))
 
     def forget(self, *tags: str) -> None:
-        """From now on, nobody reads a value that was put with one of these tags."""
+        """Invalidate every value that was stored with one of these tags."""
         self._loop.run(self._inner.forget(*tags))
 
     def keys(self, prefix: str = "") -> Iterator[str]:
-        """All that begin so, read a page at a time, in no order."""
+        """Yield the keys with this prefix, in no order. This scans the whole backing store."""
         yield from self._loop.iterate(self._inner.keys(prefix))
 
     def delete_prefix(self, prefix: str) -> int:
-        """Remove all keys that begin so; how many."""
+        """Delete the keys with this prefix, and return their number."""
         return self._loop.run(self._inner.delete_prefix(prefix))
 
     def clear(self) -> int:
-        """Remove all keys of the whole cluster; how many."""
+        """Delete every key in the cluster's cache, and return their number."""
         return self._loop.run(self._inner.clear())
 
 

@@ -1,4 +1,4 @@
-"""Locks, sessions and elections of `dss.client.sync`; it only waits for the async ones."""
+"""The locks, sessions and elections of the blocking client, as wrappers around the asyncio ones."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _log = logging.getLogger("dss.client")
 
 
 class Session:
-    """A live session; get one from `client.session(ttl)`.
+    """A session, created by `client.session(ttl)`. Its locks are released when it ends.
 
     Example:
         with client.session(ttl=30) as session, client.lock("a", session=session):
@@ -40,13 +40,13 @@ class Session:
 
     @property
     def is_safe(self) -> bool:
-        """What it holds is certainly still held."""
+        """True if the session certainly has not expired, so its locks are still held."""
         detect_fork()
         return self.inner.is_safe
 
 
 class Held:
-    """A lock that is held; see `dss.client.Held`.
+    """A lock that this client holds: the blocking form of `dss.client.Held`.
 
     Example:
         with client.lock("orders/42") as held, held.guard(on_lost=lambda: print("lost")):
@@ -63,50 +63,50 @@ class Held:
 
     @property
     def token(self) -> int:
-        """Pass it to what the lock protects."""
+        """The fencing token, to pass to the resource that the lock protects."""
         return self._inner.token
 
     @property
     def tokens(self) -> dict[str, int]:
-        """Of several locks, by name."""
+        """The fencing token of each lock, by name."""
         return dict(self._inner.tokens)
 
     @property
     def mode(self) -> str:
-        """`exclusive`, `shared` or `semaphore`."""
+        """The mode of the hold: `exclusive`, `shared` or `semaphore`."""
         return self._inner.mode
 
     @property
     def safe_until(self) -> float:
-        """On `dss.client.clock_s()`: until then nobody else can have it."""
+        """The time on `dss.client.clock_s()` before which the lock cannot expire."""
         return self._inner.safe_until
 
     @property
     def is_safe(self) -> bool:
-        """The lock is certainly still held."""
+        """True if the lock is certainly still held."""
         detect_fork()
         return self._inner.is_safe
 
     @property
     def session_id(self) -> str:
-        """Of the session that holds it: whoever knows it may act for it."""
+        """The id of the holding session. Keep it secret: it is enough to act for the session."""
         return self._inner.session.id
 
     def check(self) -> None:
-        """Raises LockLost unless `is_safe`."""
+        """Raise LockLost unless `is_safe` is true."""
         detect_fork()
         self._inner.check()
 
     def loss(self) -> LockLost:
-        """The error that says why it is not safe."""
+        """Return the LockLost error that explains why the hold is not safe."""
         return self._inner.loss()
 
     @contextmanager
     def guard(self, on_lost: Callable[[], None] | None = None) -> Iterator[Held]:
-        """Raises LockLost after the block when the lock was lost meanwhile.
+        """Return a context manager that raises LockLost after its block if the lock was lost.
 
         Args:
-            on_lost: called once, in another thread, as soon as it is lost: to stop the work.
+            on_lost: called once, in another thread, as soon as the lock is lost, to stop the work.
         """
         self.check()
 
@@ -125,7 +125,8 @@ class Held:
             return asyncio.create_task(watch(start_callback), name="dss-guard")
 
         async def stop(task: asyncio.Task[None]) -> None:
-            if task.get_loop() is asyncio.get_running_loop():  # else it is the parent process's
+            # after a fork, the task is the parent's
+            if task.get_loop() is asyncio.get_running_loop():
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
 
@@ -137,21 +138,20 @@ class Held:
         self.check()
 
     def upgrade(self, *, wait: float = 5.0) -> int:
-        """A shared hold becomes exclusive; the new token."""
+        """Make a shared hold exclusive once the other readers have left. Return the new token."""
         return self._loop.run(self._inner.upgrade(wait=wait))
 
     def downgrade(self) -> None:
-        """An exclusive hold becomes shared."""
+        """Make an exclusive hold shared, which admits other readers."""
         self._loop.run(self._inner.downgrade())
 
 
 class _Doer:
-    """A thread that enters and leaves locks, in one context.
+    """Identifies the caller that enters and leaves locks: one thread within one context.
 
-    Pools that lend a thread to one call after another (FastAPI's, `asyncio.to_thread`) give each
-    call a context of its own. What was entered in one is left in another, and perhaps by another
-    thread: so a call has nothing to do with what the thread entered before, and no deadlock is seen
-    where there is none.
+    Thread pools such as FastAPI's and `asyncio.to_thread` give each call its own context, and a
+    lock entered in one call may be left in another call and thread. If the thread alone were the
+    identity, a reused thread would report deadlocks that do not exist.
     """
 
     def __init__(self) -> None:
@@ -181,7 +181,7 @@ class _Holding(Wrapper[T], BlockingOnly):
         raise NotImplementedError
 
     def _doer(self) -> object:
-        """Return who holds the lock inside a `with` block: see locks/owners.py."""
+        """Return the identity that holds the lock inside a `with` block: see locks/owners.py."""
         raise NotImplementedError
 
     def _acquire(self, doer: object) -> Held:
@@ -218,7 +218,7 @@ class _Holding(Wrapper[T], BlockingOnly):
 
 
 class LockHandle(_Holding[handles.LockHandle]):
-    """`with client.lock(...) as held`; see `dss.client.LockHandle`.
+    """A lock that `with` acquires and releases: the blocking form of `dss.client.LockHandle`.
 
     Example:
         with client.lock("orders/42", wait=5) as held:
@@ -226,11 +226,11 @@ class LockHandle(_Holding[handles.LockHandle]):
     """
 
     def acquire(self) -> Held:
-        """Without `with`: give it back with `release`, from any thread."""
+        """Acquire the lock without `with`. Any thread may then call `release`."""
         return self._acquire(None)
 
     def release(self) -> None:
-        """Give back what `acquire` took."""
+        """Release the lock that `acquire` took."""
         self._loop.run(self._inner.release())
 
     @property
@@ -242,7 +242,7 @@ class LockHandle(_Holding[handles.LockHandle]):
 
 
 class Election(_Holding[election.Election]):
-    """See `dss.client.Election`.
+    """A leader election: the blocking form of `dss.client.Election`.
 
     Example:
         election = client.election("scheduler", ttl=5)
@@ -251,19 +251,19 @@ class Election(_Holding[election.Election]):
     """
 
     def campaign(self) -> Held:
-        """Wait until elected; give it up with `resign`."""
+        """Wait until this client is elected. `resign` gives up the leadership."""
         return self._acquire(None)
 
     def resign(self) -> None:
-        """Let the next one lead."""
+        """Give up the leadership, so that the next candidate is elected."""
         self._loop.run(self._inner.resign())
 
     def leader(self) -> Leader | None:
-        """Who leads now, or None."""
+        """Return the current leader, or None if there is none."""
         return self._loop.run(self._inner.leader())
 
     def observe(self, *, every: float = 0.5) -> Iterator[Leader | None]:
-        """The leader now, and each other one that is seen, for ever."""
+        """Yield the current leader and then every change, without end. None means no leader."""
         yield from self._loop.iterate(self._inner.observe(every=every))
 
     @property
@@ -275,7 +275,7 @@ class Election(_Holding[election.Election]):
 
 
 class RwLock(Wrapper[handles.RwLock]):
-    """`client.rwlock(name)`: any number of readers, or one writer.
+    """A read-write lock, returned by `client.rwlock(name)`: many readers, or one writer.
 
     Example:
         with client.rwlock("catalogue").read() as held:
@@ -283,9 +283,9 @@ class RwLock(Wrapper[handles.RwLock]):
     """
 
     def read(self) -> LockHandle:
-        """Held together with other readers."""
+        """Return a handle for a shared hold."""
         return LockHandle(self._loop, lambda _: self._inner.read())
 
     def write(self) -> LockHandle:
-        """Held alone."""
+        """Return a handle for an exclusive hold."""
         return LockHandle(self._loop, lambda _: self._inner.write())

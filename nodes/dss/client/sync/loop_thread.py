@@ -220,8 +220,9 @@ class LoopThread:
         self._mutex = threading.Lock()
         self._running: _IoThread | None = _IoThread(connect())
         self._parents: list[_IoThread | None] = []
-        """Kept for ever: a socket closed here would leave the parent's loop, as both processes have
-        one epoll."""
+        """The I/O threads inherited through forks. They are never collected, because closing their
+        sockets would remove them from the epoll instance that the parent still uses.
+        """
         in_child(self._forked)
 
     def _forked(self) -> None:
@@ -243,7 +244,7 @@ class LoopThread:
 
     @property
     def client(self) -> Client:
-        """This process's. Raises Closed after `close`."""
+        """This process's asyncio client. It raises Closed after `close`."""
         return self._now().client
 
     def run(self, work: Coroutine[Any, Any, T], undo: Undo[T] | None = None) -> T:
@@ -294,10 +295,10 @@ class LoopThread:
 
 
 class Wrapper(Generic[T]):
-    """A blocking object around one of the asyncio client.
+    """The base class of a blocking object that wraps an object of the asyncio client.
 
     Args:
-        make: makes that one; called once in each process that uses it.
+        make: creates the wrapped object. It is called once in each process that uses the wrapper.
     """
 
     def __init__(self, loop: LoopThread, make: Callable[[Client], T]) -> None:
@@ -309,6 +310,6 @@ class Wrapper(Generic[T]):
     def _inner(self) -> T:
         client = self._loop.client
         made = self._made.get(client)
-        if made is None:  # threads may come here together: setdefault gives all the same one
+        if made is None:  # setdefault gives concurrent threads the same object
             made = self._made.setdefault(client, self._make(client))
         return made

@@ -1,4 +1,4 @@
-"""Queues of `dss.client.sync`."""
+"""The queues of the blocking client."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dss.client.sync.worker import Consumer
 
 
 class Queue(Wrapper[queues.Queue]):
-    """See `dss.client.Queue`.
+    """The blocking form of `dss.client.Queue`, which documents the arguments.
 
     Example:
         client.queue("mails").send("hello", key="a")
@@ -25,7 +25,7 @@ class Queue(Wrapper[queues.Queue]):
 
     @property
     def name(self) -> str:
-        """The queue's."""
+        """The queue's name."""
         return self._inner.name
 
     def send(
@@ -41,7 +41,7 @@ class Queue(Wrapper[queues.Queue]):
         headers: dict[str, str] | None = None,
         **more: Any,
     ) -> str:
-        """Send one message; its id."""
+        """Send one message, and return its id once a quorum of replicas has it on disk."""
         return self._loop.run(
             self._inner.send(
                 body, key=key, delay=delay, at=at, ttl=ttl, priority=priority, dedup_id=dedup_id,
@@ -52,96 +52,96 @@ class Queue(Wrapper[queues.Queue]):
     def send_many(
         self, messages: Iterable[NewMessage | Any], *, check: bool = True
     ) -> list[Result]:
-        """Send any number, each a body or a `NewMessage`; a result for each, with its id."""
+        """Send any number of bodies or `NewMessage`s, and return a result with the id of each."""
         return self._loop.run(self._inner.send_many(listed(messages), check=check))
 
     def withdraw(self, *ids: Message | str, check: bool = True) -> list[Result]:
-        """Take back what was sent, unless somebody has it or had it."""
+        """Delete messages by id before they are consumed. A leased message cannot be withdrawn."""
         return self._loop.run(self._inner.withdraw(*ids, check=check))
 
     def receive(
         self, max: int = 1, *, wait: float | None = 0.0, visibility: float | None = None
     ) -> list[Message]:
-        """Up to `max` messages; waits up to `wait` seconds for the first. Ctrl-C takes none."""
+        """Receive up to `max` messages, waiting up to `wait` seconds. Ctrl-C loses no message."""
         queue = self._inner
         receive = queue.receive(max, wait=wait, visibility=visibility)
         return self._loop.run(receive, undo=lambda messages: queue.release(*messages))
 
     def consume(self, prefetch: int = 32, *, idle: float | None = None) -> Consumer:
-        """`for message in queue.consume()`: leased while you work on it, then acknowledged."""
+        """Return a consumer for `for`. It keeps each message leased, then acknowledges it."""
         return Consumer(self._loop, self._inner.consume(prefetch, idle=idle))
 
     def ack(self, *messages: Message | str, check: bool = True) -> list[Result]:
-        """Done with these messages, for good."""
+        """Acknowledge messages (or receipts), which deletes them."""
         return self._loop.run(self._inner.ack(*messages, check=check))
 
     def nack(
         self, *messages: Message | str, delay: float = 0.0, reason: str = "", check: bool = True
     ) -> list[Result]:
-        """A try failed: deliver these again after `delay` seconds, unless it was the last."""
+        """Report a failed attempt. Messages with attempts left are redelivered after `delay`."""
         reason = str(reason or "")  # an exception's `__str__` is the caller's code
         return self._loop.run(self._inner.nack(*messages, delay=delay, reason=reason, check=check))
 
     def reject(
         self, *messages: Message | str, reason: str = "", check: bool = True
     ) -> list[Result]:
-        """These are dead letters now, whatever tries they have left."""
+        """Make the messages dead letters now, even if they have attempts left."""
         return self._loop.run(self._inner.reject(*messages, reason=str(reason or ""), check=check))
 
     def release(self, *messages: Message | str, check: bool = True) -> list[Result]:
-        """Give these back, not begun with: others get them at once, and it is no try."""
+        """Requeue unprocessed messages for immediate redelivery, without using up an attempt."""
         return self._loop.run(self._inner.release(*messages, check=check))
 
     def extend(
         self, *messages: Message | str, visibility: float = LEASE_S, check: bool = True
     ) -> list[Result]:
-        """The leases of these end `visibility` seconds from now, sooner or later than before."""
+        """Make the leases expire `visibility` seconds from now, which may also shorten them."""
         return self._loop.run(self._inner.extend(*messages, visibility=visibility, check=check))
 
     def create(self, **settings: Any) -> None:
-        """Make the queue, or change settings of it; those that are not named stay as they are."""
+        """Create the queue, or change the given settings and keep the others."""
         self._loop.run(self._inner.create(**settings))
 
     def settings(self) -> dict[str, Any]:
-        """All of them, by their names at the nodes."""
+        """Return the queue's settings under the HTTP API's names."""
         return self._loop.run(self._inner.settings())
 
     def pause(self) -> None:
-        """Deliver nothing until `resume`; sends and acknowledgements go on."""
+        """Stop deliveries until `resume`. Sends and acknowledgements still work."""
         self._loop.run(self._inner.pause())
 
     def resume(self) -> None:
-        """Deliver again."""
+        """Resume deliveries after `pause`."""
         self._loop.run(self._inner.resume())
 
     def stats(self) -> dict[str, Any]:
-        """How many messages are `ready`, `leased`, `delayed`, `dead`, and what was done so far."""
+        """Return the numbers of `ready`, `leased`, `delayed` and `dead` messages, and counters."""
         return self._loop.run(self._inner.stats())
 
     def peek(self, limit: int = 10, *, newest: bool = False) -> list[PeekedMessage]:
-        """Look at the oldest messages, or the newest; none is taken."""
+        """Return the oldest messages, or the newest, without receiving them."""
         return self._loop.run(self._inner.peek(limit, newest=newest))
 
     def purge(self) -> int:
-        """Delete all that nobody has; how many."""
+        """Delete the waiting messages and return their number. Leased and dead ones remain."""
         return self._loop.run(self._inner.purge())
 
     def delete(self) -> bool:
-        """Delete the queue and all that is in it; False when there was none."""
+        """Delete the queue with all its messages. Return False if it did not exist."""
         return self._loop.run(self._inner.delete())
 
     def dead_letters(self) -> Iterator[DeadLetter]:
-        """All of them, read a page at a time."""
+        """Yield all dead letters, fetching them one page at a time."""
         yield from self._loop.iterate(self._inner.dead_letters())
 
     def redrive(
         self, letters: Iterable[DeadLetter | str] | None = None, *, to: str | None = None
     ) -> int:
-        """Send dead letters (or ids) again, all unless some are named; how many were."""
+        """Requeue the given dead letters (or ids), by default all, and return their number."""
         return self._loop.run(self._inner.redrive(_listed(letters), to=to))
 
     def drop_dead(self, letters: Iterable[DeadLetter | str] | None = None) -> int:
-        """Delete dead letters (or ids), all unless some are named; how many were."""
+        """Delete the given dead letters (or ids), by default all, and return their number."""
         return self._loop.run(self._inner.drop_dead(_listed(letters)))
 
 

@@ -1,4 +1,4 @@
-"""Consumers and workers of `dss.client.sync`. Leases are kept by the client's own thread."""
+"""The consumers and workers of the blocking client. The I/O thread extends their leases."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ T = TypeVar("T")
 
 
 class BlockingClient(Protocol):
-    """What workers need of `dss.client.sync.Client`."""
+    """The part of `dss.client.sync.Client` that a worker uses."""
 
     def run(self, work: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
-        """See there."""
+        """Run `work` with the asyncio client in the I/O thread, and return its result."""
 
     def close(self) -> None:
-        """See there."""
+        """Disconnect the client."""
 
 
 class Consumer:
-    """See `dss.client.Consumer`.
+    """Iterates over the messages of a queue: the blocking form of `dss.client.Consumer`.
 
     Example:
         for mail in client.queue("mails").consume(idle=0):
@@ -85,7 +85,7 @@ class Consumer:
 
 
 class Task(TaskBase[P, R]):
-    """See `dss.client.Task`.
+    """A function that is registered with a worker: the blocking form of `dss.client.Task`.
 
     Example:
         worker = Worker(client)
@@ -94,7 +94,7 @@ class Task(TaskBase[P, R]):
         def resize(path: str) -> None:
             print("resizing", path)
 
-        resize("a.png")  # here and now; resize.send("a.png"): by a worker
+        resize("a.png")  # runs here; `resize.send("a.png")` runs in a worker
     """
 
     def __init__(
@@ -105,24 +105,25 @@ class Task(TaskBase[P, R]):
         self._options = options
 
     def send(self, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Have it called by a worker; the message's id. Arguments travel as JSON."""
+        """Enqueue a call of the task, and return the message's id. Arguments must be JSON."""
         body = self.body(args, kwargs)
         ask = partial(send_task, self._worker.queue, body, self._options)
         return self._worker.connected().run(ask)
 
     def with_options(self, **options: Any) -> Task[P, R]:
-        """The same task, sent with options of `Queue.send`."""
+        """Return a copy of the task whose `send` uses these options of `Queue.send`."""
         merged = {**self._options, **options}
         return Task(self.name, self.function, self.rules, self._worker, **merged)
 
 
 class Worker(WorkerBase[BlockingClient]):
-    """See `dss.client.Worker`. Each call has a thread.
+    """The blocking form of `dss.client.Worker`. Each task runs in a thread.
 
     Args:
-        processes: so many are forked by `run` and take the tasks, for work that computes.
-            None: this process takes them.
-        concurrency: calls at a time in each process: 16, and 1 with `processes`.
+        processes: how many processes `run` forks to run the tasks, for CPU-bound work. With None,
+            the tasks run in this process.
+        concurrency: the most tasks at once in each process. The default is 16, or 1 with
+            `processes`.
 
     Example:
         worker = Worker(client, concurrency=16)
@@ -174,7 +175,7 @@ class Worker(WorkerBase[BlockingClient]):
         timeout: float | None = None,
         convert: bool = False,
     ) -> Callable[[Callable[P, R]], Task[P, R]]:
-        """`@worker.task("resize")`: call this function when a message asks for `name`."""
+        """Return a decorator that registers a function as the task `name`."""
 
         def add(function: Callable[P, R]) -> Task[P, R]:
             task = Task(name, function, Rules(retries, pause, pause_max, timeout, convert), self)
@@ -189,7 +190,7 @@ class Worker(WorkerBase[BlockingClient]):
         return add
 
     def run(self, *, signals: bool = True) -> None:
-        """Work until SIGTERM, Ctrl-C or `stop`; logs to the terminal unless logging is set up."""
+        """Process tasks until SIGTERM, Ctrl-C or `stop`. Log to stderr unless logging is set up."""
         log_to_terminal()
         with stopped_by_signals(self.stop) if signals else nullcontext():
             if self._processes is None:

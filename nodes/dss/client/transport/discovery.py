@@ -1,8 +1,8 @@
-"""Which node to ask: the given endpoints, the cluster's own list, and who leads the locks.
+"""Node discovery: finds the cluster's nodes, and orders them by preference for each role.
 
-Addresses given by the user come before advertised ones: inside Compose or Kubernetes nodes
-advertise names that mean nothing outside. An endpoint may also be an ingress that serves all
-roles.
+Endpoints that the user gave are preferred to advertised addresses, because nodes in Compose or
+Kubernetes advertise names that do not resolve outside. An endpoint may also be an ingress that
+serves all roles.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from dss.base.ids import LOCK_GROUP
 DEFAULT_ENDPOINTS: Final = tuple(
     f"http://127.0.0.1:{port}" for port in (8001, 8002, 8003, 8011, 8012, 8013, 8021, 8022)
 )
-"""Where `dss up` and Compose publish the nodes."""
+"""The ports on which `dss up` and Compose publish the nodes."""
 ASK_S: Final = aiohttp.ClientTimeout(total=2.0)
-"""For one look at one node: discovery asks all of them at once."""
+"""The timeout of one discovery request. All nodes are queried concurrently."""
 
 
 def endpoints_of(given: str | Sequence[str] | None) -> list[str]:
-    """Base URLs from an argument, else DSS_ENDPOINTS (comma-separated), else the local ports."""
+    """Return base URLs from the argument, or else DSS_ENDPOINTS, or else the local ports."""
     if given is None:
         given = os.environ.get("DSS_ENDPOINTS", "")
     parts = given.split(",") if isinstance(given, str) else given
@@ -40,15 +40,16 @@ def endpoints_of(given: str | Sequence[str] | None) -> list[str]:
 
 _PLAIN: Final = "not asked: it is listed as http://, and all endpoints given are https://"
 GRACE_S: Final = 0.25
-"""For the other nodes' answers once one has come: a stopped node must not hold a client up."""
+"""How long to wait for other nodes after the first response, so that a hung node delays little."""
 
 
 class Nodes:
-    """The nodes of one cluster, best first per role.
+    """The addresses of a cluster's nodes, in order of preference for each role.
 
     Args:
-        http: for discovery; its headers carry the token.
-        endpoints: when all are https://, no http:// address that the cluster lists is asked.
+        http: the session for discovery requests. Its headers carry the token.
+        endpoints: the user's base URLs. If all are https://, discovered http:// addresses are
+            skipped.
     """
 
     def __init__(self, http: aiohttp.ClientSession, endpoints: Sequence[str]) -> None:
@@ -59,7 +60,8 @@ class Nodes:
         self._by_role: dict[str, list[str]] = {}
         self._url_of: dict[str, str] = {}
         self._given_as: dict[str, str] = {}
-        """Node id -> the URL at which it was asked, which comes before what it advertises."""
+        """By node id, the URL at which the node responded. It is preferred to the advertised one.
+        """
         self._refreshing: asyncio.Task[None] | None = None
 
     def were_reached(self) -> bool:
@@ -67,36 +69,36 @@ class Nodes:
         return bool(self._by_role)
 
     async def of_role(self, role: str) -> list[str]:
-        """URLs to try, in order; never empty."""
+        """Return the URLs of a role's nodes in order of preference. The list is never empty."""
         if not self._by_role:
             await self.refresh()
         return self._by_role.get(role) or list(self._given)
 
     async def newest(self, role: str) -> list[str]:
-        """`of_role` as the cluster lists it now: a stream asks before each connection."""
+        """Refresh the node list and return `of_role`. A stream calls this before it connects."""
         await self.refresh()
         return await self.of_role(role)
 
     def passed_over(self, role: str) -> dict[str, str]:
-        """Nodes that the cluster lists and nobody may ask: URL -> why."""
+        """Return the listed URLs that the client must not use, each with the reason."""
         return self._passed_over.get(role, {})
 
     def worked(self, role: str, url: str) -> None:
-        """Ask `url` first from now on."""
+        """Move `url` to the front of the role's list."""
         urls = self._by_role.get(role)
         if urls and urls[0] != url and url in urls:
             urls.remove(url)
             urls.insert(0, url)
 
     def refused(self, role: str, url: str) -> None:
-        """It serves nobody now, so others may be better off: ask `url` last the next time."""
+        """Move `url` to the end of the role's list, because its node cannot serve requests now."""
         urls = self._by_role.get(role)
         if urls and url in urls:
             urls.remove(url)
             urls.append(url)
 
     async def locks(self) -> list[str]:
-        """Lock nodes, the leader first: the stream asks before each connection."""
+        """Refresh the node list, and return the lock nodes with the Raft leader first."""
         await self.refresh()
         urls = await self.of_role("lock")
         statuses = await self._ask_all(urls, "/v1/raft/status")
@@ -106,13 +108,14 @@ class Nodes:
         return sorted(urls, key=lambda url: (url not in statuses, url != leader))
 
     async def refresh(self) -> None:
-        """Ask all given endpoints for the cluster list; concurrent callers share one round."""
+        """Fetch the node list from the endpoints. Concurrent callers share one refresh."""
         if self._refreshing is None or self._refreshing.done():
             self._refreshing = asyncio.create_task(self._refresh(), name="dss-nodes")
         await asyncio.shield(self._refreshing)
 
     async def _refresh(self) -> None:
-        # The given ones may be gone: the lock nodes found before know as well.
+        # The user's endpoints may be gone, so also query the lock nodes that were discovered
+        # earlier.
         known = dict.fromkeys([*self._given, *self._by_role.get("lock", ())])
         views = await self._ask_all(list(known), "/v1/cluster")
         for url, view in views.items():
@@ -137,15 +140,15 @@ class Nodes:
             own.sort(key=lambda url: url not in self._given)
             before = self._by_role.get(role, [])
             places = {url: place for place, url in enumerate(before)}
-            own.sort(key=lambda url: places.get(url, 0))  # who refused stays behind the others
+            own.sort(key=lambda url: places.get(url, 0))  # a demoted node stays at the end
             urls = list(dict.fromkeys([*own, *self._given]))
-            if before and before[0] in urls:  # keep what worked last
+            if before and before[0] in urls:  # keep the node that worked last at the front
                 urls.remove(before[0])
                 urls.insert(0, before[0])
             self._by_role[role] = urls
 
     async def _ask_all(self, urls: Sequence[str], path: str) -> dict[str, dict[str, Any]]:
-        """The answers that have come by GRACE_S after the first one: none waits for the silent."""
+        """GET `path` from all URLs. Return the bodies received within GRACE_S of the first."""
         asked = {asyncio.create_task(self._get(url + path)): url for url in urls}
         waiting = set(asked)
         found: dict[str, dict[str, Any]] = {}
@@ -178,7 +181,7 @@ class Nodes:
 
 
 def _lock_group(status: dict[str, Any]) -> dict[str, Any]:
-    """Of a node's `/v1/raft/status`."""
+    """Return the lock group from a node's `/v1/raft/status`, if it knows the group's leader."""
     for group in status.get("groups", ()):
         if group.get("group_id") == LOCK_GROUP and group.get("leader"):
             return dict(group)

@@ -1,4 +1,4 @@
-"""One HTTP request to some node of a role: each is tried once, until one has answered."""
+"""The HTTP transport, used where no WebSocket can be opened. It tries each node once."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from dss.client.transport.http_codecs import JSON, Parts, Reply
 from dss.client.transport.operations import OPERATIONS
 
 ANSWER_S: Final = 10.0
-"""For an answer, on top of what the request itself may wait: beyond, its outcome is unknown."""
+"""The response timeout, in addition to the request's own `wait_ms`."""
 CONNECT_S: Final = 2.0
 
 

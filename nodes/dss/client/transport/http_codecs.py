@@ -1,7 +1,4 @@
-"""Arguments and answers as HTTP carries them, where they differ from the streams'.
-
-A shape is a pair: arguments to an HTTP request's parts, an HTTP answer to the stream's body.
-"""
+"""Translates between the stream's arguments and results and their HTTP representation."""
 
 from __future__ import annotations
 
@@ -14,11 +11,11 @@ import msgspec
 
 BYTES_TYPE: Final = "application/octet-stream"
 TEXT_TYPE: Final = "text/plain; charset=utf-8"
-"""What nodes take `value_base64` and `value` for."""
+"""The content types that nodes assume for `value_base64` and for `value`."""
 
 
 class Parts(NamedTuple):
-    """Of a request, beside its method and path."""
+    """The body, headers and query string of an HTTP request."""
 
     data: bytes | None = None
     headers: Mapping[str, str] = {}
@@ -26,7 +23,7 @@ class Parts(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """An answer."""
+    """An HTTP response."""
 
     status: int
     headers: Mapping[str, str]
@@ -34,7 +31,7 @@ class Reply(NamedTuple):
 
 
 class Shape(NamedTuple):
-    """See the module."""
+    """A pair of functions: `encode` builds a request's parts, and `decode` a stream-style body."""
 
     parts: Callable[[dict[str, Any]], Parts]
     body: Callable[[Reply], Any]
@@ -49,7 +46,7 @@ def _json_body(reply: Reply) -> Any:
 
 
 def _messages(args: dict[str, Any]) -> Parts:
-    """One, or those of a batch."""
+    """Encode a send of one message or of a batch."""
     if "messages" in args:
         return _json({"messages": [_message(one) for one in args["messages"]]})
     for form in ("json", "bytes"):
@@ -60,7 +57,7 @@ def _messages(args: dict[str, Any]) -> Parts:
 
 
 def _message(args: dict[str, Any]) -> dict[str, Any]:
-    """JSON goes as it is, bytes as Base64."""
+    """Convert one message for a JSON request: embed a JSON body, and Base64-encode bytes."""
     body = dict(args)
     if "body_json" in body:
         body["body"] = msgspec.Raw(body.pop("body_json"))
@@ -70,12 +67,12 @@ def _message(args: dict[str, Any]) -> dict[str, Any]:
 
 
 def _query(args: dict[str, Any]) -> Parts:
-    """Of a GET."""
+    """Encode the arguments as a query string."""
     return Parts(query=urlencode(args))
 
 
 def _value(args: dict[str, Any]) -> Parts:
-    """A cache's value is the body itself."""
+    """Encode a cache request. The value is the HTTP body, and the conditions are headers."""
     headers = {"Content-Type": args["content_type"]} if "content_type" in args else {}
     for name, header in (("if_match", "If-Match"), ("if_none_match", "If-None-Match")):
         if name in args:
@@ -87,7 +84,7 @@ def _value(args: dict[str, Any]) -> Parts:
 
 
 def _items(args: dict[str, Any]) -> Parts:
-    """Values for the cache, each with its type unless the node takes it for granted."""
+    """Encode a `set_many`. An item's content type is left out if it is the node's default."""
     return _json({"items": [_item(one) for one in args["items"]]})
 
 
@@ -115,7 +112,7 @@ def _value_body(reply: Reply) -> Any:
 
 
 def _found_body(reply: Reply) -> Any:
-    """Of one cached value, or a result for each of many: text as it is, bytes as Base64."""
+    """Decode a response with one or many cached values, and convert each value to bytes."""
     body = _json_body(reply)
     for one in body.get("results", (body,)):
         if one.get("value_base64") is not None:

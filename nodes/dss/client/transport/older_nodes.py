@@ -1,4 +1,4 @@
-"""Nodes of a release that does not know a request yet, during an upgrade."""
+"""Handles nodes of an older release that do not support a request, as in a rolling upgrade."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _NO_SUCH_ROUTE: Final = (NotFound.code, "unknown_route", "method_not_allowed")
 
 
 class OlderNode(Conflict):
-    """Nothing was done: the node does not know such a request."""
+    """The request had no effect, because the node is too old to support it."""
 
 
 def raise_if_unsupported(error: DssError, op: str, role: str) -> None:
@@ -49,7 +49,7 @@ def raise_if_unsupported(error: DssError, op: str, role: str) -> None:
 async def change(
     ask: Callable[[str, dict[str, Any]], Awaitable[Any]], settings: dict[str, Any]
 ) -> None:
-    """Change these and no others, where a node can only set all."""
+    """Change some settings of a queue by read-modify-write, for nodes without `queue.change`."""
     found: dict[str, Any] = {}
     with suppress(NotFound):
         found = await ask("queue.get", {})

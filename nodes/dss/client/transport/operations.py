@@ -1,8 +1,8 @@
-"""What nodes can be asked for: one line for each operation of the streams, with its HTTP route.
+"""The table of operations: each stream operation with its HTTP route and its retry rules.
 
-Over a stream an operation is its name and its arguments. Over HTTP the arguments that the path
-names go there, and the rest is the JSON body, unless `shape` says otherwise. A new operation is a
-line here and a method that calls it.
+On the stream, a request is an operation's name and its arguments. Over HTTP, the arguments named in
+the path go into the URL, and the codec turns the rest into the body or the query. To add an
+operation, add a row here and a method that calls it.
 """
 
 from __future__ import annotations
@@ -18,29 +18,34 @@ from dss.client.transport.http_codecs import Shape
 
 
 class Operation(NamedTuple):
-    """How it travels over HTTP, and what may be done when an answer is lost."""
+    """One operation: how it is sent over HTTP, and whether it may be retried."""
 
     method: str
     path: str
-    """`{name}` stands for the argument, percent-encoded."""
+    """The route. `{name}` is replaced by the percent-encoded argument of that name."""
     idempotent: bool = False
-    """Twice does no harm: what may have happened is asked for again. So is what carries a `seq` or
-    a `dedup_id`: the nodes know it."""
+    """True if executing the operation twice is harmless, so it can be retried after a lost
+    response.
+    """
     shape: Shape = http_codecs.JSON
     adjust_retried: Callable[[Any], Any] | None = None
-    """What the answer's body means when an earlier try may have been carried out."""
+    """Corrects the response's body if an earlier attempt may have been executed."""
     deletes: bool = False
-    """404 then means that the earlier try did it."""
+    """True if a 404 on a retry means that the earlier attempt succeeded."""
     by_query: str = ""
-    """`path` for a name that no path carries safely, such as a URL; and for claims and tags: older
-    nodes know `path`, and would carry it out without them."""
+    """An alternative route for keys that are unsafe in a path, such as URLs. Requests with a load
+    lease or tags use it too, because older nodes would accept `path` and ignore those arguments.
+    """
 
     def is_idempotent(self, args: dict[str, Any]) -> bool:
-        """Whether it is asked for again when it may have happened: once is what it comes to."""
+        """Return True if this request can be retried after an unknown outcome.
+
+        That is also the case if it has a `seq` or `dedup_id`, by which the nodes deduplicate it.
+        """
         return self.idempotent or "seq" in args or all("dedup_id" in m for m in _messages(args))
 
     def path_of(self, args: dict[str, Any]) -> str:
-        """Percent-encoded, `/` included; what it names is taken out of `args`."""
+        """Return the percent-encoded URL path, and remove its arguments from `args`."""
         path = self.path
         if self.by_query and ("claim" in args or "tags" in args or has_dot_segment(args["key"])):
             path = self.by_query
@@ -48,7 +53,7 @@ class Operation(NamedTuple):
 
 
 def _messages(args: dict[str, Any]) -> Sequence[dict[str, Any]]:
-    """Those that it sends."""
+    """Return the messages of a batch send, or the request itself as the only message."""
     return args.get("messages", (args,))  # type: ignore[no-any-return]
 
 
@@ -80,8 +85,11 @@ _QUEUE: Final = "/v1/queues/{queue}"
 
 
 def _done_before(body: Any) -> Any:
-    """An ack, nack or release that was repeated: a receipt that is no good any more was good the
-    first time, or its lease was over, and then the message comes again as it would have anyway."""
+    """Count stale receipts as successes in the response to a retried ack, nack, release or reject.
+
+    Either the first attempt consumed the receipt, or its lease had expired, in which case the
+    message is redelivered regardless.
+    """
     for result in body.get("results", ()):
         if result.get("code") == "stale_receipt":
             result["ok"] = True
@@ -93,16 +101,16 @@ QUEUE: Final[Mapping[str, Operation]] = {
     "queue.change": Operation("PATCH", _QUEUE, idempotent=True, shape=http_codecs.SETTINGS),
     "queue.get": Operation("GET", _QUEUE, idempotent=True),
     "send": Operation("POST", _QUEUE + "/messages", shape=http_codecs.MESSAGE),
-    # What was on its way to this client comes again when its lease is over.
+    # Messages in a lost response are redelivered after their visibility timeout.
     "receive": Operation("POST", _QUEUE + "/receive", idempotent=True),
     "ack": Operation("POST", _QUEUE + "/ack", idempotent=True, adjust_retried=_done_before),
     "nack": Operation("POST", _QUEUE + "/nack", idempotent=True, adjust_retried=_done_before),
     "release": Operation("POST", _QUEUE + "/release", idempotent=True, adjust_retried=_done_before),
     "reject": Operation("POST", _QUEUE + "/reject", idempotent=True, adjust_retried=_done_before),
     "extend": Operation("POST", _QUEUE + "/extend", idempotent=True),
-    # Not again: a message that is not there any more may have been delivered instead.
+    # Not idempotent: on a retry, a missing message may have been withdrawn or delivered.
     "withdraw": Operation("POST", _QUEUE + "/withdraw"),
-    # Nor what says how many there were: a repeat would count what the first try has left.
+    # Not idempotent: a retry would count only the messages that the first attempt left.
     "purge": Operation("POST", _QUEUE + "/purge"),
     "peek": Operation("GET", _QUEUE + "/messages", idempotent=True, shape=http_codecs.QUERY),
     "queue.stats": Operation("GET", _QUEUE + "/stats", idempotent=True),
@@ -121,12 +129,12 @@ def _cache(method: str, *, idempotent: bool = False) -> Operation:
 CACHE: Final[Mapping[str, Operation]] = {
     "get": _cache("GET", idempotent=True),
     "set": _cache("PUT"),
-    # A lost one is sent again: it is what forgets a value that is wrong by now.
+    # A lost delete must be retried, or an outdated value would stay cached.
     "delete": _cache("DELETE", idempotent=True),
     "get_many": Operation("POST", "/v1/cache:get", idempotent=True, shape=http_codecs.FOUND),
     "set_many": Operation("POST", "/v1/cache:set", shape=http_codecs.ITEMS),
     "delete_many": Operation("POST", "/v1/cache:delete", idempotent=True),
-    # Not again: a claim that got lost with its answer would be waited for.
+    # Not idempotent: a retry would wait for the load lease that the lost response granted.
     "claim": Operation("POST", "/v1/cache:claim", shape=http_codecs.FOUND),
     "claim_back": _cache("DELETE", idempotent=True),
     "touch": Operation("POST", "/v1/cache:touch", idempotent=True),

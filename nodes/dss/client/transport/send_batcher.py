@@ -1,7 +1,7 @@
-"""Mere bodies that tasks send in one loop iteration travel as one request.
+"""Producer batching: concurrent sends without options are combined into one request.
 
-Each task is answered as if its send had gone alone. To the nodes it is a batch, whose messages cost
-them a fraction of single ones.
+Each caller gets the result that its send would have had alone. A batch costs the nodes a fraction
+of what the same messages cost as single sends.
 """
 
 from __future__ import annotations
@@ -20,21 +20,24 @@ from dss.client.transport.base import LateResponseHandler, Response
 from dss.client.transport.stream import Stream
 
 BYTES_MAX: Final = BODY_BYTES_MAX // 2
-"""Of the bodies of one bundle: a request has room for these and all around them."""
+"""The limit on a batch's total body size. It leaves space in the request for the other fields."""
 PAUSE_S: Final = 10.0
-"""So long sends go alone when a bundle was not understood, as by a node of an older release."""
+"""How long batching stays off after a node has rejected a batch, as older releases do."""
 _PLURAL: Final = {"body_json": "bodies_json", "body_bytes": "bodies_bytes"}
 
 _Send = tuple[dict[str, Any], "asyncio.Future[Response]"]
 
 
 class SendBatcher:
-    """The sends of one stream. They leave in their order; those of a refused bundle once more."""
+    """Intercepts the requests to queue nodes, and batches the sends of one event loop iteration.
+
+    Requests keep their order. If a node rejects a batch, its messages are sent again one by one.
+    """
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
         self._sends: list[_Send] = []
-        """Those that gather: all for one queue, with their bodies in one field."""
+        """The sends of the current batch. They have the same queue and the same kind of body."""
         self._queue = self._field = ""
         self._bytes = 0
         self._paused_until_s = 0.0
@@ -64,7 +67,7 @@ class SendBatcher:
         return future
 
     def leave(self) -> None:
-        """Those that have gathered; call it before another request could pass them."""
+        """Send the current batch, or its messages one by one if there are too few."""
         if not self._sends:
             return
         sends = [send for send in self._sends if not send[1].done()]
@@ -97,7 +100,7 @@ class SendBatcher:
         for send, answer in zip(sends, _answers(status, body, len(sends)), strict=True):
             if send[1].done():
                 continue
-            if 400 <= answer[0] < 500:  # nothing was done, and one alone may have more luck
+            if 400 <= answer[0] < 500:  # the send had no effect, and may succeed on its own
                 refused.append(send)
             else:
                 send[1].set_result(answer)
@@ -105,7 +108,7 @@ class SendBatcher:
 
 
 def _answers(status: int, body: Any, count: int) -> Sequence[Response]:
-    """One for each send of a bundle."""
+    """Split the response to a batch into one response for each send."""
     if status >= 400:
         return [(status, body)] * count
     if "first" in body:

@@ -1,8 +1,8 @@
-"""The stream protocol's client end: many requests in flight over one WebSocket.
+"""The stream transport: many concurrent requests over one WebSocket.
 
-A message is a msgpack array of `[request_id, op, args]`, answered by arrays of
-`[request_id, status, result]`. All requests made in one loop iteration leave in one message, and
-an answer settles its future as it is read: one task per connection, none per request or message.
+A message is a msgpack array of `[request_id, op, args]`, and the node replies with arrays of
+`[request_id, status, result]`. All requests of one event loop iteration are sent in one message. A
+response completes its future as soon as it is read, so a connection needs only one task.
 """
 
 from __future__ import annotations
@@ -35,40 +35,41 @@ from dss.client.transport.websocket_handshake import (
 )
 
 CONNECT_S: Final = 3.0
-"""For one endpoint's TCP and WebSocket handshake: a dead host must not eat a lock's wait."""
+"""The timeout for connecting to one endpoint, so that a dead host does not use up a lock's wait."""
 MOVES_MAX: Final = 20
-"""Nodes in a row that stop before they answer anything: more is no rolling restart."""
+"""How many nodes in a row may shut down without responding. More is not a rolling restart."""
 HEADER_BYTES: Final = 5
-"""Of a message's array."""
+"""The size of the msgpack array header of a message."""
 _ONE: Final = b"\x91"
-"""Begins an array of one."""
+"""The msgpack header of an array with one item."""
 UNSENT_BYTES_MAX: Final = STREAM_MESSAGE_BYTES_MAX
-"""What the node has not taken yet: beyond, requests wait here, where they can go to another."""
+"""The limit on the socket's send buffer. Further requests stay queued, and can go to another node.
+"""
 
 Mark = tuple[int, WebSocketEnd | None]
 _Item = tuple[int, "asyncio.Future[Response]", bytes]
 
 
 class Stream:
-    """A connection to a role's stream on one of several nodes, made on first use.
+    """A connection to one of the nodes of a role, opened on first use.
 
-    When it breaks, requests that had been sent fail with Indeterminate (they may have happened);
-    the next request connects again, to the next endpoint. A node that stops says with its close
-    code that it has not taken what it did not answer: that is sent again, to the next. All methods
-    belong to one event loop.
+    If the connection breaks, the requests that were sent fail with Indeterminate, and the next
+    request connects to the next endpoint. A node that shuts down gracefully signals with its close
+    code that it has not executed the unanswered requests, so those are sent to the next node. Use a
+    stream from one event loop only.
 
     Args:
-        endpoints: base URLs; or a coroutine function that gives them, best first, asked before
-            each connection.
-        http: the session to use; without it the stream has its own and closes it.
-        token: bearer token, when the cluster wants one.
-        role: of the nodes that serve `path`, for messages.
-        on_push: called with `(kind, body)` for messages the node sends unasked.
-        on_broken: called when a connection has ended: nobody tells anything until the next one.
-        message_requests: a message leaves with so many, though more may follow in the same loop
-            iteration: the node then works on them meanwhile. Nor does a request wait for others
-            where they have come one by one. 0: all go together.
-        brief: ask for the brief forms of answers.
+        endpoints: base URLs, or a coroutine function that returns them in order of preference and
+            is called before each connection attempt.
+        http: the session to use. Without one, the stream creates and closes its own.
+        token: the bearer token, if the cluster requires one.
+        role: the role of the nodes that serve `path`, for error messages.
+        on_push: called with `(kind, body)` for each push message from the node.
+        on_broken: called when a connection ends. No push messages arrive until the next one.
+        message_requests: send a message as soon as it has this many requests, so that the node can
+            start on them, and send requests that come one at a time without delay. With 0, all
+            requests of a loop iteration share one message.
+        brief: request the compact encoding of responses.
         reached_before: returns True if the cluster has ever responded, for error messages.
     """
 
@@ -104,24 +105,24 @@ class Stream:
         self._waiting: deque[_Item] = deque()
         self._sent: dict[int, _Item] = {}
         self._gathering = False
-        """What waits leaves at the end of this loop iteration."""
+        """A flush of the queued requests is scheduled for the end of this loop iteration."""
         self._alone = False
-        """The last answer came by itself, and nothing else is asked: the next leaves at once."""
+        """The caller seems to send one request at a time, so the next request is sent at once."""
         self._task: asyncio.Task[None] | None = None
         self._end: WebSocketEnd | None = None
         self._heard = 0
-        """Messages that have come, over all connections."""
+        """The number of messages received, over all connections."""
         self.closed = False
         self.no_websockets = False
-        """The last time it connected, somebody answered, but spoke no WebSocket (a proxy)."""
+        """In the last connection attempt, a server responded but refused the WebSocket upgrade."""
         self._encode = msgspec.msgpack.Encoder().encode
         self._decode = msgspec.msgpack.Decoder(list[tuple[int, Any, Any]]).decode
         self.endpoint: str | None = None
-        """Where it is connected, if it is."""
+        """The base URL of the connected node, or None."""
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
-        """Its own, while it is connected."""
+        """The stream's event loop while it is connected, and None otherwise."""
         return None if self._end is None else self._end.loop
 
     def request(
@@ -163,15 +164,15 @@ class Stream:
     def submit(
         self, op: str, args: Any, future: asyncio.Future[Response] | None = None
     ) -> asyncio.Future[Response]:
-        """Send one request; the future gives `(status, body)`, statuses from 400 on included.
+        """Queue one request, and return a future for its response, which may have an error status.
 
-        The future fails with Unavailable (never sent: no node could be reached) or Indeterminate
-        (sent, and the connection broke). It is a new one unless the caller has one already.
+        The future fails with Unavailable if no node could be reached, and with Indeterminate if the
+        connection broke after the request was sent. Pass `future` to use an existing one.
 
         Raises:
-            Closed: the client is.
-            TooLarge: it does not fit one message.
-            Invalid: `args` holds what cannot be encoded.
+            Closed: the stream is closed.
+            TooLarge: the request does not fit in one message.
+            Invalid: `args` cannot be encoded.
         """
         if self.closed:
             raise Closed()
@@ -184,7 +185,8 @@ class Stream:
             limit = STREAM_MESSAGE_BYTES_MAX
             raise TooLarge(f"{op}: the request is larger than {limit} bytes", limit=limit)
         end = self._end
-        loop = asyncio.get_running_loop() if end is None else end.loop  # asking is a system call
+        # get_running_loop makes a system call
+        loop = asyncio.get_running_loop() if end is None else end.loop
         if future is None:
             future = loop.create_future()
         if self._alone:
@@ -205,20 +207,21 @@ class Stream:
         return future
 
     def mark(self) -> Mark:
-        """What has been heard so far, for `drop_if_silent`."""
+        """Return the current connection and message count, to pass to `drop_if_silent` later."""
         return self._heard, self._end
 
     def drop_if_silent(self, since: Mark) -> None:
-        """Give the connection up if nothing was heard on it since: its node is stopped or gone.
+        """Abort the connection if nothing has arrived since `mark` returned `since`.
 
-        For who has sent something then, and waits. What was sent fails with Indeterminate.
+        A caller that expects a response uses this to detect a frozen or vanished node. The requests
+        in flight fail with Indeterminate.
         """
         end = since[1]
         if end is not None and since == self.mark():
             end.abort()
 
     async def close(self) -> None:
-        """Fail what is pending and disconnect."""
+        """Fail the pending requests and disconnect."""
         self.closed = True
         if self._task is not None:
             self._task.cancel()
@@ -228,16 +231,16 @@ class Stream:
         if self._own_http is not None:
             await self._own_http.close()
 
-    # --- one task: connect, and wait for the connection's end ---------------------------------
+    # --- the connection task ------------------------------------------------------------------
 
     async def _run(self) -> None:
         try:
             await self._serve()
-        finally:  # nothing may wait for a task that has ended
+        finally:  # no request may be left waiting for a task that has ended
             self._fail_waiting(Unavailable("the stream ended"))
 
     async def _serve(self) -> None:
-        """Until the connection breaks and nothing waits to be sent."""
+        """Connect and reconnect, until a connection ends with no request left to send."""
         while True:
             try:
                 opened = await self._connect()
@@ -295,7 +298,9 @@ class Stream:
     # --- messages ---------------------------------------------------------------------------
 
     def _send(self) -> None:
-        """All that has gathered, unless the node is behind: its answers bring us back here."""
+        """Send the queued requests. Under backpressure some remain, until responses trigger a
+        flush.
+        """
         self._gathering = False
         self._push()
 
@@ -310,7 +315,7 @@ class Stream:
             end.send(batch)
 
     def _take_batch(self) -> bytes | None:
-        """All that may be sent now, as one message; None when there is nothing."""
+        """Dequeue as many requests as the limits allow and encode them as one message, if any."""
         waiting, sent = self._waiting, self._sent
         room = STREAM_IN_FLIGHT_MAX - len(sent)
         size = HEADER_BYTES
@@ -322,7 +327,7 @@ class Stream:
             if pieces and size > STREAM_MESSAGE_BYTES_MAX:
                 break
             waiting.popleft()
-            if future.done():  # its caller gave up before it was sent
+            if future.done():  # the caller was cancelled before the request was sent
                 size -= len(item)
                 continue
             sent[request_id] = entry
@@ -332,7 +337,7 @@ class Stream:
         return b"\xdd" + len(pieces).to_bytes(4, "big") + b"".join(pieces)
 
     def _received(self, message: bytes) -> None:
-        """Settle futures. What is not our protocol ends the connection."""
+        """Complete the futures for a message's responses. Disconnect if it is malformed."""
         self._moves = 0
         self._heard += 1
         end = self._end
@@ -349,7 +354,7 @@ class Stream:
         except (msgspec.MsgspecError, UnicodeDecodeError):
             if end is not None:
                 end.abort()
-        except Exception as bug:  # of who listens to pushes
+        except Exception as bug:  # raised by `on_push`
             asyncio.get_running_loop().call_exception_handler(
                 {"message": f"what {self.endpoint} sent unasked", "exception": bug}
             )
@@ -358,7 +363,8 @@ class Stream:
         if asked == 1 and self._message_requests and not sent and not self._waiting:
             self._alone = True
         elif not self._gathering and end is not None:
-            # Behind all that has been woken here: what it asks for leaves in this loop iteration.
+            # The flush runs after the callers that were just woken, so it includes their next
+            # requests.
             self._gathering = True
             end.loop.call_soon(self._send)
 
@@ -394,7 +400,7 @@ def _ignore_result(future: asyncio.Future[Response]) -> None:
 
 
 def _refusal(endpoint: str, error: NoWebSocket) -> dict[str, Any]:
-    """Its problem document; a proxy's refusal in words of ours."""
+    """Return the problem document of a rejected handshake, or build one that mentions the token."""
     with contextlib.suppress(msgspec.MsgspecError):
         problem = msgspec.json.decode(error.body, type=dict[str, Any])
         if error.status != 401 and "detail" in problem:

@@ -1,6 +1,6 @@
-"""The client's half of a WebSocket's opening handshake (RFC 6455 §4.1), through aiohttp.
+"""The client side of the WebSocket opening handshake (RFC 6455 §4.1), sent through aiohttp.
 
-aiohttp's own `ws_connect` would read through a queue and a task.
+aiohttp's own `ws_connect` is not used, because it adds a queue and a task to every read.
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ from dss.base.limits import STREAM_OUTBOX_BYTES_MAX
 from dss.base.websocket import WebSocketEnd, accept_of
 
 HEARTBEAT_S: Final = 4.0
-"""WebSocket pings: a silently dead node is noticed within 1.5 of these, below a usual TTL."""
+"""The ping interval. A dead node is detected within 1.5 intervals, which is less than a usual TTL.
+"""
 CLOSE_S: Final = 1.0
-"""For the node's half of the closing handshake."""
+"""How long to wait for the node's close frame."""
 
 _NO_LIMITS: Final = aiohttp.ClientTimeout(total=None)
 _PROBE_LIMIT: Final = aiohttp.ClientTimeout(total=2.0)
@@ -27,18 +28,18 @@ _MASKS_AT_ONCE: Final = 256
 
 
 class NoWebSocket(Exception):
-    """Somebody answered, but not with a WebSocket."""
+    """A server responded to the handshake without upgrading to a WebSocket."""
 
     def __init__(self, status: int, body: bytes = b"") -> None:
         super().__init__(f"HTTP {status}")
         self.status = status
         self.body = body
-        """Of a refusal: its problem document."""
+        """The response's body if the status is 401 or 403, which may be a problem document."""
 
 
 @dataclass(slots=True, frozen=True)
 class Opened:
-    """A connection; `release` it when `end` is over."""
+    """An open WebSocket. Call `release` when it has closed, to free the HTTP connection."""
 
     end: WebSocketEnd
     _response: aiohttp.ClientResponse
@@ -54,10 +55,11 @@ async def open_websocket(
     headers: Mapping[str, str],
     received: Callable[[bytes], None],
 ) -> Opened:
-    """Connect; `received` is called with every binary message, and must not raise.
+    """Open a WebSocket. `received` is called with each binary message, and must not raise.
 
     Raises:
-        NoWebSocket; aiohttp.ClientError, OSError: nobody could be reached.
+        NoWebSocket: the server refused the upgrade.
+        aiohttp.ClientError, OSError: the server could not be reached.
     """
     key = base64.b64encode(os.urandom(16)).decode()
     asked = {
@@ -85,13 +87,13 @@ async def open_websocket(
             transport,
             received,
             masks=_masks().__next__,
-            # What a receive answers is larger than what may be sent; never beyond this.
+            # A `receive` response can be larger than any request, but not larger than this.
             message_bytes_max=STREAM_OUTBOX_BYTES_MAX,
             unread_bytes_max=STREAM_OUTBOX_BYTES_MAX,
             heartbeat_s=HEARTBEAT_S,
             close_s=CLOSE_S,
         )
-        # What it wants of a parser is feed_data and feed_eof.
+        # aiohttp calls only `feed_data` and `feed_eof` on a parser.
         protocol.set_parser(cast(Any, end), aiohttp.EMPTY_PAYLOAD)
     except BaseException:
         response.close()
@@ -114,7 +116,7 @@ async def reaches_node(http: aiohttp.ClientSession, url: str, headers: Mapping[s
 
 
 def _masks() -> Iterator[bytes]:
-    """Unpredictable (RFC 6455 §5.3), and one system call for many."""
+    """Yield unpredictable frame masks (RFC 6455 §5.3), reading random bytes in bulk."""
     while True:
         drawn = os.urandom(4 * _MASKS_AT_ONCE)
         for at in range(0, len(drawn), 4):

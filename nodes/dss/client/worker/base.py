@@ -1,4 +1,4 @@
-"""What workers of both kinds of clients have: their tasks, and how they begin and end."""
+"""What the asyncio and the blocking worker share: options, the task registry, and stopping."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from dss.client.worker.tasks import TaskBase
 QUEUE: Final = "tasks"
 CONCURRENCY: Final = 16
 GRACE_S: Final = 25.0
-"""Kubernetes kills 30 s after SIGTERM: that leaves time to give back what did not end."""
+"""Kubernetes kills a pod 30 s after SIGTERM. The other 5 s are for requeueing unfinished tasks."""
 
 C = TypeVar("C")
 
 
 class WorkerBase(Generic[C]):
-    """See `dss.client.Worker`."""
+    """The base class of both workers. `dss.client.Worker` documents the options."""
 
     def __init__(
         self,
@@ -54,13 +54,13 @@ class WorkerBase(Generic[C]):
         self._stop: Callable[[], object] | None = None
 
     def add(self, task: TaskBase[..., Any]) -> None:
-        """Call this one, too. Raises Invalid when its name is taken."""
+        """Register a task. Raise Invalid if another task has its name."""
         if task.name in self._tasks:
             raise Invalid(f"two tasks are called {task.name!r}: give one of them another name")
         self._tasks[task.name] = task
 
     def connected(self) -> C:
-        """The client. Raises Invalid when there is none yet."""
+        """Return the worker's client, or raise Invalid if it has none yet."""
         if self.client is None:
             raise Invalid(
                 "this worker has no client yet: set worker.client to a connected one before it "
@@ -70,14 +70,14 @@ class WorkerBase(Generic[C]):
 
     @property
     def message(self) -> Message:
-        """Of the task that runs here: its `id` stays the same when it is tried again."""
+        """The message of the task that is calling. Its `id` is the same in every attempt."""
         attempt = current_attempt.get()
         if attempt is None:
             raise Invalid("no task runs here: worker.message is for functions that a worker calls")
         return attempt.message
 
     def stop(self) -> None:
-        """End `run` as SIGTERM does; from any thread. Twice ends it at once."""
+        """Start a graceful shutdown from any thread, as SIGTERM does. A second call forces it."""
         if self._stop is not None:
             self._stop()
 
@@ -121,5 +121,5 @@ async def send_task(
 
 
 def log_to_terminal() -> None:
-    """Unless the program has set logging up."""
+    """Log to stderr at level INFO, unless the program has configured logging."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")

@@ -1,11 +1,12 @@
-"""A blocking worker in several processes: a parent that takes no tasks, and children that do.
+"""Runs the blocking worker in several processes: a supervising parent, and forked children.
 
-Each child is forked and is a whole worker, with connections and leases of its own. No task travels
-between processes. The pipe between the parent and a child carries only this:
+Each child is a complete worker with its own connections and leases, so no task passes between
+processes. The pipe between the parent and a child carries only these messages:
 
-* down: STOP, and the child has its grace. When the pipe closes, the child ends at once: that is the
-  second stop, and also what the parent's death looks like.
-* up: STOP when a task has called `worker.stop()`, or as JSON the error that ended the child's run.
+* To the child: STOP starts a graceful shutdown. If the pipe closes, because of a second stop or the
+  parent's death, the child stops at once.
+* To the parent: STOP when a task has called `worker.stop()`, or the error that ended the child's
+  run, as JSON.
 
 The parent also extends the children's leases: see shared_leases.py.
 """
@@ -35,18 +36,20 @@ from dss.client.worker.stop_signals import stopped_by_signals
 
 STOP: Final = b"stop"
 TICK_S: Final = 0.05
-"""Between two looks at pipes and processes. So a signal's handler only has to leave a note."""
+"""The interval for polling pipes and processes. With polling, a signal handler only sets a flag."""
 REPLACE_S: Final = 1.0
-"""At least, from a child's start to its successor's: those that die at once take no whole core."""
+"""The least time between a child's start and its restart, so that a crash loop wastes little CPU.
+"""
 KILL_S: Final = 4.0
-"""For a child that is out of time to hand back what it has. With the usual grace it is gone before
-the 30 s of Kubernetes."""
+"""How long a child gets to requeue its messages after the grace period, before it is killed. With
+the default grace period, this is within the 30 s that Kubernetes allows.
+"""
 
 _log = logging.getLogger("dss.worker")
 
 
 class Parent:
-    """The parent, as a child sees it."""
+    """A child's link to its parent."""
 
     def __init__(self, pipe: Connection, table: ReceiptTable) -> None:
         self.table = table
@@ -64,13 +67,13 @@ class Parent:
             self._stop_now()
 
     def tell(self, news: bytes = STOP) -> None:
-        """Have it stop all children."""
+        """Stop this child, and send the parent a message that makes it stop all children."""
         self.stop_child()
-        with suppress(OSError):  # it has stopped them, or is dead
+        with suppress(OSError):  # the parent has already stopped the children, or has died
             self._pipe.send_bytes(news)
 
     async def direct(self, run: Run) -> None:
-        """Work until the parent or a signal says otherwise."""
+        """Run the worker in this child until the parent or a signal stops it."""
         stopping, hurrying = asyncio.Event(), asyncio.Event()
         self._stop_now = partial(asyncio.get_running_loop().call_soon_threadsafe, stopping.set)
         listening = asyncio.create_task(self._listen(stopping, hurrying))
@@ -94,18 +97,20 @@ class Parent:
 
 
 def _die_soon() -> None:
-    """Python's exit waits for threads that tasks have started, and no parent may be left to end
-    that."""
+    """Arm a timer that kills this process.
+
+    Python waits at exit for threads that tasks have started, and the parent may be dead.
+    """
     signal.setitimer(signal.ITIMER_REAL, KILL_S)
 
 
 class _Child:
-    """As the parent sees it."""
+    """The parent's handle on one child process. Creating it forks the child."""
 
     def __init__(self, work: Callable[[Parent], None], concurrency: int) -> None:
         def main() -> None:
             signal.signal(signal.SIGALRM, signal.SIG_DFL)  # for `_die_soon`
-            signal.set_wakeup_fd(-1)  # it would be that of the parent's event loop
+            signal.set_wakeup_fd(-1)  # the inherited descriptor belongs to the parent's event loop
             parent = Parent(theirs, self.table)
             with stopped_by_signals(parent.stop_child):
                 try:
@@ -137,11 +142,11 @@ class _Child:
 
 
 class Processes:
-    """The parent's run.
+    """Starts, restarts and stops the child processes.
 
     Args:
-        work: the life of a child.
-        grace: seconds that tasks have to end in after a stop.
+        work: the function that each child runs.
+        grace: seconds that running tasks get to finish after a stop.
     """
 
     def __init__(
@@ -158,7 +163,7 @@ class Processes:
         self._error: DssError | None = None
 
     def stop(self) -> None:
-        """From any thread, or a signal's handler. Twice ends all at once."""
+        """Start a graceful shutdown from any thread or signal handler. A second call forces it."""
         self._stops += 1
 
     def receipts(self) -> list[str]:
@@ -166,10 +171,10 @@ class Processes:
         return [one for child in list(self._children) if child.alive for one in child.table.read()]
 
     def run(self) -> None:
-        """Keep `count` children until `stop`; none is left afterwards.
+        """Keep `count` children running until `stop`, then end them all.
 
         Raises:
-            DssError: what has ended a child's run, since its successor would fare no better.
+            DssError: the error that ended a child's run. A restarted child would get it too.
         """
         try:
             while not self._stops and self._error is None:
@@ -187,7 +192,7 @@ class Processes:
         ended = [child for child in self._children if not child.process.is_alive()]
         for child in ended:
             child.alive = False  # its leases expire, which marks its tasks as possible poison
-        self._hear()  # after that look, so that no last word is missed
+        self._hear()  # after the liveness check, so that a dead child's last message is read
         if self._stops or self._error is not None:
             return
         for child in ended:
@@ -200,7 +205,8 @@ class Processes:
         for child in self._children:
             for news in child.news():
                 if news == STOP:
-                    self._stops = self._stops or 1  # several may come to that before they hear
+                    # requests from several children count as one stop
+                    self._stops = self._stops or 1
                 elif self._error is None:
                     self._error = error_of(*msgspec.json.decode(news))
 

@@ -1,7 +1,7 @@
-"""One run of a worker: takes tasks, carries them out, says what became of them, and ends in time.
+"""The worker's main loop: receives messages, runs their tasks, settles them, and shuts down.
 
-It receives only what it can begin at once, so nothing waits behind a long task while other workers
-are free.
+The worker receives only as many messages as it can start at once, so that no message waits behind a
+long task while other workers are idle.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from dss.client.worker.tasks import TaskBase
 from dss.client.worker.threads import Threads
 
 PROGRESS_S: Final = 10.0
-"""Between two lines on the log, if something has happened."""
+"""The interval between progress log lines. A line is logged only if something has changed."""
 CUT_S: Final = 5.0
-"""For tasks that were cancelled, to clean up, and for nodes to hear what became of each."""
+"""How long cancelled tasks get to clean up, and their messages to be settled."""
 THREAD_POLL_S: Final = 0.05
 """How often the worker checks whether the threads of a cancelled task have ended."""
 
@@ -58,10 +58,10 @@ def cut_off_reason(grace: float) -> str:
 
 
 class Run:
-    """See the module.
+    """One run of a worker, from its start to the end of its graceful shutdown.
 
     Args:
-        grace: seconds that tasks have to end in after a stop.
+        grace: seconds that running tasks get to finish after a stop.
         unknown_retries: how often a message that this worker cannot run is offered to others.
     """
 
@@ -85,15 +85,15 @@ class Run:
         self._running: dict[str, Attempt] = {}
         """By receipt. Includes cancelled attempts whose threads have not ended."""
         self._cut = False
-        """Who is cancelled now is out of time."""
+        """True once the grace period is over, so a cancellation now comes from the shutdown."""
         self._done = 0
         self._failed = 0
 
     async def until(self, stopping: asyncio.Event, hurrying: asyncio.Event) -> None:
-        """Work until `stopping`. Then nothing new begins, and `grace` or `hurrying` ends the rest.
+        """Process messages until `stopping` is set, then wait for `grace` seconds or `force_stop`.
 
         Raises:
-            DssError: the queue's nodes refuse this worker, or somebody has deleted the queue.
+            DssError: the queue's nodes refuse this worker, or the queue was deleted.
         """
         track_executor_calls(asyncio.get_running_loop())
         taking = asyncio.create_task(self._take())
@@ -106,7 +106,7 @@ class Run:
         finally:
             for task in (taking, stopped):
                 task.cancel()
-            await asyncio.wait((taking, stopped))  # what is on its way to us goes back
+            await asyncio.wait((taking, stopped))  # messages that arrive late are released
             try:
                 await self._finish(0.0 if cancelled else self._grace, hurrying)
                 if not cancelled:
@@ -118,7 +118,9 @@ class Run:
             taking.result()
 
     async def _prepare(self) -> None:
-        """Make the queue, if nobody has; it must not give up before the tasks do."""
+        """Create the queue if necessary, and raise its `max_deliveries` to cover the tasks'
+        retries.
+        """
         await self._queue.create()
         needed = 1 + max((task.rules.retries for task in self._tasks.values()), default=0)
         if (await self._queue.settings())["max_deliveries"] < needed:
@@ -151,7 +153,7 @@ class Run:
                 self._start(message, self._process(message))
                 await asyncio.sleep(0)
         finally:
-            await self._leases.release(*messages)  # a stop came in between
+            await self._leases.release(*messages)  # the worker stopped before it could start these
 
     def _start(self, message: Message, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         job = asyncio.create_task(work)
@@ -213,7 +215,7 @@ class Run:
         await self._wait_for_jobs()
 
     async def _end(self) -> None:
-        self._cancel(settling=True)  # the end of the leases tries once more
+        self._cancel(settling=True)  # `Leases.end` retries their settlements once
         await self._leases.end(running=self._running.keys())
         self._threads.close()
         _log.info("worker of queue %r has stopped: %s", self._queue.name, self._state())
@@ -225,7 +227,7 @@ class Run:
             )  # fmt: skip
 
     def _cancel(self, *, settling: bool) -> None:
-        """Those whose function has ended and whose node has yet to say so, or all others."""
+        """Cancel either the jobs that only wait for their settlement, or all the others."""
         for job, message in self._jobs.items():
             if self._leases.settles(message) == settling:
                 job.cancel()

@@ -1,4 +1,4 @@
-"""Functions that workers call: their names, how they are sent, and when they are tried again."""
+"""Tasks: the functions that a worker runs, with their message format and retry policy."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PAUSE_S_MAX: Final = 600.0
 
 
 class Rules(NamedTuple):
-    """When a task that failed is tried again, and how long a try may take."""
+    """A task's options: how often and when it is retried, and how long an attempt may take."""
 
     retries: int
     pause: float
@@ -34,7 +34,7 @@ class Rules(NamedTuple):
     convert: bool = False
 
     def check(self, name: str, function: Callable[..., Any]) -> None:
-        """Raises Invalid."""
+        """Raise Invalid if the task's name or one of its options is not valid."""
         if not isinstance(name, str) or not name:
             raise Invalid(f"a task's name is a text, not {name!r:.60}: @worker.task('resize')")
         most = QUEUE_DELIVERIES_MAX - 1
@@ -51,13 +51,14 @@ class Rules(NamedTuple):
                 )
 
     def pause_after(self, tries: int) -> float:
-        """Seconds: doubled with each try, and spread, so that what failed together does not come
-        back together."""
+        """Return the backoff in seconds after this many failed attempts. It is exponential, with
+        jitter.
+        """
         return Backoff(self.pause, self.pause_max, jitter=True).delay_s(tries - 1)
 
 
 class TaskBase(Generic[P, R]):
-    """What tasks of both kinds of clients have."""
+    """The base class of the asyncio and the blocking `Task`."""
 
     def __init__(
         self, name: str, function: Callable[P, R], rules: Rules, *, may_await: bool
@@ -73,14 +74,14 @@ class TaskBase(Generic[P, R]):
         self.__doc__ = function.__doc__
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call the function here and now, as a test would."""
+        """Call the function directly in this process, as a test would."""
         return self.function(*args, **kwargs)
 
     def __repr__(self) -> str:
         return f"<task {self.name!r}{self._signature}>"
 
     def check(self, /, *args: Any, **kwargs: Any) -> None:
-        """Raises Invalid unless the function can be called so."""
+        """Raise Invalid unless the arguments match the function's signature."""
         try:
             self._signature.bind(*args, **kwargs)
         except TypeError as error:
@@ -94,10 +95,11 @@ class TaskBase(Generic[P, R]):
         return self._converter.convert(args, kwargs) if self.rules.convert else (args, kwargs)
 
     async def finish(self, result: Any) -> None:
-        """What its function has returned may be the work itself, as under a plain decorator.
+        """Await the function's result if it is awaitable, as under a decorator that hides `async
+        def`.
 
         Raises:
-            TypeError: that work cannot be done here.
+            TypeError: the result is a generator, or a coroutine in the blocking worker.
         """
         while self._may_await and inspect.isawaitable(result):
             result = await result
@@ -113,7 +115,7 @@ class TaskBase(Generic[P, R]):
             )
 
     def body(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """The message that asks for it. Raises Invalid."""
+        """Return the message body for a call of this task, or raise Invalid for bad arguments."""
         self.check(*args, **kwargs)
         if self.rules.convert:  # refuse now what the worker would refuse
             self._converter.convert(*msgspec.json.decode(json_text([args, kwargs])))

@@ -1,6 +1,6 @@
-"""Threads for functions that block. They end with the process, whatever they are doing.
+"""A pool of daemon threads for blocking tasks.
 
-Those of `concurrent.futures` and `asyncio.to_thread` keep a process alive until they are done.
+The threads of `concurrent.futures` and `asyncio.to_thread` would keep the process from exiting.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class _Call(NamedTuple):
 
 
 class Threads:
-    """As many as calls go on at once. Made and used in one event loop."""
+    """A thread pool that grows with the number of concurrent calls. Use it from one event loop."""
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[_Call | None] = SimpleQueue()
@@ -29,7 +29,7 @@ class Threads:
         self._loop = asyncio.get_running_loop()
 
     async def run(self, function: Callable[[], Any]) -> Any:
-        """What it returns. Who is cancelled does not wait for it; it goes on all the same."""
+        """Call `function` in a thread and return its result. Cancellation does not stop it."""
         if self._idle:
             self._idle -= 1
         else:
@@ -61,6 +61,6 @@ class Threads:
             future.set_result((result, error))
 
     def close(self) -> None:
-        """End those that are idle, and the others when they are done."""
+        """End the idle threads now, and each busy thread when its call returns."""
         for _ in range(self._count):
             self._calls.put(None)

@@ -1,4 +1,4 @@
-"""`Worker`: functions that are sent as messages, and carried out wherever a worker runs."""
+"""The asyncio `Worker` and `Task`: function calls that are sent through a queue."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from dss.client.worker.thread_sends import BlockingInThreads, WorkerLoop
 
 
 class Task(TaskBase[P, R]):
-    """A function of a worker: `send` has it called by one, and a plain call is just that.
+    """A function that is registered with a worker. `send` enqueues a call; calling it runs it here.
 
     Example:
         worker = Worker(client)
@@ -28,7 +28,7 @@ class Task(TaskBase[P, R]):
         async def resize(path: str) -> None:
             print("resizing", path)
 
-        await resize("a.png")  # here and now; await resize.send("a.png"): by a worker
+        await resize("a.png")  # runs here; `await resize.send("a.png")` runs in a worker
     """
 
     def __init__(
@@ -40,34 +40,35 @@ class Task(TaskBase[P, R]):
         vars(self)["send"] = BlockingInThreads.of(self.send, lambda: worker._loop)
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Send the task to a worker and return the message's id. Arguments travel as JSON.
+        """Enqueue a call of the task, and return the message's id. Arguments are encoded as JSON.
 
         In a `def` task, call it without `await`: it blocks until the message is sent.
 
         Raises:
-            Invalid: the function cannot be called so.
+            Invalid: the arguments do not match the function's signature.
         """
         body = self.body(args, kwargs)
         return await send_task(self._worker.queue, body, self._options, self._worker.connected())
 
     def with_options(self, **options: Any) -> Task[P, R]:
-        """The same task, sent with options of `Queue.send`: `delay`, `at`, `ttl`, `priority`,
-        `key`, `dedup_id`, `headers`."""
+        """Return a copy of the task whose `send` uses these options of `Queue.send`.
+
+        The options are `delay`, `at`, `ttl`, `priority`, `key`, `dedup_id` and `headers`.
+        """
         merged = {**self._options, **options}
         return Task(self.name, self.function, self.rules, self._worker, **merged)
 
 
 class Worker(WorkerBase[Client]):
-    """Calls the functions that `task` names when messages ask for them.
+    """Receives task messages from a queue, and calls the functions registered with `task`.
 
-    `async def` runs on the event loop, `def` in a thread.
+    An `async def` task runs on the event loop, and a `def` task in a thread.
 
     Args:
-        client: whose nodes keep the queue. It may come later: `async with connect() as
-            worker.client`.
-        queue: where its tasks wait; made when it is new.
-        concurrency: calls at the same time.
-        grace: seconds that tasks have to end in after SIGTERM.
+        client: the connected client. It can be set later: `async with connect() as worker.client`.
+        queue: the name of the task queue, which is created if it does not exist.
+        concurrency: the most tasks that run at once.
+        grace: seconds that running tasks get to finish after SIGTERM.
         lease: seconds until the tasks of a crashed or stalled worker are redelivered; default: 15.
         unknown_retries: how often a message with an unknown task or argument is offered to other
             workers before it becomes a dead letter. The default lasts about half an hour.
@@ -92,14 +93,15 @@ class Worker(WorkerBase[Client]):
         timeout: float | None = None,
         convert: bool = False,
     ) -> Callable[[Callable[P, R]], Task[P, R]]:
-        """`@worker.task("resize")`: call this function when a message asks for `name`.
+        """Return a decorator that registers a function as the task `name`.
 
         Args:
-            name: it stays when the function is moved or renamed.
-            retries: tries after the first one has failed; then it is a dead letter.
-            pause: seconds before the second try, about; doubled before each further one,
-            pause_max: up to this.
-            timeout: seconds that a try may take; for `async def`.
+            name: the task's name in messages. It stays valid if the function is moved or renamed.
+            retries: how often a failed task is retried before it becomes a dead letter.
+            pause: the backoff before the first retry, in seconds. It doubles with each retry, and
+                jitter shortens it by up to half.
+            pause_max: the longest backoff, in seconds.
+            timeout: seconds that an attempt may take. Only `async def` tasks can have one.
             convert: convert the JSON arguments to the annotated types, such as dates and
                 dataclasses. `send` refuses arguments that do not match.
         """
@@ -112,13 +114,14 @@ class Worker(WorkerBase[Client]):
         return add
 
     async def run(self, *, signals: bool = True) -> None:
-        """Work until SIGTERM, Ctrl-C or `stop`; a second one ends it at once.
+        """Process tasks until SIGTERM, Ctrl-C or `stop`, then shut down gracefully.
 
-        The worker then starts no more tasks. Tasks that still run after `grace` seconds are
-        cancelled, which counts as a failed attempt. They are redelivered once they have ended.
+        Tasks that still run after `grace` seconds, or after a second signal, are cancelled, which
+        counts as a failed attempt. They are redelivered once they have ended.
 
         Args:
-            signals: False: a web server, or whatever else runs here, handles them.
+            signals: pass False if other code in this process, such as a web server, handles
+                signals.
         """
         self._check_idle()
         self._loop = WorkerLoop(asyncio.get_running_loop(), os.getpid())
@@ -129,10 +132,9 @@ class Worker(WorkerBase[Client]):
             self._loop = None
 
     def main(self, endpoints: str | Sequence[str] | None = None, **options: Any) -> None:
-        """The whole program: connect, `run`, and log to the terminal unless logging is set up.
+        """Connect and run the worker as the whole program. Log to stderr unless logging is set up.
 
-        Args:
-            endpoints: with `options` what `connect` takes.
+        The arguments are those of `connect`.
         """
 
         async def work() -> None:
