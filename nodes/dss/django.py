@@ -53,14 +53,14 @@ _OPTIONS: Final = {
 }  # fmt: skip
 """Maps the OPTIONS of a CACHES entry to the arguments of `connect`."""
 _DJANGO_OPTIONS: Final = ("MAX_ENTRIES", "CULL_FREQUENCY")
-_IMPATIENT: Final = ("cache_wait", "cache_on_error")
+_FAIL_FAST_OPTIONS: Final = ("cache_wait", "cache_on_error")
 """The arguments of `connect` that make a call give up during a failover."""
 _TTL_S_MIN: Final = CACHE_TTL_MS_MIN / 1_000
 _SALT: Final = "dss.django.DssCache"
 _SIGNATURE_BYTES: Final = 32
 _COUNTER: Final = re.compile(r"-?[0-9]{1,19}")
 """Matches the text form in which a node returns a counter."""
-START_MAX: Final = 128
+PREFIX_BYTES_MAX: Final = 128
 """The longest key prefix, in bytes. Shortening a long key never changes this many leading bytes."""
 _NOTHING: Final = object()
 _log = logging.getLogger("dss.django")
@@ -89,13 +89,13 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         endpoints = location.replace(";", ",") if isinstance(location, str) else list(location)
         self._connect: dict[str, Any] = {"endpoints": endpoints or None}
         self._connect |= {_OPTIONS[name]: value for name, value in given.items()}
-        self._passes_over = given.get("on_error") == "miss"
-        self._start = f"django:{quote(str(self.key_prefix), safe='')}:"
+        self._errors_are_misses = given.get("on_error") == "miss"
+        self._prefix = f"django:{quote(str(self.key_prefix), safe='')}:"
         """The prefix of all keys of this cache, and of no other, whatever KEY_FUNCTION returns."""
-        if len(self._start) > START_MAX:
+        if len(self._prefix) > PREFIX_BYTES_MAX:
             raise ImproperlyConfigured(
                 f"CACHES: KEY_PREFIX is too long for DssCache: percent-encoded, it may have "
-                f"{START_MAX - len('django::')} characters"
+                f"{PREFIX_BYTES_MAX - len('django::')} characters"
             )
 
     @property
@@ -123,12 +123,12 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         for name in vars(self):
             if callable(getattr(type(self), name, None)):
                 delattr(strict, name)
-        strict._connect = {k: v for k, v in self._connect.items() if k not in _IMPATIENT}
-        strict._passes_over = False
+        strict._connect = {k: v for k, v in self._connect.items() if k not in _FAIL_FAST_OPTIONS}
+        strict._errors_are_misses = False
         return strict
 
     def _key(self, key: Any, version: int | None) -> str:
-        return fitting_key(self._start + self.make_and_validate_key(key, version=version))
+        return fitting_key(self._prefix + self.make_and_validate_key(key, version=version))
 
     @staticmethod
     def _seconds(timeout: float | None) -> float | None:
@@ -148,9 +148,9 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         return default if value is _NOTHING else value
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        asked = {self._key(key, version): key for key in keys}
-        found = {key: _loaded(key, raw) for key, raw in self._cache.get_many(asked).items()}
-        return {asked[key]: value for key, value in found.items() if value is not _NOTHING}
+        requested = {self._key(key, version): key for key in keys}
+        found = {key: _loaded(key, raw) for key, raw in self._cache.get_many(requested).items()}
+        return {requested[key]: value for key, value in found.items() if value is not _NOTHING}
 
     def get_or_set(
         self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -164,7 +164,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         ttl = self._ttl(timeout)
         value = _loaded(key, self._cache.get_or_load(key, load, ttl=ttl))
         if value is _NOTHING:
-            with suppress(*(OUTAGE_ERRORS if self._passes_over else ())):
+            with suppress(*(OUTAGE_ERRORS if self._errors_are_misses else ())):
                 self._delete_unreadable(key)
             value = _loaded(key, self._cache.get_or_load(key, load, ttl=ttl))
         if value is _NOTHING:  # a process with another secret was faster
@@ -181,7 +181,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     def _replace(self, key: str, version: str, raw: int | bytes, ttl: float | None) -> bool:
         """Compare-and-swap; a `ttl` of 0 deletes. Return False if the key has changed."""
         try:
-            self._cache.put(key, raw, ttl=ttl, if_version=version)
+            self._cache.set(key, raw, ttl=ttl, if_version=version)
         except Conflict as error:
             if error.code != "precondition_failed":
                 raise
@@ -197,22 +197,22 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
         own = {self._key(key, version): key for key in data}
-        values = {key: _stored(key, data[theirs]) for key, theirs in own.items()}
+        values = {key: _stored(key, data[original]) for key, original in own.items()}
         return [own[key] for key in self._put(values, self._ttl(timeout))]
 
     def _put(self, values: dict[str, int | bytes], ttl: float | None) -> list[str]:
         """Store the values, and return the keys that could not be stored."""
         try:
-            self._cache.put_many(values, ttl=ttl)
+            self._cache.set_many(values, ttl=ttl)
         except TooLarge as error:
             failed: list[str] = error.extra["failed"]
             self._cache.delete_many(failed)  # readers must not keep getting the old values
             _log.warning("not cached: %s", error.message.partition(": ")[2])
             return failed
         except OUTAGE_ERRORS as error:
-            if not self._passes_over:
+            if not self._errors_are_misses:
                 raise
-            _log.warning("not cached, as the cache is away (%s)", error.code)
+            _log.warning("not cached, because the cache is unavailable (%s)", error.code)
             return list(error.extra["failed"])
         return []
 
@@ -268,7 +268,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
     def clear(self) -> None:
         """Delete all keys of this KEY_PREFIX. Other keys in the cluster remain."""
-        self._cache.delete_prefix(self._start)
+        self._cache.delete_prefix(self._prefix)
 
     # Django builds these from several simpler calls, which loses their guarantees. Its other async
     # methods run the blocking ones. All run in a thread, because pickling may query the database.
@@ -320,7 +320,7 @@ class SessionStore(cache_sessions.SessionStore):  # type: ignore[misc] # Django 
         if not isinstance(cache, DssCache):
             raise ImproperlyConfigured(
                 f'SESSION_ENGINE "dss.django" needs a DssCache, and the cache '
-                f"{settings.SESSION_CACHE_ALIAS!r} is none: set SESSION_CACHE_ALIAS"
+                f"{settings.SESSION_CACHE_ALIAS!r} is not one: set SESSION_CACHE_ALIAS"
             )
         self._cache = cache._strict()
 
@@ -377,7 +377,7 @@ def _loaded(key: str, raw: Any) -> Any:
     try:
         return pickle.loads(data)  # noqa: S301 (signed by this project)
     except (AttributeError, ImportError) as error:
-        _log.warning("a value of a class that is not there counts as missing: %s", error)
+        _log.warning("a value of a class that cannot be imported counts as missing: %s", error)
         return _NOTHING
 
 

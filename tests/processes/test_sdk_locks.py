@@ -190,7 +190,7 @@ def test_wait_over_rolling_restarts__keeps_its_place(
 ) -> None:
     """As if nodes waited at most two seconds: asked again and again, while all are restarted."""
     monkeypatch.setattr("dss.client.locks.wait.WAIT_MS_MAX", 2_000)
-    monkeypatch.setattr("dss.client.locks.wait.ASK_AGAIN_S", 0.5)
+    monkeypatch.setattr("dss.client.locks.wait.RENEW_AFTER_S", 0.5)
     order: list[int] = []
 
     async def wait(client: dss.client.Client, n: int) -> None:

@@ -215,7 +215,7 @@ def test_queue_deleted__run_raises_and_nobody_is_replaced(program: Program) -> N
     program.gate.touch()
     assert program.ended() == 1
     assert "NotFound" in program.log.read_text().splitlines()[-1]
-    assert "takes its place" not in program.log.read_text()
+    assert "starting a replacement" not in program.log.read_text()
 
 
 def test_platform_without_fork__processes_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -83,8 +83,8 @@ class Affinity:
     def _where(self) -> str:
         if self._pid != os.getpid():
             return (
-                f"process {self._pid}, which has forked this one ({os.getpid()}): connect, and "
-                "take what you need, in this process"
+                f"process {self._pid}, which forked this one ({os.getpid()}): connect again, and "
+                "acquire locks again, in this process"
             )
         instead = "connect in this one, or use dss.client.sync, which works everywhere"
         if self._loop.is_closed():
@@ -94,7 +94,7 @@ class Affinity:
     def __del__(self) -> None:
         if self.open and self._pid == os.getpid():
             _log.warning(
-                "%s was never closed: what it held stays taken until its ttl is over. Use it in "
+                "%s was never closed: its locks stay held until their TTL expires. Use it in "
                 "`async with connect(…)`, or call `await client.aclose()` before its loop ends",
                 self._client,
             )

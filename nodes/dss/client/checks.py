@@ -31,7 +31,7 @@ def check_name(name: str) -> None:
     try:
         size = len(name) if name.isascii() else len(name.encode())
     except UnicodeEncodeError:
-        raise Invalid(f"a lock's name is text that UTF-8 can carry, not {name!r:.60}") from None
+        raise Invalid(f"a lock's name must be valid Unicode, not {name!r:.60}") from None
     if not 1 <= size <= NAME_BYTES_MAX:
         raise Invalid(f"a lock's name has 1 to {NAME_BYTES_MAX} bytes of UTF-8, not {size}")
     if has_dot_segment(name):
@@ -50,9 +50,9 @@ def check_names(names: Sequence[str]) -> tuple[str, ...]:
         return tuple(names)
     if not 1 <= len(names) <= LOCKS_TOGETHER_MAX:
         raise Invalid(f"1 to {LOCKS_TOGETHER_MAX} locks are taken at once, not {len(names)}")
-    twice = {name for name in names if list(names).count(name) > 1}
-    if twice:
-        raise Invalid(f"a lock is named twice: {min(twice)!r:.60}")
+    duplicates = {name for name in names if list(names).count(name) > 1}
+    if duplicates:
+        raise Invalid(f"a lock is named twice: {min(duplicates)!r:.60}")
     return tuple(names)
 
 
@@ -68,14 +68,14 @@ def check_wait(wait: float | None) -> float:
     if wait is None:
         return float("inf")
     if not _number("wait", wait) >= 0:
-        raise Invalid(f"wait is a number of seconds from 0 on, or None for ever; not {wait:g}")
+        raise Invalid(f"wait is a number of seconds, 0 or more, or None; not {wait:g}")
     return wait
 
 
-def check_seconds(what: str, seconds: float) -> int:
+def check_seconds(option: str, seconds: float) -> int:
     """Validate a duration in seconds and return it in milliseconds. The nodes check the maximum."""
-    if not 0 <= _number(what, seconds) < float("inf"):
-        raise Invalid(f"{what} is a number of seconds from 0 on, not {seconds:g}")
+    if not 0 <= _number(option, seconds) < float("inf"):
+        raise Invalid(f"{option} is a number of seconds, 0 or more, not {seconds:g}")
     return round(seconds * 1_000)
 
 
@@ -83,7 +83,7 @@ def check_priority(priority: int) -> int:
     """Validate a priority and return it as an int, because other number types cannot be encoded."""
     if not 0 <= _number("priority", priority) <= PRIORITY_MAX:
         raise Invalid(f"priority is 0 to {PRIORITY_MAX}, not {priority}")
-    return _whole("priority", priority)
+    return _integer("priority", priority)
 
 
 def check_permits(permits: int, limit: int) -> tuple[int, int]:
@@ -92,7 +92,7 @@ def check_permits(permits: int, limit: int) -> tuple[int, int]:
         raise Invalid(f"limit is 1 to {SEMAPHORE_PERMITS_MAX}, not {limit}")
     if not 1 <= _number("permits", permits) <= limit:
         raise Invalid(f"permits is 1 to the limit of {limit}, not {permits}")
-    return _whole("permits", permits), _whole("limit", limit)
+    return _integer("permits", permits), _integer("limit", limit)
 
 
 def check_owner(owner: str) -> str:
@@ -105,20 +105,20 @@ def check_owner(owner: str) -> str:
         try:
             owner.encode()
         except UnicodeEncodeError:
-            raise Invalid(f"owner is text that UTF-8 can carry, not {owner!r:.60}") from None
+            raise Invalid(f"owner must be valid Unicode, not {owner!r:.60}") from None
     return owner
 
 
-def _whole(what: str, value: float) -> int:
+def _integer(option: str, value: float) -> int:
     if value != int(value):
-        raise Invalid(f"{what} is a whole number, not {value}")
+        raise Invalid(f"{option} is a whole number, not {value}")
     return int(value)
 
 
-def _number(what: str, value: float) -> float:
+def _number(option: str, value: float) -> float:
     kind = type(value)
     if kind is float or kind is int:
         return value
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise Invalid(f"{what} is a number, not {type(value).__name__}: {value!r:.60}")
+        raise Invalid(f"{option} is a number, not {type(value).__name__}: {value!r:.60}")
     return value

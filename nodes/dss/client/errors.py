@@ -43,7 +43,7 @@ _ADVICE: Final = {
     error_text.NEW_SESSION_ADVICE: (
         ": acquire them again (with a new session, if you opened this one)"
     ),
-    error_text.RAISE_ACK_ADVICE: ": repeat it when fewer are under way",
+    error_text.RAISE_ACK_ADVICE: ": retry when fewer requests are in flight",
     error_text.CREATE_QUEUE_ADVICE: ": create it with client.queue(name).create(), or with PUT ",
 }
 """Maps a node's advice, which addresses HTTP clients, to advice for users of the SDK."""
@@ -128,14 +128,16 @@ def unreachable(role: str, reasons: Mapping[str, str], *, reached_before: bool) 
         reached_before: this client has had a response from the cluster, so the endpoints are right.
     """
     shown = ", ".join(list(reasons)[:3]) + (", …" if len(reasons) > 3 else "")
-    why = "; ".join(dict.fromkeys(reasons.values())) or "none is known"
+    cause = "; ".join(dict.fromkeys(reasons.values())) or "none is known"
     if reached_before:
         advice = "The cluster was reachable before: retry, and check its nodes with: dss status"
     elif all(map(_is_local, reasons)):
         advice = "Start a cluster with: dss up, or name the nodes of one in DSS_ENDPOINTS"
     else:
         advice = "Check the endpoints (DSS_ENDPOINTS), the network, and that the cluster is running"
-    return Unavailable(f"no {role} node answers{' at ' if shown else ''}{shown} ({why}). {advice}")
+    return Unavailable(
+        f"no {role} node answers{' at ' if shown else ''}{shown} ({cause}). {advice}"
+    )
 
 
 def _is_local(url: str) -> bool:
@@ -146,10 +148,10 @@ def _is_local(url: str) -> bool:
         return False
 
 
-def plain(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return why a connection failed, in a few words."""
     if isinstance(error, TimeoutError):
-        return "no answer in time"
+        return "timed out"
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         return str(error.certificate_error)
     if not isinstance(error, aiohttp.ClientConnectorError):
@@ -173,8 +175,8 @@ def error_of(status: int, body: Any) -> DssError:
     """
     members = body if isinstance(body, dict) else {"detail": f"HTTP {status}: {str(body)[:200]}"}
     message = str(members.get("detail") or members.get("message") or f"HTTP {status}")
-    for theirs, ours in _ADVICE.items():
-        message = message.replace(theirs, ours)
+    for http_advice, sdk_advice in _ADVICE.items():
+        message = message.replace(http_advice, sdk_advice)
     code = str(members.get("code") or "")
     extra = {key: value for key, value in members.items() if key not in _PROBLEM_MEMBERS}
     retry_after_ms = members.get("retry_after_ms")

@@ -13,20 +13,20 @@ _NAMES: Final = frozenset((str,))
 _BYTES: Final = (bytes, bytearray, memoryview)
 
 
-class _Unfit(Exception):
+class _Unencodable(Exception):
     """A nested value cannot be encoded. `path` leads to it, with the innermost step first."""
 
-    def __init__(self, kind: type[Exception], what: str) -> None:
+    def __init__(self, kind: type[Exception], problem: str) -> None:
         self.kind = kind
-        self.what = what
-        self.way: list[str] = []
+        self.problem = problem
+        self.path: list[str] = []
 
 
-def json_text(value: Any, what: str = "body") -> bytes:
+def json_text(value: Any, subject: str = "body") -> bytes:
     """Encode a value as JSON. Dates, UUIDs and Decimals become strings, and dataclasses objects.
 
     Args:
-        what: what error messages call the value.
+        subject: what error messages call the value.
 
     Raises:
         ValueError: the value contains NaN or Infinity.
@@ -36,11 +36,11 @@ def json_text(value: Any, what: str = "body") -> bytes:
         if not _is_plain(value):
             _check(value)
         return msgspec.json.encode(value)
-    except _Unfit as unfit:
-        place = "".join(reversed(unfit.way))
-        raise unfit.kind(f"{what}{place} {unfit.what}") from None
+    except _Unencodable as error:
+        place = "".join(reversed(error.path))
+        raise error.kind(f"{subject}{place} {error.problem}") from None
     except RecursionError:
-        raise ValueError(f"{what} contains itself, or is nested too deeply for JSON") from None
+        raise ValueError(f"{subject} contains itself, or is nested too deeply for JSON") from None
 
 
 def _is_plain(value: Any) -> bool:
@@ -65,13 +65,15 @@ def _check(value: Any) -> None:
         return
     if kind is float:
         if not math.isfinite(value):
-            raise _Unfit(
-                ValueError, f"is {value}, which JSON does not have: send None or a text instead"
+            raise _Unencodable(
+                ValueError, f"is {value}, which JSON does not have: send None or a string instead"
             )
     elif kind is dict:
         for name, part in value.items():
             if isinstance(name, _BYTES):
-                raise _Unfit(TypeError, f"has the key {name!r:.60}: JSON has only texts as keys")
+                raise _Unencodable(
+                    TypeError, f"has the key {name!r:.60}: JSON has only strings as keys"
+                )
             if type(part) not in _SAFE:
                 _check_part(part, f"[{name!r:.60}]")
         if not _NAMES.issuperset(map(type, value)):
@@ -89,7 +91,7 @@ def _check(value: Any) -> None:
             if type(part) not in _SAFE:
                 _check_part(part, f"[{at}]")
     elif isinstance(value, _BYTES):
-        raise _Unfit(
+        raise _Unencodable(
             TypeError,
             f"is {kind.__name__}, which JSON does not have: send its base64 text "
             "(base64.b64encode(…).decode()), or the bytes alone",
@@ -103,6 +105,6 @@ def _check(value: Any) -> None:
 def _check_part(part: Any, step: str) -> None:
     try:
         _check(part)
-    except _Unfit as unfit:
-        unfit.way.append(step)
+    except _Unencodable as error:
+        error.path.append(step)
         raise

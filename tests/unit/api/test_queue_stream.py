@@ -502,7 +502,7 @@ def test_sdk__whole_life_over_the_stream_alone() -> None:
             with pytest.raises(NotFound) as unknown:
                 await client.queue("nope").receive()
             assert unknown.value.code == "unknown_queue"
-            with pytest.raises(Invalid, match="delay is a number of seconds from 0 on, not -1"):
+            with pytest.raises(Invalid, match="delay is a number of seconds, 0 or more, not -1"):
                 await jobs.send(1, delay=-1.0)
         assert not setting.routes_used()
 

@@ -200,9 +200,9 @@ def test_lock_held_across_a_fork__is_the_parents() -> None:
         lock.release()
     """)
     assert said[0] == "False"
-    lost = 'LockLost lock "a" was lost: it is the parent process\'s, which has forked this one'
+    lost = 'LockLost lock "a" was lost: it belongs to the parent process'
     assert said[1:3] == [lost, lost]
-    assert re.match(r"Closed .* belongs to process \d+, which has forked this one", said[3])
+    assert re.match(r"Closed .* belongs to process \d+, which forked this one", said[3])
     assert re.match(r'Conflict lock "a" is not held .* in this process', said[4])
     assert re.match(r'LockTimeout lock "a": .* Held by session', said[5])
     assert said[6:] == ["still held"]
@@ -222,5 +222,5 @@ def test_asyncio_client_in_a_forked_child__names_the_process_it_belongs_to() -> 
         asyncio.run(main())
     """)
     assert said[0] == "False"
-    assert re.match(r"Closed .* belongs to process \d+, which has forked this one", said[1])
+    assert re.match(r"Closed .* belongs to process \d+, which forked this one", said[1])
     assert said[2:] == ["None"]

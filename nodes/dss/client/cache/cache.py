@@ -8,16 +8,21 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from typing import Any, Final, ParamSpec, TypeVar
 
 from dss.base.errors import Conflict, Invalid, NotFound, TooLarge
-from dss.base.limits import NAME_BYTES_MAX, STREAM_OUTBOX_BYTES_MAX, VALUE_BYTES_MAX
-from dss.client.cache.cached import Cached, How
+from dss.base.limits import (
+    BATCH_ITEMS_MAX,
+    NAME_BYTES_MAX,
+    STREAM_OUTBOX_BYTES_MAX,
+    VALUE_BYTES_MAX,
+)
+from dss.client.cache.cached import Cached, CacheSpec
 from dss.client.cache.multi_key import Request, checked, many, one_by_one
 from dss.client.cache.near_cache import NearCache
-from dss.client.cache.near_copies import ANEW
+from dss.client.cache.near_copies import MUTABLE
 from dss.client.cache.requests import NO_LIMITS, OUTAGE_ERRORS, CacheLimits, CacheRequests
-from dss.client.cache.single_flight import Loads, Wanted, checked_tags
+from dss.client.cache.single_flight import LoadOptions, Loads, checked_tags
 from dss.client.cache.values import (
     Entry,
-    Misfit,
+    TypeMismatch,
     check_ttl,
     entry_of,
     stored,
@@ -26,12 +31,11 @@ from dss.client.cache.values import (
 )
 from dss.client.checks import check_wait
 from dss.client.clock import now_s
-from dss.client.queues.batches import slices
 from dss.client.transport.channel import Channel
 
 P = ParamSpec("P")
 T = TypeVar("T")
-READ_TOGETHER: Final = STREAM_OUTBOX_BYTES_MAX // VALUE_BYTES_MAX // 2
+SINGLE_READS_MAX: Final = STREAM_OUTBOX_BYTES_MAX // VALUE_BYTES_MAX // 2
 """How many values `get_many` reads singly at once. A node disconnects a client whose unread
 responses exceed a limit.
 """
@@ -69,9 +73,9 @@ class Cache:
         """Return the last committed value of `key`, or `default` on a miss."""
         copies = self._copies
         if copies is not None and type is None:
-            if now_s() < copies.until_s or copies.goes_on():
-                value = copies.shared.get(key, ANEW)
-                if value is not ANEW:
+            if now_s() < copies.until_s or copies.refresh_deadline():
+                value = copies.shared.get(key, MUTABLE)
+                if value is not MUTABLE:
                     return value
             copy = copies.find(key)
             if copy is not None:
@@ -80,8 +84,8 @@ class Cache:
             status, body = await self._requests.read(key)
             if status != 404:
                 return value_of(body["value"], body["content_type"], type)
-        except Misfit as misfit:
-            _log.debug("cache key %r counts as a miss: %s", key, misfit)
+        except TypeMismatch as mismatch:
+            _log.debug("cache key %r counts as a miss: %s", key, mismatch)
         except OUTAGE_ERRORS as error:
             if not self._requests.limits.errors_are_misses:
                 raise
@@ -97,11 +101,11 @@ class Cache:
         if status != 404:
             try:
                 return entry_of(body, type)
-            except Misfit as misfit:
-                _log.debug("cache key %r counts as a miss: %s", key, misfit)
+            except TypeMismatch as mismatch:
+                _log.debug("cache key %r counts as a miss: %s", key, mismatch)
         return None
 
-    async def put(
+    async def set(
         self,
         key: str,
         value: Any,
@@ -126,7 +130,7 @@ class Cache:
             raise Conflict(
                 "claim_ended",
                 f"cache key {key!r}: the claim is empty, so nothing was stored: there was a value, "
-                "or somebody else is loading it",
+                "or another caller is loading it",
             )
         args: dict[str, Any] = {"key": key}
         if if_version is not None:
@@ -140,6 +144,9 @@ class Cache:
             args["claim"] = claim
         args |= _item(value, ttl_ms, tags)
         return f'"{(await self._requests.call("set", args))[1]["version"]}"'
+
+    put = set
+    """An alias of `set`."""
 
     async def add(
         self, key: str, value: Any, *, ttl: float | None = None, tags: Iterable[str] = ()
@@ -218,19 +225,19 @@ class Cache:
             load_time: seconds, from 0.1 to 600, until a waiter takes over from a loader that has
                 died or hangs. A caller waits at most twice this long.
         """
-        wanted = Wanted.of(key, ttl, stale, tags, type, load_time)
-        entry, claim = await self.loads.find(wanted)
+        options = LoadOptions.of(key, ttl, stale, tags, type, load_time)
+        entry, claim = await self.loads.find(options)
         if entry is not None:
             return entry.value
         try:
-            with wanted.loading():
+            with options.loading():
                 value = load()
                 if inspect.isawaitable(value):
                     value = await value
         except BaseException as error:
             self.loads.give_up(key, claim, error)
             raise
-        return await self.loads.fill(wanted, claim, value)
+        return await self.loads.fill(options, claim, value)
 
     def cached(
         self,
@@ -253,8 +260,8 @@ class Cache:
             type: the type to decode results to, instead of the function's return annotation.
             ignore: the arguments, possibly including `self`, that do not affect the result.
         """
-        how = How.of(key, tags, ignore, ttl=ttl, stale=stale, type=type, load_time=load_time)
-        return lambda function: Cached(function, how, self.get_or_load, self.delete)
+        spec = CacheSpec.of(key, tags, ignore, ttl=ttl, stale=stale, type=type, load_time=load_time)
+        return lambda function: Cached(function, spec, self.get_or_load, self.delete)
 
     async def claim(
         self,
@@ -275,9 +282,9 @@ class Cache:
             wait: seconds to wait for another caller's load. None waits without limit.
             load_time: seconds until the lease expires and another caller may load the value.
         """
-        wanted = Wanted.of(key, tags=tags, load_time=load_time)
-        wanted = wanted._replace(stale_ms=check_ttl(stale, "stale") or 0)
-        body = await self.loads.claim(wanted, check_wait(wait))
+        options = LoadOptions.of(key, tags=tags, load_time=load_time)
+        options = options._replace(stale_ms=check_ttl(stale, "stale") or 0)
+        body = await self.loads.claim(options, check_wait(wait))
         if body["version"]:
             return entry_of(body)
         return Entry(None, "", None, body["claim"])
@@ -293,7 +300,9 @@ class Cache:
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return the values of these keys as a dict. Missing keys are left out."""
         found: dict[str, Any] = {}
-        parts = [*slices(_key_list(keys))][::-1]
+        listed = _key_list(keys)
+        starts = range(0, len(listed), BATCH_ITEMS_MAX)
+        parts = [listed[start : start + BATCH_ITEMS_MAX] for start in reversed(starts)]
         while parts:
             part = parts.pop()
             try:
@@ -314,12 +323,12 @@ class Cache:
             }
             left = [r["key"] for r in results if "value" not in r and r.get("code") != "not_found"]
             values = checked(
-                await one_by_one(left, lambda key: self.get(key, _NOTHING), READ_TOGETHER)
+                await one_by_one(left, lambda key: self.get(key, _NOTHING), SINGLE_READS_MAX)
             )
             found |= {key: value for key, value in values.items() if value is not _NOTHING}
         return found
 
-    async def put_many(
+    async def set_many(
         self, values: Mapping[str, Any], *, ttl: float | None = None, tags: Iterable[str] = ()
     ) -> dict[str, str]:
         """Store several values, not atomically, and return their versions by key.
@@ -331,7 +340,7 @@ class Cache:
         size = NAME_BYTES_MAX + sum(map(len, given))
 
         def alone(key: str) -> Awaitable[str]:
-            return self.put(key, values[key], ttl=ttl, tags=given)
+            return self.set(key, values[key], ttl=ttl, tags=given)
 
         def item(key: str) -> tuple[dict[str, Any], int]:
             args = {"key": key, **_item(values[key], check_ttl(ttl), given)}
@@ -339,13 +348,16 @@ class Cache:
 
         if ttl == 0:  # a TTL of 0 deletes, which `set_many` requests cannot do
             return checked(await one_by_one(list(values), alone))
-        request = Request("set_many", "items", item, _version, alone, again=False)
+        request = Request("set_many", "items", item, _version, alone, idempotent=False)
         return await many(self._requests, request, list(values))
+
+    put_many = set_many
+    """An alias of `set_many`."""
 
     async def delete_many(self, keys: Iterable[str]) -> int:
         """Delete keys and return how many had a value. Errors are raised as in `set_many`."""
         request = Request(
-            "delete_many", "keys", lambda key: (key, 0), _deleted, self.delete, again=True
+            "delete_many", "keys", lambda key: (key, 0), _deleted, self.delete, idempotent=True
         )
         return sum((await many(self._requests, request, _key_list(keys))).values())
 
@@ -386,7 +398,9 @@ class Cache:
 def _key_list(keys: Iterable[str]) -> list[str]:
     """Return the keys as a list. Raise Invalid for a single string, which is also an iterable."""
     if isinstance(keys, str | bytes | bytearray):
-        raise Invalid(f"keys takes a list of texts, not one {type(keys).__name__}: [{keys!r:.60}]")
+        raise Invalid(
+            f"keys takes a list of strings, not one {type(keys).__name__}: [{keys!r:.60}]"
+        )
     return list(keys)
 
 

@@ -28,7 +28,7 @@ import msgspec
 
 from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TAG_BYTES_MAX, CACHE_TAGS_MAX
-from dss.client.cache.single_flight import Variant, Wanted
+from dss.client.cache.single_flight import LoadOptions, Variant
 from dss.client.cache.values import fitting_key
 from dss.client.signatures import signature_of
 
@@ -78,13 +78,13 @@ class Template(NamedTuple):
         try:
             found = list(Formatter().parse(text))
         except ValueError as error:
-            raise Invalid(f"{text!r} is no template: {error}") from None
+            raise Invalid(f"{text!r} is not a valid template: {error}") from None
         parts: list[tuple[str, str]] = []
         last, between = "", ""
         for before, field, form, conversion in found:
             between += before
             if field is not None and (form or conversion or not _FIELD.fullmatch(field)):
-                raise Invalid(f"{text!r}: {{…}} has an argument's name, or {{argument.attribute}}")
+                raise Invalid(f"{text!r}: a field must be {{argument}} or {{argument.attribute}}")
             if field and last and not _SEPARATOR.search(between):
                 raise Invalid(
                     f"{text!r}: {{{last}}} and {{{field}}} need a '/' or ':' between them, "
@@ -117,7 +117,7 @@ class Template(NamedTuple):
         return text
 
 
-class How(NamedTuple):
+class CacheSpec(NamedTuple):
     """The parsed arguments of the `cached` decorator."""
 
     key: Template
@@ -127,7 +127,7 @@ class How(NamedTuple):
     """The keyword arguments that are passed on to `get_or_load`."""
 
     @staticmethod
-    def of(key: str, tags: Iterable[str], ignore: Iterable[str], **more: Any) -> How:
+    def of(key: str, tags: Iterable[str], ignore: Iterable[str], **more: Any) -> CacheSpec:
         """Parse and validate the decorator's arguments, or raise Invalid."""
         if not isinstance(key, str):
             raise Invalid(
@@ -136,9 +136,9 @@ class How(NamedTuple):
             )
         for name, given in (("tags", tags), ("ignore", ignore)):
             if isinstance(given, str):
-                raise Invalid(f"{name} takes a list of texts, not one str: [{given!r:.60}]")
-        Wanted.of(key, **more)  # report bad options at decoration, and not at the first call
-        return How(Template.of(key), tuple(map(Template.of, tags)), frozenset(ignore), more)
+                raise Invalid(f"{name} takes a list of strings, not one str: [{given!r:.60}]")
+        LoadOptions.of(key, **more)  # report bad options at decoration, and not at the first call
+        return CacheSpec(Template.of(key), tuple(map(Template.of, tags)), frozenset(ignore), more)
 
     def tag_only_fields(self) -> Template:
         """Return a template of the fields that can change the result but are not in the key."""
@@ -161,16 +161,16 @@ class Cached(Generic[P, R]):
     def __init__(
         self,
         function: Callable[P, R],
-        how: How,
+        spec: CacheSpec,
         get_or_load: Callable[..., Any],
         delete: Callable[[str], Any],
     ) -> None:
         update_wrapper(self, function)
         self._function = function
-        self._how = how
+        self._spec = spec
         self._get_or_load = get_or_load
         self._delete = delete
-        self._before: tuple[Any, ...] = ()
+        self._receiver: tuple[Any, ...] = ()
         """The instance as a 1-tuple, if this is a bound method."""
         self._signature = signature_of(function)
         parameters = list(self._signature.parameters.values())
@@ -178,10 +178,10 @@ class Cached(Generic[P, R]):
         self._name: str = getattr(function, "__qualname__", repr(function))
         in_class = self._name.split(".")[-2:-1] not in ([], ["<locals>"])
         self._is_class_method = in_class and [each.name for each in parameters[:1]] == ["cls"]
-        self._tag_only = how.tag_only_fields()
+        self._tag_only = spec.tag_only_fields()
         self._logged: set[str] = set()
-        _check_arguments(self._name, self._signature, how)
-        self._result_type = _ResultType(self._name, function, how.more.get("type"))
+        _check_arguments(self._name, self._signature, spec)
+        self._result_type = _ResultType(self._name, function, spec.more.get("type"))
         if inspect.iscoroutinefunction(get_or_load):
             # `inspect.iscoroutinefunction` accepts any object with the attributes of a function.
             # Django, Starlette and unittest.mock use it to decide whether to await a call.
@@ -197,33 +197,33 @@ class Cached(Generic[P, R]):
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Return the cached result, or call the function and store its result."""
-        given = (*self._before, *args)
+        given = (*self._receiver, *args)
         arguments = self._arguments(self._signature.bind(*given, **kwargs))
         decoded_as = self._result_type.get(given[:1])
         if self._tag_only.parts:
             text = self._tag_only.fill(arguments, self._tag_text)
             digest = hashlib.sha256(text.encode()).hexdigest()[:32]
             decoded_as = Variant(decoded_as, digest, self._on_conflict)
-        options = {**self._how.more, "type": decoded_as, "tags": self._tags(arguments)}
+        options = {**self._spec.more, "type": decoded_as, "tags": self._tags(arguments)}
         load = partial(self._function, *given, **kwargs)
         return self._get_or_load(self._key(arguments), load, **options)  # type: ignore[no-any-return]
 
     def __get__(self, instance: Any, owner: Any = None) -> Cached[..., R]:
-        if instance is None or self._before:
+        if instance is None or self._receiver:
             return self
         method = object.__new__(type(self))
-        vars(method).update(vars(self), _before=(instance,), __signature__=self._bound_signature)
+        vars(method).update(vars(self), _receiver=(instance,), __signature__=self._bound_signature)
         return method
 
     def __reduce__(self) -> str | tuple[Any, ...]:
         """Pickle it by name, like a function or a bound method."""
-        if self._before:
-            return getattr, (*self._before, self._name.rpartition(".")[2])
+        if self._receiver:
+            return getattr, (*self._receiver, self._name.rpartition(".")[2])
         return self._name
 
     def key(self, *args: Any, **kwargs: Any) -> str:
         """Return the cache key for a call. Arguments that are not in the key may be omitted."""
-        given, signature = (*self._before, *args), self._signature
+        given, signature = (*self._receiver, *args), self._signature
         # Since Python 3.13, `classmethod` does not call `__get__`, so `cls` is not passed here.
         if self._is_class_method and not any(map(inspect.isclass, given[:1])):
             signature = self._bound_signature
@@ -241,15 +241,15 @@ class Cached(Generic[P, R]):
         return bound.arguments
 
     def _key(self, arguments: Mapping[str, Any]) -> str:
-        return fitting_key(self._how.key.fill(arguments, key_text))
+        return fitting_key(self._spec.key.fill(arguments, key_text))
 
     def _tags(self, arguments: Mapping[str, Any]) -> list[str]:
         """Return each tag as an f-string spells it and, if that differs, as a key spells it.
 
         Programs pass either spelling to `forget`, and the wrong one would silently forget nothing.
         """
-        tags = [tag.fill(arguments, lambda _, value: f"{value}") for tag in self._how.tags]
-        for template in self._how.tags:
+        tags = [tag.fill(arguments, lambda _, value: f"{value}") for tag in self._spec.tags]
+        for template in self._spec.tags:
             tag = template.fill(arguments, self._tag_text)
             if tag in tags:
                 continue
@@ -276,7 +276,7 @@ class Cached(Generic[P, R]):
     def _on_conflict(self) -> None:
         self._log_once(
             f"calls that differ in {self._tag_only.text} keep replacing each other's result under "
-            f"the key {self._how.key.text!r}. Put {self._tag_only.text} into the key"
+            f"the key {self._spec.key.text!r}. Put {self._tag_only.text} into the key"
         )
 
     def _log_once(self, message: str) -> None:
@@ -294,26 +294,26 @@ _FUNCTION_ATTRIBUTES: Final = (
 )  # fmt: skip
 
 
-def _check_arguments(name: str, signature: inspect.Signature, how: How) -> None:
+def _check_arguments(name: str, signature: inspect.Signature, spec: CacheSpec) -> None:
     """Raise Invalid if the templates name an unknown argument, or leave one out of the key."""
     there = list(signature.parameters)
-    named = how.key.names().union(*(tag.names() for tag in how.tags))
-    unknown = sorted((named | how.ignore) - {*there})
+    named = spec.key.names().union(*(tag.names() for tag in spec.tags))
+    unknown = sorted((named | spec.ignore) - {*there})
     if unknown:
         raise Invalid(
             f"{name} has no argument {unknown[0]!r}; it has: {', '.join(there) or 'none'}"
         )
     for index, each in enumerate(there):
-        if each in named | how.ignore:
+        if each in named | spec.ignore:
             continue
         if index or each not in _RECEIVERS:
             raise Invalid(
-                f"{name}: calls that differ in {each!r} would share the key {how.key.text!r}. Put "
+                f"{name}: calls that differ in {each!r} would share the key {spec.key.text!r}. Put "
                 f"{{{each}}} into it; or, if it does not change the result, ignore=[{each!r}]"
             )
         example = "self.id" if each == "self" else "cls.__name__"
         warnings.warn(
-            f"{name}: calls that differ in {each!r} share the key {how.key.text!r}, and get each "
+            f"{name}: calls that differ in {each!r} share the key {spec.key.text!r}, and get each "
             f"other's results. Put an attribute such as {{{example}}} into it; or, if it does not "
             f"change the result, ignore=[{each!r}]",
             stacklevel=4,  # the line of the decorator

@@ -17,9 +17,9 @@ from dss.client.cache.requests import CacheRequests
 from dss.client.errors import RETRYABLE, error_of
 
 T = TypeVar("T")
-TOGETHER: Final = 256
+SINGLE_REQUESTS_MAX: Final = 256
 """The most single-key requests in flight. Over HTTP, each needs a connection."""
-BATCHES_TOGETHER: Final = 4
+BATCHES_MAX: Final = 4
 """The most batches in flight. A node limits the pending requests of all its clients together."""
 BATCH_BYTES: Final = BODY_BYTES_MAX // 2
 """The limit on a batch's keys and values, so that they fit in a request even as Base64."""
@@ -45,9 +45,9 @@ class Request(NamedTuple, Generic[T]):
     op: str
     field: str
     item: Callable[[str], tuple[Any, int]]
-    done: Callable[[dict[str, Any]], T | None]
+    parse_result: Callable[[dict[str, Any]], T | None]
     alone: Callable[[str], Awaitable[T]]
-    again: bool
+    idempotent: bool
 
 
 async def many(requests: CacheRequests, request: Request[T], keys: Sequence[str]) -> dict[str, T]:
@@ -58,7 +58,7 @@ async def many(requests: CacheRequests, request: Request[T], keys: Sequence[str]
         return checked(await one_by_one(keys, request.alone))
     outcomes: dict[str, T | BaseException] = {}
     batches = _batches(request, keys, outcomes)
-    while some := list(islice(batches, BATCHES_TOGETHER)):
+    while some := list(islice(batches, BATCHES_MAX)):
         for found in await asyncio.gather(*(_batch(requests, request, items) for items in some)):
             outcomes |= found
     return checked({key: outcomes[key] for key in keys})
@@ -69,18 +69,18 @@ def _batches(
 ) -> Iterator[dict[str, Any]]:
     """Yield batches of items by key. Record a key whose item cannot be built in `outcomes`."""
     batch: dict[str, Any] = {}
-    room = BATCH_BYTES
+    capacity = BATCH_BYTES
     for key in keys:
         try:
             item, size = request.item(key)
         except Exception as error:
             outcomes[key] = error
             continue
-        if batch and (size > room or len(batch) == BATCH_ITEMS_MAX):
+        if batch and (size > capacity or len(batch) == BATCH_ITEMS_MAX):
             yield batch
-            batch, room = {}, BATCH_BYTES
+            batch, capacity = {}, BATCH_BYTES
         batch[key] = item
-        room -= size
+        capacity -= size
     if batch:
         yield batch
 
@@ -99,12 +99,12 @@ async def _batch(
     outcomes: dict[str, T | BaseException] = {}
     unknown: dict[str, DssError] = {}
     for key, result in zip(items, body["results"], strict=True):
-        done = request.done(result)
+        done = request.parse_result(result)
         if done is not None:
             outcomes[key] = done
         elif result["code"] == Indeterminate.code:
             outcomes[key] = unknown[key] = error_of(UNKNOWN_STATUS, result)
-    left = [key for key in items if key not in outcomes or (request.again and key in unknown)]
+    left = [key for key in items if key not in outcomes or (request.idempotent and key in unknown)]
     for key, outcome in (await one_by_one(left, request.alone)).items():
         if key not in unknown or not isinstance(outcome, RETRYABLE):
             # a failed retry does not make the first attempt's outcome known
@@ -113,14 +113,14 @@ async def _batch(
 
 
 async def one_by_one(
-    keys: Sequence[str], ask: Callable[[str], Awaitable[T]], together: int = TOGETHER
+    keys: Sequence[str], call: Callable[[str], Awaitable[T]], concurrency: int = SINGLE_REQUESTS_MAX
 ) -> Outcomes[T]:
     """Call `call` for each key, at most `concurrency` at a time, and return the outcomes."""
     outcomes: dict[str, T | BaseException] = {}
-    for at in range(0, len(keys), together):
-        part = keys[at : at + together]
-        answers = await asyncio.gather(*map(ask, part), return_exceptions=True)
-        outcomes.update(zip(part, answers, strict=True))
+    for at in range(0, len(keys), concurrency):
+        part = keys[at : at + concurrency]
+        responses = await asyncio.gather(*map(call, part), return_exceptions=True)
+        outcomes.update(zip(part, responses, strict=True))
     return outcomes
 
 

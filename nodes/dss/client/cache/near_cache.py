@@ -26,7 +26,7 @@ IDLE_S: Final = 5.0
 """How long the lease is still renewed after the last read of a copy."""
 RENEWAL_BACKOFF: Final = Backoff(0.02, 5.0)
 """The delay before a refused lease is requested again."""
-GOODBYE_S: Final = 0.2
+CLOSE_S: Final = 0.2
 SIZE_MIN: Final = 10_000
 _SIZE: Final = re.compile(r"\s*(\d{1,15}(?:\.\d{1,6})?)\s*(|[kKMG]i?)B?\s*")
 _UNITS: Final = {
@@ -46,7 +46,7 @@ def size_of(near_cache: str | int | None) -> int:
         size = int(float(found[1]) * _UNITS[found[2]])
     if size != 0 and size < SIZE_MIN:
         raise Invalid(
-            f'near_cache is a size from {SIZE_MIN:,} bytes on, such as "16 MB", or None; '
+            f'near_cache is at least {SIZE_MIN:,} bytes, such as "16 MB", or None; '
             f"not {near_cache!r:.60}"
         )
     return size
@@ -65,9 +65,9 @@ class NearCache:
         self.find = self.copies.find
         """`NearCopies.find`, bound here to save an attribute lookup."""
         self._channel = channel
-        self._knows = False
+        self._is_supported = False
         """True if the connected node supports near caches."""
-        self._asks = False
+        self._renewing = False
         """True while a renewal request is in flight."""
         self._not_before_s = 0.0
         self._refusals = 0
@@ -88,62 +88,62 @@ class NearCache:
     def _near_get(self, key: str) -> asyncio.Future[Response] | None:
         """Send a read whose value may be kept. Return None if a plain `get` must be used."""
         copies = self.copies
-        if not copies.lives:
+        if not copies.lease_is_valid:
             self._renew()
-        if not self._knows or copies.is_asked(key):
+        if not self._is_supported or copies.is_reading(key):
             return None
-        asked_s = now_s()
+        sent_s = now_s()
         future = self._channel.stream.submit("near_get", {"key": key})
-        future.add_done_callback(partial(self._came, key, copies.ask(key), asked_s))
+        future.add_done_callback(partial(self._on_read, key, copies.start_read(key), sent_s))
         return future
 
-    def _came(
-        self, key: str, number: int, asked_s: float, future: asyncio.Future[Response]
+    def _on_read(
+        self, key: str, number: int, sent_s: float, future: asyncio.Future[Response]
     ) -> None:
         body = None
         if not future.cancelled() and future.exception() is None:
             status, body = future.result()
             body = body if status == 200 else {}
-        self.copies.came(key, number, asked_s, body)
+        self.copies.finish_read(key, number, sent_s, body)
 
     # --- the lease ------------------------------------------------------------------------
 
     def _renew(self) -> None:
-        if self._asks or now_s() < self._not_before_s:
+        if self._renewing or now_s() < self._not_before_s:
             return
         renewal = self.copies.renewal()
         future = self._channel.submit_to_stream("near_renew", renewal.args)
         if future is not None:
-            self._asks = True
+            self._renewing = True
             future.add_done_callback(partial(self._renewed, renewal))
 
     def _renewed(self, renewal: Renewal, future: asyncio.Future[Response]) -> None:
-        self._asks = False
+        self._renewing = False
         if future.cancelled() or future.exception() is not None:
             return
         status, body = future.result()
-        self._knows = status == 200
-        lease_ms = body["lease_ms"] if self._knows else 0
+        self._is_supported = status == 200
+        lease_ms = body["lease_ms"] if self._is_supported else 0
         if self.copies.renewed(renewal, lease_ms) and lease_ms:
             self._refusals = 0
-            self._again_in(lease_ms / 3_000)
+            self._schedule_renewal(lease_ms / 3_000)
             return
         delay_s = RENEWAL_BACKOFF.delay_s(self._refusals)
         self._refusals += 1
         self._not_before_s = now_s() + delay_s
-        if self.copies.lives:
-            self._again_in(delay_s)
+        if self.copies.lease_is_valid:
+            self._schedule_renewal(delay_s)
 
-    def _again_in(self, pause_s: float) -> None:
+    def _schedule_renewal(self, delay_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_later(pause_s, self._look, pause_s)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._renew_if_used, delay_s)
 
-    def _look(self, pause_s: float) -> None:
+    def _renew_if_used(self, delay_s: float) -> None:
         """Renew the lease, unless there are no copies or none was read recently."""
         self._timer = None
         copies = self.copies
-        self._unread_s = 0.0 if copies.used else self._unread_s + pause_s
+        self._unread_s = 0.0 if copies.used else self._unread_s + delay_s
         copies.used = False
         if len(copies) and self._unread_s < IDLE_S:
             with suppress(DssError):  # the client is closed
@@ -160,7 +160,7 @@ class NearCache:
     def broken(self) -> None:
         """Drop all copies when the stream breaks, because invalidations can no longer arrive."""
         self.copies.clear()
-        self._knows = False
+        self._is_supported = False
         self._not_before_s = 0.0
         self._refusals = 0
 
@@ -176,5 +176,5 @@ class NearCache:
             with suppress(DssError, TimeoutError):
                 future = self._channel.submit_to_stream("near_renew", {"fresh": True})
                 if future is not None:
-                    async with asyncio.timeout(GOODBYE_S):
+                    async with asyncio.timeout(CLOSE_S):
                         await future

@@ -24,45 +24,45 @@ from dss.base.limits import CACHE_NEAR_KEYS_MAX
 from dss.client.cache.values import value_of
 from dss.client.clock import now_s
 
-ANEW: Final = object()
+MUTABLE: Final = object()
 """Marks a mutable value, which is decoded again for each reader."""
 OVERHEAD_BYTES: Final = 500
 """The estimated memory that a copy uses besides its key and value."""
 DRIFT: Final = 0.001
 """The assumed bound on the relative drift between the client's and the node's clock."""
 FOREVER_S: Final = float("inf")
-GRAIN_S: Final = 0.001
+CLOCK_RESOLUTION_S: Final = 0.001
 """An allowance for the node's clock, which has millisecond resolution."""
-_UNCHANGING: Final = frozenset((bytes, str, int, float, bool, type(None)))
+_IMMUTABLE: Final = frozenset((bytes, str, int, float, bool, type(None)))
 
 
 class Copy:
     """One cached value. `expires_s` is when its TTL ends, on the client's clock."""
 
-    __slots__ = ("content_type", "data", "ends_s", "size", "value", "version")
+    __slots__ = ("content_type", "data", "expires_s", "size", "value", "version")
 
-    def __init__(self, key: str, body: dict[str, Any], ends_s: float) -> None:
+    def __init__(self, key: str, body: dict[str, Any], expires_s: float) -> None:
         data: bytes = body["value"]
         content_type: str = body["content_type"]
         self.data = data
         self.content_type = content_type
         self.version: int = body["version"]
-        self.ends_s = ends_s
+        self.expires_s = expires_s
         self.value = _shared(data, content_type)
-        decoded = 0 if self.value is data or self.value is ANEW else len(data)
+        decoded = 0 if self.value is data or self.value is MUTABLE else len(data)
         self.size = len(key) + len(data) + decoded + OVERHEAD_BYTES
 
     def read(self, type: Any) -> Any:
         """Return the decoded value, as `values.value_of` does."""
-        if type is None and self.value is not ANEW:
+        if type is None and self.value is not MUTABLE:
             return self.value
         return value_of(self.data, self.content_type, type)
 
     def body(self) -> dict[str, Any]:
         """Return the copy in the form of a node's response to `get`."""
         body = {"value": self.data, "version": self.version, "content_type": self.content_type}
-        if self.ends_s < FOREVER_S:
-            body["ttl_ms"] = max(1, round(1_000 * (self.ends_s - now_s())))
+        if self.expires_s < FOREVER_S:
+            body["ttl_ms"] = max(1, round(1_000 * (self.expires_s - now_s())))
         return body
 
 
@@ -70,7 +70,7 @@ class Renewal(NamedTuple):
     """A request to renew the near cache's lease."""
 
     number: int
-    asked_s: float
+    sent_s: float
     args: dict[str, Any]
 
 
@@ -95,15 +95,15 @@ class NearCopies:
         self._capacity_bytes = capacity_bytes
         self._bytes = 0
         self._copies: OrderedDict[str, Copy] = OrderedDict()
-        self._end_s = 0.0
+        self._lease_expires_s = 0.0
         """When the lease expires."""
         self._fresh = True
         """True until the node has learned that this client holds no copies."""
         self._number = 0
-        self._asked: dict[str, int] = {}
+        self._pending_reads: dict[str, int] = {}
         """By key, the number of the pending read whose value may be kept."""
         self._renewing = 0
-        self._gone: dict[str, None] = {}
+        self._evicted: dict[str, None] = {}
         """The evicted keys that the node still lists for this client."""
 
     def __len__(self) -> int:
@@ -115,34 +115,34 @@ class NearCopies:
         The clock is read first, because another thread may invalidate the copy during this call.
         """
         now_s = self._clock()
-        if now_s >= self._end_s:
+        if now_s >= self._lease_expires_s:
             return None
         copy = self._copies.get(key)
-        if copy is None or now_s >= copy.ends_s:
+        if copy is None or now_s >= copy.expires_s:
             return None
         self.used = True
         return copy
 
-    def goes_on(self) -> bool:
+    def refresh_deadline(self) -> bool:
         """Move `until_s` to the lease's expiry, and return True, if the lease is still valid."""
-        if not self.lives:
+        if not self.lease_is_valid:
             return False
         self.used = True
-        self.until_s = self._end_s
+        self.until_s = self._lease_expires_s
         return True
 
     # --- the lease ------------------------------------------------------------------------
 
     @property
-    def lives(self) -> bool:
-        return self._clock() < self._end_s
+    def lease_is_valid(self) -> bool:
+        return self._clock() < self._lease_expires_s
 
     def renewal(self) -> Renewal:
         """Create a renewal request. Send it at once, because the lease counts from now."""
-        if not self.lives:
+        if not self.lease_is_valid:
             self.clear()
         args: dict[str, Any] = {"fresh": True} if self._fresh else {}
-        if gone := self._take_gone():
+        if gone := self._take_evicted():
             args["gone"] = gone
         self._number += 1
         self._renewing = self._number
@@ -154,109 +154,111 @@ class NearCopies:
         A `lease_ms` of 0 means that the node refused the renewal.
         """
         if renewal.number != self._renewing:
-            return self.lives
+            return self.lease_is_valid
         self._renewing = 0
         if lease_ms <= 0:
-            return self.lives
-        if "fresh" not in renewal.args and not self.lives:
+            return self.lease_is_valid
+        if "fresh" not in renewal.args and not self.lease_is_valid:
             self.clear()  # the lease expired meanwhile, so the node may have dropped these copies
             return False
         self._fresh = False
-        end_s = renewal.asked_s + lease_ms / 1_000 * (1 - DRIFT) - GRAIN_S
-        self._end_s = max(self._end_s, end_s)
+        end_s = renewal.sent_s + lease_ms / 1_000 * (1 - DRIFT) - CLOCK_RESOLUTION_S
+        self._lease_expires_s = max(self._lease_expires_s, end_s)
         self.until_s = 0.0
-        return self.lives
+        return self.lease_is_valid
 
     def clear(self) -> None:
         """Drop all copies and end the lease."""
-        self.until_s = self._end_s = 0.0
+        self.until_s = self._lease_expires_s = 0.0
         self.shared.clear()
         self._copies.clear()
         self._bytes = 0
-        self._asked.clear()
-        self._gone.clear()
+        self._pending_reads.clear()
+        self._evicted.clear()
         self._renewing = 0
         self._fresh = True
 
     # --- copies ---------------------------------------------------------------------------
 
-    def is_asked(self, key: str) -> bool:
+    def is_reading(self, key: str) -> bool:
         """Return True if a read of the key is pending. A second read's value is not kept."""
-        return key in self._asked
+        return key in self._pending_reads
 
-    def ask(self, key: str) -> int:
+    def start_read(self, key: str) -> int:
         """Record a read that is sent now, and return its number for `finish_read`."""
         self._number += 1
-        self._asked[key] = self._number
+        self._pending_reads[key] = self._number
         return self._number
 
-    def came(self, key: str, number: int, asked_s: float, body: dict[str, Any] | None) -> None:
+    def finish_read(
+        self, key: str, number: int, sent_s: float, body: dict[str, Any] | None
+    ) -> None:
         """Keep a read's value, if the node allows that and the read was not invalidated.
 
         `body` is None if the response was lost.
         """
-        is_open = self._asked.get(key) == number
+        is_open = self._pending_reads.get(key) == number
         if is_open:
-            del self._asked[key]
+            del self._pending_reads[key]
         if body is not None and not body.get("near"):
             return
-        if body is None or not is_open or not self.lives:
-            self._forget(key)
+        if body is None or not is_open or not self.lease_is_valid:
+            self._mark_evicted(key)
             return
         ttl_ms = body.get("ttl_ms")
-        ends_s = FOREVER_S if ttl_ms is None else asked_s + ttl_ms / 1_000 * (1 - DRIFT)
-        copy = Copy(key, body, ends_s)
-        self._take_out(key)
+        expires_s = FOREVER_S if ttl_ms is None else sent_s + ttl_ms / 1_000 * (1 - DRIFT)
+        copy = Copy(key, body, expires_s)
+        self._remove(key)
         if copy.size > self._capacity_bytes:
-            self._forget(key)
+            self._mark_evicted(key)
             return
         self._copies[key] = copy
         self._bytes += copy.size
-        if ends_s == FOREVER_S and copy.value is not ANEW:
+        if expires_s == FOREVER_S and copy.value is not MUTABLE:
             self.shared[key] = copy.value
         while self._bytes > self._capacity_bytes:
             oldest = next(iter(self._copies))
-            self._take_out(oldest)
-            self._forget(oldest)
+            self._remove(oldest)
+            self._mark_evicted(oldest)
 
     def drop(self, key: str | None) -> None:
         """Invalidate the copy and the pending read of a key, or of all keys for None."""
         if key is None:
             self.clear()
             return
-        self._asked.pop(key, None)
-        self._gone.pop(key, None)
-        self._take_out(key)
+        self._pending_reads.pop(key, None)
+        self._evicted.pop(key, None)
+        self._remove(key)
 
-    def _take_out(self, key: str) -> None:
+    def _remove(self, key: str) -> None:
         copy = self._copies.pop(key, None)
         if copy is not None:
             self._bytes -= copy.size
             self.shared.pop(key, None)
 
-    def _take_gone(self) -> list[str]:
+    def _take_evicted(self) -> list[str]:
         """Return evicted keys to report to the node, except those that are cached again."""
         gone = []
-        for key in list(islice(self._gone, CACHE_NEAR_KEYS_MAX)):
-            if key in self._asked:  # the pending read may cache it again
+        for key in list(islice(self._evicted, CACHE_NEAR_KEYS_MAX)):
+            if key in self._pending_reads:  # the pending read may cache it again
                 continue
-            del self._gone[key]
+            del self._evicted[key]
             if key not in self._copies:
                 gone.append(key)
         return gone
 
-    def _forget(self, key: str) -> None:
+    def _mark_evicted(self, key: str) -> None:
         """Report the key as evicted in the next renewal."""
         if not self._fresh:
-            self._gone[key] = None
+            self._evicted[key] = None
 
 
 def _shared(data: bytes, content_type: str) -> Any:
     """Return the decoded value if it is immutable, and MUTABLE otherwise."""
     if content_type.startswith("application/json") and data[:1] in (b"{", b"["):
-        return ANEW
+        return MUTABLE
     try:
         value = value_of(data, content_type)
     except (MsgspecError, ValueError):  # the error is raised again when the copy is read
-        return ANEW
-    return value if type(value) in _UNCHANGING else ANEW
+        return MUTABLE
+    return value if type(value) in _IMMUTABLE else MUTABLE

@@ -117,10 +117,10 @@ class CacheRequests:
         except TimeoutError:
             self._open_circuit()
             subject = f"key {args['key']!r}" if "key" in args else op
-            message = f"cache {subject}: no answer within {wait_s:g} s (cache_wait)"
+            message = f"cache {subject}: no response within {wait_s:g} s (cache_wait)"
             if op in _READS:
                 raise Unavailable(message) from None
-            raise Indeterminate(f"{message}; it may have happened") from None
+            raise Indeterminate(f"{message}; the write may have been applied") from None
 
     def _should_retry(
         self, error: DssError, started_s: float, retry_at_s: float, limit_s: float | None = None

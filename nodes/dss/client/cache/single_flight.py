@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, TooLarge
 from dss.base.limits import WAIT_MS_MAX
 from dss.client.cache.requests import OUTAGE_ERRORS, CacheRequests
-from dss.client.cache.values import Entry, Misfit, check_ttl, entry_of, stored, value_of
+from dss.client.cache.values import Entry, TypeMismatch, check_ttl, entry_of, stored, value_of
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.transport.older_nodes import OlderNode
@@ -70,7 +70,7 @@ class _Outcome(Enum):
     """There is no value to wait for."""
 
 
-class Wanted(NamedTuple):
+class LoadOptions(NamedTuple):
     """The validated options of one `get_or_load` call."""
 
     key: str
@@ -93,12 +93,12 @@ class Wanted(NamedTuple):
         tags: Iterable[str] = (),
         type: Any = None,
         load_time: float = 10,
-    ) -> Wanted:
+    ) -> LoadOptions:
         """Convert the public arguments, which are in seconds, or raise Invalid."""
         ttl_ms, stale_ms = check_ttl(ttl), check_ttl(stale, "stale") or 0
         if stale_ms:
             if not ttl_ms:
-                raise Invalid("stale is for values that end: give a ttl, too")
+                raise Invalid("stale needs a ttl, after which the stale period starts")
             check_ttl((ttl_ms + stale_ms) / 1_000, "ttl and stale together")
         if not LOAD_S_MIN <= load_time <= LOAD_S_MAX:
             low, high = LOAD_S_MIN, LOAD_S_MAX
@@ -106,7 +106,7 @@ class Wanted(NamedTuple):
         load_ms = round(1_000 * load_time)
         variant = type if isinstance(type, Variant) else None
         decoded_as = type if variant is None else variant.type
-        return Wanted(key, ttl_ms, stale_ms, load_ms, checked_tags(tags), decoded_as, variant)
+        return LoadOptions(key, ttl_ms, stale_ms, load_ms, checked_tags(tags), decoded_as, variant)
 
     def entry_of(self, body: dict[str, Any]) -> Entry:
         """Decode a response with a value. Raises Misfit for another type or variant."""
@@ -115,7 +115,7 @@ class Wanted(NamedTuple):
             if digest != self.variant.digest:
                 if digest:
                     self.variant.on_conflict()
-                raise Misfit("it was not loaded for these arguments")
+                raise TypeMismatch("it was not loaded for these arguments")
         return entry_of(body, self.type)
 
     @contextmanager
@@ -138,7 +138,7 @@ class Wanted(NamedTuple):
 def checked_tags(tags: Iterable[str]) -> list[str]:
     """Return the tags as a list. Raise Invalid for a single string, which is also an iterable."""
     if isinstance(tags, str):
-        raise Invalid(f"tags takes a list of texts, not one str: [{tags!r:.60}]")
+        raise Invalid(f"tags takes a list of strings, not one str: [{tags!r:.60}]")
     return list(tags)
 
 
@@ -151,43 +151,43 @@ class Loads:
 
     def __init__(self, requests: CacheRequests) -> None:
         self._requests = requests
-        self._ends: dict[str, asyncio.Future[_Outcome]] = {}
+        self._in_flight: dict[str, asyncio.Future[_Outcome]] = {}
         """By key, the future of the caller that is loading or waiting at the node. Others wait on
         it.
         """
-        self._claims: dict[tuple[str, str], asyncio.TimerHandle] = {}
+        self._leases: dict[tuple[str, str], asyncio.TimerHandle] = {}
         """By key and lease, a timer that lets the next caller take over when the lease expires."""
 
-    async def find(self, wanted: Wanted) -> tuple[Entry | None, str]:
+    async def find(self, options: LoadOptions) -> tuple[Entry | None, str]:
         """Return `(entry, "")` on a hit, or `(None, lease)` if the caller must load the value."""
-        if any(wanted.key in keys for keys in _running.get()):
+        if any(options.key in keys for keys in _running.get()):
             # Skip even a stale value, or the enclosing load would build on its own earlier result.
             return None, ""
         try:
-            return await self._find(wanted)
+            return await self._find(options)
         except RETRYABLE as error:
             if not self._requests.limits.errors_are_misses:
                 raise
-            _log.debug("cache key %r counts as a miss: %s", wanted.key, error.message)
+            _log.debug("cache key %r counts as a miss: %s", options.key, error.message)
         except Indeterminate as error:
-            _log.debug("cache key %r counts as a miss: %s", wanted.key, error.message)
+            _log.debug("cache key %r counts as a miss: %s", options.key, error.message)
         except Conflict as error:
             if error.code not in _NOT_STORED:
                 raise
         return None, ""
 
-    async def _find(self, wanted: Wanted) -> tuple[Entry | None, str]:
-        deadline_s = clock_s() + LOAD_TIMES_WAITED * wanted.load_ms / 1_000
+    async def _find(self, options: LoadOptions) -> tuple[Entry | None, str]:
+        deadline_s = clock_s() + LOAD_TIMES_WAITED * options.load_ms / 1_000
         loads_left = LOADS_AWAITED_MAX
         while True:
             # A waiter reads for itself: the key may have been written since the loader stored it.
-            entry = await self._read(wanted)
-            if entry is not None and not wanted.is_stale(entry):
+            entry = await self._read(options)
+            if entry is not None and not options.is_stale(entry):
                 return entry, ""
             wait_s = deadline_s - clock_s() if loads_left else 0
-            end = self._ends.get(wanted.key)
+            end = self._in_flight.get(options.key)
             if end is None:
-                return await self._claimed(wanted, wait_s)
+                return await self._acquire_lease(options, wait_s)
             if entry is not None or wait_s <= 0:
                 return entry, ""
             await asyncio.wait([end], timeout=wait_s)
@@ -196,52 +196,52 @@ class Loads:
             elif end.result() is _Outcome.COMPLETED:
                 loads_left -= 1
 
-    async def _read(self, wanted: Wanted) -> Entry | None:
-        status, body = await self._requests.read(wanted.key)
+    async def _read(self, options: LoadOptions) -> Entry | None:
+        status, body = await self._requests.read(options.key)
         if status == 404:
             return None
         try:
-            return wanted.entry_of(body)
-        except Misfit as misfit:
-            _log.debug("cache key %r counts as a miss: %s", wanted.key, misfit)
-        outdated = {"key": wanted.key, "if_match": [body["version"]]}
+            return options.entry_of(body)
+        except TypeMismatch as mismatch:
+            _log.debug("cache key %r counts as a miss: %s", options.key, mismatch)
+        outdated = {"key": options.key, "if_match": [body["version"]]}
         await self._requests.call("delete", outdated, (404, 412))
         return None
 
-    async def _claimed(self, wanted: Wanted, wait_s: float) -> tuple[Entry | None, str]:
+    async def _acquire_lease(self, options: LoadOptions, wait_s: float) -> tuple[Entry | None, str]:
         """Request the load lease, and wait for other processes, for this client's callers."""
-        loop, key = asyncio.get_running_loop(), wanted.key
-        self._ends[key] = loop.create_future()
+        loop, key = asyncio.get_running_loop(), options.key
+        self._in_flight[key] = loop.create_future()
         try:
-            body = await self._claim(wanted, wait_ms=0)
+            body = await self._request_lease(options, wait_ms=0)
             if not body["claim"] and not body["version"] and wait_s > 0:
-                body = await self.claim(wanted, wait_s)
+                body = await self.claim(options, wait_s)
         except BaseException as error:
             self._wake(key, _outcome_of(error))
             raise
         if claim := body["claim"]:
-            load_s = wanted.load_ms / 1_000
-            self._claims[key, claim] = loop.call_later(
+            load_s = options.load_ms / 1_000
+            self._leases[key, claim] = loop.call_later(
                 load_s, self._end, key, claim, _Outcome.ABANDONED
             )
             return None, claim
         self._wake(key, _Outcome.COMPLETED if body["version"] else _Outcome.FAILED)
         try:
-            return wanted.entry_of(body) if body["version"] else None, ""
-        except Misfit:
+            return options.entry_of(body) if body["version"] else None, ""
+        except TypeMismatch:
             return None, ""
 
     def _end(self, key: str, claim: str, outcome: _Outcome) -> None:
         """End a load, unless its time has run out already."""
-        late = self._claims.pop((key, claim), None)
+        late = self._leases.pop((key, claim), None)
         if late is not None:
             late.cancel()
             self._wake(key, outcome)
 
     def _wake(self, key: str, outcome: _Outcome) -> None:
-        self._ends.pop(key).set_result(outcome)
+        self._in_flight.pop(key).set_result(outcome)
 
-    async def claim(self, wanted: Wanted, wait_s: float) -> dict[str, Any]:
+    async def claim(self, options: LoadOptions, wait_s: float) -> dict[str, Any]:
         """Request a load lease, and return the response's body with the value or the lease.
 
         The body has neither if another caller held the lease for the whole `wait_s`. A node waits
@@ -249,29 +249,29 @@ class Loads:
         """
         end_s = clock_s() + wait_s
         while True:
-            asked_s = clock_s()
-            wait_ms = max(0, round(min(WAIT_MS_MAX, 1_000 * (end_s - asked_s))))
-            body = await self._claim(wanted, wait_ms)
+            sent_s = clock_s()
+            wait_ms = max(0, round(min(WAIT_MS_MAX, 1_000 * (end_s - sent_s))))
+            body = await self._request_lease(options, wait_ms)
             # A node that cannot grant load leases responds without waiting.
-            waited = 1_000 * (clock_s() - asked_s) >= wait_ms / 2
+            waited = 1_000 * (clock_s() - sent_s) >= wait_ms / 2
             if body["claim"] or body["version"] or wait_ms < WAIT_MS_MAX or not waited:
                 return body
 
-    async def _claim(self, wanted: Wanted, wait_ms: int) -> dict[str, Any]:
+    async def _request_lease(self, options: LoadOptions, wait_ms: int) -> dict[str, Any]:
         args: dict[str, Any] = {
-            "key": wanted.key, "load_ms": wanted.load_ms, "wait_ms": wait_ms,
-            "stale_ms": wanted.stale_ms,
+            "key": options.key, "load_ms": options.load_ms, "wait_ms": wait_ms,
+            "stale_ms": options.stale_ms,
         }  # fmt: skip
-        if wanted.tags:
-            args["tags"] = wanted.tags
+        if options.tags:
+            args["tags"] = options.tags
 
-        def unwanted(body: Any) -> None:
+        def on_late_response(body: Any) -> None:
             if body["claim"]:
-                self._give_back(wanted.key, body["claim"])
+                self._release_lease(options.key, body["claim"])
 
-        return (await self._requests.call("claim", args, (), unwanted))[1]  # type: ignore[no-any-return]
+        return (await self._requests.call("claim", args, (), on_late_response))[1]  # type: ignore[no-any-return]
 
-    async def fill(self, wanted: Wanted, claim: str, value: Any) -> Any:
+    async def fill(self, options: LoadOptions, claim: str, value: Any) -> Any:
         """Store a loaded value, and return it decoded as other readers will see it.
 
         Raises:
@@ -279,46 +279,48 @@ class Loads:
         """
         try:
             if value is None:
-                self.give_up(wanted.key, claim)
+                self.give_up(options.key, claim)
                 return None
             data, content_type = stored(value)
             try:
-                value = value_of(data, content_type, wanted.type)
-            except Misfit as misfit:
+                value = value_of(data, content_type, options.type)
+            except TypeMismatch as mismatch:
                 kind = type(value).__name__
                 raise TypeError(
-                    f"cache key {wanted.key!r}: what was loaded, of type {kind}, does not come "
-                    f"back as {wanted.type}: {misfit}"
+                    f"cache key {options.key!r}: the loaded value, of type {kind}, cannot be read "
+                    f"back as {options.type}: {mismatch}"
                 ) from None
             if (
                 claim
-                and wanted.ttl_ms != 0
-                and await self._store(wanted, claim, data, content_type)
+                and options.ttl_ms != 0
+                and await self._store(options, claim, data, content_type)
             ):
-                self._end(wanted.key, claim, _Outcome.COMPLETED)
+                self._end(options.key, claim, _Outcome.COMPLETED)
             else:
-                self.give_up(wanted.key, claim)
+                self.give_up(options.key, claim)
         except BaseException as error:
-            self.give_up(wanted.key, claim, error)
+            self.give_up(options.key, claim, error)
             raise
         return value
 
-    async def _store(self, wanted: Wanted, claim: str, data: bytes, content_type: str) -> bool:
+    async def _store(
+        self, options: LoadOptions, claim: str, data: bytes, content_type: str
+    ) -> bool:
         """Write the value. Return True if the lease has ended, by this write or an earlier one."""
-        if wanted.variant is not None:
-            content_type += _VARIANT + wanted.variant.digest
+        if options.variant is not None:
+            content_type += _VARIANT + options.variant.digest
         args: dict[str, Any] = {
-            "key": wanted.key, "value": data, "content_type": content_type, "claim": claim
+            "key": options.key, "value": data, "content_type": content_type, "claim": claim
         }  # fmt: skip
-        if wanted.ttl_ms is not None:
-            args["ttl_ms"] = wanted.ttl_ms + wanted.stale_ms
+        if options.ttl_ms is not None:
+            args["ttl_ms"] = options.ttl_ms + options.stale_ms
         try:
             await self._requests.call("set", args)
             return True
         except TooLarge as error:
-            _log.warning("cache key %r is loaded each time: %s", wanted.key, error.message)
+            _log.warning("cache key %r is too large to store: %s", options.key, error.message)
         except OUTAGE_ERRORS as error:
-            _log.debug("cache key %r was not stored: %s", wanted.key, error.message)
+            _log.debug("cache key %r was not stored: %s", options.key, error.message)
         except Conflict as error:
             if error.code not in _NOT_STORED:
                 raise
@@ -329,10 +331,10 @@ class Loads:
         """Release a load lease without storing a value. `error` is what ended the load, if any."""
         if claim:
             outcome = _outcome_of(error)
-            self._give_back(key, claim, failed=outcome is _Outcome.FAILED)
+            self._release_lease(key, claim, failed=outcome is _Outcome.FAILED)
             self._end(key, claim, outcome)
 
-    def _give_back(self, key: str, claim: str, *, failed: bool = False) -> None:
+    def _release_lease(self, key: str, claim: str, *, failed: bool = False) -> None:
         async def release() -> None:
             args = {"key": key, "claim": claim}
             with suppress(DssError):  # the lease expires by itself

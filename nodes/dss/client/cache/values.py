@@ -36,7 +36,7 @@ class Entry(NamedTuple):
     """A load lease, if `Cache.claim` granted one. The caller then loads and stores the value."""
 
 
-class Misfit(Exception):
+class TypeMismatch(Exception):
     """The cached value does not match the requested type."""
 
 
@@ -71,7 +71,7 @@ def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
         # Not strict: a counter that `incr` created is text, and may be read as an int.
         return msgspec.convert(plain, type, strict=isinstance(plain, bytes))
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise Misfit(str(error)) from None
+        raise TypeMismatch(str(error)) from None
 
 
 def entry_of(body: dict[str, Any], type: Any = None) -> Entry:
@@ -85,15 +85,15 @@ def entry_of(body: dict[str, Any], type: Any = None) -> Entry:
     )
 
 
-def check_ttl(ttl: float | None, what: str = "ttl") -> int | None:
+def check_ttl(ttl: float | None, option: str = "ttl") -> int | None:
     """Validate a TTL in seconds and return it in milliseconds. 0 and None pass unchanged."""
     if ttl is None:
         return None
     if isinstance(ttl, bool) or not isinstance(ttl, int | float):
-        raise Invalid(f"{what} is a number of seconds, not {type(ttl).__name__}: {ttl!r:.60}")
+        raise Invalid(f"{option} is a number of seconds, not {type(ttl).__name__}: {ttl!r:.60}")
     low, high = CACHE_TTL_MS_MIN / 1_000, CACHE_TTL_MS_MAX / 1_000
     if ttl != 0 and not low <= ttl <= high:
-        raise Invalid(f"{what} is {low:g} to {high:,.0f} seconds, 0 or None; not {ttl:g}")
+        raise Invalid(f"{option} is {low:g} to {high:,.0f} seconds, 0 or None; not {ttl:g}")
     return round(1_000 * ttl)
 
 
@@ -113,7 +113,7 @@ def version_number(version: str | int) -> int:
     found = _VERSION.fullmatch(version) if isinstance(version, str) else None
     if found is None:
         raise Invalid(
-            f"if_version is what put() returned, or an entry's version; not {version!r:.60}. "
-            "To store only where there is nothing, use add()"
+            f"if_version is what set() returned, or an entry's version; not {version!r:.60}. "
+            "To store only if the key is missing, use add()"
         )
     return int(found[1])

@@ -25,17 +25,18 @@ from dramatiq.worker import WorkerThread
 
 from dss.base.errors import DssError, Indeterminate, NotFound, TooLarge
 from dss.base.limits import DELAY_MS_MAX
-from dss.client import Client, sync
+from dss.client import sync
+from dss.client.client import Client
 from dss.client.clock import clock_s
 from dss.client.dramatiq.consumer import DssConsumer, InFlight, Received, Redelivery, Subscription
 from dss.client.errors import RETRYABLE
 from dss.client.queues.consumer import reason_of
-from dss.client.queues.leases import OUTAGE_S, Leases, is_full, lease_seconds, patiently
+from dss.client.queues.leases import OUTAGE_S, Leases, is_full, lease_seconds, retry_during_outage
 from dss.client.queues.poison import PoisonDetector
 from dss.client.queues.queue import Queue
 from dss.client.worker.deferrals import check_unknown_retries
 
-HELD: Final = ("ready", "leased", "delayed", "behind")
+UNFINISHED_STATES: Final = ("ready", "leased", "delayed", "behind")
 """The message states in a queue's statistics that count as unfinished work."""
 FULL_S: Final = 30.0
 """How long a worker thread waits for capacity in a full queue, and how long retries use a nack
@@ -178,9 +179,9 @@ class DssBroker(Broker):
                 self._not_sent(finishing, f"its message to {message.actor_name}", error)
             raise
 
-    def _not_sent(self, finishing: Received, what: str, error: BaseException) -> None:
+    def _not_sent(self, finishing: Received, subject: str, error: BaseException) -> None:
         """Redeliver the message if the error can pass, and otherwise make it a dead letter."""
-        reason = f"{what} could not be sent ({reason_of(error):.400})"
+        reason = f"{subject} could not be sent ({reason_of(error):.400})"
         if isinstance(error, ConnectionClosed) or not isinstance(error, Exception):
             finishing.redelivery = Redelivery(FULL_S, reason)
         else:
@@ -198,7 +199,7 @@ class DssBroker(Broker):
             attempt = partial(queue.send, body, delay=delay_s, headers=headers, dedup_id=dedup_id)
             while in_worker:
                 try:
-                    return await patiently(queue, attempt)
+                    return await retry_during_outage(queue, attempt)
                 except DssError as error:
                     if not is_full(error) or clock_s() >= deadline_s:
                         raise
@@ -216,7 +217,7 @@ class DssBroker(Broker):
             await queue.create()
             max_deliveries = (await queue.settings())["max_deliveries"]
             leases = Leases(queue, self._lease)
-            leases.begin()
+            leases.start()
             return Subscription(leases, PoisonDetector(queue), max_deliveries)
 
         if queue_name not in self._subscriptions:
@@ -250,7 +251,7 @@ class DssBroker(Broker):
         empty = 0
         while empty < 2:  # one sample can miss a message that moves between partitions
             stats = self.ask(queue_name, Queue.stats)
-            empty = 0 if any(stats[state] for state in HELD) else empty + 1
+            empty = 0 if any(stats[state] for state in UNFINISHED_STATES) else empty + 1
             if not empty:
                 if time.monotonic() >= end_s:
                     raise QueueJoinTimeout(queue_name)

@@ -188,7 +188,7 @@ class DssConsumer(Consumer):
             hash(message.actor_name)
         except (DecodeError, TypeError) as error:
             cause = error.error if isinstance(error, DecodeError) else error
-            reason = f"no message of Dramatiq: {reason_of(cause)}"
+            reason = f"not a Dramatiq message: {reason_of(cause)}"
             self._run(lambda _: self._leases.settle(self._queue.reject, received, reason=reason))
             return None
         return message

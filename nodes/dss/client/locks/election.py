@@ -16,9 +16,9 @@ from dss.client.locks.held import Held
 from dss.client.locks.manager import Locks
 from dss.client.locks.wait import LockRequest
 
-LOOK_AGAIN_S: Final = 5.0
+POLL_INTERVAL_S: Final = 5.0
 """How often `observe` polls in addition to the events, whose node may be partitioned."""
-LOOK_S: Final = 5.0
+READ_RETRY_S: Final = 5.0
 """How long reading the leader is retried while no node can respond."""
 
 
@@ -69,7 +69,7 @@ class Election(AsyncOnly):
     async def leader(self) -> Leader | None:
         """Return the current leader, or None if there is none."""
         args = {"name": self._request.names[0]}
-        until_s = clock_s() + LOOK_S
+        until_s = clock_s() + READ_RETRY_S
         found = await self._locks.channel.call_until("get", args, until_s)
         holders = found["holders"]
         return _leader(holders[0], holders[0]["label"]) if holders else None
@@ -81,7 +81,7 @@ class Election(AsyncOnly):
             every: the polling interval in seconds, used if a proxy blocks the event stream. Polling
                 can miss a leader whose term is shorter than this.
         """
-        seen = _Seen()
+        seen = _LastSeen()
         async with self._locks.events(self._request.names[0]).follow() as events:
             event: dict[str, Any] | None = GAP
             while True:
@@ -91,26 +91,26 @@ class Election(AsyncOnly):
                     except (*RETRYABLE, Indeterminate):
                         pass  # no node responds, so keep the last known leader
                     else:
-                        if seen.look(now):
+                        if seen.update(now):
                             yield now
                 elif seen.change(event):
                     yield seen.leader
-                event = await events.next(LOOK_AGAIN_S if events.connected else every)
+                event = await events.next(POLL_INTERVAL_S if events.connected else every)
 
 
-class _Seen:
+class _LastSeen:
     """The last known leader. Tokens increase, so outdated polls and events can be ignored."""
 
     def __init__(self) -> None:
         self.leader: Leader | None = None
-        self._answered = False
+        self._is_known = False
         self._newest = 0
 
-    def look(self, now: Leader | None) -> bool:
+    def update(self, now: Leader | None) -> bool:
         """Record the result of a poll, and return True if it is a change to report."""
-        if self._answered and (now == self.leader or (now and now.token < self._newest)):
+        if self._is_known and (now == self.leader or (now and now.token < self._newest)):
             return False
-        self._answered = True
+        self._is_known = True
         self.leader = now
         if now:
             self._newest = now.token
@@ -120,7 +120,7 @@ class _Seen:
         """Record a lock event, and return True if it changed the leader."""
         kind = event["event"]
         if kind == "granted" and event["token"] > self._newest:
-            self._answered = True
+            self._is_known = True
             self._newest = event["token"]
             self.leader = _leader(event, event["holder"])
             return True

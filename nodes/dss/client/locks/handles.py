@@ -41,7 +41,7 @@ class LockHandle(AsyncOnly):
         self._locks = locks
         self._request = request
         self._given_owner = owner
-        self._turn = asyncio.Lock() if owner else None
+        self._mutex = asyncio.Lock() if owner else None
         """Serializes the entries if the user named the owner, because the nodes cannot distinguish
         them.
         """
@@ -91,8 +91,8 @@ class LockHandle(AsyncOnly):
         self._owner = ""
         self._waiting += 1
         try:
-            if self._turn is not None:
-                held = await self._acquire_in_turn(self._turn, doer, owner)
+            if self._mutex is not None:
+                held = await self._acquire_serialized(self._mutex, doer, owner)
             elif (outer := self._locks.owners.outer_hold(doer, self._request)) is not None:
                 early = fails_early(doer, self._request)
                 held = await acquire_nested(
@@ -112,9 +112,9 @@ class LockHandle(AsyncOnly):
         self._holds.append((doer, held))
         return held
 
-    async def _acquire_in_turn(self, turn: asyncio.Lock, doer: object, owner: str) -> Held:
+    async def _acquire_serialized(self, mutex: asyncio.Lock, caller: object, owner: str) -> Held:
         request = self._request
-        if doer is not None and any(by is doer and held for by, held in self._holds):
+        if caller is not None and any(by is caller and held for by, held in self._holds):
             raise Conflict(
                 "in_use",
                 f'this handle of lock "{request.names[0]}" is entered already: to hold it twice, '
@@ -123,28 +123,28 @@ class LockHandle(AsyncOnly):
         until_s = clock_s() + request.wait_s
         try:
             async with asyncio.timeout(None if math.isinf(request.wait_s) else request.wait_s):
-                await turn.acquire()
+                await mutex.acquire()
         except TimeoutError:
             raise LockTimeout(
                 "lock_timeout",
-                f'lock "{request.names[0]}": held or wanted through this handle for all of `wait`',
+                f'lock "{request.names[0]}": this handle was in use for the whole `wait`',
             ) from None
         try:
             left_s = max(0.0, until_s - clock_s())
             return await self._locks.acquire(msgspec.structs.replace(request, wait_s=left_s), owner)
         except BaseException:
-            turn.release()
+            mutex.release()
             raise
 
     async def release(self) -> None:
         """Release the lock that `acquire` took. Raise LockLost if it had already been lost."""
         self._locks.affinity.check()
-        held = [place for place, (_, held) in enumerate(self._holds) if held]
+        held = [index for index, (_, held) in enumerate(self._holds) if held]
         if not held:
             raise self._not_held()
-        place = next((place for place in held if self._holds[place][0] is None), held[0])
-        doer, _ = self._holds[place]
-        await self._release(place, early=doer is not None)
+        index = next((index for index in held if self._holds[index][0] is None), held[0])
+        caller, _ = self._holds[index]
+        await self._release(index, early=caller is not None)
 
     async def release_as(self, doer: object) -> None:
         """Release the latest hold of `doer`, the task or thread that leaves a block.
@@ -155,14 +155,14 @@ class LockHandle(AsyncOnly):
         self._locks.affinity.check()
         if not self._holds:
             raise self._not_held()
-        mine = (place for place, (by, _) in enumerate(self._holds) if by is doer)
-        await self._release(max(mine, default=0), early=False)
+        own_holds = (index for index, (by, _) in enumerate(self._holds) if by is doer)
+        await self._release(max(own_holds, default=0), early=False)
 
     async def _discard(self, held: Held) -> None:
         """Release a hold that an interrupted caller of the blocking client never received."""
-        for place, (_, each) in enumerate(self._holds):
+        for index, (_, each) in enumerate(self._holds):
             if each is held:
-                await self._release(place, early=False)
+                await self._release(index, early=False)
                 return
 
     def _not_held(self) -> Conflict:
@@ -172,20 +172,20 @@ class LockHandle(AsyncOnly):
             "or never acquired in this process",
         )
 
-    async def _release(self, place: int, *, early: bool) -> None:
+    async def _release(self, index: int, *, early: bool) -> None:
         """Release the hold at `index`. With `early`, keep a placeholder for its block's exit."""
-        doer, held = self._holds[place]
+        caller, held = self._holds[index]
         if early:
-            self._holds[place] = doer, None
+            self._holds[index] = caller, None
         else:
-            del self._holds[place]
+            del self._holds[index]
         if held is None:
             raise self._not_held()
         try:
             await self._locks.release(held)
         finally:
-            if self._turn is not None:
-                self._turn.release()
+            if self._mutex is not None:
+                self._mutex.release()
 
     def __aenter__(self) -> Coroutine[Any, Any, Held]:
         return self.acquire_as(asyncio.current_task())

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from dss.client.locks.manager import Locks
 
 
-GIVEN_BACK: Final = "it was given back"
+RELEASED: Final = "it was released"
 
 
 class LockLost(Conflict):
@@ -116,15 +116,15 @@ class Held:
     def give_back(self) -> None:
         """Mark the hold as released, which triggers its guards. This sends no request."""
         if not self._is_lost:
-            self.lose(GIVEN_BACK)
+            self.lose(RELEASED)
 
     def lost_before(self, refusal: Conflict) -> LockLost:
         """Return the LockLost error for a refused release, with the refusal's code."""
-        if self._reason == GIVEN_BACK:
+        if self._reason == RELEASED:
             self._reason = (
                 "its session has ended"
                 if refusal.code == "session_expired"
-                else "it was taken away before it was given back: see its history"
+                else "it was revoked before the release: see the lock's history"
             )
         loss = self.loss()
         loss.code = refusal.code
@@ -200,8 +200,8 @@ class Guard:
         assert self._watch is not None, "exit without entry"
         self._watch.cancel()
         if self._fired:
-            ours = self._task.uncancel() <= self._cancelling
-            if kind is None or (ours and issubclass(kind, asyncio.CancelledError)):
+            by_guard = self._task.uncancel() <= self._cancelling
+            if kind is None or (by_guard and issubclass(kind, asyncio.CancelledError)):
                 raise self._held.loss() from error
         elif kind is None:
             self._held.check()

@@ -59,11 +59,11 @@ class Locks(SessionPool):
                 if session is None:
                     session = await self._shared_session(request.ttl_ms, with_slot=crowded)
             except RETRYABLE as error:
-                pause_s = BACKOFF.delay_s(error=error)
-                if clock_s() + pause_s > until_s:
+                delay_s = BACKOFF.delay_s(error=error)
+                if clock_s() + delay_s > until_s:
                     self.owners.free(owner, request.names)
                     raise
-                await asyncio.sleep(pause_s)
+                await asyncio.sleep(delay_s)
                 continue
             except (Exception, asyncio.CancelledError):
                 self.owners.free(owner, request.names)
@@ -86,28 +86,35 @@ class Locks(SessionPool):
     async def _try_acquire(
         self, request: LockRequest, session: Session, owner: str, until_s: float
     ) -> Held:
-        async def unwanted(body: Any) -> None:
-            await self._give_back(session, owner, tokens_of(request, body))
+        async def on_surplus_grant(body: Any) -> None:
+            await self._release_surplus(session, owner, tokens_of(request, body))
 
         args = {**request.args, "owner": owner}
         # An owner's holds and waits must share one session, or the nodes could not detect
         # deadlocks.
         movable = (
-            self._use(session, owner) and request.own is None and not self._client_slots.is_full
+            self._add_use(session, owner) and request.own is None and not self._client_slots.is_full
         )
         wait = LockWait(
-            self.channel, session, request.op, args, request.names, until_s, unwanted, movable
+            self.channel,
+            session,
+            request.op,
+            args,
+            request.names,
+            until_s,
+            on_surplus_grant,
+            movable,
         )
         try:
-            body = await wait.answer()
+            body = await wait.result()
             if request.confirm_s:
                 await self._confirm(request, session, owner, body)
             tokens = tokens_of(request, body)
         except (asyncio.CancelledError, Indeterminate, *RETRYABLE):
-            self._chore(self._undo(wait, request, session, owner))
+            self._run_in_background(self._undo(wait, request, session, owner))
             raise
         except (DssError, NoSlot) as error:
-            self._leave(session, owner)
+            self._remove_use(session, owner)
             if isinstance(error, Conflict) and error.code == "session_expired":
                 session.lose(error.message)
                 self._forget(session)
@@ -115,7 +122,7 @@ class Locks(SessionPool):
         # an unexpected argument or response, so the session may hold an unknown lock
         except Exception:
             self._retire(session)
-            self._leave(session, owner)
+            self._remove_use(session, owner)
             self.owners.free(owner, request.names)
             raise
         held = Held(self, session, owner, tokens, request.mode)
@@ -139,15 +146,17 @@ class Locks(SessionPool):
             await wait.undo()
             self.owners.free(owner, request.names)
         finally:
-            self._leave(session, owner)
+            self._remove_use(session, owner)
 
-    async def _give_back(self, session: Session, owner: str, tokens: Mapping[str, int]) -> None:
+    async def _release_surplus(
+        self, session: Session, owner: str, tokens: Mapping[str, int]
+    ) -> None:
         """Release a grant that no caller has received."""
-        giving_back = _GiveBack(session, owner, tokens)
+        release = _Release(session, owner, tokens)
         try:
-            await giving_back.go_on()
+            await release.attempt()
         except (asyncio.CancelledError, Indeterminate, *RETRYABLE) as error:
-            self._chore(giving_back.finish())
+            self._run_in_background(release.finish())
             if isinstance(error, asyncio.CancelledError):
                 raise
 
@@ -163,12 +172,12 @@ class Locks(SessionPool):
         held.unwatch()
         held.give_back()
         self.owners.leaves(held)
-        giving_back = _GiveBack(held.session, held.owner, held.tokens)
+        release = _Release(held.session, held.owner, held.tokens)
         try:
-            await giving_back.go_on()
+            await release.attempt()
         except (asyncio.CancelledError, Indeterminate, *RETRYABLE) as error:
-            self.owners.part(held.owner)
-            self._chore(self._finish(giving_back, held))
+            self.owners.detach(held.owner)
+            self._run_in_background(self._finish(release, held))
             if loss is not None and not isinstance(error, asyncio.CancelledError):
                 raise loss from error
             raise
@@ -176,17 +185,17 @@ class Locks(SessionPool):
             self._released(held)
             raise
         self._released(held)
-        if giving_back.refusal is not None:
-            raise held.lost_before(giving_back.refusal) from giving_back.refusal
+        if release.refusal is not None:
+            raise held.lost_before(release.refusal) from release.refusal
 
-    async def _finish(self, giving_back: _GiveBack, held: Held) -> None:
+    async def _finish(self, release: _Release, held: Held) -> None:
         try:
-            await giving_back.finish()
+            await release.finish()
         finally:
             self._released(held)
 
     def _released(self, held: Held) -> None:
-        self._leave(held.session, held.owner)
+        self._remove_use(held.session, held.owner)
         self.owners.free(held.owner, held.tokens)
 
     async def change(self, held: Held, op: str, wait_s: float) -> int:
@@ -202,10 +211,10 @@ class Locks(SessionPool):
         wait = LockWait(self.channel, held.session, op, args, (held.name,), until_s, changed)
         held.changing = True
         try:
-            body = await wait.answer()
+            body = await wait.result()
         except (asyncio.CancelledError, Indeterminate, *RETRYABLE):
             # The caller has given up, but the client must still learn which mode it holds.
-            self._chore(self._undo_change(wait, held))
+            self._run_in_background(self._undo_change(wait, held))
             raise
         except DssError:
             held.changing = False
@@ -219,7 +228,7 @@ class Locks(SessionPool):
         held.changing = False
 
 
-class _GiveBack:
+class _Release:
     """Releases one or several locks, and tracks which releases are still unconfirmed.
 
     Attributes:
@@ -233,15 +242,15 @@ class _GiveBack:
         }
         self.refusal: Conflict | None = None
 
-    def go_on(self) -> Coroutine[Any, Any, None]:
+    def attempt(self) -> Coroutine[Any, Any, None]:
         """Retry the unconfirmed releases for up to RELEASE_S, and raise if one remains."""
         return self._one(*self._open) if len(self._open) == 1 else self._all()
 
     async def _all(self) -> None:
-        answers = await asyncio.gather(*map(self._one, self._open), return_exceptions=True)
-        for answer in answers:
-            if answer is not None:
-                raise answer
+        results = await asyncio.gather(*map(self._one, self._open), return_exceptions=True)
+        for result in results:
+            if result is not None:
+                raise result
 
     async def _one(self, name: str) -> None:
         try:
@@ -254,6 +263,6 @@ class _GiveBack:
         """Retry until every release is confirmed or the session has ended."""
         while self._open and not self._session.lost:
             try:
-                await self.go_on()
+                await self.attempt()
             except (Indeterminate, *RETRYABLE):
                 await asyncio.sleep(BACKOFF.delay_s())

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dss.base.errors import DssError
 from dss.base.session_ids import short_id
+from dss.client.backoff import Backoff
 from dss.client.errors import DeadlockError, LockTimeout
 
 if TYPE_CHECKING:
@@ -23,9 +24,8 @@ if TYPE_CHECKING:
     from dss.client.locks.manager import Locks
     from dss.client.locks.wait import LockRequest
 
-POLL_S: Final = 0.025
+POLL_BACKOFF: Final = Backoff(0.025, 1.0)
 """The polling interval, which starts short because most deadlocks exist from the start."""
-POLL_S_MAX: Final = 1.0
 _NESTED: Final = re.compile(r"~\d+@(\d+)")
 
 
@@ -48,10 +48,10 @@ async def acquire_nested(
 
     async def poll() -> None:
         nonlocal found
-        interval_s = POLL_S
+        polls = 0
         while True:
-            await asyncio.sleep(interval_s)
-            interval_s = min(2 * interval_s, POLL_S_MAX)
+            await asyncio.sleep(POLL_BACKOFF.delay_s(polls))
+            polls += 1
             try:
                 state = await locks.channel.call_once("get", {"name": outer.name})
             except DssError:
@@ -62,7 +62,7 @@ async def acquire_nested(
                 if before is not None and before.is_victim:
                     scope.reschedule(0)
                     return
-                interval_s = POLL_S
+                polls = 0
 
     try:
         async with asyncio.timeout(None) as scope:
@@ -82,9 +82,9 @@ def _find_deadlock(
 ) -> _Deadlock | None:
     """Return the deadlock that the nested wait of `owner` is in, according to the lock's state."""
     waiters = state["waiters"]
-    mine = [each for each in waiters if (each["owner"], _root(each)) == (owner, outer.token)]
+    own_waits = [each for each in waiters if (each["owner"], _root(each)) == (owner, outer.token)]
     is_truncated = state["waiting"] > len(waiters)
-    if not waiters or not (mine or is_truncated) or not outer.is_safe:
+    if not waiters or not (own_waits or is_truncated) or not outer.is_safe:
         return None
     permits: Counter[int] = Counter()
     for holder in state["holders"]:
@@ -97,14 +97,14 @@ def _find_deadlock(
         if first["mode"] != request.mode:
             return True
         # Nodes of earlier releases do not report how many permits a waiter wants.
-        wanted = request.args.get("permits", 1) if first in mine else first.get("permits", 1)
+        wanted = request.args.get("permits", 1) if first in own_waits else first.get("permits", 1)
         return request.mode == "semaphore" and held + wanted > request.args["limit"]
 
     if is_kept_out_by(own):
-        return _Deadlock(_error(outer, owner, [] if first in mine else [first]), True)
+        return _Deadlock(_error(outer, owner, [] if first in own_waits else [first]), True)
     if not is_kept_out_by(own + sum(permits[root] for root in set(map(_root, others)))):
         return None
-    is_last = not mine or mine[0]["position"] > others[-1]["position"]
+    is_last = not own_waits or own_waits[0]["position"] > others[-1]["position"]
     return _Deadlock(_error(outer, owner, others), is_last)
 
 
@@ -121,11 +121,11 @@ def _error(outer: Held, owner: str, others: list[dict[str, Any]]) -> DeadlockErr
         for each in (me, *others)
     ]
     labels = ", ".join(each["label"] for each in others[:3])
-    why = f"behind {labels}, which cannot proceed before that" if others else "for itself"
+    cause = f"behind {labels}, which cannot proceed before that" if others else "for itself"
     return DeadlockError(
         "deadlock",
         f'lock "{outer.name}": the caller has not released it yet ({outer.mode}, token '
-        f"{outer.token}), and its nested entry would wait {why}. Leave the outer block and start "
+        f"{outer.token}), and its nested entry would wait {cause}. Leave the outer block and start "
         "over, or pass the outer hold to the inner code",
         cycle=cycle,
     )

@@ -32,11 +32,11 @@ class Owners:
     def __init__(self) -> None:
         self._names = (f"~{number}" for number in itertools.count(1))
         """Generates owner names. The prefix keeps them distinct from the names that users pass."""
-        self._of_doer: WeakKeyDictionary[object, str] = WeakKeyDictionary()
+        self._of_caller: WeakKeyDictionary[object, str] = WeakKeyDictionary()
         self._taken: dict[tuple[str, str], Held | None] = {}
         """By (owner, lock name), the hold, or None while it is being acquired or released."""
 
-    def pick(self, doer: object, request: LockRequest, before: str) -> str:
+    def pick(self, caller: object, request: LockRequest, previous: str) -> str:
         """Return the owner for a request: the caller's, or a new one if that has the lock in use.
 
         Args:
@@ -47,25 +47,25 @@ class Owners:
         Raises:
             DeadlockError: the caller would wait for itself, and `fails_early` is true.
         """
-        owner = before if doer is None else self._of(doer)
+        owner = previous if caller is None else self._of(caller)
         keys = [(owner, name) for name in request.names]
         if not owner or not self._taken.keys().isdisjoint(keys):
-            if fails_early(doer, request):
-                self.refuse_own(doer, request)
+            if fails_early(caller, request):
+                self.refuse_own(caller, request)
             return next(self._names)
         self._taken.update(dict.fromkeys(keys))
         return owner
 
-    def outer_hold(self, doer: object, request: LockRequest) -> Held | None:
+    def outer_hold(self, caller: object, request: LockRequest) -> Held | None:
         """Return the read lock or semaphore that `caller` holds and would wait for again."""
-        if doer is None or request.mode == "exclusive" or not request.wait_s:
+        if caller is None or request.mode == "exclusive" or not request.wait_s:
             return None
-        return self._taken.get((self._of(doer), request.names[0]))
+        return self._taken.get((self._of(caller), request.names[0]))
 
-    def _of(self, doer: object) -> str:
-        owner = self._of_doer.get(doer)
+    def _of(self, caller: object) -> str:
+        owner = self._of_caller.get(caller)
         if owner is None:
-            owner = self._of_doer[doer] = next(self._names)
+            owner = self._of_caller[caller] = next(self._names)
         return owner
 
     def holds(self, held: Held) -> None:
@@ -80,23 +80,23 @@ class Owners:
             if (held.owner, name) in self._taken:
                 self._taken[held.owner, name] = None
 
-    def part(self, owner: str) -> None:
+    def detach(self, owner: str) -> None:
         """Detach the owner from its caller, because a release continues in the background.
 
         The caller gets a new owner, so the nodes do not count the old hold in its deadlock checks.
         """
-        for doer, its in list(self._of_doer.items()):
+        for caller, its in list(self._of_caller.items()):
             if its == owner:
-                del self._of_doer[doer]
+                del self._of_caller[caller]
 
     def free(self, owner: str, names: Iterable[str]) -> None:
         """Record that the owner certainly neither holds nor awaits these locks."""
         for name in names:
             self._taken.pop((owner, name), None)
 
-    def refuse_own(self, doer: object, request: LockRequest) -> None:
+    def refuse_own(self, caller: object, request: LockRequest) -> None:
         """Raise DeadlockError if the caller itself holds the lock that it waits for."""
-        owner = self._of(doer)
+        owner = self._of(caller)
         for name in request.names:
             held = self._taken.get((owner, name))
             # Only a hold that is certainly valid and conflicts with the request is a deadlock.
@@ -104,30 +104,30 @@ class Owners:
                 continue
             if held.mode != request.mode or held.mode == "exclusive":
                 raise _waits_for_itself(
-                    "task" if isinstance(doer, asyncio.Task) else "thread", held
+                    "task" if isinstance(caller, asyncio.Task) else "thread", held
                 )
 
 
-def fails_early(doer: object, request: LockRequest) -> bool:
+def fails_early(caller: object, request: LockRequest) -> bool:
     """Return True if a wait for the caller's own hold raises DeadlockError before `wait` is over.
 
     A thread with a limited wait keeps waiting, because another thread may leave what it entered.
     """
-    return isinstance(doer, asyncio.Task) or (doer is not None and math.isinf(request.wait_s))
+    return isinstance(caller, asyncio.Task) or (caller is not None and math.isinf(request.wait_s))
 
 
-def _waits_for_itself(doer: str, held: Held) -> DeadlockError:
+def _waits_for_itself(caller: str, held: Held) -> DeadlockError:
     session = held.session.id
     return DeadlockError(
         "deadlock",
-        f'lock "{held.name}": this {doer} holds it already ({held.mode}, token {held.token}) and '
+        f'lock "{held.name}": this {caller} holds it already ({held.mode}, token {held.token}) and '
         "would wait for itself: release it first, or give both the same session= and owner= to "
         "hold it twice",
         cycle=[
             {
                 "session": short_id(session),
                 "owner": shown_owner(session, held.owner),
-                "label": f"this {doer}",
+                "label": f"this {caller}",
                 "name": held.name,
             }
         ],

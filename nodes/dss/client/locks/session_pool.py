@@ -43,7 +43,7 @@ class SessionPool:
         """Sessions that take no new locks, and end when their last lock is released."""
         self._uses: dict[Session, dict[str, int]] = {}
         """By session and owner, the number of holds and waits."""
-        self._chores: set[asyncio.Task[None]] = set()
+        self._background_tasks: set[asyncio.Task[None]] = set()
         in_child(self._forked)
 
     def _forked(self) -> None:
@@ -54,7 +54,7 @@ class SessionPool:
                 # asyncio's debug mode raises when a task is woken from here. No such task runs in
                 # the child.
                 with contextlib.suppress(RuntimeError):
-                    holder.lose("it is the parent process's, which has forked this one")
+                    holder.lose("it belongs to the parent process")
 
     # --- stream events --------------------------------------------------------------------
 
@@ -115,16 +115,16 @@ class SessionPool:
         await asyncio.gather(*self._opening.values(), return_exceptions=True)
         live, self._live = list(self._live.values()), {}
         await asyncio.gather(*(session.end() for session in live))
-        if self._chores:
-            _, late = await asyncio.wait(self._chores, timeout=CLOSE_S)
-            for chore in late:
-                chore.cancel()
+        if self._background_tasks:
+            _, late = await asyncio.wait(self._background_tasks, timeout=CLOSE_S)
+            for cleanup in late:
+                cleanup.cancel()
             await asyncio.gather(*late, return_exceptions=True)
 
-    def _chore(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work, name="dss-chore")
-        self._chores.add(task)
-        task.add_done_callback(self._chores.discard)
+    def _run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work, name="dss-lock-cleanup")
+        self._background_tasks.add(task)
+        task.add_done_callback(self._background_tasks.discard)
 
     # --- shared sessions ------------------------------------------------------------------
 
@@ -151,7 +151,7 @@ class SessionPool:
         while True:
             any_will_do = not with_slot or self._client_slots.is_full
             for session in self._shared.get(ttl_ms, ()):
-                if not session.lost and (any_will_do or session.slots.has_room):
+                if not session.lost and (any_will_do or session.slots.has_capacity):
                     return session
             task = self._opening.get(ttl_ms)
             if task is None:
@@ -188,13 +188,13 @@ class SessionPool:
 
     # --- reference counting ---------------------------------------------------------------
 
-    def _use(self, session: Session, owner: str) -> bool:
+    def _add_use(self, session: Session, owner: str) -> bool:
         """Count one hold or wait of the owner, and return True if it is the owner's only one."""
         owners = self._uses.setdefault(session, {})
         uses = owners[owner] = owners.get(owner, 0) + 1
         return uses == 1
 
-    def _leave(self, session: Session, owner: str) -> None:
+    def _remove_use(self, session: Session, owner: str) -> None:
         """Undo one `_add_use`, and end retired or spare sessions that are no longer used."""
         owners = self._uses[session]
         owners[owner] -= 1
@@ -205,10 +205,10 @@ class SessionPool:
             del self._uses[session]
             if session in self._retired:
                 self._retired.discard(session)
-                self._chore(self.end_session(session))
+                self._run_in_background(self.end_session(session))
         sessions = self._shared.get(session.ttl_ms, ())
         if len(sessions) > 1 and sessions[0].slots.are_half_free:
             for spare in sessions[1:]:
                 if spare not in self._uses:
                     self._forget(spare)
-                    self._chore(self.end_session(spare))
+                    self._run_in_background(self.end_session(spare))

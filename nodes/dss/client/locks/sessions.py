@@ -23,9 +23,9 @@ SILENT_S_MIN: Final = 0.5
 only to say that there is no leader.
 """
 SILENT_S_MAX: Final = 2.0
-HURRY_S_MAX: Final = 0.3
+RECONNECT_JITTER_S: Final = 0.3
 """After a lost connection, each session sends a keepalive within this random delay."""
-LOOKED_AT_MAX: Final = 1_000
+VERIFY_BATCH_MAX: Final = 1_000
 """The most holds that are verified at once. Over HTTP, one such page is verified per keepalive."""
 DRIFT: Final = 0.001
 """The assumed clock drift of 1,000 ppm. A holder stops trusting its lock that much early."""
@@ -33,7 +33,7 @@ RESOLVE_S: Final = 5.0
 """How long a command with an unknown outcome is retried: enough for several leader elections."""
 END_S: Final = 5.0
 """How long the client tries to end a session. After that, the session expires by its TTL."""
-GIVE_BACKS: Final = ("release", "downgrade")
+RELEASE_OPS: Final = ("release", "downgrade")
 """The commands that let other callers proceed, and so get sequence numbers first."""
 
 
@@ -80,9 +80,9 @@ class Session:
         self._channel = channel
         self._window = Window()
         self._connection = channel.connection
-        self._unlooked: list[tuple[str, int]] = []
+        self._unverified: list[tuple[str, int]] = []
         """The holds that have not been verified since the connection changed."""
-        self._hurried = asyncio.Event()
+        self._keepalive_due = asyncio.Event()
         self._task = asyncio.create_task(self._keep_alive(), name=f"dss-keepalive-{ttl_ms}")
 
     def __repr__(self) -> str:
@@ -115,12 +115,12 @@ class Session:
         """
         window = self._window
         if "seq" not in args:
-            first = op in GIVE_BACKS
+            first = op in RELEASE_OPS
             seq = window.take(first, ask_again)
             if not seq:
-                stood_s = clock_s()
-                seq = await window.turn(first, ask_again, until_s)
-                until_s += clock_s() - stood_s
+                queued_s = clock_s()
+                seq = await window.wait_for_number(first, ask_again, until_s)
+                until_s += clock_s() - queued_s
             args["seq"], args["session"], args["ack"] = seq, self.id, window.floor
 
         def should_retry(error: DssError, _: float, retry_at_s: float) -> bool:
@@ -161,7 +161,7 @@ class Session:
 
     def hurry(self) -> None:
         """Send a keepalive soon, which subscribes a new connection to the session's losses."""
-        self._hurried.set()
+        self._keepalive_due.set()
 
     async def end(self) -> None:
         """End the session, which releases its locks. If no node responds, it expires by its TTL."""
@@ -175,15 +175,15 @@ class Session:
                 await self._channel.call_once("session.end", {"session": self.id})
 
     async def _keep_alive(self) -> None:
-        pause_s = self.ttl_ms / 1_000 / KEEPALIVES_PER_TTL
-        silent_s = min(SILENT_S_MAX, max(SILENT_S_MIN, pause_s / 2))
-        wait_s = pause_s
+        interval_s = self.ttl_ms / 1_000 / KEEPALIVES_PER_TTL
+        silent_s = min(SILENT_S_MAX, max(SILENT_S_MIN, interval_s / 2))
+        wait_s = interval_s
         while True:
-            await self._pause(wait_s)
+            await self._sleep(wait_s)
             sent_s = clock_s()
-            wait_s = min(pause_s, BACKOFF.delay_s())
+            wait_s = min(interval_s, BACKOFF.delay_s())
             try:
-                async with asyncio.timeout(pause_s):
+                async with asyncio.timeout(interval_s):
                     await self._channel.keep_alive(self.id, silent_s)
             except (*RETRYABLE, Indeterminate, TimeoutError):
                 continue
@@ -192,38 +192,40 @@ class Session:
                 return
             self.safe_until_s = sent_s + self.ttl_ms / 1_000 * (1 - DRIFT)
             with contextlib.suppress(DssError, TimeoutError):
-                async with asyncio.timeout(pause_s):
-                    await self._look_at_holds()
-            wait_s = max(0.0, sent_s + pause_s - clock_s())
+                async with asyncio.timeout(interval_s):
+                    await self._verify_holds()
+            wait_s = max(0.0, sent_s + interval_s - clock_s())
 
-    async def _pause(self, wait_s: float) -> None:
+    async def _sleep(self, wait_s: float) -> None:
         """Sleep until the next keepalive, or until `hurry` plus jitter to spread reconnects."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
-                await self._hurried.wait()
-                self._hurried.clear()
+                await self._keepalive_due.wait()
+                self._keepalive_due.clear()
                 # jitter, not a secret
-                await asyncio.sleep(HURRY_S_MAX * random.random())  # noqa: S311
+                await asyncio.sleep(RECONNECT_JITTER_S * random.random())  # noqa: S311
 
-    async def _look_at_holds(self) -> None:
+    async def _verify_holds(self) -> None:
         """Verify the holds whose loss the client may not have been notified of.
 
         A node pushes losses only over the stream, and only after the session's first keepalive on
         that connection. So holds are verified after each reconnect, and continuously over HTTP.
         """
         before, self._connection = self._connection, self._channel.connection
-        is_told = self._connection is not None
-        if self._connection is not before or (not is_told and not self._unlooked):
-            self._unlooked = list(self.holders)
-        while self._unlooked:  # a page that fails or times out is retried after the next keepalive
-            keys = self._unlooked[:LOOKED_AT_MAX]
-            looks = [self._channel.call_once("verify", {"name": n, "token": t}) for n, t in keys]
-            found = await asyncio.gather(*looks)
-            del self._unlooked[: len(keys)]
+        gets_pushes = self._connection is not None
+        if self._connection is not before or (not gets_pushes and not self._unverified):
+            self._unverified = list(self.holders)
+        while (
+            self._unverified
+        ):  # a page that fails or times out is retried after the next keepalive
+            keys = self._unverified[:VERIFY_BATCH_MAX]
+            checks = [self._channel.call_once("verify", {"name": n, "token": t}) for n, t in keys]
+            found = await asyncio.gather(*checks)
+            del self._unverified[: len(keys)]
             for key, view in zip(keys, found, strict=True):
                 holder = self.holders.get(key)
                 if holder is not None and not view["valid"] and not holder.changing:
                     del self.holders[key]
-                    holder.lose("it was taken away: see its history")
-            if not is_told:
+                    holder.lose("it was revoked: see the lock's history")
+            if not gets_pushes:
                 return

@@ -24,11 +24,11 @@ from dss.client.locks.channel import LockChannel
 from dss.client.locks.sessions import Session
 from dss.client.locks.wait_slots import size_of
 
-ASK_AGAIN_S: Final = 20.0
+RENEW_AFTER_S: Final = 20.0
 """When a long wait is renewed. The rest of WAIT_MS_MAX allows for a period without a leader."""
 LATE_S: Final = 0.05
 """A wait with less than this left counts as over, because the clocks do not agree exactly."""
-LOOK_S: Final = 1.0
+CANCEL_INTERVAL_S: Final = 1.0
 """The interval between attempts to cancel an abandoned wait."""
 
 
@@ -70,8 +70,20 @@ class LockWait:
     """
 
     __slots__ = (
-        "_again_s", "_args", "_channel", "_granted", "_movable", "_names", "_op", "_open", "_over",
-        "_session", "_size", "_unsure", "_until_s", "_unwanted",
+        "_abandoned",
+        "_args",
+        "_channel",
+        "_granted",
+        "_interrupted_args",
+        "_movable",
+        "_names",
+        "_on_surplus_grant",
+        "_op",
+        "_open",
+        "_renew_at_s",
+        "_session",
+        "_size",
+        "_until_s",
     )  # fmt: skip
 
     def __init__(
@@ -82,7 +94,7 @@ class LockWait:
         args: dict[str, Any],
         names: Sequence[str],
         until_s: float,
-        unwanted: Callable[[Any], Awaitable[None]],
+        on_surplus_grant: Callable[[Any], Awaitable[None]],
         movable: bool = False,
     ) -> None:
         self._channel = channel
@@ -91,20 +103,20 @@ class LockWait:
         self._args = args
         self._names = names
         self._until_s = until_s
-        self._unwanted = unwanted
+        self._on_surplus_grant = on_surplus_grant
         self._movable = movable
         self._open: dict[asyncio.Task[Any], dict[str, Any]] = {}
         """The requests whose outcome is not known yet, with their arguments."""
-        self._again_s = math.inf
+        self._renew_at_s = math.inf
         self._granted: Any = None
-        self._unsure: dict[str, Any] | None = None
+        self._interrupted_args: dict[str, Any] | None = None
         """The arguments of a request that was interrupted, and whose outcome is unknown."""
-        self._over = False
+        self._abandoned = False
         """The caller has given up."""
         self._size = 0
         """The number of wait slots that this wait occupies (wait_slots.py)."""
 
-    async def answer(self) -> Any:
+    async def result(self) -> Any:
         """Wait for the grant and return its body.
 
         Raises:
@@ -118,22 +130,22 @@ class LockWait:
                 # The usual case: one request, without a task.
                 args = self._arguments(left_s)
                 try:
-                    self._granted = await self._do(args, self._until_s)
+                    self._granted = await self._execute(args, self._until_s)
                 except (asyncio.CancelledError, DssError) as error:
                     refusal = self._not_granted(args, error)
                     if not self._open:  # otherwise the wait was renumbered meanwhile
-                        await self._ask_anew_after(refusal)
+                        await self._wait_again_after(refusal)
             else:
-                self._ask()
+                self._send_request()
             if self._open:
-                await self._answer_to_many()
+                await self._await_open_requests()
         except (asyncio.CancelledError, Indeterminate, *RETRYABLE):
-            self._over = True
+            self._abandoned = True
             raise
         except Exception:
-            self._leave()
+            self._free_slots()
             raise
-        self._leave()
+        self._free_slots()
         return self._granted
 
     def _not_granted(
@@ -144,61 +156,61 @@ class LockWait:
         """
         if isinstance(error, DssError) and not isinstance(error, (Indeterminate, *RETRYABLE)):
             return error
-        if _may_stand(args) or ("seq" in args and not isinstance(error, RETRYABLE)):
-            self._unsure = args
+        if _may_be_queued(args) or ("seq" in args and not isinstance(error, RETRYABLE)):
+            self._interrupted_args = args
         else:
             self._session.skip(args)
         raise error
 
-    async def _answer_to_many(self) -> None:
+    async def _await_open_requests(self) -> None:
         refusal: DssError | None = None
         while self._open:
-            for task in await self._answered():
+            for task in await self._next_completed():
                 try:
-                    body = self._answer_of(task)
-                except _Unknown as unknown:
+                    body = self._result_of(task)
+                except _UnknownOutcome as unknown:
                     raise unknown.error from None
                 except DssError as error:
                     if refusal is None or refusal.code == "superseded":
                         refusal = error
                     continue
                 if self._granted is None:
-                    self._granted, self._again_s = body, math.inf
+                    self._granted, self._renew_at_s = body, math.inf
                 else:  # a renewal crossed with the grant, so the lock is now held twice
-                    await self._unwanted(body)
+                    await self._on_surplus_grant(body)
             if not self._open and self._granted is None:
-                assert refusal is not None, "answered neither way"
-                await self._ask_anew_after(refusal)
+                assert refusal is not None, "neither granted nor refused"
+                await self._wait_again_after(refusal)
                 refusal = None
 
-    async def _answered(self) -> set[asyncio.Task[Any]]:
+    async def _next_completed(self) -> set[asyncio.Task[Any]]:
         """Wait for requests to complete and return them. If a renewal is due first, send it."""
         # Two open requests mean that no node is responding, and a third would not help.
-        again_s = self._again_s if len(self._open) == 1 else math.inf
-        pause_s = None if math.isinf(again_s) else max(0.0, again_s - clock_s())
+        renew_at_s = self._renew_at_s if len(self._open) == 1 else math.inf
+        delay_s = None if math.isinf(renew_at_s) else max(0.0, renew_at_s - clock_s())
         done, _ = await asyncio.wait(
-            self._open, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED
+            self._open, timeout=delay_s, return_when=asyncio.FIRST_COMPLETED
         )
         if not done:
-            self._ask()
+            self._send_request()
         return done
 
-    def _ask(self) -> None:
+    def _send_request(self) -> None:
         """Send a request that joins the wait queue, or renews the position in it."""
-        self._put(self._next_arguments(), self._until_s)
+        self._start_request(self._next_arguments(), self._until_s)
 
-    def _ask_again(self) -> None:
+    def _renumber(self) -> None:
         """Renew the wait under a new sequence number, so that the session's window can advance."""
-        if self._over or self._granted is not None:
+        if self._abandoned or self._granted is not None:
             return
         args = self._next_arguments()
-        self._session.follow(args, self._ask_again)
-        self._put(args, self._until_s)
+        self._session.follow(args, self._renumber)
+        self._start_request(args, self._until_s)
 
     def _next_arguments(self) -> dict[str, Any]:
         left_s = self._until_s - clock_s()
         more = left_s > WAIT_MS_MAX / 1_000
-        self._again_s = clock_s() + ASK_AGAIN_S if more else math.inf
+        self._renew_at_s = clock_s() + RENEW_AFTER_S if more else math.inf
         return self._arguments(left_s)
 
     def _arguments(self, left_s: float) -> dict[str, Any]:
@@ -215,38 +227,38 @@ class LockWait:
                 self._size = size
         return self._size > 0
 
-    def _leave(self) -> None:
+    def _free_slots(self) -> None:
         if self._size:
             self._session.slots.leave(self._size)
             self._size = 0
 
-    def _put(self, args: dict[str, Any], until_s: float) -> None:
-        work = self._do(args, until_s)
+    def _start_request(self, args: dict[str, Any], until_s: float) -> None:
+        work = self._execute(args, until_s)
         self._open[asyncio.create_task(work, name=f"dss-{self._op}")] = args
 
-    def _do(self, args: dict[str, Any], until_s: float) -> Coroutine[Any, Any, Any]:
-        ask_again = self._ask_again if "wait_ms" in args else None
-        return self._session.do(self._op, args, until_s, ask_again)
+    def _execute(self, args: dict[str, Any], until_s: float) -> Coroutine[Any, Any, Any]:
+        renumber = self._renumber if "wait_ms" in args else None
+        return self._session.do(self._op, args, until_s, renumber)
 
-    def _answer_of(self, task: asyncio.Task[Any]) -> Any:
+    def _result_of(self, task: asyncio.Task[Any]) -> Any:
         """Return a finished request's body, or raise. Keep it open if its outcome is unknown."""
         args = self._open[task]
         try:
             body = task.result()
         except Indeterminate as error:
-            raise _Unknown(error) from error
+            raise _UnknownOutcome(error) from error
         except RETRYABLE as error:
-            if not _may_stand(args):
+            if not _may_be_queued(args):
                 del self._open[task]
                 self._session.skip(args)
-            raise _Unknown(error) from error
+            raise _UnknownOutcome(error) from error
         except DssError:
             del self._open[task]
             raise
         del self._open[task]
         return body
 
-    async def _ask_anew_after(self, refusal: DssError) -> None:
+    async def _wait_again_after(self, refusal: DssError) -> None:
         """Wait again if the node ended the wait early and time is left. Otherwise raise."""
         left_s = self._until_s - clock_s()
         if refusal.code == "cancelled" and left_s <= LATE_S:
@@ -257,9 +269,9 @@ class LockWait:
             if self._movable:
                 raise NoSlot
             size = size_of(self._names)
-            if await self._session.slots.turn(size, left_s):
+            if await self._session.slots.wait_for_slots(size, left_s):
                 self._size = size
-        self._ask()
+        self._send_request()
 
     async def undo(self) -> None:
         """Cancel the wait, and pass any grant, earlier or late, to `on_surplus_grant`."""
@@ -269,42 +281,42 @@ class LockWait:
         try:
             await self._end(cancel)
         finally:
-            self._leave()
+            self._free_slots()
         if self._granted is not None:
-            await self._unwanted(self._granted)
+            await self._on_surplus_grant(self._granted)
 
     async def _end(self, cancel: dict[str, Any]) -> None:
-        if self._unsure is not None and not self._session.lost:
-            self._put(self._unsure, clock_s())
+        if self._interrupted_args is not None and not self._session.lost:
+            self._start_request(self._interrupted_args, clock_s())
         while self._open and not self._session.lost:
             with contextlib.suppress(DssError):
                 await self._channel.call_once("cancel", cancel)
             done, _ = await asyncio.wait(
-                self._open, timeout=LOOK_S, return_when=asyncio.FIRST_COMPLETED
+                self._open, timeout=CANCEL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED
             )
             for task in done:
                 args = self._open[task]
                 try:
-                    body = self._answer_of(task)
-                except _Unknown:
+                    body = self._result_of(task)
+                except _UnknownOutcome:
                     if self._open.pop(task, None) is not None:
-                        await asyncio.sleep(LOOK_S / 5)
-                        self._put(args, clock_s())
+                        await asyncio.sleep(CANCEL_INTERVAL_S / 5)
+                        self._start_request(args, clock_s())
                 except DssError:
                     continue
                 else:
-                    await self._unwanted(body)
+                    await self._on_surplus_grant(body)
         for task in self._open:
             task.cancel()
         await asyncio.gather(*self._open, return_exceptions=True)
 
 
-def _may_stand(args: dict[str, Any]) -> bool:
+def _may_be_queued(args: dict[str, Any]) -> bool:
     """Return True if a request that failed may still be queued, as after a node's shutdown."""
     return "wait_ms" in args and "seq" in args
 
 
-class _Unknown(Exception):
+class _UnknownOutcome(Exception):
     """A request's outcome is not known yet. `error` is the exception for the caller."""
 
     def __init__(self, error: DssError) -> None:

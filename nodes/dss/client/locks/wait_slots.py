@@ -28,7 +28,7 @@ MOVABLE_WAITS: Final = SESSION_WAITS * 3 // 4
 """The number of used slots from which a wait moves to another session if it can."""
 CLIENT_WAITS: Final = STREAM_IN_FLIGHT_MAX * 3 // 4
 """The wait slots of all sessions of a client together."""
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 """The least interval between the attempts of a request that has no slot. It grows so that a client
 makes at most TRIES_PER_S such attempts per second.
 """
@@ -58,10 +58,10 @@ class SessionSlots:
     def __init__(self, client_slots: ClientSlots) -> None:
         self._client_slots = client_slots
         self._taken = 0
-        self._line: deque[tuple[asyncio.Future[None], int]] = deque()
+        self._queue: deque[tuple[asyncio.Future[None], int]] = deque()
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """True if the session should take a wait that another session could take as well."""
         return self._taken < MOVABLE_WAITS and not self._client_slots.is_full
 
@@ -72,7 +72,7 @@ class SessionSlots:
     def take(self, size: int, *, movable: bool = False) -> bool:
         """Take slots and return True, unless none are free or other requests are queued."""
         most = MOVABLE_WAITS if movable else SESSION_WAITS
-        if self._line or self._taken >= most or self._client_slots.size >= CLIENT_WAITS:
+        if self._queue or self._taken >= most or self._client_slots.size >= CLIENT_WAITS:
             return False
         self._taken += size
         self._client_slots.size += size
@@ -86,26 +86,26 @@ class SessionSlots:
         """Free slots, and grant them to the queued requests in order."""
         self._taken -= size
         self._client_slots.size -= size
-        while self._line and self._has_any:
-            future, needs = self._line.popleft()
+        while self._queue and self._has_any:
+            future, needs = self._queue.popleft()
             self._taken += needs
             self._client_slots.size += needs
             future.set_result(None)
 
-    async def turn(self, size: int, within_s: float) -> bool:
+    async def wait_for_slots(self, size: int, within_s: float) -> bool:
         """Queue for slots. Return True once granted, or False when the next attempt is due."""
-        turn = asyncio.get_running_loop().create_future(), size
-        self._line.append(turn)
+        entry = asyncio.get_running_loop().create_future(), size
+        self._queue.append(entry)
         self._client_slots.without_slot += 1
-        pause_s = min(within_s, max(LOOK_S, self._client_slots.without_slot / TRIES_PER_S))
+        delay_s = min(within_s, max(POLL_INTERVAL_S, self._client_slots.without_slot / TRIES_PER_S))
         try:
-            await asyncio.wait(turn[:1], timeout=pause_s)
+            await asyncio.wait(entry[:1], timeout=delay_s)
         except asyncio.CancelledError:
-            if turn[0].done():
+            if entry[0].done():
                 self.leave(size)
             raise
         finally:
             self._client_slots.without_slot -= 1
-            if not turn[0].done():
-                self._line.remove(turn)
-        return turn[0].done()
+            if not entry[0].done():
+                self._queue.remove(entry)
+        return entry[0].done()

@@ -18,16 +18,16 @@ from dss.base.errors import Unavailable
 from dss.base.limits import SEQUENCE_WINDOW
 from dss.client.clock import clock_s
 
-OTHERS: Final = SEQUENCE_WINDOW * 3 // 4
+COMMANDS_MAX: Final = SEQUENCE_WINDOW * 3 // 4
 """How many numbers above the floor any command may use."""
-GIVE_BACKS: Final = OTHERS + SEQUENCE_WINDOW // 16
+RELEASES_MAX: Final = COMMANDS_MAX + SEQUENCE_WINDOW // 16
 """How many numbers releases may use. The rest of the window is reserved for renumbered waits."""
-ASK_AGAIN_AT: Final = SEQUENCE_WINDOW // 2
+RENUMBER_AT: Final = SEQUENCE_WINDOW // 2
 """When the window is full, waits that are this many numbers old are renumbered."""
-STILL_S: Final = 5.0
+STALLED_S: Final = 5.0
 """If the floor has not moved for this long, no node is reachable or there is no leader."""
 
-_Turn = tuple["asyncio.Future[int]", Callable[[], None] | None]
+_QueuedCommand = tuple["asyncio.Future[int]", Callable[[], None] | None]
 
 
 class Window:
@@ -41,18 +41,18 @@ class Window:
     def __init__(self) -> None:
         self.floor = 0
         self.newest = 0
-        self._answered: set[int] = set()
+        self._completed: set[int] = set()
         self._latest = 0
         """The highest completed number. An older number that is still open must be waiting for a
         lock.
         """
         self._waits: dict[int, Callable[[], None]] = {}
         """The open numbers of waits, oldest first, each with the callback that renumbers it."""
-        self._give_backs: deque[_Turn] = deque()
-        self._others: deque[_Turn] = deque()
+        self._releases: deque[_QueuedCommand] = deque()
+        self._others: deque[_QueuedCommand] = deque()
         self._closed = False
 
-    def take(self, gives_back: bool, ask_again: Callable[[], None] | None) -> int:
+    def take(self, is_release: bool, renumber: Callable[[], None] | None) -> int:
         """Return the next number, or 0 if the caller must queue for one with `wait_for_number`.
 
         Args:
@@ -60,19 +60,19 @@ class Window:
             renumber: for a wait, a callback that is called at most once while its number is open.
                 It takes a new number with `follow`, unless the wait has ended.
         """
-        if self.newest - self.floor >= OTHERS or self._give_backs or self._others:
+        if self.newest - self.floor >= COMMANDS_MAX or self._releases or self._others:
             return 0
-        return self.follow(ask_again)
+        return self.follow(renumber)
 
-    def follow(self, ask_again: Callable[[], None] | None) -> int:
+    def follow(self, renumber: Callable[[], None] | None) -> int:
         """Return the next number, even if the window is full for other commands."""
         self.newest += 1
-        if ask_again is not None:
-            self._waits[self.newest] = ask_again
+        if renumber is not None:
+            self._waits[self.newest] = renumber
         return self.newest
 
-    async def turn(
-        self, gives_back: bool, ask_again: Callable[[], None] | None, until_s: float
+    async def wait_for_number(
+        self, is_release: bool, renumber: Callable[[], None] | None, until_s: float
     ) -> int:
         """Wait until the window has advanced, and return the next number.
 
@@ -80,15 +80,15 @@ class Window:
             Unavailable: `until_s` has passed, and no command has completed recently.
         """
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        (self._give_backs if gives_back else self._others).append((future, ask_again))
+        (self._releases if is_release else self._others).append((future, renumber))
         self._serve()
         try:
             while not future.done():
                 floor = self.floor
-                await asyncio.wait((future,), timeout=STILL_S)
+                await asyncio.wait((future,), timeout=STALLED_S)
                 if not future.done() and self.floor == floor and clock_s() >= until_s:
                     raise Unavailable(
-                        f"{self.newest - floor} earlier requests of this client have no answer yet"
+                        f"{self.newest - floor} earlier requests of this client are still pending"
                     )
         except BaseException:
             if future.done():
@@ -105,13 +105,13 @@ class Window:
         if seq > self._latest:
             self._latest = seq
         if seq != self.floor + 1:
-            self._answered.add(seq)
+            self._completed.add(seq)
         else:
             self.floor = seq
-            while self.floor + 1 in self._answered:
+            while self.floor + 1 in self._completed:
                 self.floor += 1
-                self._answered.remove(self.floor)
-        if self._give_backs or self._others:
+                self._completed.remove(self.floor)
+        if self._releases or self._others:
             self._serve()
 
     def close(self) -> None:
@@ -121,23 +121,23 @@ class Window:
 
     def _serve(self) -> None:
         """Assign numbers to queued commands, after renumbering waits that hold the floor down."""
-        while self._give_backs or self._others:
+        while self._releases or self._others:
             used = 0 if self._closed else self.newest - self.floor
             oldest = next(iter(self._waits), self.newest)
             if (
-                OTHERS <= used < SEQUENCE_WINDOW
+                COMMANDS_MAX <= used < SEQUENCE_WINDOW
                 and oldest < self._latest
-                and self.newest - oldest >= ASK_AGAIN_AT
+                and self.newest - oldest >= RENUMBER_AT
             ):
                 self._waits.pop(oldest)()
-            elif self._give_backs and used < GIVE_BACKS:
-                self._give(self._give_backs.popleft())
-            elif self._others and used < OTHERS:
+            elif self._releases and used < RELEASES_MAX:
+                self._give(self._releases.popleft())
+            elif self._others and used < COMMANDS_MAX:
                 self._give(self._others.popleft())
             else:
                 return
 
-    def _give(self, turn: _Turn) -> None:
-        future, ask_again = turn
+    def _give(self, entry: _QueuedCommand) -> None:
+        future, renumber = entry
         if not future.done():
-            future.set_result(self.follow(ask_again))
+            future.set_result(self.follow(renumber))

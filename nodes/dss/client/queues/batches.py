@@ -25,7 +25,7 @@ from dss.client.transport.older_nodes import OlderNode
 from dss.client.transport.operations import QUEUE
 from dss.client.transport.retries import BACKOFF, RETRY_S
 
-Ask = Callable[[str, dict[str, Any]], Awaitable[Any]]
+SendRequest = Callable[[str, dict[str, Any]], Awaitable[Any]]
 """A function that sends `(op, args)` to the queue, and returns the response's body."""
 _ERROR: Final = attrgetter("error")
 
@@ -53,8 +53,8 @@ class Result(msgspec.Struct, frozen=True):
         return self.error is None
 
 
-async def each(
-    ask: Ask,
+async def in_order(
+    call: SendRequest,
     op: str,
     field: str,
     items: Sequence[Any],
@@ -74,7 +74,7 @@ async def each(
         batch = waiting.popleft()
         own = items[len(results) : len(results) + len(batch)]
         try:
-            results += await one_batch(ask, op, field, own, batch, more)
+            results += await one_batch(call, op, field, own, batch, more)
         except DssError as error:
             if isinstance(error, OlderNode) and not results:
                 raise
@@ -85,7 +85,7 @@ async def each(
                     continue
                 error = Invalid(error_text.with_item_index(error.message, field, len(results)))
             results += [Result(item, error) for item in own]
-            later = Unavailable(f"not begun, as an earlier one failed: {error.message}")
+            later = Unavailable(f"not sent, because an earlier batch failed: {error.message}")
             results += [Result(item, later) for item in items[len(results) :]]
             break
     return results
@@ -97,10 +97,15 @@ def slices(items: Sequence[Any]) -> Iterable[Sequence[Any]]:
 
 
 async def one_batch(
-    ask: Ask, op: str, field: str, items: Sequence[Any], args: Sequence[Any], more: dict[str, Any]
+    call: SendRequest,
+    op: str,
+    field: str,
+    items: Sequence[Any],
+    args: Sequence[Any],
+    more: dict[str, Any],
 ) -> list[Result]:
     """Send one batch and return its results. Raise if the node rejects the whole request."""
-    body = await ask(op, {field: args, **more})
+    body = await call(op, {field: args, **more})
     if "done" in body:
         return _all_done(items, body)
     found = body.get("results", ())
@@ -111,7 +116,7 @@ async def one_batch(
     ]
     if len(good) == len(items):  # the usual case
         return good
-    return await _complete(ask, op, field, items, args, more, body)
+    return await _retry_failed(call, op, field, items, args, more, body)
 
 
 def _all_done(items: Sequence[Any], body: dict[str, Any]) -> list[Result]:
@@ -121,8 +126,8 @@ def _all_done(items: Sequence[Any], body: dict[str, Any]) -> list[Result]:
     return list(map(Result, items, repeat(None), sent_ids(body, len(items))))
 
 
-async def _complete(
-    ask: Ask,
+async def _retry_failed(
+    call: SendRequest,
     op: str,
     field: str,
     items: Sequence[Any],
@@ -140,13 +145,13 @@ async def _complete(
     while True:
         for at, found in zip(left, body.get("results", ()), strict=False):
             if at in unknown:
-                found = _on_repeat(op, found)
+                found = _adjust_retried(op, found)
             ok = found.get("ok", True)
             error = None if ok else error_of(int(found.get("status", 409)), found)
             if isinstance(error, RETRYABLE):
                 error = unknown.get(at, error)
             results[at] = Result(items[at], error, found.get("id"), found.get("duplicate", False))
-        left = [at for at in left if _again(op, results[at].error, args[at])]
+        left = [at for at in left if _is_retryable(op, results[at].error, args[at])]
         delay_s = BACKOFF.delay_s(retries)
         if not left or clock_s() + delay_s > end_s:
             return results
@@ -157,7 +162,7 @@ async def _complete(
         await asyncio.sleep(delay_s)
         retries += 1
         try:
-            body = await ask(op, {field: [args[at] for at in left], **more})
+            body = await call(op, {field: [args[at] for at in left], **more})
         except DssError as refusal:  # the other items already have their results
             for at in left:
                 results[at] = Result(items[at], unknown.get(at, refusal))
@@ -168,13 +173,13 @@ async def _complete(
             return results
 
 
-def _again(op: str, error: DssError | None, args: Any) -> bool:
+def _is_retryable(op: str, error: DssError | None, args: Any) -> bool:
     if isinstance(error, Indeterminate):
         return QUEUE[op].is_idempotent(args if isinstance(args, dict) else {})
     return isinstance(error, RETRYABLE)
 
 
-def _on_repeat(op: str, found: dict[str, Any]) -> dict[str, Any]:
+def _adjust_retried(op: str, found: dict[str, Any]) -> dict[str, Any]:
     """Correct one item's result for an earlier attempt that may have been executed."""
     adjust = QUEUE[op].adjust_retried
     return adjust({"results": [found]})["results"][0] if adjust else found

@@ -18,22 +18,22 @@ from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.client.checks import check_seconds
 from dss.client.clock import clock_s
-from dss.client.queues.leases import Leases, patiently
+from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
-from dss.client.queues.poison import ALONE_FROM_TRY
+from dss.client.queues.poison import ALONE_FROM_ATTEMPT
 
 if TYPE_CHECKING:
     from dss.client.queues.queue import Queue
 
 END_S: Final = 5.0
 """How long a consumer that is ending waits for unavailable nodes."""
-TURN_S: Final = 0.001
+ACK_LINGER_S: Final = 0.001
 """Acks are batched for at most this much processing time before the consumer yields to send them.
 """
 ONE_LOOP: Final = "one loop per consumer: call queue.consume() in each"
 _TRIES: Final = attrgetter("tries")
 
-BeforeClose = Callable[[Coroutine[Any, Any, None]], None]
+RunInBackground = Callable[[Coroutine[Any, Any, None]], None]
 """Starts a background task that the client waits for before it disconnects."""
 
 
@@ -64,10 +64,10 @@ class Consumer:
     """
 
     def __init__(
-        self, queue: Queue, prefetch: int, idle: float | None, before_close: BeforeClose
+        self, queue: Queue, prefetch: int, idle: float | None, run_in_background: RunInBackground
     ) -> None:
-        self._work = _Work(queue, prefetch, idle, before_close)
-        self._loop: Callable[[], _Loop | None] = lambda: None
+        self._state = _ConsumerState(queue, prefetch, idle, run_in_background)
+        self._loop: Callable[[], _Iterator | None] = lambda: None
         """A weak reference to the iterator of the running `async for`, if any."""
         self._entered = False
         if not 1 <= prefetch <= BATCH_ITEMS_MAX:
@@ -75,16 +75,16 @@ class Consumer:
         if idle is not None:
             check_seconds("idle", idle)
 
-    def __aiter__(self) -> _Loop:
+    def __aiter__(self) -> _Iterator:
         if self._loop() is not None:  # two loops would acknowledge each other's messages
             raise Invalid(ONE_LOOP)
-        self._work.leave()
-        loop = _Loop(self)
+        self._state.interrupt()
+        loop = _Iterator(self)
         self._loop = weakref.ref(loop)
         return loop
 
     async def __anext__(self) -> Message:
-        message = await self._work.next()
+        message = await self._state.next()
         if message is None:
             raise StopAsyncIteration
         return message
@@ -92,8 +92,8 @@ class Consumer:
     def _loop_left(self) -> None:
         """Settle the loop's messages, unless `__aexit__` will, and prepare for another loop."""
         if not self._entered:
-            self._work.abandon()
-            self._work = self._work.following()
+            self._state.abandon()
+            self._state = self._state.successor()
 
     async def __aenter__(self) -> Consumer:
         self._entered = True
@@ -105,19 +105,19 @@ class Consumer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        await self._work.end("" if error is None else reason_of(error))
+        await self._state.end("" if error is None else reason_of(error))
 
     def __del__(self) -> None:
-        self._work.abandon()
+        self._state.abandon()
 
 
-class _Loop:
+class _Iterator:
     """The iterator of one `async for`. Its garbage collection signals that the loop has ended."""
 
     def __init__(self, consumer: Consumer) -> None:
         self._consumer = consumer
 
-    def __aiter__(self) -> _Loop:
+    def __aiter__(self) -> _Iterator:
         return self
 
     def __anext__(self) -> Coroutine[Any, Any, Message]:
@@ -127,49 +127,49 @@ class _Loop:
         self._consumer._loop_left()
 
 
-class _Work:
+class _ConsumerState:
     """A consumer's state. It has no reference to the Consumer, so that one can be collected."""
 
     def __init__(
-        self, queue: Queue, prefetch: int, idle: float | None, before_close: BeforeClose
+        self, queue: Queue, prefetch: int, idle: float | None, run_in_background: RunInBackground
     ) -> None:
         self._queue = queue
-        self._before_close = before_close
+        self._run_in_background = run_in_background
         self._prefetch = prefetch
         self._idle = idle
         self._leases = Leases(queue)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._waiting: deque[Message] = deque()
-        self._asker: asyncio.Task[Any] | None = None
+        self._consuming_task: asyncio.Task[Any] | None = None
         """The task that requested the current message. It is processing it for as long as it runs.
         """
-        self._in_hand: Message | None = None
-        self._left: Message | None = None
+        self._current: Message | None = None
+        self._unprocessed: Message | None = None
         """The message that was being processed when the loop was left."""
         self._done: list[Message] = []
         """Processed messages for the next ack request."""
         self._settling: set[asyncio.Task[None]] = set()
-        self._unanswered = 0
+        self._acks_in_flight = 0
         """The number of messages in ack requests that are in flight."""
-        self._turned_s = 0.0
+        self._yielded_s = 0.0
         """When the consumer last yielded to the event loop between two messages."""
         self._alone_from = 0
         """The attempt from which a message is received alone; 0 until the queue's settings are
         read.
         """
-        self._wanted = prefetch
+        self._batch_size = prefetch
         """How many messages the next `receive` requests."""
-        self._before: _Work | None = None
+        self._previous: _ConsumerState | None = None
         """The previous loop's state, until its messages are settled."""
         self._ending: asyncio.Task[None] | None = None
 
-    def following(self) -> _Work:
+    def successor(self) -> _ConsumerState:
         """Return the state for the consumer's next loop."""
         if self._loop is None:
             return self
-        work = _Work(self._queue, self._prefetch, self._idle, self._before_close)
-        work._before = self
-        return work
+        state = _ConsumerState(self._queue, self._prefetch, self._idle, self._run_in_background)
+        state._previous = self
+        return state
 
     async def next(self) -> Message | None:
         """Acknowledge the current message and return the next, or None after `idle` seconds."""
@@ -177,23 +177,27 @@ class _Work:
             return None
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
-            self._leases.begin()
-        asker = asyncio.current_task(self._loop)
-        if not (self._asker is asker or self._asker is None or self._asker.done()):
+            self._leases.start()
+        task = asyncio.current_task(self._loop)
+        if not (
+            self._consuming_task is task
+            or self._consuming_task is None
+            or self._consuming_task.done()
+        ):
             raise Invalid(ONE_LOOP)
-        self._asker = asker
-        done, self._in_hand = self._in_hand, None
+        self._consuming_task = task
+        done, self._current = self._current, None
         if done is not None:
             if not self._done:
-                self._begin_ack()
+                self._start_ack()
             self._done.append(done)
             # Send the acks before a redelivered message, because it may have crashed its last
             # consumer.
             if self._waiting and (
-                self._waiting[0].deliveries > 1 or clock_s() - self._turned_s >= TURN_S
+                self._waiting[0].deliveries > 1 or clock_s() - self._yielded_s >= ACK_LINGER_S
             ):
-                await self._let_acks_leave()
-        if self._left is not None:
+                await self._flush_acks()
+        if self._unprocessed is not None:
             await self._fail("")
         while True:
             if not self._waiting:
@@ -202,11 +206,13 @@ class _Work:
                 await self.end("")
                 return None
             message = self._waiting.popleft()
-            if self._leases.surely_has(message, clock_s()) or await self._leases.has(message):
-                self._in_hand = message
+            if self._leases.is_certainly_leased(message, clock_s()) or await self._leases.is_leased(
+                message
+            ):
+                self._current = message
                 return message
 
-    def _begin_ack(self) -> None:
+    def _start_ack(self) -> None:
         """Start one ack request for all messages that are processed by the next loop iteration.
 
         The consumer continues without waiting for the response.
@@ -214,15 +220,15 @@ class _Work:
 
         async def acknowledge() -> None:
             done, self._done = self._done, []
-            self._unanswered += len(done)
+            self._acks_in_flight += len(done)
             try:
                 await self._leases.acknowledge(done)
             finally:
-                self._unanswered -= len(done)
+                self._acks_in_flight -= len(done)
 
-        self._beside(acknowledge())
+        self._start_settlement(acknowledge())
 
-    def _beside(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _start_settlement(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a settlement in a background task that `end` waits for."""
         assert self._loop is not None
         task = self._loop.create_task(work)
@@ -230,75 +236,75 @@ class _Work:
         task.add_done_callback(self._settling.discard)
         return task
 
-    async def _let_acks_leave(self) -> None:
+    async def _flush_acks(self) -> None:
         """Yield until pending acks are sent, because the next message may block the event loop."""
         for _ in range(2):
             await asyncio.sleep(0)
-        self._turned_s = clock_s()
+        self._yielded_s = clock_s()
 
     async def _receive(self) -> None:
         """Receive the next batch. The request shares a stream message with the latest acks."""
         if not self._alone_from:
-            await self._begin()
+            await self._prepare()
         if self._done:
             await asyncio.sleep(0)
         if self._idle is not None and self._settling:
             # The loop ends if nothing arrives, and a key's next message is delivered only after the
             # ack.
             await asyncio.wait(self._settling, timeout=END_S)
-        while self._unanswered > self._prefetch:
+        while self._acks_in_flight > self._prefetch:
             await asyncio.wait(self._settling, return_when=asyncio.FIRST_COMPLETED)
-        messages = await self._leases.receive(self._wanted, self._idle)
+        messages = await self._leases.receive(self._batch_size, self._idle)
         kept = len(messages)
-        self._wanted = self._prefetch
+        self._batch_size = self._prefetch
         if max(map(_TRIES, messages), default=1) >= self._alone_from:
-            self._wanted = 1
+            self._batch_size = 1
             # older nodes count a release as an attempt
             if messages and messages[0].token is not None:
                 kept = next(at for at, one in enumerate(messages) if one.tries >= self._alone_from)
                 kept = max(1, kept)
         self._waiting.extend(messages[:kept])
         if kept < len(messages):
-            await asyncio.shield(self._beside(self._leases.release(*messages[kept:])))
-        self._turned_s = clock_s()
+            await asyncio.shield(self._start_settlement(self._leases.release(*messages[kept:])))
+        self._yielded_s = clock_s()
 
-    async def _begin(self) -> None:
-        if self._before is not None:
-            await self._before.end("")
-            self._before = None
-        ask = self._queue.settings
-        settings = await (patiently(self._queue, ask) if self._idle is None else ask())
-        self._alone_from = min(ALONE_FROM_TRY, settings["max_deliveries"])
-        self._wanted = 1 if self._alone_from == 1 else self._prefetch
+    async def _prepare(self) -> None:
+        if self._previous is not None:
+            await self._previous.end("")
+            self._previous = None
+        call = self._queue.settings
+        settings = await (retry_during_outage(self._queue, call) if self._idle is None else call())
+        self._alone_from = min(ALONE_FROM_ATTEMPT, settings["max_deliveries"])
+        self._batch_size = 1 if self._alone_from == 1 else self._prefetch
 
     async def put_back(self, message: Message) -> None:
         """Deliver `message` next: its caller was interrupted before receiving it."""
-        if self._in_hand is message:
-            self._in_hand = None
+        if self._current is message:
+            self._current = None
             self._waiting.appendleft(message)
 
-    def leave(self) -> None:
+    def interrupt(self) -> None:
         """Mark the current message as unprocessed, because its loop has ended."""
-        self._left, self._in_hand = self._in_hand or self._left, None
-        self._asker = None
+        self._unprocessed, self._current = self._current or self._unprocessed, None
+        self._consuming_task = None
 
     async def _fail(self, reason: str) -> None:
-        failed, self._left = self._left, None
+        failed, self._unprocessed = self._unprocessed, None
         if failed is None:
             return
-        reason = reason or "its loop was left before it asked for the next message"
+        reason = reason or "the consumer's loop ended before it requested the next message"
         await self._leases.settle(self._queue.nack, failed, reason=reason)
 
     async def end(self, reason: str) -> None:
         """Settle all messages. If the caller is cancelled, this continues in the background."""
         if self._ending is None:
-            self.leave()
+            self.interrupt()
             self._waiting.clear()
             self._ending = asyncio.create_task(self._settle(reason))
         try:
             await asyncio.shield(self._ending)
         except asyncio.CancelledError:
-            self._before_close(_over(self._ending))
+            self._run_in_background(_wait_for(self._ending))
             raise
 
     async def _settle(self, reason: str) -> None:
@@ -319,8 +325,8 @@ class _Work:
             self._loop.call_soon_threadsafe(self._end_soon)
 
     def _end_soon(self) -> None:
-        self._before_close(self.end(""))
+        self._run_in_background(self.end(""))
 
 
-async def _over(task: asyncio.Task[None]) -> None:
+async def _wait_for(task: asyncio.Task[None]) -> None:
     await asyncio.wait([task])

@@ -57,14 +57,14 @@ def lease_seconds(lease: float | None) -> float:
     return lease
 
 
-async def patiently(queue: Queue, ask: Callable[[], Awaitable[T]]) -> T:
+async def retry_during_outage(queue: Queue, call: Callable[[], Awaitable[T]]) -> T:
     """Return the result of `call`, retrying for as long as the queue's nodes are unavailable.
 
     A full queue is not an outage: the caller may be the consumer that has to drain it.
     """
     while True:
         try:
-            return await ask()
+            return await call()
         except _OUTAGE as error:
             if is_full(error):
                 raise
@@ -93,7 +93,7 @@ class Leases:
         self.seconds = seconds or LEASE_S
         self.queue = queue
         self._held: dict[str, Message] = {}
-        self._sure_s = self.seconds * (1 - 1 / ROUNDS)
+        self._safe_s = self.seconds * (1 - 1 / ROUNDS)
         self._until_s: dict[str, float] = {}
         """By receipt, the time until which the lease certainly has not expired."""
         self._settling: dict[str, Callable[[Message], Awaitable[Any]]] = {}
@@ -110,7 +110,7 @@ class Leases:
         self._extending: asyncio.Task[Any] | None = None
         self._ended = False
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start extending the leases of received messages."""
         interval_s = self.seconds / ROUNDS
         self._due_s = clock_s() + interval_s
@@ -131,36 +131,38 @@ class Leases:
                 self._extending.cancel()
                 await asyncio.wait([self._extending])
         held = self._held
-        late = [(held[receipt], ask(held[receipt])) for receipt, ask in self._settling.items()]
-        rest = [one for one in held.values() if not (self.settles(one) or one.receipt in running)]
+        late = [(held[receipt], call(held[receipt])) for receipt, call in self._settling.items()]
+        rest = [
+            one for one in held.values() if not (self.is_settling(one) or one.receipt in running)
+        ]
         await asyncio.gather(
             self.release(*rest), *[self._settled(*each) for each in late], *self._releasing
         )
 
     async def receive(self, max: int, wait: float | None) -> list[Message]:
         """Receive messages and track their leases. With `wait=None`, also wait out an outage."""
-        ask = partial(self.queue.receive, max, wait=wait, visibility=self.seconds)
+        call = partial(self.queue.receive, max, wait=wait, visibility=self.seconds)
         stalls = self._stalls
-        messages = await (patiently(self.queue, ask) if wait is None else ask())
+        messages = await (retry_during_outage(self.queue, call) if wait is None else call())
         # If the process stalled, the response may have waited for longer than the lease.
-        until_s = clock_s() + self._sure_s if stalls == self._stalls else 0.0
+        until_s = clock_s() + self._safe_s if stalls == self._stalls else 0.0
         for message in messages:
             self._held[message.receipt] = message
             self._until_s[message.receipt] = until_s
         return messages
 
-    def surely_has(self, message: Message, now_s: float) -> bool:
+    def is_certainly_leased(self, message: Message, now_s: float) -> bool:
         """Return True if the message's lease is valid according to local state alone."""
         return now_s < self._until_s.get(message.receipt, 0.0)
 
-    async def has(self, message: Message) -> bool:
+    async def is_leased(self, message: Message) -> bool:
         """Return True if this process still holds the message's lease. Check before processing it.
 
         Raises:
             DssError: the queue was deleted, or its nodes refuse this client.
         """
         while message.receipt in self._held:
-            if self.surely_has(message, clock_s()):
+            if self.is_certainly_leased(message, clock_s()):
                 return True
             # this process was stalled, or the nodes were unavailable
             refused = await self._extend()
@@ -188,7 +190,7 @@ class Leases:
         refused = _refused(await self.queue.release(*messages, check=False))
         if refused:
             _log.warning(
-                "%d messages of queue %r not handed back, so others get them in %g s: %s",
+                "%d messages of queue %r were not released, and are redelivered in %g s: %s",
                 len(refused), self.queue.name, self.seconds, next(iter(refused.values())),
             )  # fmt: skip
 
@@ -220,8 +222,8 @@ class Leases:
         If the caller is cancelled, `end` makes one last attempt.
         """
         if message.receipt in self._held:
-            ask = self._settling[message.receipt] = partial(settle, **more)
-            await self._settled(message, patiently(self.queue, partial(ask, message)))
+            call = self._settling[message.receipt] = partial(settle, **more)
+            await self._settled(message, retry_during_outage(self.queue, partial(call, message)))
 
     async def acknowledge(self, messages: Sequence[Message]) -> None:
         """Acknowledge messages in one request, and retry those that fail during an outage."""
@@ -229,38 +231,40 @@ class Leases:
             self._settling.update(dict.fromkeys(held, self.queue.ack))
             results = await self.queue.ack(*held.values(), check=False)
             self.drop(*[result.item for result in results if result.error is None])
-            away = None
+            outage = None
             for result in results:
                 if result.error is None:
                     continue
                 if isinstance(result.error, _OUTAGE):
-                    away = result.error
+                    outage = result.error
                 else:
-                    self._was_refused(result.item, result.error)
-            if away is None:
+                    self._on_refusal(result.item, result.error)
+            if outage is None:
                 return
-            await _wait_out(self.queue, away)
+            await _wait_out(self.queue, outage)
 
-    def settles(self, message: Message) -> bool:
+    def is_settling(self, message: Message) -> bool:
         """Return True if the message is processed, but its settlement is not confirmed yet."""
         return message.receipt in self._settling
 
-    async def _settled(self, message: Message, answer: Awaitable[Any]) -> None:
+    async def _settled(self, message: Message, response: Awaitable[Any]) -> None:
         try:
-            await answer
+            await response
         except DssError as error:
-            self._was_refused(message, error)
+            self._on_refusal(message, error)
         else:
             self.drop(message)
 
-    def _was_refused(self, message: Message, error: DssError) -> None:
-        if _is_over(error):
-            self._let_go([message])
+    def _on_refusal(self, message: Message, error: DssError) -> None:
+        if _is_stale(error):
+            self._drop_stale([message])
             return
-        _log.error("message %s of queue %r comes again: %s", message.id, self.queue.name, error)
+        _log.error(
+            "message %s of queue %r will be redelivered: %s", message.id, self.queue.name, error
+        )
         self.drop(message)
 
-    def _let_go(self, messages: Sequence[Message]) -> None:
+    def _drop_stale(self, messages: Sequence[Message]) -> None:
         """Stop tracking messages whose receipts are stale, and warn about leases that expired.
 
         A receipt that is stale before its lease could expire means that the program has settled the
@@ -283,11 +287,11 @@ class Leases:
             return
         if clock_s() > self._due_s + self.seconds / ROUNDS:
             self._stalls += 1
-        self.begin()
+        self.start()
         if self._held and (self._extending is None or self._extending.done()):
-            self._extending = asyncio.create_task(self._keep(), name="dss-leases")
+            self._extending = asyncio.create_task(self._extend_until_idle(), name="dss-leases")
 
-    async def _keep(self) -> None:
+    async def _extend_until_idle(self) -> None:
         while self._held:
             due_s = self._due_s
             refused = await self._extend()
@@ -298,13 +302,13 @@ class Leases:
 
     async def _extend(self) -> dict[str, DssError]:
         """Extend all leases, and return the errors by receipt."""
-        until_s = clock_s() + self._sure_s
+        until_s = clock_s() + self._safe_s
         held = list(self._held.values())
         results = await self.queue.extend(*held, visibility=self.seconds, check=False)
         for result in results:
             if result.ok and result.item.receipt in self._held:
                 self._until_s[result.item.receipt] = until_s
-        self._let_go([result.item for result in results if _is_over(result.error)])
+        self._drop_stale([result.item for result in results if _is_stale(result.error)])
         refused = _refused(results)
         if refused:
             _log.warning(
@@ -319,9 +323,9 @@ def _refused(results: Iterable[Result]) -> dict[str, DssError]:
     return {
         result.item.receipt: result.error
         for result in results
-        if result.error is not None and not _is_over(result.error)
+        if result.error is not None and not _is_stale(result.error)
     }
 
 
-def _is_over(error: DssError | None) -> bool:
+def _is_stale(error: DssError | None) -> bool:
     return error is not None and error.code == "stale_receipt"

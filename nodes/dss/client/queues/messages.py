@@ -89,7 +89,7 @@ class DeadLetter(_Content, frozen=True, kw_only=True):
     priority: int = 0
 
 
-class _Packed(msgspec.Struct, array_like=True, gc=False):
+class _CompactMessage(msgspec.Struct, array_like=True, gc=False):
     """A message in the compact encoding of a `receive` response."""
 
     sequence: int
@@ -104,26 +104,26 @@ class _Packed(msgspec.Struct, array_like=True, gc=False):
     """The bodies of following first deliveries, with consecutive sequence numbers and tokens."""
 
 
-class _From(msgspec.Struct, array_like=True, gc=False):
+class _PartitionMessage(msgspec.Struct, array_like=True, gc=False):
     partition: int
-    message: _Packed
+    message: _CompactMessage
 
 
-_unpack: Final = msgspec.msgpack.Decoder(list[_From]).decode
+_unpack: Final = msgspec.msgpack.Decoder(list[_PartitionMessage]).decode
 
 
-def messages_of(answer: dict[str, Any]) -> list[Message]:
+def messages_of(response: dict[str, Any]) -> list[Message]:
     """Decode the messages of a `receive` response, in the JSON or the compact encoding."""
-    if "packed" not in answer:
-        return [msgspec.convert(_decoded(one), Message) for one in answer["messages"]]
+    if "packed" not in response:
+        return [msgspec.convert(_decoded(one), Message) for one in response["messages"]]
     messages: list[Message] = []
     partition, prefix = -1, ""
-    for each in _unpack(answer["packed"]):
+    for each in _unpack(response["packed"]):
         if each.partition != partition:
             partition, prefix = each.partition, f"{each.partition}-"
         one = each.message
         if one.more:
-            messages += _run_of(prefix, one)
+            messages += _expand_batch(prefix, one)
             continue
         name, deliveries = f"{prefix}{one.sequence}", one.deliveries
         body, body_bytes = (None, one.body) if one.is_bytes else _json_body(one.body)
@@ -143,7 +143,7 @@ def messages_of(answer: dict[str, Any]) -> list[Message]:
     return messages
 
 
-def _run_of(prefix: str, first: _Packed) -> list[Message]:
+def _expand_batch(prefix: str, first: _CompactMessage) -> list[Message]:
     count = 1 + len(first.more)
     rows = zip(
         numbered(prefix, first.sequence, count).split(" "),

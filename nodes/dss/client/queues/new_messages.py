@@ -104,7 +104,7 @@ def in_batches(messages: Sequence[dict[str, Any]]) -> Iterator[Sequence[dict[str
         yield messages[begin:]
 
 
-def bare_bodies(items: Sequence[Any]) -> tuple[str, Sequence[bytes]] | None:
+def compact_bodies(items: Sequence[Any]) -> tuple[str, Sequence[bytes]] | None:
     """Return `(field, bodies)` for the compact batch request, or None if it cannot be used.
 
     The items must be valid bodies without options, all bytes or all JSON, and fit in one request.

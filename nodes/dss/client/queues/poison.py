@@ -23,7 +23,7 @@ from dss.client.queues.messages import Message
 if TYPE_CHECKING:
     from dss.client.queues.queue import Queue
 
-ALONE_FROM_TRY: Final = 3
+ALONE_FROM_ATTEMPT: Final = 3
 """A message runs alone from this attempt on. One crash is common and usually not caused by a
 message, so the second attempt runs with others unless it is the last."""
 SUSPICION_S: Final = 60.0
@@ -78,7 +78,7 @@ class PoisonDetector:
             # Without a token the nodes are too old for releases: each would count as an attempt.
             if message.tries > 1 and message.token is not None:
                 allowed = attempts_of(message)
-                if min(ALONE_FROM_TRY, allowed) <= message.tries <= allowed:
+                if min(ALONE_FROM_ATTEMPT, allowed) <= message.tries <= allowed:
                     suspects.append(message)
                     last_attempt |= message.tries == allowed
         if suspects and not await self.crashed_recently(fresh=last_attempt):

@@ -15,7 +15,7 @@ from dss.base.errors import DssError, NotFound
 from dss.base.limits import REASON_CHARS_MAX, VISIBILITY_MS_DEFAULT, WAIT_MS_MAX
 from dss.client.checks import check_seconds, check_wait
 from dss.client.clock import clock_s
-from dss.client.queues.batches import Result, checked, each, one_batch, slices
+from dss.client.queues.batches import Result, checked, in_order, one_batch, slices
 from dss.client.queues.consumer import Consumer
 from dss.client.queues.messages import (
     DeadLetter,
@@ -28,8 +28,8 @@ from dss.client.queues.messages import (
 from dss.client.queues.new_messages import (
     NewMessage,
     arguments_of,
-    bare_bodies,
     body_arguments,
+    compact_bodies,
     in_batches,
     listed,
 )
@@ -113,14 +113,14 @@ class Queue:
     ) -> list[Result]:
         """Send any number of bodies or `NewMessage`s, and return a result with the id of each."""
         items = listed(messages)
-        if (bare := bare_bodies(items)) is not None:
+        if (bare := compact_bodies(items)) is not None:
             results = None
             with suppress(OlderNode):
-                results = await each(self._ask, "send", bare[0], items, [bare[1]])
+                results = await in_order(self._call, "send", bare[0], items, [bare[1]])
             if results and not all(isinstance(result.error, OlderNode) for result in results):
                 return checked(results, check)
         batches = in_batches(arguments_of(items))
-        return checked(await each(self._ask, "send", "messages", items, batches), check)
+        return checked(await in_order(self._call, "send", "messages", items, batches), check)
 
     async def withdraw(self, *ids: Message | str, check: bool = True) -> list[Result]:
         """Delete messages by id before they are consumed.
@@ -150,12 +150,12 @@ class Queue:
         while True:
             left_s = min(_WAIT_S_MAX, end_s - clock_s())
             args["wait_ms"] = round(1_000 * left_s) if left_s > 0 else 0
-            messages = messages_of(await self._ask("receive", args, self._give_back))
+            messages = messages_of(await self._call("receive", args, self._on_late_messages))
             if messages or clock_s() >= end_s:
                 return messages
             await asyncio.sleep(BACKOFF.initial_s)  # a node that is shutting down responds early
 
-    def _give_back(self, body: Any) -> None:
+    def _on_late_messages(self, body: Any) -> None:
         """Release messages that arrived for a cancelled caller, for prompt redelivery."""
         receipts = [message.receipt for message in messages_of(body)]
         if receipts:
@@ -231,9 +231,9 @@ class Queue:
         **more: Any,
     ) -> list[Result]:
         if check and len(items) == 1:
-            results = await one_batch(self._ask, op, field, items, args, more)
+            results = await one_batch(self._call, op, field, items, args, more)
         else:
-            results = await each(self._ask, op, field, items, slices(args), **more)
+            results = await in_order(self._call, op, field, items, slices(args), **more)
         return checked(results, check)
 
     def consume(self, prefetch: int = 32, *, idle: float | None = None) -> Consumer:
@@ -269,13 +269,13 @@ class Queue:
                 ms = None if seconds is None else check_seconds(name, seconds)
                 settings[f"{name}_ms"] = ms
         try:
-            await self._ask("queue.change", {"settings": settings})
+            await self._call("queue.change", {"settings": settings})
         except OlderNode:
-            await older_nodes.change(self._ask, settings)
+            await older_nodes.change(self._call, settings)
 
     async def settings(self) -> dict[str, Any]:
         """Return the settings under the HTTP API's names. `version` increases with each change."""
-        return dict(await self._ask("queue.get", {}))
+        return dict(await self._call("queue.get", {}))
 
     async def pause(self) -> None:
         """Stop deliveries until `resume`. Sends and acknowledgements still work."""
@@ -287,25 +287,25 @@ class Queue:
 
     async def _pause(self, paused: bool) -> None:
         await self.settings()  # raises NotFound, whereas `queue.change` would create the queue
-        await self._ask("queue.change", {"settings": {"paused": paused}})
+        await self._call("queue.change", {"settings": {"paused": paused}})
 
     async def stats(self) -> dict[str, Any]:
         """Return the numbers of `ready`, `leased`, `delayed` and `dead` messages, and counters."""
-        return dict(await self._ask("queue.stats", {}))
+        return dict(await self._call("queue.stats", {}))
 
     async def peek(self, limit: int = 10, *, newest: bool = False) -> list[PeekedMessage]:
         """Return the oldest messages, or the newest, without receiving them."""
-        body = await self._ask("peek", {"limit": limit, "newest": newest})
+        body = await self._call("peek", {"limit": limit, "newest": newest})
         return [peeked_of(one) for one in body["items"]]
 
     async def purge(self) -> int:
         """Delete the waiting messages and return their number. Leased and dead ones remain."""
-        return int((await self._ask("purge", {}))["count"])
+        return int((await self._call("purge", {}))["count"])
 
     async def delete(self) -> bool:
         """Delete the queue with all its messages. Return False if it did not exist."""
         try:
-            await self._ask("queue.delete", {})
+            await self._call("queue.delete", {})
         except NotFound:
             return False
         return True
@@ -316,7 +316,7 @@ class Queue:
         """Yield all dead letters, fetching them one page at a time."""
         cursor: dict[str, Any] = {}
         while True:
-            page = await self._ask("dead.list", cursor)
+            page = await self._call("dead.list", cursor)
             for one in page["items"]:
                 yield dead_letter_of(one)
             if page.get("next") is None:
@@ -341,12 +341,12 @@ class Queue:
         self, op: str, letters: Iterable[DeadLetter | str] | None, more: dict[str, Any]
     ) -> int:
         if letters is None:
-            return int((await self._ask(op, {"all": True, **more}))["count"])
+            return int((await self._call(op, {"all": True, **more}))["count"])
         chosen = [letters] if isinstance(letters, DeadLetter | str) else letters
         ids = [_id(one) for one in chosen]
-        return sum([(await self._ask(op, {"ids": part, **more}))["count"] for part in slices(ids)])
+        return sum([(await self._call(op, {"ids": part, **more}))["count"] for part in slices(ids)])
 
-    async def _ask(
+    async def _call(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
     ) -> Any:
         args = {"queue": self.name, **args}

@@ -227,11 +227,11 @@ def connect(
         with connect() as client, client.lock("orders/42") as held:
             print(held.token)
     """
-    again = partial(
+    reconnect = partial(
         aio.connect, endpoints, token=token, name=name, headers=headers,
         cache_wait=cache_wait, cache_on_error=cache_on_error, near_cache=near_cache,
     )  # fmt: skip
-    return Client(LoopThread(again))
+    return Client(LoopThread(reconnect))
 
 
 def _inner(session: Session | None) -> sessions.Session | None:

@@ -11,8 +11,8 @@ from typing import Any, ParamSpec, TypeVar
 
 from dss.base.errors import Invalid
 from dss.client.cache import cache as caches
-from dss.client.cache.cached import Cached, How
-from dss.client.cache.single_flight import Wanted, checked_tags
+from dss.client.cache.cached import Cached, CacheSpec
+from dss.client.cache.single_flight import LoadOptions, checked_tags
 from dss.client.cache.values import Entry
 from dss.client.sync.loop_thread import Wrapper
 
@@ -41,7 +41,7 @@ class Cache(Wrapper[caches.Cache]):
         """Return the value with its version and remaining TTL, or None on a miss."""
         return self._loop.run(self._inner.entry(key, type=type))
 
-    def put(
+    def set(
         self,
         key: str,
         value: Any,
@@ -54,8 +54,11 @@ class Cache(Wrapper[caches.Cache]):
         """Store a value, and return its version."""
         tags = checked_tags(tags)
         return self._loop.run(
-            self._inner.put(key, value, ttl=ttl, if_version=if_version, claim=claim, tags=tags)
+            self._inner.set(key, value, ttl=ttl, if_version=if_version, claim=claim, tags=tags)
         )
+
+    put = set
+    """An alias of `set`."""
 
     def add(
         self, key: str, value: Any, *, ttl: float | None = None, tags: Iterable[str] = ()
@@ -89,24 +92,24 @@ class Cache(Wrapper[caches.Cache]):
         load_time: float = 10,
     ) -> Any:
         """Return the cached value. On a miss, call `load` in this thread and store its result."""
-        wanted = Wanted.of(key, ttl, stale, tags, type, load_time)
+        options = LoadOptions.of(key, ttl, stale, tags, type, load_time)
         loads = self._inner.loads
 
         async def give_up(claim: str, error: BaseException) -> None:
             loads.give_up(key, claim, error)
 
         entry, claim = self._loop.run(
-            loads.find(wanted), undo=lambda found: give_up(found[1], CancelledError())
+            loads.find(options), undo=lambda found: give_up(found[1], CancelledError())
         )
         if entry is not None:
             return entry.value
         try:
-            with wanted.loading():
+            with options.loading():
                 value = load()
         except BaseException as error:
             self._loop.run(give_up(claim, error))
             raise
-        return self._loop.run(loads.fill(wanted, claim, value))
+        return self._loop.run(loads.fill(options, claim, value))
 
     def cached(
         self,
@@ -120,8 +123,8 @@ class Cache(Wrapper[caches.Cache]):
         ignore: Iterable[str] = (),
     ) -> Callable[[Callable[P, T]], Cached[P, T]]:
         """Return a decorator that caches a function's results with `get_or_load`."""
-        how = How.of(key, tags, ignore, ttl=ttl, stale=stale, type=type, load_time=load_time)
-        return lambda function: Cached(function, how, self.get_or_load, self.delete)
+        spec = CacheSpec.of(key, tags, ignore, ttl=ttl, stale=stale, type=type, load_time=load_time)
+        return lambda function: Cached(function, spec, self.get_or_load, self.delete)
 
     def claim(
         self,
@@ -145,11 +148,14 @@ class Cache(Wrapper[caches.Cache]):
         """Return the values of these keys as a dict. Missing keys are left out."""
         return self._loop.run(self._inner.get_many(_listed(keys)))
 
-    def put_many(
+    def set_many(
         self, values: Mapping[str, Any], *, ttl: float | None = None, tags: Iterable[str] = ()
     ) -> dict[str, str]:
         """Store several values, not atomically, and return their versions by key."""
-        return self._loop.run(self._inner.put_many(dict(values), ttl=ttl, tags=checked_tags(tags)))
+        return self._loop.run(self._inner.set_many(dict(values), ttl=ttl, tags=checked_tags(tags)))
+
+    put_many = set_many
+    """An alias of `set_many`."""
 
     def delete_many(self, keys: Iterable[str]) -> int:
         """Delete keys and return how many had a value."""
@@ -175,5 +181,7 @@ class Cache(Wrapper[caches.Cache]):
 def _listed(keys: Iterable[str]) -> list[str]:
     """Raise Invalid for a single string, whose characters would be taken as the keys."""
     if isinstance(keys, str | bytes | bytearray):
-        raise Invalid(f"keys takes a list of texts, not one {type(keys).__name__}: [{keys!r:.60}]")
+        raise Invalid(
+            f"keys takes a list of strings, not one {type(keys).__name__}: [{keys!r:.60}]"
+        )
     return list(keys)

@@ -146,7 +146,7 @@ class Held:
         self._loop.run(self._inner.downgrade())
 
 
-class _Doer:
+class _Caller:
     """Identifies the caller that enters and leaves locks: one thread within one context.
 
     Thread pools such as FastAPI's and `asyncio.to_thread` give each call its own context, and a
@@ -158,15 +158,15 @@ class _Doer:
         self.thread = threading.current_thread()
 
 
-_doer: ContextVar[_Doer] = ContextVar("dss-doer")
+_caller: ContextVar[_Caller] = ContextVar("dss-caller")
 
 
-def _doer_here() -> _Doer:
-    doer = _doer.get(None)
-    if doer is None or doer.thread is not threading.current_thread():
-        doer = _Doer()
-        _doer.set(doer)
-    return doer
+def _current_caller() -> _Caller:
+    caller = _caller.get(None)
+    if caller is None or caller.thread is not threading.current_thread():
+        caller = _Caller()
+        _caller.set(caller)
+    return caller
 
 
 class _Holding(Wrapper[T], BlockingOnly):
@@ -180,20 +180,20 @@ class _Holding(Wrapper[T], BlockingOnly):
     def _handle(self) -> handles.LockHandle:
         raise NotImplementedError
 
-    def _doer(self) -> object:
+    def _caller(self) -> object:
         """Return the identity that holds the lock inside a `with` block: see locks/owners.py."""
         raise NotImplementedError
 
-    def _acquire(self, doer: object) -> Held:
+    def _acquire(self, caller: object) -> Held:
         handle = self._handle
 
         async def acquire() -> Held:
-            return Held(self._loop, await handle.acquire_as(doer))
+            return Held(self._loop, await handle.acquire_as(caller))
 
         return self._loop.run(acquire(), undo=lambda held: handle._discard(held._inner))
 
     def __enter__(self) -> Held:
-        return self._acquire(self._doer())
+        return self._acquire(self._caller())
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None,
@@ -201,17 +201,17 @@ class _Holding(Wrapper[T], BlockingOnly):
     ) -> None:  # fmt: skip
         started = False
 
-        async def release_once(handle: handles.LockHandle, doer: object) -> None:
+        async def release_once(handle: handles.LockHandle, caller: object) -> None:
             nonlocal started
             if not started:
                 started = True
-                await (handle.release() if doer is None else handle.release_as(doer))
+                await (handle.release() if caller is None else handle.release_as(caller))
 
         try:
-            self._loop.run(release_once(self._handle, self._doer()))
+            self._loop.run(release_once(self._handle, self._caller()))
         except BaseException as failure:
             if not started and not isinstance(failure, Closed):
-                self._loop.spawn(partial(release_once, self._handle, self._doer()))
+                self._loop.spawn(partial(release_once, self._handle, self._caller()))
             # The body's own exception takes precedence over a failed release.
             if error is None or not isinstance(failure, DssError):
                 raise
@@ -237,8 +237,8 @@ class LockHandle(_Holding[handles.LockHandle]):
     def _handle(self) -> handles.LockHandle:
         return self._inner
 
-    def _doer(self) -> object:
-        return _doer_here()
+    def _caller(self) -> object:
+        return _current_caller()
 
 
 class Election(_Holding[election.Election]):
@@ -270,7 +270,7 @@ class Election(_Holding[election.Election]):
     def _handle(self) -> handles.LockHandle:
         return self._inner._handle
 
-    def _doer(self) -> object:
+    def _caller(self) -> object:
         return None
 
 

@@ -29,7 +29,7 @@ from dss.client.worker.processes import Parent, Processes
 from dss.client.worker.runner import cut_off_reason
 from dss.client.worker.shared_leases import LeaseKeeper, SharedLeases
 from dss.client.worker.stop_signals import stopped_by_signals
-from dss.client.worker.tasks import PAUSE_S, PAUSE_S_MAX, RETRIES, P, R, Rules, TaskBase
+from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, P, R, RetryPolicy, TaskBase
 
 T = TypeVar("T")
 
@@ -60,14 +60,14 @@ class Consumer:
         messages = self._inner.__aiter__()
         while True:
             try:
-                message = self._loop.run(messages.__anext__(), undo=self._inner._work.put_back)
+                message = self._loop.run(messages.__anext__(), undo=self._inner._state.put_back)
             except StopAsyncIteration:
                 return
             yield message
 
     def __next__(self) -> Message:
         try:
-            return self._loop.run(self._inner.__anext__(), undo=self._inner._work.put_back)
+            return self._loop.run(self._inner.__anext__(), undo=self._inner._state.put_back)
         except StopAsyncIteration:
             raise StopIteration from None
 
@@ -98,7 +98,12 @@ class Task(TaskBase[P, R]):
     """
 
     def __init__(
-        self, name: str, function: Callable[P, R], rules: Rules, worker: Worker, **options: Any
+        self,
+        name: str,
+        function: Callable[P, R],
+        rules: RetryPolicy,
+        worker: Worker,
+        **options: Any,
     ) -> None:
         super().__init__(name, function, rules, may_await=False)
         self._worker = worker
@@ -107,8 +112,8 @@ class Task(TaskBase[P, R]):
     def send(self, *args: P.args, **kwargs: P.kwargs) -> str:
         """Enqueue a call of the task, and return the message's id. Arguments must be JSON."""
         body = self.body(args, kwargs)
-        ask = partial(send_task, self._worker.queue, body, self._options)
-        return self._worker.connected().run(ask)
+        call = partial(send_task, self._worker.queue, body, self._options)
+        return self._worker.connected().run(call)
 
     def with_options(self, **options: Any) -> Task[P, R]:
         """Return a copy of the task whose `send` uses these options of `Queue.send`."""
@@ -170,15 +175,17 @@ class Worker(WorkerBase[BlockingClient]):
         name: str,
         *,
         retries: int = RETRIES,
-        pause: float = PAUSE_S,
-        pause_max: float = PAUSE_S_MAX,
+        pause: float = BACKOFF_S,
+        pause_max: float = BACKOFF_S_MAX,
         timeout: float | None = None,
         convert: bool = False,
     ) -> Callable[[Callable[P, R]], Task[P, R]]:
         """Return a decorator that registers a function as the task `name`."""
 
         def add(function: Callable[P, R]) -> Task[P, R]:
-            task = Task(name, function, Rules(retries, pause, pause_max, timeout, convert), self)
+            task = Task(
+                name, function, RetryPolicy(retries, pause, pause_max, timeout, convert), self
+            )
             if task.is_async:
                 raise Invalid(
                     f"task {name!r} is `async def`, and this is the client for code that blocks: "
@@ -221,8 +228,8 @@ class Worker(WorkerBase[BlockingClient]):
     def _work_as_child(self, parent: Parent) -> None:
         async def work(client: Client) -> None:
             leases = SharedLeases(client.queue(self.queue), self._lease, parent.table)
-            await parent.direct(self._new_run(leases))
+            await parent.run_child(self._new_run(leases))
 
-        self._stop = parent.tell
+        self._stop = parent.stop_all
         with closing(self.connected()) as blocking:  # a forked child runs no `atexit`
             blocking.run(work)

@@ -22,7 +22,7 @@ DEFAULT_ENDPOINTS: Final = tuple(
     f"http://127.0.0.1:{port}" for port in (8001, 8002, 8003, 8011, 8012, 8013, 8021, 8022)
 )
 """The ports on which `dss up` and Compose publish the nodes."""
-ASK_S: Final = aiohttp.ClientTimeout(total=2.0)
+REQUEST_TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)
 """The timeout of one discovery request. All nodes are queried concurrently."""
 
 
@@ -38,7 +38,7 @@ def endpoints_of(given: str | Sequence[str] | None) -> list[str]:
     return urls or list(DEFAULT_ENDPOINTS)
 
 
-_PLAIN: Final = "not asked: it is listed as http://, and all endpoints given are https://"
+_PLAIN: Final = "skipped: it is listed as http://, and all given endpoints are https://"
 GRACE_S: Final = 0.25
 """How long to wait for other nodes after the first response, so that a hung node delays little."""
 
@@ -56,7 +56,7 @@ class Nodes:
         self._http = http
         self._given = list(endpoints)
         self._only_https = all(url.startswith("https://") for url in endpoints)
-        self._passed_over: dict[str, dict[str, str]] = {}
+        self._skipped: dict[str, dict[str, str]] = {}
         self._by_role: dict[str, list[str]] = {}
         self._url_of: dict[str, str] = {}
         self._given_as: dict[str, str] = {}
@@ -79,18 +79,18 @@ class Nodes:
         await self.refresh()
         return await self.of_role(role)
 
-    def passed_over(self, role: str) -> dict[str, str]:
+    def skipped(self, role: str) -> dict[str, str]:
         """Return the listed URLs that the client must not use, each with the reason."""
-        return self._passed_over.get(role, {})
+        return self._skipped.get(role, {})
 
-    def worked(self, role: str, url: str) -> None:
+    def prefer(self, role: str, url: str) -> None:
         """Move `url` to the front of the role's list."""
         urls = self._by_role.get(role)
         if urls and urls[0] != url and url in urls:
             urls.remove(url)
             urls.insert(0, url)
 
-    def refused(self, role: str, url: str) -> None:
+    def demote(self, role: str, url: str) -> None:
         """Move `url` to the end of the role's list, because its node cannot serve requests now."""
         urls = self._by_role.get(role)
         if urls and url in urls:
@@ -101,7 +101,7 @@ class Nodes:
         """Refresh the node list, and return the lock nodes with the Raft leader first."""
         await self.refresh()
         urls = await self.of_role("lock")
-        statuses = await self._ask_all(urls, "/v1/raft/status")
+        statuses = await self._get_all(urls, "/v1/raft/status")
         groups = [group for status in statuses.values() if (group := _lock_group(status))]
         newest = max(groups, key=lambda group: int(group.get("term") or 0), default={})
         leader = self._url_of.get(str(newest.get("leader") or ""))
@@ -117,7 +117,7 @@ class Nodes:
         # The user's endpoints may be gone, so also query the lock nodes that were discovered
         # earlier.
         known = dict.fromkeys([*self._given, *self._by_role.get("lock", ())])
-        views = await self._ask_all(list(known), "/v1/cluster")
+        views = await self._get_all(list(known), "/v1/cluster")
         for url, view in views.items():
             self._given_as[str(view.get("node_id"))] = url
         listed: dict[str, tuple[str, str]] = {}  # node id -> (role, URL to use)
@@ -128,12 +128,12 @@ class Nodes:
                 listed.setdefault(node_id, (str(node["role"]), url))
         if not listed:
             return
-        self._passed_over = {}
+        self._skipped = {}
         if self._only_https:
             for node_id, (role, url) in list(listed.items()):
                 if not url.startswith("https://"):
                     del listed[node_id]
-                    self._passed_over.setdefault(role, {})[url] = _PLAIN
+                    self._skipped.setdefault(role, {})[url] = _PLAIN
         self._url_of = {node_id: url for node_id, (_, url) in listed.items()}
         for role in ("lock", "queue", "cache"):
             own = [url for node_role, url in listed.values() if node_role == role]
@@ -147,31 +147,31 @@ class Nodes:
                 urls.insert(0, before[0])
             self._by_role[role] = urls
 
-    async def _ask_all(self, urls: Sequence[str], path: str) -> dict[str, dict[str, Any]]:
+    async def _get_all(self, urls: Sequence[str], path: str) -> dict[str, dict[str, Any]]:
         """GET `path` from all URLs. Return the bodies received within GRACE_S of the first."""
-        asked = {asyncio.create_task(self._get(url + path)): url for url in urls}
-        waiting = set(asked)
+        tasks = {asyncio.create_task(self._get(url + path)): url for url in urls}
+        waiting = set(tasks)
         found: dict[str, dict[str, Any]] = {}
         try:
             while waiting:
-                pause_s = GRACE_S if found else None
+                timeout_s = GRACE_S if found else None
                 done, waiting = await asyncio.wait(
-                    waiting, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED
+                    waiting, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
                 )
                 if not done:
                     break
-                found |= {asked[task]: view for task in done if (view := task.result())}
+                found |= {tasks[task]: view for task in done if (view := task.result())}
         finally:
-            for task in asked:
+            for task in tasks:
                 task.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
+            await asyncio.gather(*tasks, return_exceptions=True)
         return found
 
     async def _get(self, url: str) -> dict[str, Any] | None:
         if self._http.closed:
             return None
         try:
-            async with self._http.get(url, timeout=ASK_S) as response:
+            async with self._http.get(url, timeout=REQUEST_TIMEOUT) as response:
                 if response.status != 200:
                     return None
                 body = msgspec.json.decode(await response.read())

@@ -12,13 +12,13 @@ from yarl import URL
 
 from dss.base import error_text
 from dss.base.errors import DssError, Indeterminate, Invalid, NoQuorum, Unavailable, WrongRole
-from dss.client.errors import RETRYABLE, Closed, error_of, plain, unreachable
+from dss.client.errors import RETRYABLE, Closed, describe_error, error_of, unreachable
 from dss.client.transport.base import LateResponseHandler, Response
 from dss.client.transport.discovery import Nodes
 from dss.client.transport.http_codecs import JSON, Parts, Reply
 from dss.client.transport.operations import OPERATIONS
 
-ANSWER_S: Final = 10.0
+RESPONSE_TIMEOUT_S: Final = 10.0
 """The response timeout, in addition to the request's own `wait_ms`."""
 CONNECT_S: Final = 2.0
 
@@ -43,7 +43,7 @@ class _Response(aiohttp.ClientResponse):
         except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
             if self.method == "GET":
                 raise
-            raise aiohttp.ClientConnectionError(plain(error)) from error
+            raise aiohttp.ClientConnectionError(describe_error(error)) from error
 
 
 class HttpTransport:
@@ -67,12 +67,16 @@ class HttpTransport:
         rest = dict(args)
         path = operation.path_of(rest)
         try:
-            has_no_body = operation.method in ("GET", "DELETE") and operation.shape is JSON
-            parts = Parts() if has_no_body else operation.shape.parts(rest)
+            has_no_body = operation.method in ("GET", "DELETE") and operation.codec is JSON
+            parts = Parts() if has_no_body else operation.codec.encode(rest)
         except (TypeError, ValueError, OverflowError) as error:
-            raise Invalid(f"{operation.method} {path}: it cannot be sent: {error}") from error
+            raise Invalid(
+                f"{operation.method} {path}: the request cannot be encoded: {error}"
+            ) from error
         reply = await self._send(operation.method, path, parts, args.get("wait_ms", 0))
-        return reply.status, operation.shape.body(reply) if reply.status < 300 else _document(reply)
+        return reply.status, operation.codec.decode(reply) if reply.status < 300 else _document(
+            reply
+        )
 
     async def _send(self, method: str, path: str, parts: Parts, wait_ms: int) -> Reply:
         """Try each node in order of preference, and return the first result.
@@ -88,7 +92,7 @@ class HttpTransport:
         if parts.query:
             path += ("&" if "?" in path else "?") + parts.query
         limits = aiohttp.ClientTimeout(
-            total=wait_ms / 1_000 + ANSWER_S, sock_connect=CONNECT_S, connect=None
+            total=wait_ms / 1_000 + RESPONSE_TIMEOUT_S, sock_connect=CONNECT_S, connect=None
         )
         reasons: dict[str, str] = {}
         for url in list(await self._nodes.of_role(role)):
@@ -101,18 +105,18 @@ class HttpTransport:
                 ) as response:
                     reply = Reply(response.status, response.headers, await response.read())
             except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
-                reasons[url] = plain(error)
+                reasons[url] = describe_error(error)
                 continue
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
                 if method != "GET":
                     raise Indeterminate(
-                        f"{method} {path}: {url} did not answer ({plain(error)}); whether it was "
-                        "carried out is unknown"
+                        f"{method} {path}: {url} did not respond ({describe_error(error)}); "
+                        "whether the request was executed is unknown"
                     ) from error
-                reasons[url] = plain(error)
+                reasons[url] = describe_error(error)
                 continue
             if reply.status < 300 or _is_negative_result(reply, method, path):
-                self._nodes.worked(role, url)
+                self._nodes.prefer(role, url)
                 return reply
             if reply.status == 404 and _document(reply) is None:
                 reasons[url] = "HTTP 404 from a server that is not a DSS node"
@@ -125,7 +129,7 @@ class HttpTransport:
             from_proxy = reply.status >= 500 and _document(reply) is None
             self._failed = from_proxy or isinstance(problem, RETRYABLE)
             if from_proxy or isinstance(problem, NoQuorum | Unavailable):
-                self._nodes.refused(role, url)
+                self._nodes.demote(role, url)
             if from_proxy and method != "GET":
                 # A proxy also sends 502 or 503 when the node died after it had applied the write.
                 raise Indeterminate(
@@ -134,7 +138,7 @@ class HttpTransport:
                 )
             raise problem
         self._failed = True
-        reasons |= self._nodes.passed_over(role)
+        reasons |= self._nodes.skipped(role)
         raise unreachable(role, reasons, reached_before=self._nodes.were_reached())
 
 

@@ -30,11 +30,11 @@ class Reply(NamedTuple):
     data: bytes
 
 
-class Shape(NamedTuple):
+class Codec(NamedTuple):
     """A pair of functions: `encode` builds a request's parts, and `decode` a stream-style body."""
 
-    parts: Callable[[dict[str, Any]], Parts]
-    body: Callable[[Reply], Any]
+    encode: Callable[[dict[str, Any]], Parts]
+    decode: Callable[[Reply], Any]
 
 
 def _json(body: Any) -> Parts:
@@ -122,10 +122,10 @@ def _found_body(reply: Reply) -> Any:
     return body
 
 
-JSON: Final = Shape(_json, _json_body)
-SETTINGS: Final = Shape(lambda args: _json(args["settings"]), _json_body)
-MESSAGE: Final = Shape(_messages, _json_body)
-QUERY: Final = Shape(_query, _json_body)
-VALUE: Final = Shape(_value, _value_body)
-ITEMS: Final = Shape(_items, _json_body)
-FOUND: Final = Shape(_json, _found_body)
+JSON: Final = Codec(_json, _json_body)
+SETTINGS: Final = Codec(lambda args: _json(args["settings"]), _json_body)
+MESSAGE: Final = Codec(_messages, _json_body)
+QUERY: Final = Codec(_query, _json_body)
+VALUE: Final = Codec(_value, _value_body)
+ITEMS: Final = Codec(_items, _json_body)
+FOUND: Final = Codec(_json, _found_body)

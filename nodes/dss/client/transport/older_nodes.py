@@ -41,18 +41,18 @@ def raise_if_unsupported(error: DssError, op: str, role: str) -> None:
     if unknown:
         raise OlderNode(
             "feature_level",
-            f"a {role} node of an older release does not know {unknown!r}: nothing was done; "
-            "upgrade all nodes first",
+            f"a {role} node of an older release does not know {unknown!r}: the request had no "
+            "effect; upgrade all nodes first",
         ) from None
 
 
 async def change(
-    ask: Callable[[str, dict[str, Any]], Awaitable[Any]], settings: dict[str, Any]
+    call: Callable[[str, dict[str, Any]], Awaitable[Any]], settings: dict[str, Any]
 ) -> None:
     """Change some settings of a queue by read-modify-write, for nodes without `queue.change`."""
     found: dict[str, Any] = {}
     with suppress(NotFound):
-        found = await ask("queue.get", {})
+        found = await call("queue.get", {})
     present = {name: found[name] for name in found if name not in ("name", "version")}
     if not found or present != {**present, **settings}:
-        await ask("queue.put", {"settings": {**present, **settings}})
+        await call("queue.put", {"settings": {**present, **settings}})

@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 from dss.base.names import has_dot_segment
 from dss.client.transport import http_codecs
-from dss.client.transport.http_codecs import Shape
+from dss.client.transport.http_codecs import Codec
 
 
 class Operation(NamedTuple):
@@ -27,7 +27,7 @@ class Operation(NamedTuple):
     """True if executing the operation twice is harmless, so it can be retried after a lost
     response.
     """
-    shape: Shape = http_codecs.JSON
+    codec: Codec = http_codecs.JSON
     adjust_retried: Callable[[Any], Any] | None = None
     """Corrects the response's body if an earlier attempt may have been executed."""
     deletes: bool = False
@@ -84,7 +84,7 @@ LOCK: Final[Mapping[str, Operation]] = {
 _QUEUE: Final = "/v1/queues/{queue}"
 
 
-def _done_before(body: Any) -> Any:
+def _accept_stale_receipts(body: Any) -> Any:
     """Count stale receipts as successes in the response to a retried ack, nack, release or reject.
 
     Either the first attempt consumed the receipt, or its lease had expired, in which case the
@@ -97,25 +97,33 @@ def _done_before(body: Any) -> Any:
 
 
 QUEUE: Final[Mapping[str, Operation]] = {
-    "queue.put": Operation("PUT", _QUEUE, idempotent=True, shape=http_codecs.SETTINGS),
-    "queue.change": Operation("PATCH", _QUEUE, idempotent=True, shape=http_codecs.SETTINGS),
+    "queue.put": Operation("PUT", _QUEUE, idempotent=True, codec=http_codecs.SETTINGS),
+    "queue.change": Operation("PATCH", _QUEUE, idempotent=True, codec=http_codecs.SETTINGS),
     "queue.get": Operation("GET", _QUEUE, idempotent=True),
-    "send": Operation("POST", _QUEUE + "/messages", shape=http_codecs.MESSAGE),
+    "send": Operation("POST", _QUEUE + "/messages", codec=http_codecs.MESSAGE),
     # Messages in a lost response are redelivered after their visibility timeout.
     "receive": Operation("POST", _QUEUE + "/receive", idempotent=True),
-    "ack": Operation("POST", _QUEUE + "/ack", idempotent=True, adjust_retried=_done_before),
-    "nack": Operation("POST", _QUEUE + "/nack", idempotent=True, adjust_retried=_done_before),
-    "release": Operation("POST", _QUEUE + "/release", idempotent=True, adjust_retried=_done_before),
-    "reject": Operation("POST", _QUEUE + "/reject", idempotent=True, adjust_retried=_done_before),
+    "ack": Operation(
+        "POST", _QUEUE + "/ack", idempotent=True, adjust_retried=_accept_stale_receipts
+    ),
+    "nack": Operation(
+        "POST", _QUEUE + "/nack", idempotent=True, adjust_retried=_accept_stale_receipts
+    ),
+    "release": Operation(
+        "POST", _QUEUE + "/release", idempotent=True, adjust_retried=_accept_stale_receipts
+    ),
+    "reject": Operation(
+        "POST", _QUEUE + "/reject", idempotent=True, adjust_retried=_accept_stale_receipts
+    ),
     "extend": Operation("POST", _QUEUE + "/extend", idempotent=True),
     # Not idempotent: on a retry, a missing message may have been withdrawn or delivered.
     "withdraw": Operation("POST", _QUEUE + "/withdraw"),
     # Not idempotent: a retry would count only the messages that the first attempt left.
     "purge": Operation("POST", _QUEUE + "/purge"),
-    "peek": Operation("GET", _QUEUE + "/messages", idempotent=True, shape=http_codecs.QUERY),
+    "peek": Operation("GET", _QUEUE + "/messages", idempotent=True, codec=http_codecs.QUERY),
     "queue.stats": Operation("GET", _QUEUE + "/stats", idempotent=True),
     "queue.delete": Operation("DELETE", _QUEUE, idempotent=True, deletes=True),
-    "dead.list": Operation("GET", _QUEUE + "/dead", idempotent=True, shape=http_codecs.QUERY),
+    "dead.list": Operation("GET", _QUEUE + "/dead", idempotent=True, codec=http_codecs.QUERY),
     "dead.redrive": Operation("POST", _QUEUE + "/dead/redrive"),
     "dead.drop": Operation("POST", _QUEUE + "/dead/drop"),
 }
@@ -131,15 +139,15 @@ CACHE: Final[Mapping[str, Operation]] = {
     "set": _cache("PUT"),
     # A lost delete must be retried, or an outdated value would stay cached.
     "delete": _cache("DELETE", idempotent=True),
-    "get_many": Operation("POST", "/v1/cache:get", idempotent=True, shape=http_codecs.FOUND),
-    "set_many": Operation("POST", "/v1/cache:set", shape=http_codecs.ITEMS),
+    "get_many": Operation("POST", "/v1/cache:get", idempotent=True, codec=http_codecs.FOUND),
+    "set_many": Operation("POST", "/v1/cache:set", codec=http_codecs.ITEMS),
     "delete_many": Operation("POST", "/v1/cache:delete", idempotent=True),
     # Not idempotent: a retry would wait for the load lease that the lost response granted.
-    "claim": Operation("POST", "/v1/cache:claim", shape=http_codecs.FOUND),
+    "claim": Operation("POST", "/v1/cache:claim", codec=http_codecs.FOUND),
     "claim_back": _cache("DELETE", idempotent=True),
     "touch": Operation("POST", "/v1/cache:touch", idempotent=True),
     "incr": Operation("POST", "/v1/cache:incr"),
-    "keys": Operation("GET", "/v1/cache:keys", idempotent=True, shape=http_codecs.QUERY),
+    "keys": Operation("GET", "/v1/cache:keys", idempotent=True, codec=http_codecs.QUERY),
     "delete_prefix": Operation("POST", "/v1/cache:delete-prefix", idempotent=True),
     "forget": Operation("POST", "/v1/cache:forget", idempotent=True),
 }

@@ -21,7 +21,7 @@ from dss.client.transport.stream import Stream
 
 BYTES_MAX: Final = BODY_BYTES_MAX // 2
 """The limit on a batch's total body size. It leaves space in the request for the other fields."""
-PAUSE_S: Final = 10.0
+DISABLED_S: Final = 10.0
 """How long batching stays off after a node has rejected a batch, as older releases do."""
 _PLURAL: Final = {"body_json": "bodies_json", "body_bytes": "bodies_bytes"}
 
@@ -40,7 +40,7 @@ class SendBatcher:
         """The sends of the current batch. They have the same queue and the same kind of body."""
         self._queue = self._field = ""
         self._bytes = 0
-        self._paused_until_s = 0.0
+        self._disabled_until_s = 0.0
 
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
@@ -49,7 +49,7 @@ class SendBatcher:
         field = "body_bytes" if "body_bytes" in args else "body_json"
         loop = self._stream.loop
         if loop is None or len(args) > 2 or field not in args or len(args[field]) > BYTES_MAX:
-            self.leave()  # the request must not overtake earlier sends
+            self.flush()  # the request must not overtake earlier sends
             return self._stream.request(op, args, on_late_response)
         queue, size = args["queue"], len(args[field])
         if (
@@ -57,57 +57,57 @@ class SendBatcher:
             or self._bytes + size > BYTES_MAX
             or len(self._sends) == BATCH_ITEMS_MAX
         ):
-            self.leave()
+            self.flush()
             self._queue, self._field = queue, field
         if not self._sends:
-            loop.call_soon(self.leave)
+            loop.call_soon(self.flush)
         future: asyncio.Future[Response] = loop.create_future()
         self._sends.append((args, future))
         self._bytes += size
         return future
 
-    def leave(self) -> None:
+    def flush(self) -> None:
         """Send the current batch, or its messages one by one if there are too few."""
         if not self._sends:
             return
         sends = [send for send in self._sends if not send[1].done()]
         self._sends, self._bytes = [], 0
-        if len(sends) < RUN_MESSAGES_MIN or clock_s() < self._paused_until_s:
-            self._alone(sends)
+        if len(sends) < RUN_MESSAGES_MIN or clock_s() < self._disabled_until_s:
+            self._send_singly(sends)
             return
         field = self._field
-        bundle = {"queue": self._queue, _PLURAL[field]: [args[field] for args, _ in sends]}
+        batch = {"queue": self._queue, _PLURAL[field]: [args[field] for args, _ in sends]}
         try:
-            self._stream.submit("send", bundle).add_done_callback(partial(self._answered, sends))
+            self._stream.submit("send", batch).add_done_callback(partial(self._on_response, sends))
         except DssError as error:
             _fail(sends, error)
 
-    def _alone(self, sends: Sequence[_Send]) -> None:
+    def _send_singly(self, sends: Sequence[_Send]) -> None:
         for send in sends:
             try:
                 self._stream.submit("send", *send)
             except DssError as error:
                 _fail([send], error)
 
-    def _answered(self, sends: Sequence[_Send], bundle: asyncio.Future[Response]) -> None:
-        if (error := bundle.exception()) is not None:
+    def _on_response(self, sends: Sequence[_Send], batch: asyncio.Future[Response]) -> None:
+        if (error := batch.exception()) is not None:
             _fail(sends, error)
             return
-        status, body = bundle.result()
+        status, body = batch.result()
         if status == Invalid.status:
-            self._paused_until_s = clock_s() + PAUSE_S
+            self._disabled_until_s = clock_s() + DISABLED_S
         refused = []
-        for send, answer in zip(sends, _answers(status, body, len(sends)), strict=True):
+        for send, response in zip(sends, _split_response(status, body, len(sends)), strict=True):
             if send[1].done():
                 continue
-            if 400 <= answer[0] < 500:  # the send had no effect, and may succeed on its own
+            if 400 <= response[0] < 500:  # the send had no effect, and may succeed on its own
                 refused.append(send)
             else:
-                send[1].set_result(answer)
-        self._alone(refused)
+                send[1].set_result(response)
+        self._send_singly(refused)
 
 
-def _answers(status: int, body: Any, count: int) -> Sequence[Response]:
+def _split_response(status: int, body: Any, count: int) -> Sequence[Response]:
     """Split the response to a batch into one response for each send."""
     if status >= 400:
         return [(status, body)] * count

@@ -25,7 +25,7 @@ from dss.base.limits import (
     STREAM_MESSAGE_BYTES_MAX,
 )
 from dss.base.websocket import GOING_AWAY, WebSocketEnd
-from dss.client.errors import Closed, error_of, plain, unreachable
+from dss.client.errors import Closed, describe_error, error_of, unreachable
 from dss.client.transport.base import LateResponseHandler, Response
 from dss.client.transport.websocket_handshake import (
     NoWebSocket,
@@ -104,13 +104,13 @@ class Stream:
         self._last_id = 0
         self._waiting: deque[_Item] = deque()
         self._sent: dict[int, _Item] = {}
-        self._gathering = False
+        self._flush_scheduled = False
         """A flush of the queued requests is scheduled for the end of this loop iteration."""
-        self._alone = False
+        self._send_at_once = False
         """The caller seems to send one request at a time, so the next request is sent at once."""
         self._task: asyncio.Task[None] | None = None
         self._end: WebSocketEnd | None = None
-        self._heard = 0
+        self._messages_received = 0
         """The number of messages received, over all connections."""
         self.closed = False
         self.no_websockets = False
@@ -180,7 +180,7 @@ class Stream:
         try:
             item = self._encode((request_id, op, args))
         except (TypeError, ValueError, OverflowError) as error:
-            raise Invalid(f"{op}: it cannot be sent: {error}") from error
+            raise Invalid(f"{op}: the request cannot be encoded: {error}") from error
         if len(item) + HEADER_BYTES > STREAM_MESSAGE_BYTES_MAX:
             limit = STREAM_MESSAGE_BYTES_MAX
             raise TooLarge(f"{op}: the request is larger than {limit} bytes", limit=limit)
@@ -189,26 +189,26 @@ class Stream:
         loop = asyncio.get_running_loop() if end is None else end.loop
         if future is None:
             future = loop.create_future()
-        if self._alone:
-            self._alone = False
+        if self._send_at_once:
+            self._send_at_once = False
             if end is not None and end.is_open:
                 self._sent[request_id] = (request_id, future, item)
                 end.send(_ONE + item)
                 return future
         self._waiting.append((request_id, future, item))
         if end is not None:
-            if not self._gathering:
-                self._gathering = True
-                loop.call_soon(self._send)
+            if not self._flush_scheduled:
+                self._flush_scheduled = True
+                loop.call_soon(self._flush)
             elif len(self._waiting) == self._message_requests:
-                self._push()
+                self._write_queued()
         elif self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run(), name="dss-stream")
         return future
 
     def mark(self) -> Mark:
         """Return the current connection and message count, to pass to `drop_if_silent` later."""
-        return self._heard, self._end
+        return self._messages_received, self._end
 
     def drop_if_silent(self, since: Mark) -> None:
         """Abort the connection if nothing has arrived since `mark` returned `since`.
@@ -249,11 +249,11 @@ class Stream:
                 return
             end = self._end = opened.end
             try:
-                self._send()
+                self._flush()
                 code = await asyncio.shield(end.over)
-                self._broken(code)
+                self._on_disconnect(code)
             except asyncio.CancelledError:
-                self._broken(None)
+                self._on_disconnect(None)
                 end.close(aiohttp.WSCloseCode.OK)
                 await asyncio.shield(end.over)
                 raise
@@ -277,7 +277,7 @@ class Stream:
             url = endpoint.rstrip("/") + self._path
             try:
                 async with asyncio.timeout(CONNECT_S):
-                    opened = await open_websocket(http, url, self._headers, self._received)
+                    opened = await open_websocket(http, url, self._headers, self._on_message)
             except NoWebSocket as error:
                 if error.status in (401, 403):
                     raise error_of(error.status, _refusal(endpoint, error)) from error
@@ -288,7 +288,7 @@ class Stream:
                 continue
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
                 self._failures += 1
-                reasons[endpoint] = plain(error)
+                reasons[endpoint] = describe_error(error)
                 continue
             self.endpoint = endpoint
             self.no_websockets = False
@@ -297,14 +297,14 @@ class Stream:
 
     # --- messages ---------------------------------------------------------------------------
 
-    def _send(self) -> None:
+    def _flush(self) -> None:
         """Send the queued requests. Under backpressure some remain, until responses trigger a
         flush.
         """
-        self._gathering = False
-        self._push()
+        self._flush_scheduled = False
+        self._write_queued()
 
-    def _push(self) -> None:
+    def _write_queued(self) -> None:
         end = self._end
         if end is None or not self._waiting or not end.is_open:
             return
@@ -317,10 +317,10 @@ class Stream:
     def _take_batch(self) -> bytes | None:
         """Dequeue as many requests as the limits allow and encode them as one message, if any."""
         waiting, sent = self._waiting, self._sent
-        room = STREAM_IN_FLIGHT_MAX - len(sent)
+        capacity = STREAM_IN_FLIGHT_MAX - len(sent)
         size = HEADER_BYTES
         pieces: list[bytes] = []
-        while waiting and len(pieces) < room:
+        while waiting and len(pieces) < capacity:
             entry = waiting[0]
             request_id, future, item = entry
             size += len(item)
@@ -336,13 +336,13 @@ class Stream:
             return None
         return b"\xdd" + len(pieces).to_bytes(4, "big") + b"".join(pieces)
 
-    def _received(self, message: bytes) -> None:
+    def _on_message(self, message: bytes) -> None:
         """Complete the futures for a message's responses. Disconnect if it is malformed."""
         self._moves = 0
-        self._heard += 1
+        self._messages_received += 1
         end = self._end
         sent = self._sent
-        asked = len(sent)
+        in_flight = len(sent)
         try:
             for request_id, status, body in self._decode(message):
                 entry = sent.pop(request_id, None)
@@ -356,19 +356,19 @@ class Stream:
                 end.abort()
         except Exception as bug:  # raised by `on_push`
             asyncio.get_running_loop().call_exception_handler(
-                {"message": f"what {self.endpoint} sent unasked", "exception": bug}
+                {"message": f"failed to handle a push from {self.endpoint}", "exception": bug}
             )
             if end is not None:
                 end.abort()
-        if asked == 1 and self._message_requests and not sent and not self._waiting:
-            self._alone = True
-        elif not self._gathering and end is not None:
+        if in_flight == 1 and self._message_requests and not sent and not self._waiting:
+            self._send_at_once = True
+        elif not self._flush_scheduled and end is not None:
             # The flush runs after the callers that were just woken, so it includes their next
             # requests.
-            self._gathering = True
-            end.loop.call_soon(self._send)
+            self._flush_scheduled = True
+            end.loop.call_soon(self._flush)
 
-    def _broken(self, close_code: int | None) -> None:
+    def _on_disconnect(self, close_code: int | None) -> None:
         endpoint, self.endpoint = self.endpoint, None
         self._end = None
         self._failures += 1
@@ -383,7 +383,7 @@ class Stream:
         for _, future, _ in sent.values():
             if not future.done():
                 future.set_exception(
-                    Indeterminate(f"the stream to {endpoint} broke before the answer came")
+                    Indeterminate(f"the stream to {endpoint} broke before the response arrived")
                 )
 
     def _fail_waiting(self, error: DssError) -> None:
@@ -405,5 +405,5 @@ def _refusal(endpoint: str, error: NoWebSocket) -> dict[str, Any]:
         problem = msgspec.json.decode(error.body, type=dict[str, Any])
         if error.status != 401 and "detail" in problem:
             return problem | {"detail": f"{endpoint}: {problem['detail']}"}
-    why = "wants a bearer token, or another one" if error.status == 401 else "forbids this token"
-    return {"detail": f"{endpoint} {why}: give connect(token=…) or set DSS_TOKEN"}
+    cause = "requires a valid bearer token" if error.status == 401 else "forbids this token"
+    return {"detail": f"{endpoint} {cause}: give connect(token=…) or set DSS_TOKEN"}

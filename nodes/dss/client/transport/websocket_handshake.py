@@ -62,14 +62,14 @@ async def open_websocket(
         aiohttp.ClientError, OSError: the server could not be reached.
     """
     key = base64.b64encode(os.urandom(16)).decode()
-    asked = {
+    upgrade = {
         "Upgrade": "websocket",
         "Connection": "Upgrade",
         "Sec-WebSocket-Version": "13",
         "Sec-WebSocket-Key": key,
     }
     response = await http.get(
-        url, headers={**headers, **asked}, timeout=_NO_LIMITS, raise_for_status=False
+        url, headers={**headers, **upgrade}, timeout=_NO_LIMITS, raise_for_status=False
     )
     try:
         connection = response.connection

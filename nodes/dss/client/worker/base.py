@@ -83,7 +83,7 @@ class WorkerBase(Generic[C]):
 
     def _check_idle(self) -> None:
         if self._stop is not None:
-            raise Invalid("this worker runs already: make another one")
+            raise Invalid("this worker is already running: create another one")
 
     def _new_run(self, leases: Leases) -> Run:
         return Run(leases, self._tasks, self._concurrency, self._grace, self._unknown_retries)
@@ -91,14 +91,14 @@ class WorkerBase(Generic[C]):
     async def _work(self, client: Client) -> None:
         self._check_idle()
         run = self._new_run(Leases(client.queue(self.queue), self._lease))
-        stopping, hurrying = asyncio.Event(), asyncio.Event()
+        stopping, force_stop = asyncio.Event(), asyncio.Event()
 
         def stop() -> None:
-            (hurrying if stopping.is_set() else stopping).set()
+            (force_stop if stopping.is_set() else stopping).set()
 
         self._stop = partial(asyncio.get_running_loop().call_soon_threadsafe, stop)
         try:
-            await run.until(stopping, hurrying)
+            await run.until(stopping, force_stop)
         finally:
             self._stop = None
 

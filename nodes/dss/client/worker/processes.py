@@ -35,9 +35,9 @@ from dss.client.worker.shared_leases import ReceiptTable
 from dss.client.worker.stop_signals import stopped_by_signals
 
 STOP: Final = b"stop"
-TICK_S: Final = 0.05
+POLL_INTERVAL_S: Final = 0.05
 """The interval for polling pipes and processes. With polling, a signal handler only sets a flag."""
-REPLACE_S: Final = 1.0
+RESTART_INTERVAL_S: Final = 1.0
 """The least time between a child's start and its restart, so that a crash loop wastes little CPU.
 """
 KILL_S: Final = 4.0
@@ -66,37 +66,37 @@ class Parent:
         with suppress(RuntimeError):  # its loop has ended
             self._stop_now()
 
-    def tell(self, news: bytes = STOP) -> None:
+    def stop_all(self, message: bytes = STOP) -> None:
         """Stop this child, and send the parent a message that makes it stop all children."""
         self.stop_child()
         with suppress(OSError):  # the parent has already stopped the children, or has died
-            self._pipe.send_bytes(news)
+            self._pipe.send_bytes(message)
 
-    async def direct(self, run: Run) -> None:
+    async def run_child(self, run: Run) -> None:
         """Run the worker in this child until the parent or a signal stops it."""
-        stopping, hurrying = asyncio.Event(), asyncio.Event()
+        stopping, force_stop = asyncio.Event(), asyncio.Event()
         self._stop_now = partial(asyncio.get_running_loop().call_soon_threadsafe, stopping.set)
-        listening = asyncio.create_task(self._listen(stopping, hurrying))
+        listening = asyncio.create_task(self._listen(stopping, force_stop))
         try:
-            await run.until(stopping, hurrying)
+            await run.until(stopping, force_stop)
         except DssError as error:
-            self.tell(msgspec.json.encode((error.status, error.body())))
+            self.stop_all(msgspec.json.encode((error.status, error.body())))
         finally:
             listening.cancel()
-            _die_soon()
+            _arm_kill_timer()
 
-    async def _listen(self, stopping: asyncio.Event, hurrying: asyncio.Event) -> None:
+    async def _listen(self, stopping: asyncio.Event, force_stop: asyncio.Event) -> None:
         with suppress(EOFError, OSError):
             while True:
                 if (self._pipe.poll() and self._pipe.recv_bytes()) or self._stopped:
                     stopping.set()
-                await asyncio.sleep(TICK_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
         stopping.set()
-        hurrying.set()
-        _die_soon()
+        force_stop.set()
+        _arm_kill_timer()
 
 
-def _die_soon() -> None:
+def _arm_kill_timer() -> None:
     """Arm a timer that kills this process.
 
     Python waits at exit for threads that tasks have started, and the parent may be dead.
@@ -109,9 +109,9 @@ class _Child:
 
     def __init__(self, work: Callable[[Parent], None], concurrency: int) -> None:
         def main() -> None:
-            signal.signal(signal.SIGALRM, signal.SIG_DFL)  # for `_die_soon`
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)  # for `_arm_kill_timer`
             signal.set_wakeup_fd(-1)  # the inherited descriptor belongs to the parent's event loop
-            parent = Parent(theirs, self.table)
+            parent = Parent(child_end, self.table)
             with stopped_by_signals(parent.stop_child):
                 try:
                     work(parent)
@@ -122,23 +122,23 @@ class _Child:
         self.alive = True
         """As of the parent's last check. Unlike `process.is_alive`, other threads may read it."""
         self.began_s = time.monotonic()
-        self.pipe, theirs = multiprocessing.Pipe()
+        self.pipe, child_end = multiprocessing.Pipe()
         in_child(self.pipe.close)  # a copy in any child would keep it open
         self.process = multiprocessing.get_context("fork").Process(target=main)
-        with theirs:
+        with child_end:
             self.process.start()
 
-    def news(self) -> list[bytes]:
-        told = []
+    def read_messages(self) -> list[bytes]:
+        messages = []
         with suppress(EOFError, OSError):
             while self.pipe.poll():
-                told.append(self.pipe.recv_bytes())
-        return told
+                messages.append(self.pipe.recv_bytes())
+        return messages
 
-    def fate(self) -> str:
+    def describe_exit(self) -> str:
         code = self.process.exitcode or 0
-        how = f"by signal {-code}" if code < 0 else f"with exit code {code}"
-        return f"worker process {self.process.pid} has ended {how}"
+        status = f"by signal {-code}" if code < 0 else f"with exit code {code}"
+        return f"worker process {self.process.pid} has ended {status}"
 
 
 class Processes:
@@ -180,9 +180,9 @@ class Processes:
             while not self._stops and self._error is None:
                 while len(self._children) < self._count:
                     self._children.append(_Child(self._work, self._concurrency))
-                time.sleep(TICK_S)
+                time.sleep(POLL_INTERVAL_S)
                 self._drop_ended()
-            self._give_grace()
+            self._stop_gracefully()
         finally:
             self._end_all()
         if self._error is not None:
@@ -192,32 +192,32 @@ class Processes:
         ended = [child for child in self._children if not child.process.is_alive()]
         for child in ended:
             child.alive = False  # its leases expire, which marks its tasks as possible poison
-        self._hear()  # after the liveness check, so that a dead child's last message is read
+        self._read_pipes()  # after the liveness check, so that a dead child's last message is read
         if self._stops or self._error is not None:
             return
         for child in ended:
-            if time.monotonic() >= child.began_s + REPLACE_S:
-                _log.warning("%s: another one takes its place", child.fate())
+            if time.monotonic() >= child.began_s + RESTART_INTERVAL_S:
+                _log.warning("%s: starting a replacement", child.describe_exit())
                 self._children.remove(child)
                 child.pipe.close()
 
-    def _hear(self) -> None:
+    def _read_pipes(self) -> None:
         for child in self._children:
-            for news in child.news():
-                if news == STOP:
+            for message in child.read_messages():
+                if message == STOP:
                     # requests from several children count as one stop
                     self._stops = self._stops or 1
                 elif self._error is None:
-                    self._error = error_of(*msgspec.json.decode(news))
+                    self._error = error_of(*msgspec.json.decode(message))
 
-    def _give_grace(self) -> None:
+    def _stop_gracefully(self) -> None:
         for child in self._children:
             with suppress(OSError):  # it has ended
                 child.pipe.send_bytes(STOP)
         end_s = time.monotonic() + self._grace
         while self._stops < 2 and self._some_live_before(end_s):
-            time.sleep(TICK_S)
-            self._hear()
+            time.sleep(POLL_INTERVAL_S)
+            self._read_pipes()
 
     def _some_live_before(self, end_s: float) -> bool:
         return time.monotonic() < end_s and any(one.process.is_alive() for one in self._children)
@@ -227,7 +227,7 @@ class Processes:
             child.pipe.close()
         end_s = time.monotonic() + KILL_S
         while self._some_live_before(end_s):
-            time.sleep(TICK_S)
+            time.sleep(POLL_INTERVAL_S)
         for child in self._children:
             if child.process.is_alive():
                 _log.warning("worker process %s does not end, and is killed", child.process.pid)

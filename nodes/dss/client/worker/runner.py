@@ -18,7 +18,7 @@ from dss.base.errors import DssError, Invalid
 from dss.client.clock import clock_s
 from dss.client.queues import poison
 from dss.client.queues.consumer import reason_of
-from dss.client.queues.leases import Leases, patiently
+from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.worker.attempts import Attempt, current_attempt, track_executor_calls
 from dss.client.worker.deferrals import defer
@@ -27,7 +27,7 @@ from dss.client.worker.threads import Threads
 
 PROGRESS_S: Final = 10.0
 """The interval between progress log lines. A line is logged only if something has changed."""
-CUT_S: Final = 5.0
+CLEANUP_S: Final = 5.0
 """How long cancelled tasks get to clean up, and their messages to be settled."""
 THREAD_POLL_S: Final = 0.05
 """How often the worker checks whether the threads of a cancelled task have ended."""
@@ -84,38 +84,38 @@ class Run:
         self._jobs: dict[asyncio.Task[None], Message] = {}
         self._running: dict[str, Attempt] = {}
         """By receipt. Includes cancelled attempts whose threads have not ended."""
-        self._cut = False
+        self._grace_over = False
         """True once the grace period is over, so a cancellation now comes from the shutdown."""
         self._done = 0
         self._failed = 0
 
-    async def until(self, stopping: asyncio.Event, hurrying: asyncio.Event) -> None:
+    async def until(self, stopping: asyncio.Event, force_stop: asyncio.Event) -> None:
         """Process messages until `stopping` is set, then wait for `grace` seconds or `force_stop`.
 
         Raises:
             DssError: the queue's nodes refuse this worker, or the queue was deleted.
         """
         track_executor_calls(asyncio.get_running_loop())
-        taking = asyncio.create_task(self._take())
+        receiving = asyncio.create_task(self._receive_messages())
         stopped = asyncio.create_task(stopping.wait())
-        telling = asyncio.create_task(self._tell())
+        progress = asyncio.create_task(self._log_progress())
         cancelled = True
         try:
-            await asyncio.wait((taking, stopped), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((receiving, stopped), return_when=asyncio.FIRST_COMPLETED)
             cancelled = False
         finally:
-            for task in (taking, stopped):
+            for task in (receiving, stopped):
                 task.cancel()
-            await asyncio.wait((taking, stopped))  # messages that arrive late are released
+            await asyncio.wait((receiving, stopped))  # messages that arrive late are released
             try:
-                await self._finish(0.0 if cancelled else self._grace, hurrying)
+                await self._finish(0.0 if cancelled else self._grace, force_stop)
                 if not cancelled:
-                    await self._wait_for_executors(hurrying)
+                    await self._wait_for_executors(force_stop)
             finally:
-                telling.cancel()
+                progress.cancel()
                 await self._end()
-        if not taking.cancelled():
-            taking.result()
+        if not receiving.cancelled():
+            receiving.result()
 
     async def _prepare(self) -> None:
         """Create the queue if necessary, and raise its `max_deliveries` to cover the tasks'
@@ -127,20 +127,20 @@ class Run:
             await self._queue.create(max_deliveries=needed)
             _log.info("queue %r: max_deliveries is %d now, for retries", self._queue.name, needed)
 
-    async def _take(self) -> None:
-        await patiently(self._queue, self._prepare)
+    async def _receive_messages(self) -> None:
+        await retry_during_outage(self._queue, self._prepare)
         _log.info(
             "worker of queue %r: up to %d at a time of %s",
             self._queue.name, self._concurrency, ", ".join(self._tasks) or "no tasks",
         )  # fmt: skip
-        self._leases.begin()
+        self._leases.start()
         while True:
             while len(self._jobs) >= self._concurrency:
                 await asyncio.wait(self._jobs, return_when=asyncio.FIRST_COMPLETED)
             free = self._concurrency - len(self._jobs)
-            await self._begin(deque(await self._leases.receive(free, None)))
+            await self._start_jobs(deque(await self._leases.receive(free, None)))
 
-    async def _begin(self, messages: deque[Message]) -> None:
+    async def _start_jobs(self, messages: deque[Message]) -> None:
         """Start one job per loop iteration, so that acks are sent even if the functions block."""
         try:
             suspect = None
@@ -150,7 +150,7 @@ class Run:
                 await self._run_alone(suspect, messages)
             while messages:
                 message = messages.popleft()
-                self._start(message, self._process(message))
+                self._start(message, self._process_message(message))
                 await asyncio.sleep(0)
         finally:
             await self._leases.release(*messages)  # the worker stopped before it could start these
@@ -175,40 +175,42 @@ class Run:
         if self._jobs:
             await asyncio.wait(self._jobs, timeout=poison.DRAIN_S)
         messages.clear()
-        await asyncio.wait([self._start(suspect, self._process(suspect))], timeout=poison.ALONE_S)
+        await asyncio.wait(
+            [self._start(suspect, self._process_message(suspect))], timeout=poison.ALONE_S
+        )
 
-    async def _finish(self, grace: float, hurrying: asyncio.Event) -> None:
+    async def _finish(self, grace: float, force_stop: asyncio.Event) -> None:
         if self._jobs and grace:
             _log.info("stopping: %d tasks have %g s to end", len(self._jobs), grace)
             all_done = asyncio.create_task(asyncio.wait(self._jobs))
-            hurried = asyncio.create_task(hurrying.wait())
+            forced = asyncio.create_task(force_stop.wait())
             await asyncio.wait(
-                (all_done, hurried), timeout=grace, return_when=asyncio.FIRST_COMPLETED
+                (all_done, forced), timeout=grace, return_when=asyncio.FIRST_COMPLETED
             )
             all_done.cancel()
-            hurried.cancel()
-        self._cut = True
+            forced.cancel()
+        self._grace_over = True
         self._cancel(settling=False)
         await self._wait_for_jobs()
 
     async def _wait_for_jobs(self) -> None:
         if self._jobs:
-            await asyncio.wait(self._jobs, timeout=CUT_S)
+            await asyncio.wait(self._jobs, timeout=CLEANUP_S)
 
-    async def _wait_for_executors(self, hurrying: asyncio.Event) -> None:
+    async def _wait_for_executors(self, force_stop: asyncio.Event) -> None:
         """Keep the leases of cancelled tasks that still run in `asyncio.to_thread`.
 
         The process cannot exit before these threads end. Returning earlier would only let the
         caller close the client, and the leases would expire while the tasks run.
         """
         attempts = [one for one in self._running.values() if one.blocks_exit]
-        if not attempts or hurrying.is_set():
+        if not attempts or force_stop.is_set():
             return
         _log.warning(
             "waiting for the threads of %d cancelled tasks, such as %s; signal again to exit",
             len(attempts), attempts[0].name,
         )  # fmt: skip
-        while not hurrying.is_set() and any(  # noqa: ASYNC110 (threads have no event to await)
+        while not force_stop.is_set() and any(  # noqa: ASYNC110 (threads have no event to await)
             one.message.receipt in self._running for one in attempts
         ):
             await asyncio.sleep(THREAD_POLL_S)
@@ -218,7 +220,7 @@ class Run:
         self._cancel(settling=True)  # `Leases.end` retries their settlements once
         await self._leases.end(running=self._running.keys())
         self._threads.close()
-        _log.info("worker of queue %r has stopped: %s", self._queue.name, self._state())
+        _log.info("worker of queue %r has stopped: %s", self._queue.name, self._progress())
         if self._running:
             _log.warning(
                 "%d tasks are still running. They are redelivered when they have ended, or at most "
@@ -229,23 +231,23 @@ class Run:
     def _cancel(self, *, settling: bool) -> None:
         """Cancel either the jobs that only wait for their settlement, or all the others."""
         for job, message in self._jobs.items():
-            if self._leases.settles(message) == settling:
+            if self._leases.is_settling(message) == settling:
                 job.cancel()
 
     # --- one task ---------------------------------------------------------------------------
 
-    async def _process(self, message: Message) -> None:
+    async def _process_message(self, message: Message) -> None:
         try:
-            if not await self._leases.has(message):
+            if not await self._leases.is_leased(message):
                 return
         except DssError as error:
-            _log.error("%s of queue %r is not begun: %s", message.id, self._queue.name, error)
+            _log.error("%s of queue %r was not started: %s", message.id, self._queue.name, error)
             self._leases.drop(message)
             return
         call = _call_of(message)
         if call is None:
-            shape = '{"task": "name", "args": […], "kwargs": {…}}'
-            await self._bury(message, f"no task: its body is not {shape}")
+            schema = '{"task": "name", "args": […], "kwargs": {…}}'
+            await self._dead_letter(message, f"not a task: its body is not {schema}")
             return
         try:
             task = self._task_named(call.name)
@@ -253,10 +255,10 @@ class Run:
         except Invalid as error:
             if not await defer(self._leases, message, str(error), self._unknown_retries):
                 advice = f"Start a worker that runs it, then: dss queue redrive {self._queue.name}"
-                await self._bury(message, f"{error!s:.500}. {advice}")
+                await self._dead_letter(message, f"{error!s:.500}. {advice}")
             return
         if message.tries > 1 + task.rules.retries:
-            await self._bury(
+            await self._dead_letter(
                 message,
                 f"{task.name}: its worker crashed, was stopped or lost the lease in the last of "
                 f"{message.tries - 1} attempts",
@@ -282,7 +284,7 @@ class Run:
         except BaseException as error:  # PyO3's panics and gevent's Timeout are no Exception
             if asyncio._get_running_loop() is not attempt.loop:
                 raise  # the loop has closed, and this coroutine is being garbage-collected
-            if self._cut:
+            if self._grace_over:
                 attempt.abandon()
                 if attempt.has_threads:
                     self._fail_after_threads(attempt, task)
@@ -310,26 +312,26 @@ class Run:
 
     async def _fail(self, message: Message, task: AnyTask, error: BaseException) -> None:
         self._failed += 1
-        tries, all_tries = message.tries, 1 + task.rules.retries
+        tries, attempts = message.tries, 1 + task.rules.retries
         reason = self._reason(task, error)
-        if tries >= all_tries:
-            await self._bury(message, reason, error)
+        if tries >= attempts:
+            await self._dead_letter(message, reason, error)
             return
-        pause_s = 0.0 if self._cut else task.rules.pause_after(tries)
+        backoff_s = 0.0 if self._grace_over else task.rules.backoff_s(tries)
         _log.warning(
-            "%s %s failed, try %d of %d, again in %.1f s: %s",
-            task.name, message.id, tries, all_tries, pause_s, reason, exc_info=error,
+            "%s %s failed, attempt %d of %d, retry in %.1f s: %s",
+            task.name, message.id, tries, attempts, backoff_s, reason, exc_info=error,
         )  # fmt: skip
-        await self._settle(self._queue.nack, message, delay=pause_s, reason=reason)
+        await self._settle(self._queue.nack, message, delay=backoff_s, reason=reason)
 
     def _reason(self, task: AnyTask, error: BaseException) -> str:
-        if self._cut:
+        if self._grace_over:
             return cut_off_reason(self._grace)
         if isinstance(error, TimeoutError) and task.rules.timeout and not str(error):
             return f"it took longer than its timeout of {task.rules.timeout:g} s"
         return reason_of(error)
 
-    async def _bury(
+    async def _dead_letter(
         self, message: Message, reason: str, error: BaseException | None = None
     ) -> None:
         _log.error(
@@ -347,21 +349,21 @@ class Run:
             try:
                 return await self._leases.settle(settle, message, **more)
             except asyncio.CancelledError:
-                if self._cut:
+                if self._grace_over:
                     raise
 
     # --- progress ---------------------------------------------------------------------------
 
-    async def _tell(self) -> None:
-        told = self._state()
+    async def _log_progress(self) -> None:
+        logged = self._progress()
         while True:
             await asyncio.sleep(PROGRESS_S)
-            state = self._state()
-            if state != told:
-                told = state
+            state = self._progress()
+            if state != logged:
+                logged = state
                 _log.info("queue %r: %s", self._queue.name, state)
 
-    def _state(self) -> str:
+    def _progress(self) -> str:
         state = f"{self._done:,} done, {self._failed:,} failed, {len(self._running)} running"
         oldest = min(self._running.values(), key=lambda attempt: attempt.began_s, default=None)
         if oldest is None:

@@ -20,11 +20,11 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 RETRIES: Final = 5
-PAUSE_S: Final = 1.0
-PAUSE_S_MAX: Final = 600.0
+BACKOFF_S: Final = 1.0
+BACKOFF_S_MAX: Final = 600.0
 
 
-class Rules(NamedTuple):
+class RetryPolicy(NamedTuple):
     """A task's options: how often and when it is retried, and how long an attempt may take."""
 
     retries: int
@@ -36,7 +36,7 @@ class Rules(NamedTuple):
     def check(self, name: str, function: Callable[..., Any]) -> None:
         """Raise Invalid if the task's name or one of its options is not valid."""
         if not isinstance(name, str) or not name:
-            raise Invalid(f"a task's name is a text, not {name!r:.60}: @worker.task('resize')")
+            raise Invalid(f"a task's name is a string, not {name!r:.60}: @worker.task('resize')")
         most = QUEUE_DELIVERIES_MAX - 1
         if not isinstance(self.retries, int) or not 0 <= self.retries <= most:
             raise Invalid(f"task {name!r}: retries is 0 to {most}, not {self.retries!r:.60}")
@@ -47,10 +47,10 @@ class Rules(NamedTuple):
             if not inspect.iscoroutinefunction(function):
                 raise Invalid(
                     f"task {name!r}: timeout is for `async def`, since a thread cannot be stopped; "
-                    "give what it waits for a time-out"
+                    "set timeouts on the task's own I/O instead"
                 )
 
-    def pause_after(self, tries: int) -> float:
+    def backoff_s(self, tries: int) -> float:
         """Return the backoff in seconds after this many failed attempts. It is exponential, with
         jitter.
         """
@@ -61,7 +61,7 @@ class TaskBase(Generic[P, R]):
     """The base class of the asyncio and the blocking `Task`."""
 
     def __init__(
-        self, name: str, function: Callable[P, R], rules: Rules, *, may_await: bool
+        self, name: str, function: Callable[P, R], rules: RetryPolicy, *, may_await: bool
     ) -> None:
         rules.check(name, function)
         self.name = name
@@ -111,7 +111,7 @@ class TaskBase(Generic[P, R]):
             )
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise TypeError(
-                f"task {self.name!r} has returned a generator, which nobody runs: leave `yield` out"
+                f"task {self.name!r} returned a generator, which is never run: remove `yield`"
             )
 
     def body(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from dss.client.client import Client, connect
 from dss.client.worker.attempts import abandoned_threads_block_exit, kill_abandoned_subprocesses
 from dss.client.worker.base import WorkerBase, log_to_terminal, send_task
 from dss.client.worker.stop_signals import stopped_by_signals
-from dss.client.worker.tasks import PAUSE_S, PAUSE_S_MAX, RETRIES, P, R, Rules, TaskBase
+from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, P, R, RetryPolicy, TaskBase
 from dss.client.worker.thread_sends import BlockingInThreads, WorkerLoop
 
 
@@ -32,7 +32,12 @@ class Task(TaskBase[P, R]):
     """
 
     def __init__(
-        self, name: str, function: Callable[P, R], rules: Rules, worker: Worker, **options: Any
+        self,
+        name: str,
+        function: Callable[P, R],
+        rules: RetryPolicy,
+        worker: Worker,
+        **options: Any,
     ) -> None:
         super().__init__(name, function, rules, may_await=True)
         self._worker = worker
@@ -88,8 +93,8 @@ class Worker(WorkerBase[Client]):
         name: str,
         *,
         retries: int = RETRIES,
-        pause: float = PAUSE_S,
-        pause_max: float = PAUSE_S_MAX,
+        pause: float = BACKOFF_S,
+        pause_max: float = BACKOFF_S_MAX,
         timeout: float | None = None,
         convert: bool = False,
     ) -> Callable[[Callable[P, R]], Task[P, R]]:
@@ -107,7 +112,9 @@ class Worker(WorkerBase[Client]):
         """
 
         def add(function: Callable[P, R]) -> Task[P, R]:
-            task = Task(name, function, Rules(retries, pause, pause_max, timeout, convert), self)
+            task = Task(
+                name, function, RetryPolicy(retries, pause, pause_max, timeout, convert), self
+            )
             self.add(task)
             return task
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from stream_node import FakeNode, run_with_fake_node
 
-from dss.client.cache.cache import READ_TOGETHER, Cache
+from dss.client.cache.cache import SINGLE_READS_MAX, Cache
 from dss.client.transport.channel import Channel
 
 TOO_LARGE = (413, {"code": "too_large", "message": "ask for fewer keys"})
@@ -29,12 +29,12 @@ def test_more_than_one_answer_holds__each_half_is_asked_for_in_turn() -> None:
 
 
 def test_many_are_refused__no_more_are_read_at_once_than_a_client_may_leave_unread() -> None:
-    keys = [f"k/{n}" for n in range(READ_TOGETHER + 2)]
+    keys = [f"k/{n}" for n in range(SINGLE_READS_MAX + 2)]
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
         refused = [{"key": key, **BUSY} for key in keys]
         node.answers = [(200, {"results": refused}), *[(200, VALUE)] * len(keys)]
         assert await Cache(channel).get_many(keys) == dict.fromkeys(keys, 1)
-        assert max(node.together) == READ_TOGETHER
+        assert max(node.together) == SINGLE_READS_MAX
 
     run_with_fake_node(scenario, "cache")

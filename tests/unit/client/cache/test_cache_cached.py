@@ -26,7 +26,7 @@ import dss
 from dss.base.errors import Invalid
 from dss.client import Client, sync
 from dss.client.cache import cache
-from dss.client.cache.cached import Cached, How
+from dss.client.cache.cached import Cached, CacheSpec
 from dss.client.sync import cache as sync_cache
 
 
@@ -46,8 +46,8 @@ class Kind(Enum):
 
 def cached(function: Callable[..., Any], key: str, **more: Any) -> Cached[..., Any]:
     """Without a cache."""
-    how = How.of(key, more.pop("tags", ()), more.pop("ignore", ()), **more)
-    return Cached(function, how, lambda key, load, **_: load(), lambda key: key)
+    spec = CacheSpec.of(key, more.pop("tags", ()), more.pop("ignore", ()), **more)
+    return Cached(function, spec, lambda key, load, **_: load(), lambda key: key)
 
 
 def test_function__is_called_once_for_each_key_and_forgotten(tmp_path: Path) -> None:
@@ -149,10 +149,10 @@ def test_key_that_two_different_calls_would_share__is_refused_at_once() -> None:
         ("{item}", {"tags": ["{shop}"]}, "no argument 'shop'"),
         ("{item}", {"ignore": ["shop"]}, "no argument 'shop'"),
         ("{item}", {"tags": "shop"}, "not one str"),
-        ("{item", {}, "is no template"),
-        ("{}", {}, "has an argument's name"),
-        ("{item:>5}", {}, "has an argument's name"),
-        ("{item[0]}", {}, "has an argument's name"),
+        ("{item", {}, "is not a valid template"),
+        ("{}", {}, "a field must be"),
+        ("{item:>5}", {}, "a field must be"),
+        ("{item[0]}", {}, "a field must be"),
     ],
 )
 def test_template__what_is_wrong_with_it_is_said(key: str, more: dict[str, Any], why: str) -> None:
@@ -167,7 +167,7 @@ def test_template__what_is_wrong_with_it_is_said(key: str, more: dict[str, Any],
     ("more", "why"),
     [
         ({"ttl": -1}, "ttl is 0.1 to"),
-        ({"stale": 5}, "give a ttl, too"),
+        ({"stale": 5}, "stale needs a ttl"),
         ({"ttl": 60, "load_time": 0}, "load_time is 0.1 to 600"),
     ],
 )

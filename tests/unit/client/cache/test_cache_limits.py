@@ -119,9 +119,9 @@ def test_node_says_nothing__the_limit_holds_and_a_write_may_have_happened() -> N
     async def scenario(node: FakeNode, channel: Channel) -> None:
         cache = Cache(channel, CacheLimits.of(0.1, "raise"))
         node.answers = [(), (), (), FOUND]
-        with pytest.raises(Unavailable, match=r"no answer within 0.1 s \(cache_wait\)"):
+        with pytest.raises(Unavailable, match=r"no response within 0.1 s \(cache_wait\)"):
             await cache.get("a")
-        with pytest.raises(Indeterminate, match="it may have happened"):
+        with pytest.raises(Indeterminate, match="the write may have been applied"):
             await cache.put("a", 1)
         assert await Cache(channel, CacheLimits.of(0.1, "miss")).get("a", 5) == 5
         assert await Cache(channel, CacheLimits.of(30, "raise")).get("a") == 1

@@ -240,8 +240,20 @@ def test_one_string_as_a_list_of_keys__is_refused(tmp_path: Path, keys: Any) -> 
         values = {"a": 1, "b": 2, "ab": 3}
         await one.cache.put_many(values)
         for call in (one.cache.get_many, one.cache.delete_many):
-            with pytest.raises(Invalid, match="keys takes a list of texts, not one"):
+            with pytest.raises(Invalid, match="keys takes a list of strings, not one"):
                 await call(keys)
         assert await two.cache.get_many(values) == values
 
     run_with_cache_clients(tmp_path, scenario)
+
+
+def test_set_and_put__are_the_same_operation_in_both_clients(tmp_path: Path) -> None:
+    def scenario(client: sync.Client) -> None:
+        version = client.cache.set("a", 1)
+        client.cache.put("a", 2, if_version=version)
+        assert client.cache.set_many({"b": 3}).keys() == {"b"}
+        assert client.cache.put_many({"c": 4}).keys() == {"c"}
+        client.run(lambda inner: inner.cache.put("d", 5))
+        assert client.cache.get_many(["a", "b", "c", "d"]) == {"a": 2, "b": 3, "c": 4, "d": 5}
+
+    run_blocking(tmp_path, scenario)

@@ -11,7 +11,7 @@ from uuid import UUID
 import pytest
 
 from dss.base.errors import Invalid
-from dss.client.cache.values import Misfit, stored, value_of, version_number
+from dss.client.cache.values import TypeMismatch, stored, value_of, version_number
 
 
 class Kind(Enum):
@@ -51,7 +51,7 @@ def test_text__is_a_number_where_one_is_wanted_and_its_own_bytes() -> None:
 
 @pytest.mark.parametrize(("value", "kind"), [({"a": 1}, Item), ("a", int), (b"a", str), (1, bytes)])
 def test_value_of_another_type__is_a_misfit(value: Any, kind: Any) -> None:
-    with pytest.raises(Misfit):
+    with pytest.raises(TypeMismatch):
         value_of(*stored(value), kind)
 
 

@@ -312,13 +312,13 @@ def test_nothing_is_found__callers_do_not_stand_in_line_for_it(
 
 def test_value_is_stale__one_loads_and_the_others_get_the_old_one(tmp_path: Path) -> None:
     async def scenario(one: Client, two: Client) -> None:
-        how: dict[str, Any] = {"ttl": 0.1, "stale": 3_600}
-        assert await one.cache.get_or_load("k", lambda: "old", **how) == "old"
+        spec: dict[str, Any] = {"ttl": 0.1, "stale": 3_600}
+        assert await one.cache.get_or_load("k", lambda: "old", **spec) == "old"
         await asyncio.sleep(0.2)
         source = Source("new", waits=True)
-        loader = asyncio.create_task(one.cache.get_or_load("k", source.load, **how))
+        loader = asyncio.create_task(one.cache.get_or_load("k", source.load, **spec))
         await source.began.wait()
-        assert await two.cache.get_or_load("k", source.load, **how) == "old"
+        assert await two.cache.get_or_load("k", source.load, **spec) == "old"
         source.go.set()
         assert await loader == "new"
         assert await two.cache.get("k") == "new"
@@ -336,7 +336,7 @@ def test_value_of_another_type__is_loaded_anew_and_all_get_that_type(tmp_path: P
         assert await one.cache.get("k") == {"eur": 7}
         # Without a type, whoever loads it gets what the others will get.
         assert await one.cache.get_or_load("l", lambda: (Price(7),)) == [{"eur": 7}]
-        with pytest.raises(TypeError, match="does not come back as"):
+        with pytest.raises(TypeError, match="cannot be read back as"):
             await one.cache.get_or_load("m", lambda: "seven", type=Price, load_time=600)
         assert await one.cache.get_or_load("m", lambda: Price(1), type=Price) == Price(1)
 
@@ -457,9 +457,9 @@ def test_blocking_load__runs_in_its_callers_thread(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("how", "why"),
+    ("spec", "why"),
     [
-        ({"stale": 5}, "give a ttl"),
+        ({"stale": 5}, "stale needs a ttl"),
         ({"ttl": 366 * 86_400, "stale": 5}, "ttl and stale together"),
         ({"load_time": 0}, "load_time is 0.1 to 600"),
         ({"tags": "shop"}, "not one str"),
@@ -467,14 +467,14 @@ def test_blocking_load__runs_in_its_callers_thread(tmp_path: Path) -> None:
     ],
 )
 def test_arguments__what_they_may_be_is_said(
-    how: dict[str, Any], why: str, monkeypatch: pytest.MonkeyPatch
+    spec: dict[str, Any], why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
         async with connect("http://127.0.0.1:1") as client:
             call: Callable[..., Awaitable[Any]] = client.cache.get_or_load
             with pytest.raises(Invalid, match=why):
-                await call("k", lambda: 1, **how)
+                await call("k", lambda: 1, **spec)
             with pytest.raises(Invalid, match=why):
-                client.cache.cached("k", **how)
+                client.cache.cached("k", **spec)
 
     asyncio.run(main())

@@ -99,7 +99,7 @@ def test_message_that_is_not_dramatiqs__a_dead_letter_and_the_worker_goes_on() -
             put.send(2)
         assert sorted(got) == [1, 2]
         reasons = sorted(str(letter.reason) for letter in letters(broker))
-        assert [reason.startswith("no message of Dramatiq: ") for reason in reasons] == [True, True]
+        assert [reason.startswith("not a Dramatiq message: ") for reason in reasons] == [True, True]
         assert "hello" in reasons[0]
 
     with_broker(scenario)

@@ -23,7 +23,7 @@ def test_command_that_cannot_be_encoded__its_number_is_done_with() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with client.session() as session:
             for wrong in ("\ud800", Share(3), 2**64):
-                with pytest.raises(Invalid, match="cannot be sent"):
+                with pytest.raises(Invalid, match="cannot be encoded"):
                     await session.do("acquire", {"name": "a", "owner": wrong}, 0.0)
             args: dict[str, Any] = {"name": "a", "owner": "1"}
             await session.do("acquire", args, 0.0)
@@ -42,7 +42,7 @@ def test_acquire_that_cannot_be_sent__holds_nothing_and_its_owner_is_free(
         locks = client._locks
         with monkeypatch.context() as patch:
             patch.setattr("dss.client.client.check_priority", lambda _: Share(3))
-            with pytest.raises(Invalid, match="cannot be sent"):
+            with pytest.raises(Invalid, match="cannot be encoded"):
                 async with client.lock("a", priority=3):
                     raise AssertionError("not reached")
         assert not locks._uses
@@ -104,7 +104,7 @@ class Holder:
 
 def look(monkeypatch: pytest.MonkeyPatch, holds: int) -> tuple[Session, Channel, dict[int, Holder]]:
     """A session whose holds are looked at in pages of three."""
-    monkeypatch.setattr(sessions_module, "LOOKED_AT_MAX", 3)
+    monkeypatch.setattr(sessions_module, "VERIFY_BATCH_MAX", 3)
     calls = Channel()
     session = Session(cast(LockChannel, calls), "5" * 32, 60_000, 0.0)
     holders = {token: Holder() for token in range(holds)}
@@ -117,13 +117,13 @@ def test_another_connection__all_holds_are_looked_at_page_by_page(
 ) -> None:
     async def scenario() -> None:
         session, calls, holders = look(monkeypatch, 8)
-        await session._look_at_holds()
+        await session._verify_holds()
         assert calls.verified == []  # the connection it began with tells of its losses
         calls.connection, calls.broken = object(), {7}
-        await session._look_at_holds()
+        await session._verify_holds()
         assert calls.verified == list(range(8))
         assert [token for token, holder in holders.items() if holder.lost] == [7]
-        await session._look_at_holds()
+        await session._verify_holds()
         assert len(calls.verified) == 8
         session.lose("the test is over")
 
@@ -135,13 +135,13 @@ def test_look_that_fails_midway__goes_on_where_it_stood(monkeypatch: pytest.Monk
         session, calls, holders = look(monkeypatch, 8)
         calls.connection, calls.broken, calls.fails_after = object(), {7}, 3
         with pytest.raises(Indeterminate):
-            await session._look_at_holds()
+            await session._verify_holds()
         calls.fails_after = 1_000_000
-        await session._look_at_holds()
+        await session._verify_holds()
         assert calls.verified == list(range(8))
         assert holders[7].lost
         calls.connection, calls.verified = object(), []  # once more another one: all of them again
-        await session._look_at_holds()
+        await session._verify_holds()
         assert calls.verified == list(range(7))
         session.lose("the test is over")
 
@@ -155,7 +155,7 @@ def test_over_http__a_page_at_each_keepalive_and_all_in_turn(
         session, calls, holders = look(monkeypatch, 5)
         calls.connection, calls.broken = None, {4}
         for seen in (3, 5, 8):
-            await session._look_at_holds()
+            await session._verify_holds()
             assert len(calls.verified) == seen
         assert calls.verified == [0, 1, 2, 3, 4, 0, 1, 2]
         assert holders[4].lost

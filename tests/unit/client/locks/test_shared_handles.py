@@ -233,7 +233,7 @@ def test_handle_with_an_owner__its_tasks_are_inside_one_by_one() -> None:
             waiting = client.lock("module", owner="worker-7", wait=0)
             async with waiting:  # the same owner, by another handle
                 pass
-            with pytest.raises(LockTimeout, match="through this handle"):
+            with pytest.raises(LockTimeout, match="this handle was in use"):
                 await asyncio.create_task(_entered_within(lock, 0.05))
         assert fake.machine.held == 0
 
@@ -277,7 +277,7 @@ def test_given_back_by_somebody_else__who_works_with_it_is_told() -> None:
         lock = client.lock("module")
         held = await lock.acquire()
         await lock.release()
-        with pytest.raises(LockLost, match="given back"):
+        with pytest.raises(LockLost, match="it was released"):
             held.check()
 
     run_with_fake_cluster(scenario)

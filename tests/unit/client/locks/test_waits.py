@@ -18,7 +18,7 @@ SHORT = (503, {"code": "stopping", "message": "this node stops", "retry_after_ms
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """As if servers waited at most 0.4 s."""
     monkeypatch.setattr("dss.client.locks.wait.WAIT_MS_MAX", 400)
-    monkeypatch.setattr("dss.client.locks.wait.ASK_AGAIN_S", 0.2)
+    monkeypatch.setattr("dss.client.locks.wait.RENEW_AFTER_S", 0.2)
 
 
 def test_wait_beyond_what_servers_wait__keeps_its_place(short_waits: None) -> None:

@@ -37,9 +37,9 @@ class Server:
         assert self.floor < seq <= self.floor + SEQUENCE_WINDOW, "refused for want of room"
         self.inbox.append(seq)
 
-    async def short(self, gives_back: bool) -> None:
-        seq = self.window.take(gives_back, None)
-        self.send(seq or await self.window.turn(gives_back, None, 0.0))
+    async def short(self, is_release: bool) -> None:
+        seq = self.window.take(is_release, None)
+        self.send(seq or await self.window.wait_for_number(is_release, None, 0.0))
 
     async def acquire(self, busy: bool = True) -> None:
         """Nobody gives the lock back; if it is free, it is granted at once."""
@@ -58,7 +58,9 @@ class Server:
                 self.waiting.add(seq)
 
         seq = 0
-        stand(self.window.take(False, again) or await self.window.turn(False, again, 0.0))
+        stand(
+            self.window.take(False, again) or await self.window.wait_for_number(False, again, 0.0)
+        )
 
     def answer(self, count: int) -> None:
         for _ in range(min(count, len(self.inbox))):
@@ -76,9 +78,9 @@ def test_long_waits_and_short_commands__no_number_is_refused_and_none_is_stuck(w
         for _ in range(waits):
             tasks.add(asyncio.create_task(server.acquire()))
         for _ in range(400):
-            gives_back = chance.random() < 0.5
+            is_release = chance.random() < 0.5
             for _ in range(chance.choice((1, 1, 5, 100))):
-                tasks.add(asyncio.create_task(server.short(gives_back)))
+                tasks.add(asyncio.create_task(server.short(is_release)))
             await asyncio.sleep(0)
             server.answer(chance.choice((0, 1, 50, 1_000)))
         for _ in range(10_000):
@@ -108,7 +110,7 @@ def test_burst_of_answers_under_way__nothing_is_asked_again() -> None:
 
 
 def fill(window: Window) -> None:
-    for _ in range(window_module.OTHERS):
+    for _ in range(window_module.COMMANDS_MAX):
         assert window.take(False, None)
     assert not window.take(False, None)
 
@@ -119,15 +121,15 @@ def test_no_room__what_gives_back_goes_first() -> None:
         fill(window)
         order: list[str] = []
 
-        async def ask(what: str, gives_back: bool) -> None:
-            await window.turn(gives_back, None, 0.0)
+        async def ask(what: str, is_release: bool) -> None:
+            await window.wait_for_number(is_release, None, 0.0)
             order.append(what)
 
         others = [asyncio.create_task(ask("other", False)) for _ in range(2)]
         await asyncio.sleep(0)
         backs = [asyncio.create_task(ask("back", True)) for _ in range(100)]
         await asyncio.sleep(0.01)
-        assert order == ["back"] * (window_module.GIVE_BACKS - window_module.OTHERS)
+        assert order == ["back"] * (window_module.RELEASES_MAX - window_module.COMMANDS_MAX)
         while window.floor < 102:
             window.done(window.floor + 1)
         await asyncio.gather(*others, *backs)
@@ -140,14 +142,16 @@ def test_cancelled_in_line__its_number_is_done_with() -> None:
     async def scenario() -> None:
         window = Window()
         fill(window)
-        first, second = (asyncio.create_task(window.turn(False, None, 0.0)) for _ in range(2))
+        first, second = (
+            asyncio.create_task(window.wait_for_number(False, None, 0.0)) for _ in range(2)
+        )
         await asyncio.sleep(0)
         window.done(1)
         first.cancel()  # its number has come, and nobody is there for it
         with pytest.raises(asyncio.CancelledError):
             await first
         window.done(2)
-        assert await second == window_module.OTHERS + 2
+        assert await second == window_module.COMMANDS_MAX + 2
         for seq in range(3, window.newest + 1):
             window.done(seq)
         assert window.floor == window.newest
@@ -156,14 +160,14 @@ def test_cancelled_in_line__its_number_is_done_with() -> None:
 
 
 def test_no_answer_to_anything__says_so_after_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(window_module, "STILL_S", 0.05)
+    monkeypatch.setattr(window_module, "STALLED_S", 0.05)
 
     async def scenario() -> None:
         window = Window()
         fill(window)
-        with pytest.raises(Unavailable, match="no answer yet"):
-            await window.turn(False, None, 0.0)
-        waiting = asyncio.create_task(window.turn(False, None, 0.0))
+        with pytest.raises(Unavailable, match="still pending"):
+            await window.wait_for_number(False, None, 0.0)
+        waiting = asyncio.create_task(window.wait_for_number(False, None, 0.0))
         await asyncio.sleep(0.01)
         window.close()  # the session has ended: it may ask, and is told so
         assert await waiting
@@ -196,7 +200,7 @@ def test_place_that_comes_free__is_for_who_stood_in_line(monkeypatch: pytest.Mon
     async def scenario() -> None:
         slots = SessionSlots(ClientSlots())
         assert slots.take(1)
-        cancelled, first = (asyncio.create_task(slots.turn(1, 60.0)) for _ in range(2))
+        cancelled, first = (asyncio.create_task(slots.wait_for_slots(1, 60.0)) for _ in range(2))
         await asyncio.sleep(0)
         slots.leave(1)
         assert not slots.take(1)
@@ -205,7 +209,7 @@ def test_place_that_comes_free__is_for_who_stood_in_line(monkeypatch: pytest.Mon
             await cancelled
         assert not slots.take(1)
         assert await first
-        assert not await slots.turn(1, 0.01)  # time to try without a place
+        assert not await slots.wait_for_slots(1, 0.01)  # time to try without a place
         slots.leave(1)
         assert slots.take(1)
 

@@ -75,7 +75,7 @@ def test_ordered_and_no_patience__ends_only_after_the_last_of_a_key(prefetch: in
 
 
 def test_delivered_before__what_is_done_has_left_when_it_begins(monkeypatch) -> None:
-    monkeypatch.setattr(consumer, "TURN_S", NEVER_S)
+    monkeypatch.setattr(consumer, "ACK_LINGER_S", NEVER_S)
 
     async def scenario(client: Client, queue: Queue) -> None:
         await queue.send_many([1, 2])
@@ -124,7 +124,7 @@ def test_message_that_kills_its_process__takes_no_other_to_the_dead_letters(
                 done[message.body] = message.tries
             await counts(queue, acked=len(done))
             # As when the process dies: all its leases end.
-            await queue.extend(*messages._work._leases._held.values(), visibility=0.001)
+            await queue.extend(*messages._state._leases._held.values(), visibility=0.001)
             await counts(queue, leased=0)
         assert [letter.body async for letter in queue.dead_letters()] == [2]
         assert sorted(done) == [0, 1, *range(3, 12)]

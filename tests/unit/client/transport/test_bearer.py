@@ -97,10 +97,8 @@ def test_endpoints_all_https__listed_http_addresses_are_not_asked() -> None:
         async def ask(urls: Any, path: str) -> dict[str, Any]:
             return {given[0]: {"node_id": "lock-1", "nodes": listed}}
 
-        found._ask_all = ask  # type: ignore[method-assign]
-        return [*await found.of_role("lock"), *await found.of_role("queue")], found.passed_over(
-            "queue"
-        )
+        found._get_all = ask  # type: ignore[method-assign]
+        return [*await found.of_role("lock"), *await found.of_role("queue")], found.skipped("queue")
 
     safe, passed_over = asyncio.run(urls("https://a.example"))
     assert set(safe) == {"https://a.example"}

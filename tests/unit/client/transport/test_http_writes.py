@@ -13,7 +13,7 @@ from waiting import run, until
 
 from dss.client import Client, Closed, Indeterminate, Invalid, Unavailable, connect
 from dss.client.clock import clock_s
-from dss.client.errors import error_of, plain, unreachable
+from dss.client.errors import describe_error, error_of, unreachable
 from dss.client.queues.queue import Queue
 from dss.client.transport import channel as channel_module
 from dss.client.transport.channel import Channel
@@ -195,4 +195,4 @@ def test_aiohttp_without_a_class_for_dns_errors__reason_is_still_given(
 ) -> None:
     monkeypatch.delattr(aiohttp, "ClientConnectorDNSError", raising=False)
     error = aiohttp.ClientConnectorError(None, ConnectionRefusedError(111, "Connect call failed"))
-    assert plain(error) == "connection refused"
+    assert describe_error(error) == "connection refused"

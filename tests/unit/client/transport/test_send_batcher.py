@@ -112,7 +112,7 @@ def test_older_node__they_go_alone_for_a_while(monkeypatch: pytest.MonkeyPatch) 
         unknown = {"code": "invalid", "message": "unknown field", "field": "bodies_bytes"}
         node.answers = [(422, unknown), *ALONE, *ALONE, BRIEF]
         assert [await send_all(queue), await send_all(queue)] == [IDS, IDS]
-        later_s = send_batcher.clock_s() + send_batcher.PAUSE_S
+        later_s = send_batcher.clock_s() + send_batcher.DISABLED_S
         monkeypatch.setattr(send_batcher, "clock_s", lambda: later_s)
         assert await send_all(queue) == IDS
         assert len(node.asked) == 22

@@ -195,7 +195,7 @@ def test_many_unknown_tasks__the_excess_waits_in_the_queue(monkeypatch: pytest.M
 def test_task_outlives_the_grace__it_stays_leased_until_it_ends(
     monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
-    monkeypatch.setattr("dss.client.worker.runner.CUT_S", 0.1)
+    monkeypatch.setattr("dss.client.worker.runner.CLEANUP_S", 0.1)
     began, proceed = threading.Event(), threading.Event()
 
     def block() -> None:

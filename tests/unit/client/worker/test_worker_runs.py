@@ -119,7 +119,7 @@ def test_function_that_returns_its_work__it_is_done_or_the_try_fails() -> None:
         worker.stop()
         await working
         assert ran == [1]
-        assert all("leave `yield` out" in reason for reason in (await letters(queue)).values())
+        assert all("remove `yield`" in reason for reason in (await letters(queue)).values())
 
     with_worker(scenario)
 
@@ -304,7 +304,7 @@ def test_concurrency__never_more_and_no_message_waits_in_a_busy_worker() -> None
 def test_stop_during_an_outage__what_has_ended_is_told_and_not_released(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(runner, "CUT_S", 0.1)
+    monkeypatch.setattr(runner, "CLEANUP_S", 0.1)
 
     async def scenario(setting: Setting) -> None:
         async with connect(setting.urls) as client:

@@ -134,7 +134,7 @@ class NearReader:
             if self.node_hears:
                 self.breaks()
             return
-        if not self.copies.lives:
+        if not self.copies.lease_is_valid:
             self.renew()
         key = world.random.choice(["a", "b", "n"])
         copy = self.copies.find(key)
@@ -144,8 +144,8 @@ class NearReader:
                 Operation(key, "get", start=world.now, end=world.now, status=200, value=copy.data)
             )
             return
-        if not self.copies.is_asked(key):
-            number, asked_s = self.copies.ask(key), self.clock()
+        if not self.copies.is_reading(key):
+            number, asked_s = self.copies.start_read(key), self.clock()
             self.travel(0, lambda: self.asked(key, number, asked_s))
 
     def renew(self) -> None:
@@ -174,7 +174,7 @@ class NearReader:
     def again(self) -> None:
         if self.world.now < self.paused_until:
             self.world.at(self.paused_until, self.again)
-        elif self.node.boots == self.boots and self.copies.lives:
+        elif self.node.boots == self.boots and self.copies.lease_is_valid:
             self.renew()
 
     # --- what its node does -----------------------------------------------------------------
@@ -191,7 +191,7 @@ class NearReader:
             self.node.feed(fx.Read(ref, key))
         elif core.near.grant(self.ref, line, self.node.clock()):
             body = {"value": line.value, "version": line.version, "content_type": "", "near": True}
-        came = partial(self.copies.came, key, number, asked_s, body)
+        came = partial(self.copies.finish_read, key, number, asked_s, body)
         self.travel(1, lambda: self.wakes(came))
 
     def told(self, effect: fx.AskBack) -> None:

@@ -13,7 +13,7 @@ from dss.base import limits
 from dss.base.errors import Invalid
 from dss.client import connect
 from dss.client.cache.near_cache import size_of
-from dss.client.cache.near_copies import ANEW, NearCopies
+from dss.client.cache.near_copies import MUTABLE, NearCopies
 from dss.core.mesi import effects as fx
 from dss.core.mesi import messages as ms
 from dss.core.mesi.lines import Lease, Line
@@ -205,7 +205,7 @@ def copies(clock: Clock, capacity_bytes: int = 100_000) -> NearCopies:
 def test_copy__read_until_the_lease_counted_from_its_question() -> None:
     clock = Clock()
     made = copies(clock)
-    made.came("k", made.ask("k"), clock(), value(b"v"))
+    made.finish_read("k", made.start_read("k"), clock(), value(b"v"))
     renewal = made.renewal()
     clock.now_s += 0.2
     assert made.renewed(renewal, 300)
@@ -222,12 +222,12 @@ def test_copy__read_until_the_lease_counted_from_its_question() -> None:
 def test_copy_asked_back_while_its_answer_is_under_way__not_kept() -> None:
     clock = Clock()
     made = copies(clock)
-    number = made.ask("k")
+    number = made.start_read("k")
     made.drop("k")
-    again = made.ask("k")
-    made.came("k", number, clock(), value(b"old"))
+    again = made.start_read("k")
+    made.finish_read("k", number, clock(), value(b"old"))
     assert made.find("k") is None
-    made.came("k", again, clock(), value(b"new"))
+    made.finish_read("k", again, clock(), value(b"new"))
     found = made.find("k")
     assert found is not None
     assert found.value == "new"
@@ -236,9 +236,9 @@ def test_copy_asked_back_while_its_answer_is_under_way__not_kept() -> None:
 def test_value_that_ends__ends_here_counted_from_the_question() -> None:
     clock = Clock()
     made = copies(clock)
-    number, asked_s = made.ask("k"), clock()
+    number, asked_s = made.start_read("k"), clock()
     clock.now_s += 0.05
-    made.came("k", number, asked_s, value(b"v", ttl_ms=100))
+    made.finish_read("k", number, asked_s, value(b"v", ttl_ms=100))
     assert made.find("k") is not None
     clock.now_s += 0.05
     assert made.find("k") is None
@@ -247,10 +247,10 @@ def test_value_that_ends__ends_here_counted_from_the_question() -> None:
 def test_value_that_readers_may_change__each_gets_its_own() -> None:
     clock = Clock()
     made = copies(clock)
-    made.came("k", made.ask("k"), clock(), value(b'{"a":[1]}', "application/json"))
+    made.finish_read("k", made.start_read("k"), clock(), value(b'{"a":[1]}', "application/json"))
     found = made.find("k")
     assert found is not None
-    assert found.value is ANEW
+    assert found.value is MUTABLE
     found.read(None)["a"].append(2)
     assert found.read(None) == {"a": [1]}
 
@@ -259,9 +259,9 @@ def test_no_room__the_oldest_copy_goes_and_the_node_is_told() -> None:
     clock = Clock()
     made = copies(clock, 2_500)
     for key in ("a", "b", "c", "d", "e"):
-        made.came(key, made.ask(key), clock(), value(b"v" * 100))
+        made.finish_read(key, made.start_read(key), clock(), value(b"v" * 100))
     assert [made.find(key) is not None for key in "abcde"] == [False, False, True, True, True]
-    made.ask("b")
+    made.start_read("b")
     assert made.renewal().args == {"gone": ["a"]}, "b may be on its way here"
 
 
