@@ -1,27 +1,28 @@
 """DSS: locks, queues and a cache that stay correct while machines fail.
 
-The layers, top to bottom: cli > local > node | backup > api > services | consensus > engine >
-transport | storage | memory > topology > observe > core > base (import-linter holds them).
+The layers, top to bottom, are: cli > local > node | backup > api > services | consensus > engine >
+transport | storage | memory > topology > observe > core > base. import-linter enforces them.
 
 * `cli/`: the `dss` command
-* `local/`: `dss up`: a cluster on this machine
-* `node.py`: one node process, put together
-* `backup/`: backups in folders and buckets
-* `api/`: HTTP and streams
-* `services/`: locks, queues, cache, metadata
-* `consensus/`: Raft groups on an event loop, over several nodes
-* `engine/`: Raft groups carried out: log, snapshots, answers
-* `transport/`: messages between nodes
-* `storage/`: what a node keeps on disk
-* `memory/`: the cache's main memory
-* `topology/`: what a cluster is made of, and every file that describes it
-* `observe/`: logs and metrics
+* `local/`: `dss up`, which runs a cluster on this machine
+* `node.py`: assembles and runs one node process
+* `backup/`: backup to, and restore from, directories and S3 buckets
+* `api/`: the HTTP and WebSocket APIs
+* `services/`: locks, queues, cache and cluster metadata
+* `consensus/`: runs the Raft engine on an event loop and connects it to its peers
+* `engine/`: executes the effects of Raft groups: log writes, snapshots and apply
+* `transport/`: authenticated connections and RPC between nodes
+* `storage/`: the write-ahead log, snapshots and the data directory
+* `memory/`: the cache's backing store (Redis or SQLite)
+* `topology/`: the cluster model and the parsing of its configuration
+* `observe/`: logs, metrics and resource usage
 * `core/`: the pure state machines
-* `base/`: limits, errors, names
-* `client/`: the SDK
-* `dramatiq.py`: Dramatiq's actors on queues
-* `guards/`: guards for what a lock protects
-* `remediation/`: split votes: diagnosis and remedy
+* `base/`: limits, errors, ids and other shared definitions
+* `client/`: the Python SDK
+* `django.py`: a Django cache backend
+* `dramatiq.py`: a Dramatiq broker
+* `guards/`: fencing token checks for the resources that locks protect
+* `remediation/`: diagnosis and repair of split votes
 """
 
 __version__ = "0.1.0"

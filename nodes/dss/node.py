@@ -1,6 +1,7 @@
-"""The composition root of one node process: configuration in, a running node out.
+"""The composition root of a node process.
 
-Which parts a role is made of, and the order in which they start and stop.
+This module selects the components of each role, wires them together, and defines the order in which
+they start and stop.
 """
 
 from __future__ import annotations
@@ -65,12 +66,12 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.node")
 
 QUIESCE_AFTER: Final = 20
-"""Idle heartbeats after which a partition's group rests: a second, or two on Kubernetes."""
+"""A partition's group quiesces after this many idle heartbeats: 1 s, or 2 s on Kubernetes."""
 SWITCH_INTERVAL_S: Final = 0.0005
 
 
 class Service(Protocol):
-    """A role's part, or a piece of one: started in order, stopped in reverse."""
+    """A component of a node. Services are started in order and stopped in reverse order."""
 
     async def start(self) -> None: ...
 
@@ -80,14 +81,14 @@ class Service(Protocol):
 
 
 def run(environ: Mapping[str, str]) -> int:
-    """`dss node`: run until SIGTERM or SIGINT. Returns the exit code (78: bad configuration)."""
+    """Run a node until SIGTERM or SIGINT, and return the exit code (78 for bad configuration)."""
     try:
         config = load_node_config(environ)
     except ConfigProblem as problem:
         print(problem.message, file=sys.stderr)
         return EXIT_CONFIG
     logs.configure(config.log_level, config.log_format, node_id=config.node_id)
-    # A thread that comes back from an fsync must not wait 5 ms for the interpreter lock.
+    # By default, a thread that returns from fsync may wait 5 ms for the GIL.
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     if config.role == "queue":
         resources.use_one_heap()
@@ -102,7 +103,7 @@ def run(environ: Mapping[str, str]) -> int:
 
 
 class Node:
-    """One node process."""
+    """A node process: builds the services of its role, runs them and shuts them down."""
 
     def __init__(self, config: NodeConfig) -> None:
         self.config = config
@@ -188,8 +189,9 @@ class Node:
         monitor.start()
         stack.callback(monitor.stop)
         if config.role == "cache":
-            # Others take this process for the end of all copies that the one before gave. Its data
-            # directory is free, so that one is gone; but clients may read theirs for a moment.
+            # When peers see a new process, they assume that all copies handed out by the previous
+            # one are gone. That process has exited, because we hold its data directory, but clients
+            # may still read from their near caches. Wait until those leases have expired.
             await asyncio.sleep(began_s + limits.CACHE_NEAR_MS / 1_000 - time.monotonic())
         runner = await self._listen(links, stack)
         if host is not None:
@@ -199,13 +201,13 @@ class Node:
             await service.start()
             stack.push_async_callback(service.stop)
         stack.push_async_callback(self._drain, host, runner)
-        # What is alive now stays for the process's life: keep the collector off it.
+        # Objects that exist now live as long as the process, so exclude them from GC.
         gc.collect()
         gc.freeze()
-        gc.set_threshold(10 * BATCH_ITEMS_MAX)  # by default each large batch starts collections
+        gc.set_threshold(10 * BATCH_ITEMS_MAX)  # the default collects on every large batch
 
     async def _drain(self, host: Host | None, runner: web.AppRunner) -> None:
-        """First of all at a planned stop: lead no more, and let requests under way end."""
+        """Start a graceful shutdown: transfer leadership, then let in-flight requests finish."""
         if self._failed:
             return
         self._ending.begun = True
@@ -217,7 +219,7 @@ class Node:
         if self._locks is not None:
             await self._locks.end_waits()
         await web_app.drain(runner)
-        if self._locks is not None:  # what came meanwhile, on connections that were in use
+        if self._locks is not None:  # end waits that arrived on open connections meanwhile
             await self._locks.end_waits()
 
     async def _listen(self, links: Links, stack: contextlib.AsyncExitStack) -> web.AppRunner:
@@ -252,7 +254,10 @@ class Node:
         return runner
 
     def _watch_settings(self, links: Links) -> Guard | None:
-        """What may change while the node runs: the tokens (None: nobody is asked), the secret."""
+        """Set up reloading of the API tokens, the cluster secret and the peer lists.
+
+        Return the guard that authenticates requests, or None if authentication is disabled.
+        """
         config = self.config
         guard = Guard(config.auth_tokens) if config.auth_tokens else None
 
@@ -292,7 +297,7 @@ class Node:
             heartbeat_ms=config.heartbeat_ms,
             election_min_ms=config.election_min_ms,
             election_max_ms=config.election_max_ms,
-            # Queue nodes have a group for each partition, of which many are idle.
+            # Queue nodes host one group per partition, and many of those are idle.
             quiesce_after=QUIESCE_AFTER if config.role == "queue" else 0,
             lazy_ms=limits.LAZY_MS,
         )
@@ -323,7 +328,7 @@ class Node:
         return host
 
     def _unhandled(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """An exception that nobody caught; a broken invariant ends the node (exit code 1)."""
+        """Log an uncaught exception. A failed assertion also stops the node with exit code 1."""
         loop.default_exception_handler(context)
         error = context.get("exception")
         if isinstance(error, AssertionError):
@@ -334,7 +339,7 @@ class Node:
         self._stop.set()
 
     def readiness(self) -> str | None:
-        """None when every part is ready, else the first reason why not."""
+        """Return None if every service is ready, or else the first reason why one is not."""
         if self._stop.is_set():
             return "it stops"
         for service in self._services:

@@ -1,14 +1,15 @@
-"""What every layer may use. Nothing here does I/O or holds state.
+"""Definitions that every layer, including the SDK, may import.
 
-* `limits.py`: every bound of the system, with its reason
-* `errors.py`: the errors: code, HTTP status, what the caller does next
-* `ids.py`: names for ids, and the fixed groups
-* `names.py`: which names locks, queues and cache keys may have
-* `session_ids.py`: what is shown in place of a session's id
-* `levels.py`: feature levels, and what each one brings
+* `limits.py`: every limit of the system, with its reason
+* `errors.py`: the exception classes, with their codes and HTTP statuses
+* `ids.py`: types for ids, and the ids of the fixed Raft groups
+* `names.py`: validation of lock names, queue names and cache keys
+* `session_ids.py`: short session ids, which are safe to display
+* `levels.py`: feature levels, which make rolling upgrades safe
 * `clock.py`: the clock that measures leases
-* `bearer.py`: a token on its way into a header
+* `bearer.py`: builds the Authorization header from a bearer token
 * `charsets.py`: decodes text by the charset of its content type
-* `brief.py`: how a client asks for brief answers
-* `websocket.py`: one end of an open WebSocket
+* `compact_encoding.py`: negotiation of the stream protocol's compact encoding
+* `numbering.py`: fast formatting of consecutive message ids and receipts
+* `websocket.py`: WebSocket framing, for both clients and servers
 """

@@ -1,7 +1,8 @@
-"""A client's token on its way into a header: the SDK, the command line and Locust send it so.
+"""Builds the Authorization header for the SDK, the command line and the load tests.
 
-A token file with Windows line ends, or of several lines, makes a header that no server can read;
-whoever refuses it later quotes it in a traceback or a log. So it is looked at where it is read.
+A token file with Windows line endings, or with several lines, produces an invalid header. An HTTP
+library that rejects such a header quotes it in a traceback or a log, which leaks the token. The
+token is therefore validated here, before it is used.
 """
 
 from __future__ import annotations
@@ -15,23 +16,26 @@ VARIABLE: Final = "DSS_TOKEN"
 
 
 def authorization(token: str | None = None) -> dict[str, str]:
-    """The header for `token`, else for DSS_TOKEN; empty without either.
+    """Return the Authorization header for `token`, which defaults to $DSS_TOKEN.
+
+    Return an empty dict if neither is set.
 
     Raises:
-        Invalid: it cannot be a header. The message does not show it.
+        Invalid: the token is not a valid header value. The message does not reveal the token.
     """
     given = one_line(token or "", "token") or one_line(os.environ.get(VARIABLE, ""), VARIABLE)
     return {"Authorization": f"Bearer {given}"} if given else {}
 
 
 def one_line(text: str, name: str) -> str:
-    """`text` without the blanks, line ends and byte order mark around it.
+    """Strip whitespace and a byte order mark from `text`, and check that it is a single line.
 
     Args:
-        name: what it is, for the message, which does not show the text.
+        name: what to call the value in an error message. The text may be a secret, so the
+            message never quotes it.
 
     Raises:
-        Invalid: it has a control character within, or is not UTF-8.
+        Invalid: the text contains a control character, or is not valid UTF-8.
     """
     text = text.strip().strip("\ufeff").strip()
     for at, character in enumerate(text, 1):

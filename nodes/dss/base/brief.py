@@ -1,6 +1,8 @@
-"""How a client asks for brief answers when it opens a stream (docs/streams.md).
+"""Negotiation of the stream protocol's compact encoding (docs/streams.md).
 
-A node that knows none passes over the header, so a client tells the forms apart by their fields.
+A client requests compact responses with the header `DSS-Answers: brief` when it opens a stream. A
+node of an older release ignores the header, so the client must detect the encoding of each response
+from its fields.
 """
 
 from __future__ import annotations
@@ -14,5 +16,5 @@ BRIEF: Final = "brief"
 
 
 def sent_ids(answer: dict[str, Any], count: int) -> list[str]:
-    """Those of the `count` messages of a send's brief answer."""
+    """Return the ids of the `count` messages that a compact send response confirms."""
     return numbered(f"{answer['partition']}-", answer["first"], count).split(" ")

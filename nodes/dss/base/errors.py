@@ -1,6 +1,6 @@
-"""The few errors of DSS: each with its stable code, HTTP status and what the caller does next.
+"""The exceptions of DSS. Each has a stable code, an HTTP status and a way to recover.
 
-The same `code` and wording appear on the command line, in HTTP (RFC 9457) and in logs.
+The same `code` and message appear on the command line, in HTTP responses (RFC 9457) and in logs.
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ from typing import Any
 
 
 class DssError(Exception):
-    """A failure with a stable code that a client can act on.
+    """The base class of all DSS errors. Its `code` is stable, so programs can act on it.
 
     Args:
-        message: one line for a person: the thing, the place, what was expected, the next step.
-        retry_after_ms: when repeating the same request may help; None when it cannot.
-        extra: further members of the problem document, JSON-able.
+        message: one line that says what went wrong and what to do next.
+        retry_after_ms: how long to wait before retrying; None if the error suggests no delay.
+        extra: additional fields for the problem document. They must be JSON-serializable.
 
     Example:
         try:
@@ -33,15 +33,16 @@ class DssError(Exception):
         self.extra = extra
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Copies and pickles have all fields, whatever a subclass's `__init__` takes.
+        """Preserve all fields when the error is copied or pickled, without calling `__init__`.
 
-        Python would call it with `args`, which is the message alone: in the parent of a
-        multiprocessing pool that fails, and it waits for ever.
+        By default Python calls `__init__` with `args`, which holds only the message. That fails for
+        subclasses that take more arguments, and makes a multiprocessing pool hang while it
+        unpickles a worker's exception.
         """
         return _bare, (type(self),), {**self.__dict__, "args": self.args}
 
     def body(self) -> dict[str, Any]:
-        """The error as the stream protocol and problem documents carry it."""
+        """Return the error as a dict, as sent in stream responses and problem documents."""
         body: dict[str, Any] = {"code": self.code, "message": self.message}
         if self.retry_after_ms is not None:
             body["retry_after_ms"] = self.retry_after_ms
@@ -50,47 +51,50 @@ class DssError(Exception):
 
 
 def _bare(kind: type[DssError]) -> DssError:
-    """One whose fields come by themselves."""
+    """Create an instance without calling `__init__`. Unpickling then restores its fields."""
     return kind.__new__(kind)
 
 
 class Invalid(DssError):
-    """The request breaks the API's shape or a limit: correct it, do not repeat it."""
+    """The request is malformed or a value is out of range. Correct the request before retrying."""
 
     code = "invalid"
     status = 422
 
 
 class TooLarge(DssError):
-    """A body, name or batch beyond its limit."""
+    """A body, name or batch exceeds its size limit."""
 
     code = "too_large"
     status = 413
 
 
 class Unauthenticated(DssError):
-    """No bearer token, or one that is not known: get a token, then repeat."""
+    """The bearer token is missing or unknown. Retry with a valid token."""
 
     code = "unauthenticated"
     status = 401
 
 
 class Forbidden(DssError):
-    """Not with this token (an administrator's is needed), or not from a page of another origin."""
+    """The request needs an administrator's token, or came from a web page of another origin."""
 
     code = "forbidden"
     status = 403
 
 
 class NotFound(DssError):
-    """There is nothing of this name: make it first, or look for a typing error."""
+    """The named resource does not exist. Create it first, or check the name for typos."""
 
     code = "not_found"
     status = 404
 
 
 class Conflict(DssError):
-    """The state does not allow it; `code` says which rule (`not_holder`, `lock_timeout`, …)."""
+    """The request conflicts with the current state.
+
+    `code` names the specific conflict, such as `not_holder` or `lock_timeout`.
+    """
 
     status = 409
 
@@ -100,56 +104,59 @@ class Conflict(DssError):
 
 
 class WrongRole(DssError):
-    """The route belongs to another role's nodes; the message names them."""
+    """The request was sent to a node of the wrong role. The message names the right nodes."""
 
     code = "wrong_role"
     status = 421
 
 
 class Overloaded(DssError):
-    """A bounded queue is full: back off and repeat."""
+    """The node has reached a capacity limit (backpressure). Back off, then retry."""
 
     code = "overloaded"
     status = 429
 
 
 class NoQuorum(DssError):
-    """No leader with a quorum is known: nothing was done; repeat after `retry_after_ms`."""
+    """No leader with a quorum is known. The request had no effect; retry after `retry_after_ms`."""
 
     code = "no_quorum"
     status = 503
 
 
 class Unavailable(DssError):
-    """A part that this request needs is down: nothing was done; repeat later."""
+    """A component that the request needs is down. The request had no effect; retry later."""
 
     code = "unavailable"
     status = 503
 
 
 class Indeterminate(DssError):
-    """The write may or may not have happened: read the state, or repeat it if it is idempotent."""
+    """The write may or may not have taken effect.
+
+    Read the state to find out, or retry if the operation is idempotent.
+    """
 
     code = "indeterminate"
     status = 504
 
 
 class CorruptData(DssError):
-    """Stored data fails its checksum where it was known to be durable: the node must not serve."""
+    """Data that was known to be durable is missing or fails its checksum. The node must stop."""
 
     code = "corrupt_data"
     status = 500
 
 
 class StorageFailed(DssError):
-    """The disk refused a write or sync: nothing after it is durable, so the node must stop."""
+    """A disk write or fsync failed. Later writes may not be durable, so the node must stop."""
 
     code = "storage_failed"
     status = 500
 
 
 class ConfigProblem(DssError):
-    """One bad setting. `message` is the whole line; the process exits with 78 (EX_CONFIG)."""
+    """A setting is invalid. The process prints `message` and exits with 78 (EX_CONFIG)."""
 
     code = "bad_configuration"
     status = 500
@@ -163,7 +170,7 @@ EXIT_CONFIG = 78
 
 
 class RemoteError(DssError):
-    """Another node's error, passed on with its own code and status."""
+    """An error returned by another node, which keeps its original code and status."""
 
     def __init__(self, status: int, body: dict[str, Any]) -> None:
         extra = {

@@ -1,4 +1,4 @@
-"""Names for the numbers and strings that travel through DSS, and the fixed group ids."""
+"""Types for the ids and counters used throughout DSS, and the ids of the fixed Raft groups."""
 
 from typing import Final, NewType
 
@@ -6,31 +6,37 @@ NodeId = NewType("NodeId", str)
 """A node's name, unique in its cluster: `lock-1`, `queue-2`, `cache-1`."""
 
 GroupId = NewType("GroupId", int)
-"""A Raft group. One process carries many; every Raft message names its group."""
+"""The id of a Raft group. A process hosts many groups, so every Raft message carries this id."""
 
 Term = NewType("Term", int)
 LogIndex = NewType("LogIndex", int)
-"""Position in a group's log; the first entry is 1, 0 means "before the log"."""
+"""A position in a group's log. The first entry is 1; 0 means "before the first entry"."""
 
 LogMs = NewType("LogMs", int)
-"""Log time in ms (core/raft/leadership.py): never wall time."""
+"""Log time in ms: the clock that leaders stamp on entries (core/raft/leadership.py).
+
+It is unrelated to wall-clock time.
+"""
 
 Token = NewType("Token", int)
 """A fencing token: the lock group's grant counter, below 2**53."""
 
 META_GROUP: Final = GroupId(0)
-"""Cluster metadata: members, partition table, queue registry. On the lock nodes."""
+"""The Raft group for cluster metadata: members, partition table and queue registry.
+
+It runs on the lock nodes.
+"""
 LOCK_GROUP: Final = GroupId(1)
-"""Sessions and locks. On the lock nodes."""
+"""The Raft group for sessions and locks. It runs on the lock nodes."""
 FIRST_PARTITION_GROUP: Final = GroupId(16)
-"""Queue partition p is the Raft group FIRST_PARTITION_GROUP + p, on three queue nodes."""
+"""The Raft group of queue partition 0. Partition p is the group FIRST_PARTITION_GROUP + p."""
 
 
 def partition_group(partition: int) -> GroupId:
-    """The Raft group of queue partition `partition` (0-based)."""
+    """Return the Raft group of a queue partition. Partitions are numbered from 0."""
     return GroupId(FIRST_PARTITION_GROUP + partition)
 
 
 def group_partition(group: GroupId) -> int:
-    """The queue partition (0-based) that Raft group `group` carries."""
+    """Return the queue partition that a Raft group stores. Partitions are numbered from 0."""
     return group - FIRST_PARTITION_GROUP

@@ -1,10 +1,9 @@
-"""Feature levels: what each one brings, and which this release supports.
+"""Feature levels, which keep replicas of different releases consistent during a rolling upgrade.
 
-A state machine's behaviour changes only where its group's log raises the level (an entry of kind
-LEVEL), so that releases which differ agree while nodes are upgraded one after another
-(docs/decisions/0012-feature-levels.md). A group begins at BASE_LEVEL. A change of what `apply`
-does, of a command's fields, or of a snapshot's bytes belongs to a new level; a level, once
-released, means the same for ever.
+A state machine changes its behaviour only when it applies a LEVEL entry from its group's log, so
+all replicas switch at the same index (docs/decisions/0012-feature-levels.md). A group starts at
+BASE_LEVEL. Any change to the behaviour of `apply`, the fields of a command or the bytes of a
+snapshot requires a new level. The meaning of a released level never changes.
 """
 
 from __future__ import annotations
@@ -12,12 +11,12 @@ from __future__ import annotations
 from typing import Final
 
 BASE_LEVEL: Final = 1
-"""That of a group whose log has no level entry, and of a node that tells none."""
+"""The level of a group whose log has no LEVEL entry, and of a node that announces no level."""
 FEATURE_LEVEL: Final = 4
-"""The newest that this release supports; it reads all from BASE_LEVEL on."""
+"""The highest level that this release supports. All lower levels are supported too."""
 
 CACHE_HAND_OVER_LEVEL: Final = 3
-"""From which on cache nodes know the messages of a hand-over."""
+"""The lowest level at which cache nodes can hand over their keys during a graceful shutdown."""
 
 LEVELS: Final[dict[int, str]] = {
     1: "everything before there were levels",
@@ -29,4 +28,4 @@ LEVELS: Final[dict[int, str]] = {
     4: "queues: max_bytes, a message whose TTL expires after a failed attempt becomes a dead "
     "letter, small queues can use a partition that another queue has filled",
 }
-"""What each level brings; every one from BASE_LEVEL to FEATURE_LEVEL has its line."""
+"""The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

@@ -1,6 +1,7 @@
-"""Every bound of the system, each with its reason. Nothing else defines a maximum.
+"""Every limit of the system, each with its reason. No other module defines a maximum.
 
-Units stand last in the name. What a user can run into is listed in docs/limits.md.
+The name of a limit includes its unit. The docstrings of the limits that users can reach are
+rendered into docs/limits.md, so write those for users.
 """
 
 from typing import Final
@@ -8,402 +9,576 @@ from typing import Final
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
 
-# --- what a client may send (docs/contract: beyond is 413 or 422 and says the limit) ---
+# --- requests (exceeding a limit returns 413 or 422, and the error states the limit) ---
 NAME_BYTES_MAX: Final = 256
-"""Lock, queue and cache names: long enough for a path-like key, short enough to hold millions."""
+"""A lock name, queue name or cache key is long enough for a path, yet short enough for a node to
+hold millions in memory.
+"""
 BODY_BYTES_MAX: Final = 1 * MIB
-"""An HTTP request body and one queue message: larger blobs belong in an object store."""
+"""Request bodies and queue messages are held in memory. Put larger data in an object store and send
+a reference to it.
+"""
 VALUE_BYTES_MAX: Final = 1 * MIB
-"""One cached value: it travels in one peer frame and one main-memory write."""
+"""A cached value must fit into one frame between nodes and one write to the backing store."""
 BATCH_ITEMS_MAX: Final = 1_000
-"""Items in one batch: bounds the time one log entry takes to apply."""
+"""A batch is applied as one log entry, and other requests wait meanwhile. Split larger batches."""
 SESSION_TTL_MS_MIN: Final = 100
 SESSION_TTL_MS_MAX: Final = 24 * 3_600_000
-"""A dead client's locks come free within a day."""
+"""The longest session TTL guarantees that a crashed client's locks are released within a day."""
 SESSION_TTL_MS_DEFAULT: Final = 10_000
 WAIT_MS_MAX: Final = 30_000
-"""Long polls and lock waits: below the usual 60 s time-outs of proxies."""
+"""A long poll or lock wait must end before a proxy's usual 60 s timeout. To wait longer, send the
+request again.
+"""
 STREAM_MESSAGE_BYTES_MAX: Final = 4 * MIB
-"""One WebSocket message of the stream protocol (a batch of requests)."""
+"""A WebSocket message is buffered and decoded as a whole. Spread a larger batch of requests over
+several messages.
+"""
 STREAM_IN_FLIGHT_MAX: Final = 4_096
-"""Unanswered requests of one stream connection: beyond is answered 429."""
+"""Each pending request on a stream uses memory on the node. Further requests get 429 until earlier
+ones complete.
+"""
 
 # --- connections ---
 HEAD_MS_MAX: Final = 10_000
-"""For a request's head, from the connection's beginning or the head's first byte on: then it is
-closed. Who says nothing must not keep a place."""
+"""The node closes a connection that has not sent complete request headers within this time, so that
+silent clients cannot use up its connections. The time counts from the connect, or from the first
+byte of a later request.
+"""
 BODY_SILENCE_MS_MAX: Final = 30_000
-"""Without a byte of a body that has begun: then it is answered 408. A slow one may go on."""
+"""The node responds with 408 if a request body stalls for this long. A slow upload may continue as
+long as it makes progress.
+"""
 BODY_MS_MAX: Final = 600_000
-"""For a whole body: the largest one at 2 KiB a second."""
+"""This is enough time to upload the largest request body at 2 KiB per second."""
 IDLE_CONNECTIONS_MAX: Final = 10_000
-"""Connections of a node's HTTP port without a request: each costs up to 14 KiB. Beyond, and when
-descriptors are short, the one that has been silent longest is closed for the next."""
+"""Each idle HTTP connection costs the node up to 14 KiB. At this limit, or when file descriptors
+run short, the node closes the longest-idle connection to accept a new one.
+"""
 OPEN_FILES_KEPT: Final = 128
-"""Of the files that a node may open (`ulimit -n`), kept for its log, its snapshots and its peers;
-the others are for connections to its HTTP port. Who finds none free waits."""
+"""A node reserves this many of its file descriptors (`ulimit -n`) for its log, snapshots and peers.
+The rest are for HTTP clients; when none is free, new connections wait.
+"""
 PEER_STRANGERS_MAX: Final = 32
-"""Connections to a node's peer port that have not proved yet to be a node: that takes milliseconds,
-and there are fewer nodes."""
+"""Limits the unauthenticated connections to a node's peer port. A handshake takes milliseconds, and
+a cluster has fewer nodes than this.
+"""
 
 # --- Raft ---
 ENTRY_BYTES_MAX: Final = 4 * MIB
-"""One log entry: all commands that were pending together; a larger batch is cut in two."""
+"""Commands that are pending together are written as one log entry. A larger batch is split into
+several entries.
+"""
 APPEND_BYTES_MAX: Final = 4 * MIB
-"""Entries of one append message: keeps the peer link responsive for heartbeats."""
+"""The size of the entries in one append message. A larger message would delay heartbeats."""
 LAZY_BYTES_MAX: Final = 512 * KIB
-"""Entries that gather for a voter whom the quorum does not need: more leave before LAZY_MS."""
+"""Thrifty replication sends its buffered entries before LAZY_MS is over once they reach this size.
+"""
 LAZY_MS: Final = 10
-"""For so long they gather at most; and for so long a voter that the quorum needs may be silent
-before everybody gets everything at once. 5 gains half as much, 20 no more."""
+"""How long thrifty replication buffers entries for a follower that the quorum does not need.
+
+If a follower that the quorum does need is silent for this long, the leader sends to all followers
+immediately. In measurements, 5 ms gave half the benefit and 20 ms gave no more.
+"""
 INFLIGHT_APPENDS_MAX: Final = 64
-"""Unanswered append messages per follower: covers a round trip at full speed."""
+"""Unacknowledged append messages per follower: enough to cover a round trip at full throughput."""
 INFLIGHT_BYTES_MAX: Final = 16 * MIB
-"""Unanswered entry bytes per follower: a quarter of the peer's outbox, so many groups fit."""
+"""Unacknowledged entry bytes per follower. This is a quarter of the peer's send buffer, which all
+groups share.
+"""
 APPLY_ENTRIES_MAX: Final = 4_096
-"""Entries handed to the state machine and not yet applied: replay after a restart yields."""
+"""Committed entries that may be queued for the state machine. The limit makes log replay after a
+restart yield to the event loop.
+"""
 READS_PENDING_MAX: Final = 65_536
-"""Reads waiting for their ReadIndex round in one group: beyond, they fail at once."""
+"""Reads that may wait for a ReadIndex round in one group. Further reads fail immediately."""
 UNCOMMITTED_BYTES_MAX: Final = 64 * MIB
-"""Uncommitted payload on a leader: beyond, proposals are refused with 503 `overloaded`."""
+"""A leader holds writes in memory until a quorum has stored them. Above this size it rejects new
+writes with 503 `overloaded`.
+"""
 APPLY_STEP_EFFORT: Final = 10_000
-"""Messages that are leased or acknowledged before the loop has a turn."""
+"""How many queue messages may be leased or acknowledged before apply yields to the event loop."""
 APPLY_STEP_BYTES: Final = 128 * KIB
-"""Payload that a group applies in one go, a whole entry at least: about 1,000 small messages, which
-can be one command. A node that replays a long log hears its peers meanwhile."""
+"""How much payload a group applies before it yields to the event loop (at least one whole entry).
+
+This is about 1,000 small messages. Yielding lets a node respond to its peers while it replays a
+long log.
+"""
 LOG_TAIL_ENTRIES: Final = 1_000
 LOG_TAIL_BYTES: Final = INFLIGHT_BYTES_MAX
-"""At most so much is kept behind a snapshot, so that a follower a little behind needs none."""
+"""How much log is retained after a snapshot, so that a slightly lagging follower can catch up
+without a snapshot transfer.
+"""
 SNAPSHOT_CHUNK_BYTES: Final = 512 * KIB
-"""One piece of a snapshot on the wire: small enough not to delay heartbeats."""
+"""The size of one chunk of a snapshot transfer: small enough not to delay heartbeats."""
 SNAPSHOT_EVERY_ENTRIES: Final = 50_000
 SNAPSHOT_EVERY_BYTES: Final = 32 * MIB
-"""A group is snapshotted after this much log since its last snapshot."""
+"""A group takes a snapshot when its log has grown by this much since the previous one."""
 BACKOFF_MS_MAX: Final = 60_000
-"""How long a member may be asked not to campaign: it must come back if its asker does not."""
+"""The longest time for which a member can be told not to start elections. The backoff must expire
+even if the tool that requested it crashes.
+"""
 SNAPSHOT_ALIGN_ENTRIES: Final = 1_024
-"""Snapshots are taken at multiples of this index, so that all nodes take the same ones: a transfer
-then goes on where it was after a change of leaders. Entries are applied in steps up to these."""
+"""Snapshots are taken only at log indexes that are multiples of this number.
+
+All replicas then produce identical snapshots, so a new leader can resume a transfer that the
+previous leader started. Apply steps stop at these indexes.
+"""
 SNAPSHOT_KEEP_MS: Final = 60_000
-"""A snapshot that is being sent stays, although there are newer ones, until nothing of it has
-arrived for so long: a follower that is only slow, or briefly away, goes on where it was."""
+"""How long a leader keeps an outdated snapshot for a transfer that makes no progress.
+
+A follower that is slow or briefly disconnected can then resume the transfer.
+"""
 TRANSFER_LOG_BYTES_MAX: Final = 128 * MIB
-"""Log kept in memory behind a snapshot that is being sent, so that its receiver needs no other one
-afterwards: four times what makes the next snapshot due."""
+"""How much log a leader retains in memory for a follower that is receiving a snapshot.
+
+The follower can then catch up from the log, without a second snapshot. This is four times the log
+growth that triggers a snapshot.
+"""
 SNAPSHOT_PIECE_ROWS: Final = 500
-"""Rows of a machine's state encoded in one go: about 0.5 ms."""
+"""How many rows of state machine data are encoded in one step of a snapshot: about 0.5 ms of work.
+"""
 SNAPSHOT_PIECE_BYTES: Final = 1 * MIB
-"""Bodies of messages after which such a piece ends early."""
+"""A snapshot encoding step ends early once it contains this many bytes of message bodies."""
 SNAPSHOT_INLINE_ROWS: Final = 2_000
-"""A machine up to this size is encoded on the spot: less than applying would pause otherwise."""
+"""A state machine with at most this many rows is snapshotted inline on the event loop, which takes
+less time than pausing apply for a background snapshot.
+"""
 STORY_LINES_MAX: Final = 64
-"""Recent role changes a core keeps, to be printed with a failure."""
+"""How many recent events a core keeps in its debug trace, which is printed on a failure."""
 
 # --- storage ---
 WAL_SEGMENT_BYTES: Final = 16 * MIB
-"""Preallocated, so that fdatasync has no metadata to write."""
+"""The size of a WAL segment. Segments are preallocated, so fdatasync has no metadata to write."""
 WAL_SPARES_MAX: Final = SNAPSHOT_EVERY_BYTES // WAL_SEGMENT_BYTES + 1
-"""Reclaimed segments kept for reuse: those that a snapshot frees, beside the one at hand."""
+"""How many reclaimed WAL segments are kept for reuse: as many as one snapshot frees, plus one."""
 SNAPSHOT_BLOCK_BYTES: Final = 64 * KIB
-"""One checksum each: a piece can be read and checked without reading the whole snapshot."""
+"""Each snapshot block has its own checksum, so a chunk can be verified without reading the whole
+file.
+"""
 SNAPSHOT_BYTES_MAX: Final = 2 * 1024 * MIB
-"""One group's snapshot: it is built and restored in memory."""
+"""The snapshot of a Raft group is built and restored in memory."""
 BACKUP_READERS_MAX: Final = 2
-"""Each has a copy of one group's state in the node's memory; others are told to come again."""
+"""Each running backup holds a copy of one group's state in the node's memory. Further backups are
+told to retry later.
+"""
 BACKUP_SILENCE_MS_MAX: Final = 60_000
-"""A node, a reader or an S3 server that moves nothing for so long is given up."""
+"""A backup is aborted if a node, the backup client or the S3 server transfers no data for this
+long.
+"""
 BACKUPS_KEPT_MAX: Final = 10_000
-"""Each one's manifest is read whenever older ones are deleted."""
+"""The manifest of every retained backup is read whenever old backups are deleted."""
 
 # --- peer transport ---
 FRAME_BYTES_MAX: Final = 16 * MIB
-"""One peer frame: a batch of messages; larger is a broken or hostile peer."""
+"""The size of one frame (a batch of messages) between nodes. A larger frame indicates a broken or
+hostile peer.
+"""
 PEER_OUTBOX_BYTES_MAX: Final = 64 * MIB
-"""Unsent bytes to one peer: beyond, new messages are dropped (Raft repeats them)."""
+"""The send buffer for one peer. When it is full, new messages are dropped; Raft retransmits them.
+"""
 PEER_CALLS_MAX: Final = 65_536
-"""Unanswered calls to one peer."""
+"""How many calls to other nodes may await a response at the same time."""
 FORWARD_HOPS_MAX: Final = 2
-"""A request is forwarded at most this often: guards against two nodes pointing at each other."""
+"""How often a request may be forwarded. This ends the loop when two nodes each believe that the
+other is the leader.
+"""
 
 # --- state machines ---
 LOCKS_MAX: Final = 1_000_000
-"""All of them are in the memory of every lock node, and in each snapshot."""
+"""Every held lock is kept in the memory of every lock node, and in each snapshot."""
 SESSIONS_MAX: Final = 100_000
-"""Each is in the memory of every lock node; one per process, not one per lock, is enough."""
+"""Every session is kept in the memory of every lock node. Use one session per process, not one per
+lock.
+"""
 WAITERS_PER_LOCK_MAX: Final = 10_000
-"""Keeps one popular lock from using up the room for all waiters (WAITERS_MAX)."""
+"""Prevents one contended lock from using up the cluster's capacity for waiters."""
 SEMAPHORE_PERMITS_MAX: Final = 10_000
-"""A semaphore's holders are kept one by one."""
+"""Every lock node tracks each holder of a semaphore individually."""
 LIST_ITEMS_MAX: Final = 1_000
 LIST_STEP_NAMES: Final = 1_000
-"""Names that a list looks at in one go: about 0.3 ms."""
+"""How many names a list request scans before it yields to the event loop: about 0.3 ms of work."""
 LIST_STEP_ITEMS: Final = 100
-"""Items that it describes in one go."""
+"""How many items a list request renders before it yields to the event loop."""
 QUEUES_MAX: Final = 1_000
-"""Every partition keeps the settings of every queue."""
+"""Every partition stores the settings of every queue."""
 PARTITIONS_MAX: Final = 256
-"""Each is a Raft group on three nodes, with its own heartbeats."""
+"""Each partition is a Raft group on three nodes, with its own heartbeats."""
 NODES_PER_ROLE_MAX: Final = 9
-"""A write waits for a majority: more voters make it slower, not safer."""
+"""Every write waits for a majority of the voters, so a larger group is slower for little gain in
+safety.
+"""
 
 # --- configuration ---
 PEER_LIST_CHARS_MAX: Final = 64 * KIB
-"""One peer list: nine entries need 1 KiB; beyond is a mistake, and the kernel's limit is near."""
+"""The length of a peer list. Nine entries need about 1 KiB, so a longer list is a mistake, and it
+approaches the kernel's limit for an environment variable.
+"""
 AUTH_TOKENS_MAX: Final = 100
-"""Every request is compared with each of them, so that the time taken tells nothing."""
+"""The number of API tokens. To prevent timing attacks, every request is compared with all of them.
+"""
 SETTING_FILE_POLL_S: Final = 2.0
-"""How often files with tokens and the cluster secret are looked at for a change."""
+"""How often a node checks its setting files, such as tokens and the cluster secret, for changes."""
 SETTING_FILE_BYTES_MAX: Final = 64 * KIB
-"""A file named by `X_FILE`: one value; guards against naming a device or a log."""
+"""The size of a file named by a `*_FILE` variable. The file holds one value; the limit protects
+against a path that points to a device or a log by mistake.
+"""
 ENV_FILE_BYTES_MAX: Final = 1 * MIB
-"""A compose `.env` file."""
+"""The size of a Docker Compose `.env` file."""
 
 # --- `dss up` ---
 RESTART_DELAY_MS_MIN: Final = 500
-"""A node that died is started again after this long; doubled each time it dies again."""
+"""The delay before `dss up` restarts a crashed node. It doubles with each consecutive crash."""
 RESTART_DELAY_MS_MAX: Final = 30_000
-"""The longest wait between restarts: a fixed cause is noticed within half a minute."""
+"""The longest restart delay, so that a node returns within 30 s of its problem being fixed."""
 RESTART_STEADY_MS: Final = 30_000
-"""A node that ran this long counts as healthy: the next restart waits the minimum again."""
+"""A node that has run for this long counts as healthy, and its restart backoff is reset."""
 STOP_GRACE_MS: Final = 10_000
-"""From SIGTERM to SIGKILL: leadership transfer and a last fsync take far less."""
+"""The grace period between SIGTERM and SIGKILL. Leadership transfer and a final fsync take far less
+time.
+"""
 LOCAL_LOG_BYTES_MAX: Final = 16 * MIB
-"""A node's log file is put aside as `.1` at a start once it is larger."""
+"""When a node starts, its log file is rotated to `.1` if it is larger than this."""
 READY_NOTICE_MS: Final = 20_000
-"""After this long `dss up` says which nodes are not ready and why, and goes on waiting."""
+"""After this long, `dss up` reports which nodes are not ready and why, and keeps waiting."""
 
 # --- locks ---
 TOKEN_MAX: Final = 2**53 - 1
-"""The largest integer that JSON numbers (IEEE doubles) carry exactly."""
+"""Fencing tokens stay within the integers that a JSON number (an IEEE double) represents exactly.
+"""
 TOKEN_FLOOR_MAX: Final = 2**52
-"""Unix time in microseconds, up to the year 2112: half of all tokens are left."""
+"""A restored cluster starts its fencing tokens at the current Unix time in microseconds. This limit
+is reached in the year 2112, and still leaves half of the token range.
+"""
 LABEL_CHARS_MAX: Final = 128
-"""A session's id or name, an owner: for people and keys, not for data."""
+"""Session ids, session names and owners are labels for identification, not a place to store data.
+"""
 LIST_ITEMS_DEFAULT: Final = 100
-"""Items of a list when the request names no `limit`: one screen or two."""
+"""A list request without `limit` returns about two screens of items."""
 SESSION_HOLDS_MAX: Final = 10_000
-"""Locks and waits (each) of one session: its end releases all of them in one step."""
+"""When a session ends, all its locks and waits are released in one step, which must stay short. The
+limit applies to locks and to waits separately.
+"""
 WAITERS_MAX: Final = 100_000
-"""Waiters of all locks together: each costs about half a KiB on every lock node."""
+"""Each waiter uses about 0.5 KiB on every lock node."""
 EXPIRY_BATCH_MAX: Final = 500
-"""Sessions, and waits, ended by one log entry: keeps that entry's apply in milliseconds."""
+"""How many sessions and waits one log entry may expire, so that it applies within milliseconds."""
 EXPIRY_RETRY_MS: Final = 1_000
-"""An expiry that was proposed but has not come back is proposed again after this time."""
+"""An expiry command is proposed again if it has not been applied within this time."""
 WAITERS_SHOWN_MAX: Final = 100
-"""Waiters listed by a description of a lock, and looked at to tell a place in the line."""
+"""How many waiters a lock's description lists, and how far its wait queue is searched to report a
+waiter's position.
+"""
 PRIORITY_MAX: Final = 9
-"""The most urgent waiter: it passes those that came up to nine times PRIORITY_STEP_MS before it."""
+"""Each priority level is worth one second of waiting. The highest priority overtakes waiters that
+arrived up to nine seconds earlier, so low priorities cannot starve.
+"""
 PRIORITY_STEP_MS: Final = 1_000
-"""What one level of priority is worth: as though the waiter had come so much earlier."""
+"""Each priority level queues a waiter as if it had arrived this much earlier."""
 LOCKS_TOGETHER_MAX: Final = 100
-"""Locks acquired all or nothing by one request: its waiter stands in each one's line."""
+"""A request for several locks acquires all or none, and waits in the wait queue of every one of
+them.
+"""
 DEADLOCK_EDGES_MAX: Final = 10_000
-"""Edges of the wait-for graph looked at for one wait: about 10 ms; beyond, time-outs decide."""
+"""Deadlock detection examines at most this many edges of the wait-for graph per wait, which takes
+about 10 ms. A larger deadlock is resolved by the waiters' timeouts.
+"""
 DEADLOCK_EDGES_ENTRY_MAX: Final = 50_000
-"""Those of one log entry together, however many waits begin in it: nobody's requests may hold the
-others' up. What is not looked at then is looked at when its client asks again."""
+"""The deadlock detection budget for all waits in one log entry, so that one client cannot stall the
+others. A wait that is skipped is checked when its client retries.
+"""
 PLACES_KEPT_MAX: Final = 64
-"""Places in lines that are kept for one session: of deadlocks' victims, and of waits at a node
-that stopped. The oldest goes first."""
+"""When a wait is aborted by a deadlock or a node shutdown, its position in the wait queue is saved
+for the retry. At this limit the session's oldest saved position is dropped.
+"""
 PLACE_KEPT_MS: Final = 30_000
-"""For so long, of log time: whoever was told to ask again does so at once, or after the longest
-wait for something else (WAIT_MS_MAX); later it would only pass those who came since."""
+"""A client must retry within this time to resume its saved position in a wait queue. That allows
+for one other wait of maximum length; a later retry would unfairly overtake newer waiters.
+"""
 PLACE_BYTES: Final = 512
-"""What a wait, or its kept place, counts for beside its texts."""
+"""The bytes accounted for one waiter or saved queue position, excluding its strings."""
 PLACE_ITEM_BYTES: Final = 128
-"""What each lock that it stands at counts for beside its name."""
+"""The bytes accounted for each lock that a waiter requests, excluding the lock's name."""
 WAITS_BYTES_MAX: Final = 128 * MIB
-"""All waits and kept places together: WAITERS_MAX of them with names and owners of 600 bytes;
-beyond is 429. Requests for many locks with long names take 40 KiB each."""
+"""Waiters and saved queue positions are kept in memory; above this size, new waits get 429. It fits
+the maximum number of waiters with 600 bytes of name and owner each. A request for many locks with
+long names can take 40 KiB.
+"""
 HOLDS_MAX: Final = 2 * LOCKS_MAX
-"""Holders of all locks together: of shared locks and semaphores there are more than locks."""
+"""Shared locks and semaphores have several holders each, so this limit is twice the limit on locks.
+"""
 REPEATS_ANSWERED_MAX: Final = 8
-"""Questions with one number or key that wait together, at whichever nodes, and get one answer:
-beyond, the oldest is told that it was superseded."""
+"""Retries of a waiting request (same sequence number or idempotency key, on any node) all receive
+the same result. At this limit the oldest retry is told that it was superseded.
+"""
 CONFIRM_MS_MAX: Final = 30_000
-"""`confirm_ms`: a grant that nobody confirms holds the others up for so long."""
+"""A grant that its client never confirms blocks the other waiters for `confirm_ms`."""
 SEQUENCE_WINDOW: Final = 1_024
-"""Sequenced commands of one session whose answers are kept until it has acknowledged them."""
+"""To deduplicate retries, the result of each sequenced command is stored until the session
+acknowledges it.
+"""
 ANSWER_BYTES: Final = 128
-"""What an ordinary kept answer counts for: a grant or a release in a snapshot, rounded up."""
+"""The bytes accounted for a typical stored result: the snapshot size of a grant or a release,
+rounded up.
+"""
 ANSWER_ITEM_BYTES: Final = 48
-"""What each item of a longer kept answer counts for beside its texts: keys and numbers."""
+"""The bytes accounted for each item of a multi-item stored result, excluding its strings."""
 SESSION_ANSWERS_BYTES_MAX: Final = 1 * MIB
-"""Kept answers of one session: its whole window of ordinary ones, or 30 grants of 100 locks with
-the longest names."""
+"""Results are stored until the session acknowledges them. This fits a full window of typical
+results, or 30 grants of 100 locks with the longest names.
+"""
 ANSWERS_BYTES_MAX: Final = 128 * MIB
-"""Kept answers of all sessions: ten ordinary ones for each of SESSIONS_MAX; a sixteenth of what a
-snapshot may hold."""
+"""This fits ten typical stored results for each of the maximum number of sessions, and is a
+sixteenth of the largest snapshot.
+"""
 IDEMPOTENCY_KEYS_BYTES_MAX: Final = 128 * MIB
-"""Idempotency keys and their answers: IDEMPOTENCY_KEYS_MAX with 1 KiB each; beyond is 429."""
+"""This fits the maximum number of idempotency keys at 1 KiB per key and result. Above it, requests
+with a new key get 429.
+"""
 IDEMPOTENCY_KEYS_MAX: Final = 100_000
-"""Idempotency keys remembered: each costs about half a KiB on every lock node; beyond is 429."""
+"""Each idempotency key uses about 0.5 KiB on every lock node. At this limit, requests with a new
+key get 429.
+"""
 IDEMPOTENCY_KEEP_MS: Final = 600_000
-"""How long an `Idempotency-Key` is remembered: longer than any sensible client goes on trying."""
+"""An `Idempotency-Key` is remembered for longer than any reasonable client keeps retrying."""
 HISTORY_PER_LOCK_MAX: Final = 20
-"""Ended holds of one lock that its history shows."""
+"""A lock's history shows only its most recent holders."""
 HISTORY_MAX: Final = 10_000
-"""Ended holds of all locks together: they are in every snapshot."""
+"""The history of all locks is part of every snapshot."""
 EVENTS_MAX: Final = 10_000
-"""Lock events that a node keeps for clients that come back: about 2 MB."""
+"""Each node buffers recent lock events (about 2 MB), so that a subscriber can resume after a
+reconnect.
+"""
 STREAM_WATCHES_MAX: Final = 10_000
-"""Sessions of one stream whose losses it is told of: the rest find out by their keepalive."""
+"""A stream pushes lock-loss notifications for at most this many sessions. Other sessions learn of a
+loss from their next keepalive.
+"""
 EVENT_STREAMS_MAX: Final = 1_000
-"""`locks:events` connections and streams' `events` of one node: each is looked at after every
-change of a lock."""
+"""Every event subscription on a node (`locks:events`, or `events` on a stream) is checked after
+each change to a lock.
+"""
 STREAM_EVENTS_MAX: Final = 16
-"""Subscriptions to events on one stream: a prefix says which locks, so few are needed."""
+"""A subscription selects locks by prefix, so one stream needs only a few."""
 STREAM_EVENTS_UNREAD_BYTES: Final = 1 * MIB
-"""While a client has left more than this unread, its events wait where they are kept anyway. A
-sixteenth of STREAM_OUTBOX_BYTES_MAX: who only catches up is not cut off."""
+"""Event delivery to a stream pauses while the client has more than this many bytes unread.
+
+The events stay in the node's event buffer meanwhile. This is a sixteenth of
+STREAM_OUTBOX_BYTES_MAX, so a client that is catching up is not disconnected.
+"""
 EVENTS_COMMENT_S: Final = 10.0
-"""A comment on a quiet event stream this often: proxies cut what is silent for 15 s or more."""
+"""How often an idle server-sent event stream gets a keepalive comment. Some proxies close
+connections that are idle for 15 s.
+"""
 WAITS_LEADERLESS_MS: Final = 5_000
-"""A request that waits in a group is kept open for so long without any leader: it needs none but
-to end, and the next one knows it. Longer than elections take, shorter than a client's patience."""
+"""How long a waiting request stays open while its group has no leader.
+
+The wait is replicated, so the next leader can complete it. This is longer than an election and
+shorter than a client's timeout.
+"""
 GONE_CLIENT_MS: Final = 2_000
-"""A client that vanished while it waited for a lock has this long to come back to its place."""
+"""A client that disconnects while waiting for a lock keeps its queue position for this long."""
 
 # --- streams ---
 STREAM_OUTBOX_BYTES_MAX: Final = 16 * MIB
-"""Answers that a stream client has not read yet: beyond, it is disconnected, not waited for."""
+"""A stream client that leaves more than this unread is disconnected, so that a slow reader cannot
+exhaust the node's memory.
+"""
 STREAM_IN_FLIGHT_BYTES_MAX: Final = 64 * MIB
-"""Bytes of the unanswered requests of one queue or cache stream: beyond is answered 429. As much as
-a leader takes uncommitted, and far more than a client with small messages ever has under way."""
+"""Above this size of pending requests, a queue or cache stream gets 429. It equals the amount of
+uncommitted data that a leader accepts; a client with small messages never gets near it.
+"""
 STREAM_HEARTBEAT_S: Final = 10.0
-"""A WebSocket ping this often: finds clients that vanished without a FIN, and keeps proxies,
-which cut what is idle for 15 s or more, from closing a stream that only waits."""
+"""The WebSocket ping interval. Pings detect clients that vanished without closing the connection,
+and stop proxies from closing an idle stream, which some do after 15 s.
+"""
 STREAM_CLOSE_S: Final = 2.0
 """How long a closing stream waits for the client's half of the closing handshake."""
 
 # --- cache ---
 CACHE_TTL_MS_MAX: Final = 366 * 24 * 3_600_000
-"""A year, leap years too. Longer is a value without an end: leave `ttl_ms` out."""
+"""The longest TTL is one leap year. For a value that never expires, omit `ttl_ms`."""
 CACHE_TTL_MS_MIN: Final = 100
-"""A cached value's life: shorter than 100 ms is below what leases can honour."""
+"""Cached copies are protected by leases, which cannot enforce a shorter TTL."""
 CACHE_LOAD_MS_MIN: Final = 100
 CACHE_LOAD_MS_MAX: Final = 600_000
-"""A claim's length: whoever loads for longer than ten minutes needs a queue, not a cache."""
+"""Other readers of the key wait while a load lease is held. Work that takes more than ten minutes
+belongs in a queue.
+"""
 CACHE_TAGS_MAX: Final = 8
-"""Tags of one value: each is looked up whenever the value is read."""
+"""Every tag of a value is looked up each time the value is read."""
 CACHE_TAG_BYTES_MAX: Final = 200
-"""A tag: with what marks it, it is a cache key of its own."""
+"""A tag is stored as a cache key with a reserved prefix, and must fit the limit for keys."""
 CACHE_TAG_MS: Final = 30 * 24 * 3_600_000
-"""A tag is kept for so long after it was first used, or forgotten last; its values end with it."""
+"""A tag expires this long after its first use or its latest invalidation. Values with the tag
+expire with it.
+"""
 CACHE_REQUEST_MS: Final = 5_000
-"""A request to a key's home is given up after this: well above one lease plus one fsync."""
+"""A request to a key's home node times out after this long, which is well above one lease period
+plus one fsync.
+"""
 CACHE_HAND_OVER_MS: Final = 2_000
-"""A planned stop gives its hand-over up after this, and a request waits no longer for news of who
-serves its key: above one lease and a claim."""
+"""In a graceful shutdown, a cache node has this long to hand over its keys, and requests wait this
+long to learn which node serves them. It exceeds one lease period plus the time to take ownership.
+"""
 CACHE_LINE_QUEUE_MAX: Final = 1_024
-"""Requests that wait for one key, at its home and at each node: beyond is 429."""
+"""Requests for one key are queued, both at its home node and at every other node. When such a queue
+is full, requests get 429.
+"""
 CACHE_COMBINED_MAX: Final = 1_024
-"""Reads or writes of one key that a node sends as one: bounds the work of one answer."""
+"""How many reads or writes of one key a node coalesces into one request. This bounds the work
+caused by one response.
+"""
 CACHE_PENDING_MAX: Final = 16_384
-"""Requests of one node that its peers' homes have not answered yet: beyond is 429."""
+"""Each request that waits for a key's home node uses memory. Further requests get 429."""
 CACHE_CLAIMS_MAX: Final = 16_384
-"""Values that are being loaded at once, at each home: beyond, they are loaded and not stored."""
+"""Each home node tracks this many load leases. Further values are loaded by their clients, but not
+cached.
+"""
 CACHE_CLAIM_WAITERS_MAX: Final = 65_536
-"""Reads that wait for values being loaded, at each home: beyond, they load for themselves."""
+"""Each home node lets this many reads wait for values that are being loaded. Further readers load
+the value themselves.
+"""
 CACHE_CLAIM_KEY_WAITERS_MAX: Final = 16_384
-"""Reads that wait for one value being loaded: beyond, they load for themselves."""
+"""This many reads can wait for one value that is being loaded. Further readers load the value
+themselves.
+"""
 CACHE_DIRECTORY_LINES_MAX: Final = 1_000_000
-"""Lines a home keeps track of: beyond, values are answered but may not be kept as copies."""
+"""A home node's directory tracks which nodes cache each key. When it is full, other keys are still
+served, but nodes do not cache them.
+"""
 CACHE_LINE_OVERHEAD_BYTES: Final = 850
-"""What one copy costs beside its texts, 350 where it is and 500 at its key's home (measured;
-counted against capacity). Homes are spread evenly, so each node bears as much as it causes."""
+"""The bytes counted against a cache's capacity for each copy, in addition to its key and value.
+
+Measured: 350 bytes on the caching node and 500 at the key's home. Homes are spread evenly, so each
+node pays about as much for others as they pay for it.
+"""
 CACHE_CAST_BYTES_MAX: Final = 4 * MIB
-"""Coherence messages of one peer frame: larger batches are cut, so that renewals get through."""
+"""The size of the coherence messages in one peer frame. Larger batches are split, so that they do
+not delay lease renewals.
+"""
 CACHE_NEAR_MS: Final = 300
-"""The lease of a client's near cache: a write waits so long for one that was paused."""
+"""The lease of a client's near cache. A write waits at most this long for an unresponsive client.
+"""
 CACHE_NEAR_QUIET_MS: Final = 2_000
-"""A key that was written while clients had it is kept by none for so long."""
+"""After a write invalidates a key in near caches, no client may cache the key for this long,
+because it is likely to be written again.
+"""
 CACHE_NEAR_QUIET_MAX: Final = 10_000
-"""Such keys that a node remembers."""
+"""How many recently written keys a node tracks for the near cache cooldown."""
 CACHE_NEAR_KEYS_MAX: Final = 1_000
-"""Keys of one message between a near cache and its node."""
+"""The number of keys in one message between a near cache and its node."""
 MEMORY_BATCH_OPS_MAX: Final = 512
-"""Main-memory operations of one transaction or pipeline: bounds the latency of the first."""
+"""Operations in one transaction or pipeline of the backing store. A larger batch would delay its
+first operation too long.
+"""
 MEMORY_MIB_MIN: Final = 4
-"""Of a main memory with a size: room for the largest value, beside the slots' records."""
+"""The smallest size of a backing store. It fits the largest value and the slot ownership records.
+"""
 MEMORY_MIB_MAX: Final = 65_536
-"""A larger number is more likely one of bytes."""
+"""The largest size of a backing store. A larger setting was probably meant as bytes, not MiB."""
 MEMORY_EVICTED_MAX: Final = 16_384
-"""Values that SQLite gives up in one transaction: all other nodes wait for its lock meanwhile."""
+"""How many values SQLite evicts in one transaction. All other nodes wait for the database lock
+meanwhile.
+"""
 MEMORY_TIMEOUT_MS: Final = 2_000
-"""A main-memory batch is given up after this: its writes are then of unknown outcome."""
+"""The timeout for a batch of backing store operations. After it, the outcome of the batch's writes
+is unknown.
+"""
 
 # --- queues ---
 VISIBILITY_MS_MAX: Final = 12 * 3_600_000
-"""A message's lease: SQS's bound, longer than any sensible job without an extend."""
+"""The longest visibility timeout is the same as in SQS. A longer job must extend its lease."""
 VISIBILITY_MS_DEFAULT: Final = 30_000
-"""What SQS users expect: a short job ends within it, a crashed one comes again soon."""
+"""The default visibility timeout is the same as in SQS: long enough for a short job, and short
+enough for prompt redelivery after a crash.
+"""
 QUEUE_DELIVERIES_MAX: Final = 1_000
-"""The largest `max_deliveries`: more is a poison message that nobody looks at."""
+"""A message that fails more often than this is a poison message, and should become a dead letter.
+"""
 WORKER_PROCESSES_MAX: Final = 256
-"""Of one `Worker`: each takes three of the 1,024 files that their parent may usually open."""
+"""The number of processes of one `Worker`. Each uses three of the parent's file descriptors, of
+which there are usually 1,024.
+"""
 QUEUE_LENGTH_MAX: Final = 10_000_000
-"""The largest `max_length` of a queue over all partitions, and of its dead letters."""
+"""Messages and dead letters are held in memory. The limit applies to each of the two, summed over
+all partitions of a queue.
+"""
 PARTITION_MESSAGES_MAX: Final = 500_000
-"""Messages of all queues kept in one partition: about 150 MB of records."""
+"""The messages of all queues in a partition are held in memory, and this many take about 150 MB
+without their bodies.
+"""
 PARTITION_BYTES_MAX: Final = 128 * MIB
-"""Bodies of one partition, which are in memory and in its snapshot; beyond is `queue_full`."""
+"""Message bodies are held in memory and in the partition's snapshot. Above this size, sends fail
+with `queue_full`.
+"""
 PARTITION_SMALL_QUEUE_DIVISOR: Final = 32
 PARTITION_OVERDRAFT_DIVISOR: Final = 8
 """Queues that each hold at most 1/32 of a partition's limit may together exceed it by 1/8."""
 QUEUE_BYTES_MAX: Final = 2**53 - 1
-"""The largest `max_bytes`: the largest integer that a JSON number carries exactly."""
+"""This is the largest integer that a JSON number represents exactly."""
 RECEIVE_BYTES_MAX: Final = 8 * MIB
-"""What one receive takes together, headers and keys included: its answer is one peer frame."""
+"""The response to a receive, including headers and keys, must fit into one frame between nodes."""
 DELAY_MS_MAX: Final = 366 * 24 * 3_600_000
-"""A message's delay, and its life: a year, leap years too."""
+"""A message's delay and TTL, and a queue's expiry, can be at most one leap year."""
 MESSAGE_PRIORITY_MAX: Final = 9
-"""The most urgent message: as many levels as Celery's and RabbitMQ's users are used to."""
+"""Messages have ten priority levels, as is usual with Celery and RabbitMQ."""
 REASON_CHARS_MAX: Final = 1_024
-"""Why a try failed: an exception's message. It is kept with the dead letter."""
+"""A failure reason is long enough for an exception's message. It is stored with the dead letter."""
 DEDUP_ID_CHARS_MAX: Final = 128
-"""A `dedup_id`: a UUID, or a hash, with a prefix."""
+"""A `dedup_id` is long enough for a UUID or a hash, plus a prefix."""
 DEDUP_WINDOW_MS_MIN: Final = 1_000
 DEDUP_WINDOW_MS_MAX: Final = 24 * 3_600_000
-"""The longest `dedup_window_ms`: who repeats a send later has forgotten what became of it."""
+"""Deduplication is meant for retries, and a producer does not keep retrying for more than a day."""
 DEDUP_WINDOW_MS_DEFAULT: Final = 300_000
-"""`dedup_window_ms` unless set: SQS's, longer than any sensible client goes on trying."""
+"""The default deduplication window is the same as in SQS, and longer than any reasonable client
+keeps retrying.
+"""
 DEDUP_IDS_MAX: Final = 100_000
-"""`dedup_id`s remembered in one partition, about 25 MB: beyond is `dedup_full`."""
+"""This many `dedup_id`s take about 25 MB per partition. At the limit, sends with a new id fail with
+`dedup_full`.
+"""
 DEDUP_SWEEP_MS_MAX: Final = 60_000
 """An expired `dedup_id` stays in memory for at most this long."""
 QUEUE_EXPIRES_MS_MIN: Final = 60_000
-"""The shortest `expires_ms`: longer than a node's restart, and than the longest poll."""
+"""A queue that is in use must not expire during a node restart or the longest poll."""
 RUN_MESSAGES_MIN: Final = 8
-"""Fewer messages in a row are cheaper one by one than as a run (core/queueing/runs.py)."""
+"""The smallest record batch. Fewer messages are cheaper to store individually."""
 SWEEP_ITEMS_MAX: Final = 1_000
-"""Messages that one log entry purges, sends again or drops: a few ms."""
+"""How many messages one log entry purges, redrives or drops, so that it applies within a few
+milliseconds.
+"""
 HEADERS_MAX: Final = 32
-"""Headers of a message: for tracing and types; data belongs in the body."""
+"""Message headers are meant for metadata, such as trace ids and types. Data belongs in the body."""
 DEATH_HEADERS: Final = 4
-"""Headers that a message gets when it goes to a `dead_letter_queue`."""
+"""How many headers are added to a message when it moves to a `dead_letter_queue`."""
 HEADER_CHARS_MAX: Final = 1_024
-"""A header's name, and its value."""
+"""Header names and values are metadata, and are held in memory with every message."""
 DUE_ITEMS_MAX: Final = 1_000
-"""Leases and delays ended by one log entry (more only when they end in the same ms)."""
+"""How many expired leases and delays one log entry processes. Those that are due in the same
+millisecond are processed together, even above this limit.
+"""
 INTERESTS_MAX: Final = 10_000
-"""Long polls of one node, and queues that one other node waits for."""
+"""Each long poll uses memory on its node; further receives get 429. The same limit applies to the
+queues that one peer may be waiting for.
+"""
 TAKE_PARTITIONS_MAX: Final = 8
-"""Partitions that one receive takes messages from: with a body of the largest size in each, the
-answer still fits RECEIVE_BYTES_MAX."""
+"""How many partitions one receive takes messages from. With one message of the largest size from
+each, the response still fits RECEIVE_BYTES_MAX.
+"""
 FORWARDED_READ_RETRY_MS: Final = 25
-"""Pause before a read asks again for a leader: a fraction of an election."""
+"""The delay before a read that found no leader is retried: a fraction of an election timeout."""
 
 # --- a queue node's memory and disk ---
 QUEUE_MEMORY_MIB_MIN: Final = 128
 """The smallest QUEUE_MEMORY_MIB: it leaves about 40 MiB for messages."""
 QUEUE_MEMORY_MIB_MAX: Final = 1_048_576
-"""A larger number is more likely one of bytes."""
+"""The largest QUEUE_MEMORY_MIB. A larger setting was probably meant as bytes."""
 NODE_BASE_BYTES: Final = 56 * MIB
 """The memory of an idle queue node: the interpreter, its modules and the empty partitions."""
 LOG_BUDGET_BYTES_MAX: Final = 64 * MIB
-"""The Raft logs of all partitions of a node, in memory. Below 512 MiB a node uses 1/8 of its
-memory. A smaller budget means more frequent snapshots."""
+"""A queue node keeps the recent Raft log of all its partitions in memory. A node with less than 512
+MiB uses 1/8 of its memory instead, and takes snapshots more often.
+"""
 LOG_ENTRY_BYTES: Final = 200
 """The memory of a log entry apart from its payload."""
 QUEUE_HEADROOM_RATIO: Final = 16
@@ -414,5 +589,7 @@ NODE_OVERDRAFT_DIVISOR: Final = 16
 """Queues that each take at most 1/128 of a node's capacity may together exceed it by 1/16. Sends in
 flight and a slow snapshot can use up the capacity that a large queue has left."""
 DISK_RESERVE_BYTES: Final = 128 * MIB
-"""Disk space that sends leave free, in addition to the space for rewriting all snapshots. The log
-segments of receives, acks and purges need it. On a volume below 1 GiB it is 1/8 of the volume."""
+"""Sends are rejected before the disk is full, because receives, acks and purges also write to the
+log. The reserve is in addition to the space for rewriting all snapshots. On a volume below 1 GiB it
+is 1/8 of the volume.
+"""

@@ -1,6 +1,6 @@
-"""The rule of names of locks, queues and cache lines: 1 to NAME_BYTES_MAX bytes, no dot segment.
+"""Validation of lock names, queue names and cache keys.
 
-Who asks says what is wrong in its own words.
+A name has 1 to NAME_BYTES_MAX bytes of UTF-8 and no dot segment. Each caller raises its own error.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _CHARACTERS_SAFE: Final = NAME_BYTES_MAX // 4
 
 
 def excess_size(name: str) -> int:
-    """How many bytes of UTF-8 the name has, if they are too many; else 0."""
+    """Return the name's size in UTF-8 bytes if it exceeds NAME_BYTES_MAX, and 0 otherwise."""
     if len(name) <= _CHARACTERS_SAFE:
         return 0
     size = len(name.encode("utf-8", "surrogatepass"))
@@ -23,6 +23,9 @@ def excess_size(name: str) -> int:
 
 
 def has_dot_segment(name: str) -> bool:
-    """Is a part between slashes empty, `.` or `..`? Proxies and clients would rewrite its path."""
+    """Return True if any slash-separated segment of `name` is empty, `.` or `..`.
+
+    Proxies and HTTP clients normalize such segments away, so the name cannot be used in a URL path.
+    """
     may_have = not name or "/" in name or name[0] == "."
     return may_have and not _DOT_SEGMENTS.isdisjoint(name.split("/"))

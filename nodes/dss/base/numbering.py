@@ -1,4 +1,4 @@
-"""Texts that count up, such as the ids and receipts of a batch, without a step for each."""
+"""Formats consecutive message ids and receipts in bulk, without a Python-level loop per number."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ _PADDED: Final = [text.zfill(3) for text in _PLAIN]
 
 
 def numbered(before: str, first: int, count: int, after: str = "") -> str:
-    """`count` numbers from `first` on, each between `before` and `after`, with spaces between.
+    """Return `count` consecutive numbers, starting at `first`, as one space-separated string.
+
+    Each number is wrapped in `prefix` and `suffix`.
 
     Example:
-        assert numbered("3-", 999, 2, "-1") == "3-999-1 3-1000-1"
+        assert format_sequence("3-", 999, 2, "-1") == "3-999-1 3-1000-1"
     """
     pieces = []
     while count > 0:

@@ -1,7 +1,7 @@
-"""What is shown in place of a session's id, by nodes, by the client and on the command line.
+"""Short session ids, which nodes, the SDK and the command line display instead of full ids.
 
-A session's id is the only proof of being its client; its short id, the first SHORT_ID_CHARS
-characters (as in labels), leaves 96 of 128 random bits secret.
+A session id is a secret: any client that knows it can act as the session. The short id is its first
+SHORT_ID_CHARS characters, which leaves 96 of the 128 random bits hidden.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ def short_id(session_id: str) -> str:
 
 
 def looks_short(session: str) -> bool:
-    """As shown, or as messages write it: `0123abcd…`."""
+    """Return True if `session` is a short id, such as `0123abcd` or `0123abcd…`."""
     shown = session.removesuffix("…")
     return len(shown) == SHORT_ID_CHARS and set(shown) <= set(string.hexdigits)
 
 
 def shown_owner(session: str, owner: str) -> str:
-    """The default owner is the session itself, whose id must not be told."""
+    """Return the owner to display: "" if it is the default owner, the secret session id."""
     return "" if owner == session else owner

@@ -1,8 +1,8 @@
-"""One end of an open WebSocket (RFC 6455): from the transport to its receiver and back.
+"""WebSocket framing (RFC 6455) for an established connection, used by clients and servers.
 
-aiohttp makes the handshake and owns the transport; from then on its protocol hands what it reads
-to `feed_data`, and a whole message reaches the receiver before that returns: no queue, no future,
-no task and no loop turn per message.
+aiohttp performs the opening handshake and owns the transport. After that it passes the bytes it
+reads to `feed_data`, which delivers each complete message to a callback before it returns. A
+message therefore costs no queue, future, task or event loop iteration.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from collections.abc import Callable
 from functools import cache
 from typing import Final
 
-try:  # aiohttp's, in C; its place is not public
+try:  # aiohttp's C implementation, which is not a public API
     from aiohttp._websocket.helpers import websocket_mask
-except ImportError:  # pragma: no cover - of another version
+except ImportError:  # pragma: no cover  # another aiohttp version
 
     def websocket_mask(mask: bytes, data: bytearray) -> None:
         xor_by_table(mask, data)
@@ -34,49 +34,52 @@ _WHOLE_BINARY: Final = _FINAL | BINARY
 _SHORT: Final = struct.Struct("!BB").pack
 _LONG: Final = struct.Struct("!BBH").pack
 _HUGE: Final = struct.Struct("!BBQ").pack
-"""A frame's head, by the size of its payload."""
+"""Frame header encoders for 7-bit, 16-bit and 64-bit payload lengths."""
 
 NO_CODE: Final = 1005
-"""The peer closed and gave no code."""
+"""The close code reported when the peer's close frame contains no code."""
 CUT_OFF: Final = 1006
-"""The connection ended without a closing handshake."""
+"""The close code reported when the connection ended without a closing handshake."""
 GOING_AWAY: Final = 1001
 PROTOCOL_ERROR: Final = 1002
 UNSUPPORTED_DATA: Final = 1003
 INVALID_DATA: Final = 1007
 TOO_BIG: Final = 1009
 _CODES_OF_OTHERS: Final = (1000, 1001, 1002, 1003, *range(1007, 1015))
-"""Of those below 3000, what a close frame may carry."""
+"""The close codes below 3000 that may appear in a close frame."""
 
 _GUID: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
-"""RFC 6455 §1.3: whoever answers with it has read the key as a WebSocket's."""
+"""The constant that RFC 6455 §1.3 appends to the client's key to compute the accept key."""
 CONTROL_BYTES_MAX: Final = 125
-"""RFC 6455 §5.5: the payload of a control frame. Two of a close frame's are the code."""
+"""The largest payload of a control frame (RFC 6455 §5.5), including a close frame's 2-byte code."""
 
 _TAKEN: Final = (False, b"")
-"""What aiohttp wants to hear of `feed_data`: not over, nothing left."""
+"""The result that aiohttp expects from `feed_data`: no EOF, and no unconsumed bytes."""
 
 
 def accept_of(key: str) -> str:
-    """RFC 6455 §4.2.2: the Sec-WebSocket-Accept to a Sec-WebSocket-Key."""
+    """Return the Sec-WebSocket-Accept value for a Sec-WebSocket-Key (RFC 6455 §4.2.2)."""
     digest = hashlib.sha1(key.encode() + _GUID, usedforsecurity=False).digest()
     return base64.b64encode(digest).decode()
 
 
 class WebSocketEnd:
-    """An open WebSocket; `protocol.set_parser(end)` lets it hear.
+    """The client or server side of an open WebSocket.
+
+    Pass it to aiohttp's `protocol.set_parser()` to start receiving.
 
     Args:
         received: called with each binary message. Must not raise.
-        masks: gives the 4 bytes that a frame is masked with; None: this is the server's end.
-        message_bytes_max: a longer message closes with 1009.
-        unread_bytes_max: a peer that leaves more than this unread is cut off.
-        heartbeat_s: a ping after so long a silence; half of it later the peer is taken for dead.
-        close_s: for the peer's half of the closing handshake.
+        masks: returns the 4-byte masking key for each outgoing frame. None on the server side.
+        message_bytes_max: a longer incoming message closes the connection with code 1009.
+        unread_bytes_max: the connection is aborted when its write buffer exceeds this size.
+        heartbeat_s: a ping is sent after this much silence from the peer. The connection is
+            aborted if the peer stays silent for half as long again.
+        close_s: how long to wait for the peer to complete the closing handshake.
 
     Attributes:
-        loop: the one that it belongs to.
-        over: done when the connection has ended: the close code of the peer, or CUT_OFF.
+        loop: the event loop that owns the connection.
+        closed: resolves to the peer's close code, or ABNORMAL_CLOSURE, when the connection ends.
     """
 
     __slots__ = (
@@ -120,14 +123,14 @@ class WebSocketEnd:
         self._heartbeat_s = heartbeat_s
         self._close_s = close_s
         self._kept = bytearray()
-        """The beginning of a frame, and how much of it is needed to go on."""
+        """The bytes of an incomplete frame. Parsing resumes when there are `_needed` of them."""
         self._needed = 0
         self._parts: bytearray | None = None
-        """The beginning of a message that comes in several frames."""
+        """The fragments received so far of a fragmented message."""
         self._closing = False
-        """Our close frame has been sent: what comes before the peer's is dropped."""
+        """True once our close frame has been sent. Incoming messages are dropped from then on."""
         self._deaf = False
-        """Nothing is read any more: it is over, or no frame can be made out."""
+        """True once input is ignored, because the connection ended or a frame was invalid."""
         self.loop = loop = asyncio.get_running_loop()
         self._heard_s = self._pinged_s = loop.time()
         self._timer: asyncio.TimerHandle | None = loop.call_later(heartbeat_s, self._beat)
@@ -135,18 +138,18 @@ class WebSocketEnd:
 
     @property
     def is_open(self) -> bool:
-        """What is sent leaves."""
+        """True if messages can still be sent."""
         return not (self._closing or self._deaf or self._transport.is_closing())
 
     @property
     def unsent_bytes(self) -> int:
-        """What the peer has not taken yet."""
+        """The number of bytes waiting in the transport's write buffer."""
         return self._transport.get_write_buffer_size()
 
-    # --- what comes ---------------------------------------------------------------------------
+    # --- receiving ----------------------------------------------------------------------------
 
     def feed_data(self, data: bytes) -> tuple[bool, bytes]:
-        """What aiohttp has read."""
+        """Parse bytes that aiohttp has read from the socket, and deliver the complete messages."""
         self._heard_s = self.loop.time()
         if self._deaf:
             return _TAKEN
@@ -156,17 +159,17 @@ class WebSocketEnd:
                 return _TAKEN
             data, self._kept = bytes(self._kept), bytearray()
             self._needed = 0
-        elif type(data) is not bytes:  # of a Windows event loop
+        elif type(data) is not bytes:  # the Windows event loop passes another buffer type
             data = bytes(data)
         self._frames(data)
         return _TAKEN
 
     def feed_eof(self) -> None:
-        """The connection is lost."""
+        """Handle the loss of the connection. Called by aiohttp."""
         self._end(CUT_OFF)
 
     def _frames(self, data: bytes) -> None:
-        """All that are whole; the rest is kept."""
+        """Process every complete frame in `data`, and buffer the remaining bytes."""
         at, end, peer_masks = 0, len(data), self._peer_masks
         while end - at >= 2:
             first, second = data[at], data[at + 1]
@@ -210,7 +213,7 @@ class WebSocketEnd:
         self._needed = needed
 
     def _fault(self, first: int, size: int) -> tuple[int, str] | None:
-        """What RFC 6455 §5 forbids of a frame's head."""
+        """Return (close code, reason) if a frame header is invalid (RFC 6455 §5), else None."""
         opcode, parts = first & 0x0F, self._parts
         if first & _RESERVED:
             return PROTOCOL_ERROR, "reserved bits are set"
@@ -224,7 +227,7 @@ class WebSocketEnd:
         return None
 
     def _unusual(self, first: int, payload: bytes) -> None:
-        """A control frame, a text message, or a part of a message."""
+        """Handle a frame off the fast path: a control frame, a text message or a fragment."""
         opcode = first & 0x0F
         if opcode == CLOSE:
             self._peer_closes(payload)
@@ -253,19 +256,22 @@ class WebSocketEnd:
         if not self._closing:
             self._write(CLOSE, payload[:2])
         self._end(code)
-        self._transport.close()  # once all has left
+        self._transport.close()  # flushes the write buffer first
         if self.unsent_bytes:
             self.loop.call_later(self._close_s, self._transport.abort)
 
-    # --- what leaves --------------------------------------------------------------------------
+    # --- sending ------------------------------------------------------------------------------
 
     def send(self, message: bytes) -> None:
-        """One binary message; dropped when it is not open any more."""
+        """Send one binary message. It is dropped if the connection is closing or closed."""
         if not (self._closing or self._deaf):
             self._write(BINARY, message)
 
     def close(self, code: int, reason: str = "") -> None:
-        """Begin the closing handshake; what comes from now on is dropped. It ends by `over`."""
+        """Start the closing handshake and drop further incoming messages.
+
+        Await `closed` to wait for the handshake to finish.
+        """
         if self._closing or self._deaf:
             return
         cut = reason.encode()[: CONTROL_BYTES_MAX - 2].decode(errors="ignore").encode()
@@ -275,7 +281,7 @@ class WebSocketEnd:
             self._set_timer(self._close_s, self.abort)
 
     def abort(self) -> None:
-        """Cut the connection off, unless it is over."""
+        """Close the connection immediately, without a handshake. Does nothing if it has ended."""
         if not self.over.done():
             self._end(CUT_OFF)
             self._transport.abort()
@@ -288,17 +294,17 @@ class WebSocketEnd:
         if transport.get_write_buffer_size() > self._unread_bytes_max:
             self.abort()
 
-    # --- its end ------------------------------------------------------------------------------
+    # --- closing and heartbeats ---------------------------------------------------------------
 
     def _fail(self, code: int, reason: str) -> None:
-        """The peer does not speak this protocol: say so, and read no more."""
+        """Send a close frame for a protocol violation, and ignore all further input."""
         self.close(code, reason)
         self._deaf = True
 
     def _end(self, code: int) -> None:
         self._deaf = True
         self._kept, self._parts = bytearray(), None
-        self._received = _ignore  # its receiver often has this end: no cycle is left
+        self._received = _ignore  # the callback often refers to this object: break the cycle
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -315,7 +321,8 @@ class WebSocketEnd:
         silent_s = now_s - self._heard_s
         if silent_s < self._heartbeat_s * 0.99:  # timers are not exact
             self._set_timer(self._heartbeat_s - silent_s, self._beat)
-        elif self._pinged_s <= self._heard_s:  # no ping is out: this loop may have stood still
+        # always ping before aborting: our loop may have stalled
+        elif self._pinged_s <= self._heard_s:
             self._pinged_s = now_s
             self._write(PING, b"")
             if not self._deaf:
@@ -325,11 +332,11 @@ class WebSocketEnd:
 
 
 def _ignore(payload: bytes) -> None:
-    """Nobody listens."""
+    """Discard a message. Replaces the receive callback once the connection has ended."""
 
 
 def frame(opcode: int, payload: bytes, mask: bytes | None = None) -> bytes:
-    """One unfragmented frame (RFC 6455 §5.2), masked when there is a mask."""
+    """Encode one unfragmented frame (RFC 6455 §5.2), masked if `mask` is given."""
     size = len(payload)
     masked = 0 if mask is None else 0x80
     if size < 126:
@@ -346,7 +353,7 @@ def frame(opcode: int, payload: bytes, mask: bytes | None = None) -> bytes:
 
 
 def xor_by_table(mask: bytes, data: bytearray) -> None:
-    """Mask `data`, or unmask it, in place (RFC 6455 §5.3), without C."""
+    """Mask or unmask `data` in place (RFC 6455 §5.3). This is the pure Python fallback."""
     for offset, key in enumerate(mask):
         data[offset::4] = data[offset::4].translate(_xor_with(key))
 

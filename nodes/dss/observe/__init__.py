@@ -1,6 +1,6 @@
-"""Logs, metrics and resources.
+"""Logs, metrics and resource usage.
 
-* `logs.py`: one line per event, as text or JSON
-* `metrics.py`: plain integers, rendered on scrape
-* `resources.py`: the memory limit, resident size and free disk of this process
+* `logs.py`: structured logging, as text or JSON
+* `metrics.py`: counters, gauges and histograms for Prometheus
+* `resources.py`: the memory limit, resident size and free disk space of this process
 """

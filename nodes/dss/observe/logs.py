@@ -3,8 +3,7 @@
     log = logging.getLogger("dss.raft")
     event(log, "role_changed", group=1, role="leader", term=3, reason="won 2 of 3 votes")
 
-Secrets never reach a line: fields named like one are masked, and so are the user info of any URL
-and any bearer token.
+Secrets are redacted: fields whose names suggest a secret, credentials in URLs, and bearer tokens.
 """
 
 from __future__ import annotations
@@ -36,12 +35,12 @@ _PLAIN: Final = re.compile(r"[^\s\"=\\\x00-\x1f\x7f]+")
 def configure(
     level: str = "info", fmt: str = "text", *, node_id: str = "", stream: TextIO | None = None
 ) -> None:
-    """Send everything that is logged in this process to standard error, one line each.
+    """Send all log records of this process to standard error, one line per record.
 
     Args:
         level: `debug`, `info`, `warning` or `error`.
         fmt: `text` or `json`.
-        node_id: named on every line.
+        node_id: included in every line.
     """
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(_JsonLines(node_id) if fmt == "json" else _TextLines(node_id))
@@ -54,13 +53,13 @@ def configure(
 def event(
     logger: logging.Logger, name: str, /, *, level: int = logging.INFO, **fields: Any
 ) -> None:
-    """Log one event. `name` is snake_case and stable; everything that varies is a field."""
+    """Log a structured event. `name` is a stable snake_case name; variable data goes in fields."""
     if logger.isEnabledFor(level):
         logger.log(level, name, extra={_FIELDS: fields})
 
 
 def unexpected(logger: logging.Logger, where: str, error: BaseException, **fields: Any) -> None:
-    """A bug that was survived: one error line with the exception and its place in our code."""
+    """Log an unexpected exception that the node survived, with the file and line that raised it."""
     frames = traceback.extract_tb(error.__traceback__)
     place = f"{frames[-1].filename}:{frames[-1].lineno}" if frames else "?"
     kind = type(error).__name__
@@ -71,9 +70,10 @@ def unexpected(logger: logging.Logger, where: str, error: BaseException, **field
 
 
 def redact(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """`fields` without secrets.
+    """Return a copy of `fields` with secrets masked.
 
-    A fencing token is a number and stays; a `token` that is text is a credential and is masked.
+    A `token` field is masked only if it is text. A numeric one is a fencing token, not a
+    credential.
     """
     clean: dict[str, Any] = {}
     for key, value in fields.items():
@@ -99,7 +99,7 @@ class _Lines(logging.Formatter):
         self._node_id = node_id
 
     def _members(self, record: logging.LogRecord) -> dict[str, Any]:
-        """The event's fields; a plain log call's text becomes the event's name."""
+        """Return the record's redacted fields, plus its traceback if it has one."""
         fields = redact(getattr(record, _FIELDS, {}))
         if record.exc_info and record.exc_info[1] is not None:
             lines = traceback.format_exception(record.exc_info[1])
@@ -137,7 +137,7 @@ class _JsonLines(_Lines):
 
 
 def _text(value: Any) -> str:
-    """Bare when that is unambiguous, else as a JSON string: a line never breaks."""
+    """Format a field value for a text log line. Ambiguous or multi-line values are JSON-quoted."""
     if isinstance(value, str):
         return value if _PLAIN.fullmatch(value) else msgspec.json.encode(value).decode()
     if value is None or isinstance(value, bool | int | float):

@@ -1,8 +1,8 @@
-"""Metrics: plain integers on the hot path, rendered in Prometheus' text format on scrape.
+"""Metrics that are plain integers on the hot path, and are rendered for Prometheus on scrape.
 
-A service binds its children once (`registry.counter("dss_x_total", "…", role="leader")`) and then
-only adds to an int: no locks, no label look-up. Everything runs on the loop's thread. Source:
-Prometheus' exposition formats and naming practices.
+A service looks up each labelled metric once (`registry.counter("dss_x_total", "…", role="leader")`)
+and then only increments an int, with no lock or label lookup. All access happens on the event
+loop's thread. Names and output follow Prometheus' naming practices and exposition format.
 """
 
 from __future__ import annotations
@@ -30,18 +30,20 @@ CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 SECONDS_BUCKETS: Final = (
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0,
 )  # fmt: skip
-"""For durations of requests and fsyncs: half a millisecond to the longest wait (30 s)."""
+"""Histogram buckets for request and fsync durations, from 0.5 ms to the longest wait (30 s)."""
 
 LAG_EVERY_S: Final = 1.0
-"""How often the loop's lag is sampled: one wake-up a second does not show in idle CPU."""
+"""How often event loop lag is sampled. One wake-up per second adds no measurable idle CPU."""
 
 Value = int | float
 Values = Value | None | Mapping[tuple[str, ...], Value]
-"""What a callback returns: one value, None for "nothing to report", or label values -> value."""
+"""The result of a metric callback: one value, a mapping from label values to values, or None if
+there is nothing to report.
+"""
 
 
 class Counter:
-    """A number that only grows. `counter.value += n` is as good as `inc`."""
+    """A monotonically increasing number. `counter.value += n` is equivalent to `inc(n)`."""
 
     __slots__ = ("value",)
 
@@ -53,7 +55,7 @@ class Counter:
 
 
 class Histogram:
-    """Counts per fixed bucket; `bounds` are inclusive upper bounds, ascending."""
+    """Counts observations in fixed buckets. `bounds` are inclusive upper bounds, ascending."""
 
     __slots__ = ("bounds", "counts", "sum")
 
@@ -73,7 +75,7 @@ class Histogram:
 
 
 class _Family:
-    """One metric name: its help, its label names and its bound children or its callback."""
+    """All time series of one metric name. Values come from labelled children or from a callback."""
 
     def __init__(
         self,
@@ -134,10 +136,10 @@ class Registry:
         ProcessCollector(registry=self._prometheus)
 
     def counter(self, name: str, help: str, **labels: str) -> Counter:
-        """The counter of exactly these labels: bind it once, keep it.
+        """Return the counter with these labels, creating it if needed. Callers should keep it.
 
         Args:
-            name: `dss_<part>_<what>_total`.
+            name: of the form `dss_<subsystem>_<quantity>_total`.
         """
         family = self._family("counter", name, help, tuple(labels))
         child = family.children.setdefault(tuple(labels.values()), Counter())
@@ -147,7 +149,7 @@ class Registry:
     def histogram(
         self, name: str, help: str, buckets: Sequence[float] = SECONDS_BUCKETS, **labels: str
     ) -> Histogram:
-        """The histogram of exactly these labels: bind it once, keep it."""
+        """Return the histogram with these labels, creating it if needed. Callers should keep it."""
         family = self._family("histogram", name, help, tuple(labels))
         child = family.children.setdefault(tuple(labels.values()), Histogram(buckets))
         assert isinstance(child, Histogram)
@@ -160,10 +162,11 @@ class Registry:
         callback: Callable[[], Values],
         labels: tuple[str, ...] = (),
     ) -> None:
-        """A value read on scrape.
+        """Register a gauge whose value is read from `callback` on each scrape.
 
         Args:
-            callback: one number; or, with `labels`, a mapping {label values: number}.
+            callback: returns a number or, if there are `labels`, a mapping from tuples of label
+                values to numbers.
         """
         self._family("gauge", name, help, labels, callback)
 
@@ -174,15 +177,15 @@ class Registry:
         callback: Callable[[], Values],
         labels: tuple[str, ...] = (),
     ) -> None:
-        """A counter that is kept elsewhere as a plain int, read on scrape."""
+        """Register a counter whose value is read from `callback` on each scrape."""
         self._family("counter", name, help, labels, callback)
 
     def add(self, collect: Callable[[], Iterable[Metric]]) -> None:
-        """Metrics made wholly on scrape (prometheus_client's families)."""
+        """Register a function that builds prometheus_client metric families on each scrape."""
         self._prometheus.register(_Call(collect))
 
     def render(self) -> bytes:
-        """Prometheus' text format 0.0.4 (CONTENT_TYPE)."""
+        """Return all metrics in Prometheus' text format 0.0.4 (CONTENT_TYPE)."""
         return generate_latest(self._prometheus)
 
     def _family(
@@ -204,7 +207,7 @@ class Registry:
 
 
 class _Bridge(Collector):
-    """Hands our families to prometheus_client's renderer."""
+    """Exposes the registry's metric families to prometheus_client's renderer."""
 
     def __init__(self, families: dict[str, _Family]) -> None:
         self._families = families
@@ -223,9 +226,10 @@ class _Call(Collector):
 
 
 class ProcessMonitor:
-    """The process' own health: build, loop lag, GC pauses (memory and CPU come with Registry).
+    """Exports build information, event loop lag and garbage collection pauses.
 
-    `start` and `stop` run on the loop's thread.
+    Registry already exports memory and CPU usage. Call `start` and `stop` on the event loop's
+    thread.
     """
 
     def __init__(self, registry: Registry, *, version: str, node_id: str, role: str) -> None:

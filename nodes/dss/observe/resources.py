@@ -21,7 +21,7 @@ _M_ARENA_MAX: Final = -8
 
 
 class Resources(msgspec.Struct):
-    """The latest sample, in bytes."""
+    """The latest sample of this process's memory and disk usage, in bytes."""
 
     memory_limit: int
     resident: int = 0
@@ -123,7 +123,7 @@ class ResourceMonitor:
             await asyncio.to_thread(self._sample)
 
     def _sample(self) -> None:
-        """Run in a thread: a file system can be slow to report its free space."""
+        """Update `resources`. Runs in a thread, because querying free disk space can block."""
         resources = self.resources
         scarce = resources.resident > resources.memory_limit // 2
         if scarce and resources.samples % TRIM_EVERY_SAMPLES == 0:

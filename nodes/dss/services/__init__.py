@@ -1,7 +1,7 @@
-"""What a node offers, by role. HTTP and streams (api/) call these.
+"""The services that each node role provides. The HTTP and stream handlers in api/ call them.
 
-* `locks/`, `queues/`, `cache/`: a service each
-* `metadata/`: the cluster's own data: served by lock nodes, followed by all others
-* `peer_lists.py`: the peer lists as their files have them now
-* `watched_file.py`: a setting's file that is looked at again while the node runs
+* `locks/`, `queues/`, `cache/`: one service per role
+* `metadata/`: cluster metadata, which lock nodes store and the other nodes follow
+* `peer_lists.py`: reloads the peer lists when their files change
+* `watched_file.py`: polls a setting's file for changes while the node runs
 """

@@ -1,7 +1,8 @@
-"""The peer lists as their files have them now.
+"""Reloads the peer lists when their files change.
 
-Cache nodes go by their list. Lock and queue nodes come and go by the metadata: of their lists it
-only counts who was taken out, so that clients are not told of nodes that are switched off for good.
+The cache peer list defines the membership of the cache. The membership of lock and queue nodes is
+defined by the cluster metadata instead. Their lists are used only to detect removed nodes, so that
+clients are not directed to nodes that have been shut down permanently.
 """
 
 from __future__ import annotations
@@ -21,14 +22,17 @@ Peers = tuple[NodeSpec, ...]
 
 
 class PeerLists:
-    """Of one process."""
+    """The current contents of this node's lock, queue and cache peer lists."""
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
         self._lists: dict[str, Peers] = {name: getattr(config, name.lower()) for name in PEER_LISTS}
 
     def watch(self, cache_changed: Callable[[Peers], None]) -> list[WatchedFile]:
-        """A watch for each list that came from a file."""
+        """Return a watcher for each peer list that was read from a file.
+
+        `cache_changed` is called with the new list whenever the cache peers change.
+        """
 
         def take(name: str, path: str, text: str) -> bool:
             peers = parse_watched(name, path, text)
@@ -43,7 +47,11 @@ class PeerLists:
         return [WatchedFile(n, path, partial(take, n, path)) for n, path in paths.items() if path]
 
     def applied_to(self, known: NodeConfig, links: Transport) -> NodeConfig:
-        """`known` with today's cache nodes, and without those that were taken out and are away."""
+        """Return `known` updated with the current peer lists.
+
+        The cache peers are replaced. A lock or queue node is omitted if it has been removed from
+        its list and is not connected.
+        """
         listed = {known.node_id, *(peer.id for peers in self._lists.values() for peer in peers)}
         gone = {p.id for p in self._config.peers if p.id not in listed and not links.peer(p.id)}
         return msgspec.structs.replace(

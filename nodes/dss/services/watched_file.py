@@ -1,7 +1,8 @@
-"""A setting's file that is looked at again while the node runs: tokens, the cluster secret.
+"""Reloads a setting, such as the API tokens or the cluster secret, when its file changes.
 
-Kubernetes swaps a mounted Secret by a symbolic link, others rewrite the file: both are seen by
-polling its status. Bad content keeps what was good, with one line in the log.
+Kubernetes updates a mounted Secret by swapping a symbolic link, while other tools rewrite the file.
+Polling `stat` detects both. If the new content is invalid, the node logs one error and keeps the
+previous value.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ log = logging.getLogger("dss.node")
 
 
 class WatchedFile:
-    """Calls `take` with the file's text whenever it has changed.
+    """Polls a file, and calls `on_change` with its text whenever the text changes.
 
     Args:
-        name: the variable, for the log.
-        take: uses the text; raises ConfigProblem (whose message is logged) to keep what was.
-            Returns whether anything is different now.
+        name: the setting's environment variable, for log messages.
+        on_change: applies the text and returns True if the setting changed. It may raise
+            ConfigProblem, which is logged, to keep the previous value.
     """
 
     def __init__(
@@ -55,7 +56,7 @@ class WatchedFile:
             await asyncio.gather(self._task, return_exceptions=True)
 
     def readiness(self) -> str | None:
-        """Never in the way: what was good at the start still is."""
+        """Return None (always ready): the last valid value stays in use if the file breaks."""
         return None
 
     async def _run(self) -> None:
@@ -73,7 +74,7 @@ class WatchedFile:
             await asyncio.sleep(self._poll_s)
 
     def _read(self) -> str | None:
-        """The text, when it is another than last time."""
+        """Return the file's text if it has changed since the previous call, else None."""
         status = os.stat(self._path)
         stamp = (status.st_mtime_ns, status.st_size, status.st_ino)
         if stamp == self._stamp:
@@ -87,7 +88,7 @@ class WatchedFile:
         return text
 
     def _report(self, problem: str) -> None:
-        if problem != self._problem:  # once, not at every look
+        if problem != self._problem:  # log each problem once, not on every poll
             self._problem = problem
             log.error("%s The node goes on with what it had.", problem)
 
