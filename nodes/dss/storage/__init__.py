@@ -1,15 +1,15 @@
-"""What a node keeps on disk.
+"""A node's persistent state: the write-ahead log (WAL), snapshots and the data directory.
 
-* `wal.py`: the write-ahead log of all groups: one write and one fsync for a batch
-* `records.py`: what one record looks like
-* `segments.py`: its files
-* `group_logs.py`: where each group's entries are in it
-* `synced_records.py`: up to where it was durable, said in the log itself
-* `durable_mark.py`: the same in a file beside it
-* `recovery.py`: reading it back: torn tails and damage
-* `snapshots.py`: snapshots of state machines, one file each
-* `identity.py`: who owns the data directory
-* `manifest.py`: what a backup consists of
-* `seed.py`: a node's copy of one, until its groups are founded
-* `files.py`: the operating system's files, behind a protocol
+* `wal.py`: the WAL that all Raft groups share, with group commit
+* `records.py`: record framing and checksums
+* `segments.py`: WAL segment files, and their preallocation and reuse
+* `group_logs.py`: per-group WAL metadata, such as which segments hold a group's entries
+* `synced_records.py`: records inside the WAL that state how much of it has been synced
+* `durable_mark.py`: a side file that stores the same position outside the WAL
+* `recovery.py`: replays the WAL, and distinguishes torn writes from corruption
+* `snapshots.py`: state machine snapshots, one file each
+* `identity.py`: locks the data directory and records which node owns it
+* `manifest.py`: the manifest of a backup
+* `seed.py`: a restored backup that waits in the data directory for bootstrap
+* `files.py`: the file system interface, which the simulator replaces
 """

@@ -1,10 +1,11 @@
-"""The side file: up to where the WAL was durable, so that damage below it is never taken for a torn
-tail.
+"""The side file that records how much of the WAL is durable.
 
-Three slots of 40 bytes in sectors of their own. Slot 0 is written and synced when a segment
-begins; slots 1 and 2 take turns after each fsync of the WAL and are not synced, so a power loss
-may tear them: then slot 0 still holds a true, only smaller, bound. Every slot that passes its
-checksum is a lower bound of what was durable, so the largest one counts.
+Recovery uses this position to tell corruption of synced data from a torn write at the tail.
+
+The file has three 40-byte slots, each in its own sector. Slot 0 is written and synced when a
+segment starts. Slots 1 and 2 are written alternately after each fsync of the WAL, and are not
+synced. If a power loss tears them, slot 0 still holds an older but valid position. Every slot with
+a valid checksum is a lower bound on the durable position, so recovery uses the largest.
 """
 
 from __future__ import annotations
@@ -20,12 +21,13 @@ _SLOT: Final = struct.Struct("<8sQQQ")
 _CRC: Final = struct.Struct("<I")
 _MAGIC: Final = b"DSSDUR1\n"
 _SLOT_STEP: Final = 4096
-"""A slot per physical sector (4 KiB on current disks), so that a torn one spares the others."""
+"""The distance between slots: one 4 KiB physical sector, so that a torn write hits only one slot.
+"""
 _SLOTS: Final = 3
 
 
 class Position(NamedTuple):
-    """An offset in a segment; ordered as the log is."""
+    """A byte offset within a WAL segment. Positions compare in log order."""
 
     segment: int
     offset: int
@@ -35,10 +37,10 @@ START: Final = Position(0, 0)
 
 
 class DurableMark:
-    """The open side file.
+    """Reads and updates the side file that records the WAL's durable position.
 
     Attributes:
-        bound: the largest bound found at open; None when no slot could be trusted.
+        bound: the largest position found when the file was opened; None if no slot was valid.
     """
 
     def __init__(self, file: File, bound: Position | None, sequence: int) -> None:
@@ -49,7 +51,11 @@ class DurableMark:
 
     @classmethod
     def open(cls, files: Files, *, fresh: bool) -> DurableMark:
-        """Read the side file. `fresh`: the directory holds no segments, so make it if missing."""
+        """Open and read the side file, creating it if it is missing.
+
+        `fresh` means that the directory has no WAL segments. Only then is an unused side file
+        initialized, instead of being reported as damaged.
+        """
         missing = not files.exists(NAME)
         file = files.open(NAME, create=True)
         best: Position | None = None
@@ -61,7 +67,7 @@ class DurableMark:
                 best = found[1] if best is None else max(best, found[1])
         turned = file.pread((_SLOTS - 1) * _SLOT_STEP, _SLOT_STEP).strip(b"\0")
         if best is None and fresh and not turned:
-            # New, or a crash while it was made: no slot has been noted since.
+            # The file is new, or a crash interrupted its creation.
             file.allocate(_SLOTS * _SLOT_STEP)
             mark = cls(file, START, sequence)
             mark.begin(START)
@@ -74,12 +80,12 @@ class DurableMark:
         return mark
 
     def begin(self, position: Position) -> None:
-        """Slot 0, durably: a segment begins, or recovery has ended, at `position`."""
+        """Write `position` to slot 0 and sync it. Called for a new segment and after recovery."""
         self._put(0, position)
         self._file.datasync()
 
     def note(self, position: Position) -> None:
-        """A slot that takes turns, not synced: everything before `position` is durable."""
+        """Record that the WAL is durable up to `position`, in slot 1 or 2 and without an fsync."""
         self._put(self._turn, position)
         self._turn = 3 - self._turn
 

@@ -1,8 +1,9 @@
-"""The operating system's files behind a protocol, so that the simulator can put a faulty disk
-under the real WAL, snapshot and identity code.
+"""The file system interface of the storage layer, and its implementation for the real OS.
 
-Durability rules that callers rely on (POSIX on Linux): data is durable after `datasync`; a
-created, renamed or removed name is durable after `sync_dir`; an open File survives a rename.
+The interface lets the simulator run the real WAL and snapshot code on a faulty disk.
+
+Callers rely on these POSIX guarantees: data is durable after `datasync`; the creation, renaming or
+removal of a file is durable after `sync_dir`; and an open File survives a rename.
 
 On Windows only `dss backup` uses this module, from one thread.
 """
@@ -26,13 +27,13 @@ _READ_WRITE: Final = os.O_RDWR | getattr(os, "O_BINARY", 0)
 
 
 class File(Protocol):
-    """One open file, read and written at absolute offsets. Errors are OSError."""
+    """An open file, read and written at absolute offsets. Methods raise OSError on failure."""
 
     def pwrite(self, data: bytes, offset: int) -> None:
-        """Write all of `data`; a short write is continued, never reported."""
+        """Write all of `data` at `offset`, continuing after short writes."""
 
     def pread(self, size: int, offset: int) -> bytes:
-        """At most `size` bytes; fewer only at the end of the file."""
+        """Read `size` bytes at `offset`. Fewer are returned only at the end of the file."""
         ...
 
     def view(self) -> memoryview:
@@ -42,10 +43,10 @@ class File(Protocol):
     def size(self) -> int: ...
 
     def allocate(self, size: int) -> None:
-        """Reserve and zero `size` bytes, durably: later overwrites need no metadata."""
+        """Preallocate, zero-fill and sync `size` bytes, so that overwrites change no metadata."""
 
     def datasync(self) -> None:
-        """All written data (and the size, if it grew) is durable when this returns."""
+        """Make all written data durable, including the file's size if it has grown."""
 
     def truncate(self, size: int) -> None: ...
 
@@ -53,30 +54,30 @@ class File(Protocol):
 
 
 class Files(Protocol):
-    """One flat directory."""
+    """A directory of files, without subdirectories."""
 
     @property
     def where(self) -> str:
-        """The directory as a person would type it: for messages."""
+        """The directory's path, for error messages."""
         ...
 
     def open(self, name: str, create: bool) -> File:
-        """Open for reading and writing. `create` makes it, empty, when it is not there."""
+        """Open a file for reading and writing. If `create` is true, create it if it is missing."""
         ...
 
     def exists(self, name: str) -> bool: ...
 
     def list(self) -> list[str]:
-        """The names, sorted."""
+        """Return the sorted file names."""
         ...
 
     def rename(self, old: str, new: str) -> None:
-        """Atomic; replaces `new` if it exists."""
+        """Rename a file atomically, replacing `new` if it exists."""
 
     def remove(self, name: str) -> None: ...
 
     def sync_dir(self) -> None:
-        """Names created, renamed and removed before are durable when this returns."""
+        """Make all earlier file creations, renames and removals in this directory durable."""
 
 
 def _pwrite(fd: int, data: bytes | memoryview, offset: int) -> int:
@@ -94,7 +95,7 @@ def _pread(fd: int, size: int, offset: int) -> bytes:
 
 
 class OsFile:
-    """A File on a file descriptor."""
+    """Implements File on an OS file descriptor."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -130,9 +131,9 @@ class OsFile:
                 os.posix_fallocate(self._fd, 0, size)
             except OSError as error:
                 if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
-                    raise  # some file systems cannot reserve; the zeros below do it there
-        # posix_fallocate leaves extents marked "unwritten" on ext4 and xfs; the first write into
-        # one is a metadata change. Real zeros turn them into plain data blocks once and for all.
+                    raise  # without fallocate support, the zero fill below allocates the space
+        # On ext4 and xfs, posix_fallocate marks extents as "unwritten", so the first write to each
+        # one changes metadata. Writing real zeros converts them to ordinary data blocks up front.
         for offset in range(0, size, len(_ZEROS)):
             self.pwrite(_ZEROS[: min(len(_ZEROS), size - offset)], offset)
         _sync(self._fd)
@@ -150,13 +151,13 @@ class OsFile:
 
 
 _FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
-"""macOS alone has it, and needs it: its fsync may leave the data in the drive's own cache."""
+"""F_FULLFSYNC on macOS, where a plain fsync may leave data in the drive's cache. None elsewhere."""
 _NO_FULL_SYNC: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)
-"""What a file system (a network's) says that does not know it."""
+"""The errors from file systems that do not support F_FULLFSYNC, such as network file systems."""
 
 
 def _full_sync(fd: int) -> None:
-    """fsync as macOS means it for databases; any error of the disk is raised."""
+    """Flush `fd` with F_FULLFSYNC, falling back to fsync if the file system lacks support."""
     assert _FULL_SYNC is not None
     try:
         fcntl.fcntl(fd, _FULL_SYNC)
@@ -171,7 +172,7 @@ _datasync: Final = getattr(os, "fdatasync", os.fsync) if _FULL_SYNC is None else
 
 
 class OsFiles:
-    """Files of one existing directory. Names are flat: a separator in a name is refused."""
+    """Implements Files on an existing directory. Names with a path separator are rejected."""
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self._path = os.fspath(path)
@@ -215,6 +216,6 @@ class OsFiles:
 
 
 def remove_if_there(files: Files, name: str) -> None:
-    """Remove `name`; not being there is fine."""
+    """Remove the file `name` if it exists."""
     with contextlib.suppress(FileNotFoundError):
         files.remove(name)

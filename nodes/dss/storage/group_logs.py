@@ -1,7 +1,7 @@
-"""What the WAL knows about each group's log: marks, term runs, and which segments it needs.
+"""The WAL's metadata for each Raft group: term, vote, snapshot position and segments in use.
 
-The same bookkeeping runs while writing and while recovering, so that a segment's checkpoint can
-be compared field by field with what replaying the older segments gives.
+Writing and recovery share this bookkeeping. Recovery can therefore compare the checkpoints at the
+start of a segment, field by field, with the result of replaying the older segments.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ from dss.core.raft.messages import Configuration, Entry
 
 
 class GroupState(msgspec.Struct):
-    """What recovery found for one group.
+    """The persistent state of one Raft group, as recovered from the WAL.
 
-    `configuration` is the one at `snapshot_index` (or the founding one); `entries` are those
-    above `snapshot_index`, consecutive, void suffixes dropped.
+    `configuration` is the membership at `snapshot_index`, or the bootstrap membership if there is
+    no snapshot. `entries` are the consecutive entries after `snapshot_index`, without any that were
+    later overwritten.
     """
 
     group: int
@@ -31,7 +32,7 @@ class GroupState(msgspec.Struct):
 
 
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
-    """A group as it stood when a segment began: the payload of a CHECKPOINT record."""
+    """A group's metadata at the start of a segment: the payload of a CHECKPOINT record."""
 
     group: int
     configuration: Configuration
@@ -44,12 +45,14 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GroupLog:
-    """One group's marks. Impossible changes raise ValueError and change nothing.
+    """The WAL's in-memory metadata for one Raft group.
+
+    An invalid update raises ValueError and changes nothing.
 
     Attributes:
-        last_index: the last entry stored, or `snapshot_index` when there is none above it.
-        spans: (first_index, segment): from `first_index` on, entries stand in `segment`.
-        runs: (first_index, term): from `first_index` on, entries have `term`.
+        last_index: the index of the last entry, or `snapshot_index` if no entry follows it.
+        spans: (first_index, segment) pairs: entries from `first_index` on are in `segment`.
+        term_starts: (first_index, term) pairs: entries from `first_index` on have `term`.
     """
 
     __slots__ = (
@@ -101,11 +104,11 @@ class GroupLog:
         return log
 
     def reset(self, left_at: int) -> None:
-        """Begin anew, as one that knows nobody; term and vote stay, as they must."""
+        """Clear the membership, log and snapshot. Raft requires the term and vote to be kept."""
         self._begin(Configuration((), left_at=left_at))
 
     def save_state(self, term: int, voted_for: str | None) -> None:
-        """Term and vote. A term never regresses, and a vote never changes within its term."""
+        """Set the term and vote. The term cannot decrease, and a vote cannot change in its term."""
         if term < self.term:
             raise ValueError(f"term goes back from {self.term} to {term}")
         if term == self.term and self.voted_for not in (None, voted_for):
@@ -113,7 +116,10 @@ class GroupLog:
         self.term, self.voted_for = term, voted_for
 
     def append(self, entries: Sequence[Entry], segment: int) -> None:
-        """`entries`, written into `segment`; what was stored from the first one on is void."""
+        """Record that `entries` were written to `segment`.
+
+        They replace all stored entries from the index of the first one onward.
+        """
         first = entries[0].index
         last = entries[-1].index
         if not self.snapshot_index < first <= self.last_index + 1:
@@ -142,7 +148,7 @@ class GroupLog:
             self.runs.pop()
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at `index`; None when it is not known here."""
+        """Return the term of the entry at `index`, or None if it is unknown."""
         if index == self.snapshot_index:
             return self.snapshot_term
         if index > self.last_index:
@@ -153,10 +159,10 @@ class GroupLog:
         return None
 
     def last_after_snapshot(self, index: int, term: int) -> int:
-        """The last index once a snapshot at (index, term) is in: Raft thesis §5.3.
+        """Return the log's last index after installing a snapshot at (index, term).
 
-        Entries behind it stay when the log agrees with the snapshot at `index`; a log that ends
-        earlier or has another term there is void.
+        Later entries are kept if the log has `term` at `index`. If the log is shorter or has
+        another term there, it is discarded (Raft thesis §5.3).
         """
         if index <= self.last_index and self.term_at(index) == term:
             return self.last_index
@@ -165,7 +171,7 @@ class GroupLog:
     def snapshot(
         self, index: int, term: int, log_ms: int, configuration: Configuration, last_index: int
     ) -> None:
-        """Everything up to `index` is in a snapshot; `last_index` is the log's end after it."""
+        """Record a snapshot that covers the log up to `index`. The log now ends at `last_index`."""
         if index < self.snapshot_index:
             raise ValueError(f"snapshot goes back from {self.snapshot_index} to {index}")
         if last_index < index:
@@ -182,5 +188,5 @@ class GroupLog:
                 marks.pop(0)
 
     def oldest_segment(self) -> int | None:
-        """The oldest segment that holds an entry above the snapshot; None: it needs none."""
+        """Return the oldest segment with an entry after the snapshot, or None if there is none."""
         return self.spans[0][1] if self.spans else None

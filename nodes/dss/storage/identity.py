@@ -1,11 +1,11 @@
-"""The data directory of one node: who owns it, and that only one process works in it.
+"""A node's data directory: which node owns it, and the lock that keeps other processes out.
 
-    DATA_DIR/lock            held with flock while the node runs; holds its pid
+    DATA_DIR/lock            held with flock while the node runs; contains its pid
     DATA_DIR/identity.json   format, cluster id, node id, incarnation, creation time
     DATA_DIR/wal/ snapshots/ …
 
-The incarnation is 128 random bits made with the directory. Raft configurations list it, so that
-a node whose disk was lost or swapped is not taken for the voter it was.
+The incarnation is a random 128-bit id that is generated with the directory. Raft configurations
+include it, so that a node whose disk was lost or replaced is not mistaken for the original voter.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ class Identity(msgspec.Struct, frozen=True):
 
 
 class DataDir:
-    """An open, locked data directory. Make one with `DataDir.open`.
+    """An open, locked data directory. Create one with `DataDir.open`.
 
     Attributes:
-        path: the directory.
-        incarnation: 32 hex digits, for the directory's life.
-        boot_id: 32 hex digits, for this process's life.
+        path: the absolute path of the directory.
+        incarnation: 32 hex digits that identify the directory for as long as it exists.
+        boot_id: 32 hex digits that identify this run of the process.
     """
 
     def __init__(self, path: str, lock_fd: int, identity: Identity) -> None:
@@ -56,12 +56,12 @@ class DataDir:
 
     @classmethod
     def open(cls, path: str | os.PathLike[str], cluster_id: str, node_id: str) -> DataDir:
-        """Open the directory, making it if need be, and hold it until `close`.
+        """Open the directory, creating it if needed, and lock it until `close`.
 
         Raises:
-            ConfigProblem: it cannot be written, is held by another process, or belongs to
-                another node or cluster.
-            CorruptData: identity.json is damaged, or gone from a directory with data.
+            ConfigProblem: the directory is not writable, is locked by another process, or
+                belongs to another node or cluster.
+            CorruptData: identity.json is damaged, or is missing although the directory has data.
         """
         full = os.path.abspath(os.fspath(path))
         try:
@@ -85,7 +85,7 @@ class DataDir:
         return cls(full, lock_fd, identity)
 
     def files(self, sub: str) -> OsFiles:
-        """The sub-directory `sub`, made (durably) if need be."""
+        """Return the subdirectory `sub`, creating it durably if needed."""
         full = os.path.join(self.path, sub)
         if os.path.basename(sub) != sub or sub in ("", ".", ".."):
             raise ValueError(f"not a flat directory name: {sub!r}")
@@ -95,7 +95,7 @@ class DataDir:
         return OsFiles(full)
 
     def close(self) -> None:
-        """Release the lock. The lock file stays: removing it would race with the next holder."""
+        """Release the lock. The lock file is kept: removing it would race with the next holder."""
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
             self._lock_fd = -1
@@ -115,7 +115,7 @@ def _lock(path: str, fd: int) -> None:
 
 
 def _describe(holder: str) -> str:
-    """`dss (pid 12)`: the process that holds the lock, as far as the system tells."""
+    """Describe the process with pid `holder` for an error message, such as `dss (pid 12)`."""
     if not holder.isdigit():
         return "another process"
     with contextlib.suppress(OSError), open(f"/proc/{holder}/comm", encoding="utf-8") as comm:
@@ -125,7 +125,7 @@ def _describe(holder: str) -> str:
 
 def _identity(files: OsFiles, cluster_id: str, node_id: str) -> Identity:
     remove_if_there(files, IDENTITY_NAME + ".tmp")
-    # A killed process may have left names that only the kernel knows yet.
+    # A killed process may have left directory changes that are not on disk yet.
     files.sync_dir()
     if files.exists(IDENTITY_NAME):
         return _read(files, cluster_id, node_id)

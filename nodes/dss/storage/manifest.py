@@ -1,4 +1,4 @@
-"""`manifest.json`: what a backup consists of (docs/disk-format.md § Backups)."""
+"""Encodes and validates `manifest.json`, which lists a backup's contents (docs/disk-format.md)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FORMAT_VERSION: Final = 1
 
 
 class Part(msgspec.Struct, frozen=True):
-    """One group's state, as of the entry `index` of its log."""
+    """Describes the backup file that holds one Raft group's state as of log entry `index`."""
 
     group: int
     index: int
@@ -29,7 +29,15 @@ class Part(msgspec.Struct, frozen=True):
         return f"group-{self.group:04d}.state"
 
     def checked(self, data: bytes | None, where: str) -> bytes:
-        """`data`, read from its file in `where`. Raises CorruptData unless it is this part."""
+        """Return `data` after verifying it against this part's checksum.
+
+        Args:
+            data: the contents of the part's file, or None if the file is missing.
+            where: the backup's location, for error messages.
+
+        Raises:
+            CorruptData: the file is missing or damaged.
+        """
         if data is None:
             raise CorruptData(f"{where}/{self.file} is missing: use another backup")
         if digest(data) != self.sha256:
@@ -43,15 +51,15 @@ class Part(msgspec.Struct, frozen=True):
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     created: Annotated[datetime, msgspec.Meta(tz=True)]
-    """When the backup began."""
+    """The time at which the backup started."""
     release: str
     cluster_id: str
     floor: int
-    """Where that cluster began to count: 0 unless it was restored itself."""
+    """The value at which the source cluster's counters started: 0 unless it was restored too."""
     counter_max: int
-    """The largest token, message sequence or event number in it."""
+    """The largest fencing token, message sequence number or event number in the backup."""
     feature_level: int
-    """The highest of its groups."""
+    """The highest feature level among the backed-up groups."""
     partitions: int
     queues: int
     messages: int
@@ -76,9 +84,10 @@ def digest(data: bytes) -> str:
 
 
 def groups_of(partitions: int) -> list[int]:
-    """All groups of a cluster, in the order in which a backup takes them.
+    """Return the ids of all Raft groups of a cluster, in the order in which they are backed up.
 
-    The metadata comes last, so it knows every queue that a partition has, or that it was deleted.
+    The metadata group comes last, so that it knows every queue found in a partition, or knows that
+    the queue was deleted.
     """
     return [*map(partition_group, range(partitions)), LOCK_GROUP, META_GROUP]
 
@@ -90,7 +99,12 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(data: bytes, where: str) -> Manifest:
-    """Raises CorruptData, or ConfigProblem when a newer release wrote it."""
+    """Parse and verify a manifest. `where` is the backup's location, for error messages.
+
+    Raises:
+        CorruptData: the manifest is damaged.
+        ConfigProblem: a newer release wrote it.
+    """
     name = f"{where}/{MANIFEST_NAME}"
     try:
         version = msgspec.json.decode(data, type=_Version).format_version

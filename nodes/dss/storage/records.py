@@ -1,12 +1,13 @@
-"""Record framing of the write-ahead log: what one record looks like and how a reader walks them.
+"""Record framing and checksums for the write-ahead log.
 
     u32 length (of type + payload) | u32 CRC32C | u8 type | payload          little endian
 
-The CRC covers type and payload and is *chained*: its seed is the CRC of the record before, and
-the first record's seed is a constant. A segment's first record holds the segment's number and
-salt, so every later CRC depends on them: stale records of a recycled segment never pass, and no
-record can be lost, doubled or moved inside a segment without breaking the chain.
-A length of zero ends the records (docs/disk-format.md).
+The CRC covers the type and the payload. It is *chained*: each record's CRC is seeded with the CRC
+of the previous record, and the first with a constant. A segment's first record contains the
+segment's number and salt, so every later CRC depends on them. As a result, stale records in a
+recycled segment fail their checksum, and a lost, duplicated or reordered record breaks the chain.
+
+A length of zero marks the end of the records (docs/disk-format.md).
 """
 
 from __future__ import annotations
@@ -25,18 +26,18 @@ _HEAD: Final = struct.Struct("<IIB")
 _LENGTH_CRC: Final = struct.Struct("<II")
 HEAD_BYTES: Final = _HEAD.size
 TERMINATOR: Final = bytes(_LENGTH_CRC.size)
-"""Stands after the last record, so that a reader knows a clean end from a torn one."""
+"""Written after the last record, so that a reader can tell a clean end from a torn write."""
 FIRST_SEED: Final = 0x44535357
-"""Seed of a segment's first record ("DSSW"): a block of zeros must not pass as a record."""
+"""The CRC seed of a segment's first record ("DSSW"). It is nonzero so that zeros fail the CRC."""
 _KIND_BYTES: Final = [bytes([kind]) for kind in range(256)]
 
 extend_crc: Callable[[int, bytes], int] = google_crc32c.extend
-"""CRC32C of `data` continuing from `seed`. Takes bytes only, no views."""
+"""`extend_crc(seed, data)` continues a CRC32C over `data`, which must be bytes, not a view."""
 
 
 @functools.cache
 def warn_if_slow() -> None:
-    """Say once that checksums are computed without the C part of google-crc32c."""
+    """Log a warning, once, if google-crc32c is using its slow pure Python implementation."""
     if getattr(google_crc32c, "implementation", "c") == "python":
         log.warning(
             "google-crc32c was installed without its C part: checksums of the log and of snapshots"
@@ -46,7 +47,7 @@ def warn_if_slow() -> None:
 
 
 class Record(NamedTuple):
-    """A record whose CRC was right."""
+    """A WAL record that passed its checksum."""
 
     kind: int
     payload: bytes
@@ -54,23 +55,23 @@ class Record(NamedTuple):
 
 
 def frame(seed: int, kind: int, payload: bytes) -> tuple[bytes, int]:
-    """The head of a record (the payload follows it) and the seed of the next one."""
+    """Return the header for a record with `payload`, and the CRC seed for the next record."""
     crc = extend_crc(extend_crc(seed, _KIND_BYTES[kind]), payload)
     return _HEAD.pack(len(payload) + 1, crc, kind), crc
 
 
 def framed_bytes(payload: bytes) -> int:
-    """How long the record of `payload` is on disk."""
+    """Return the size on disk of a record with `payload`, including its header."""
     return HEAD_BYTES + len(payload)
 
 
 class Reader:
-    """Walks the records of one segment held in memory.
+    """Iterates over the records of a segment that has been read into memory.
 
     Attributes:
-        offset: where the next record starts; after `next` returned None, where the valid ones end.
-        seed: the chain at `offset`: what a new record written there must be seeded with.
-        problem: why the walk ended; "" when at a terminator (or at the very end of the data).
+        offset: the start of the next record. Once `next` returns None, the end of the valid ones.
+        seed: the CRC seed for a record at `offset`.
+        problem: why reading stopped; "" at a terminator or at the exact end of the data.
     """
 
     def __init__(self, data: bytes) -> None:
@@ -80,7 +81,7 @@ class Reader:
         self.problem = ""
 
     def next(self) -> Record | None:
-        """The next record, or None where the valid ones end."""
+        """Return the next record, or None if no valid record follows."""
         data, at = self._data, self.offset
         if at + len(TERMINATOR) > len(data):
             self.problem = "" if at == len(data) else "cut off inside a record's head"

@@ -1,9 +1,11 @@
-"""Reading the WAL back: what is a torn tail, what is damage, and what the groups' logs are.
+"""WAL recovery: replays the segments, truncates a torn write and refuses corrupt data.
 
-The rules and why they hold are in docs/disk-format.md § Recovery. In short: everything below the
-durable bound, and everything in a segment that has a successor, was synced: damage there is
-refused. So is damage in front of a write that began after a sync (synced_records.py). What else
-does not end cleanly in the last segment is a tail that a crash tore: cut off.
+Data is known to have been synced if it lies before the side file's position (durable_mark.py), in
+any segment but the last, or before an offset that a SYNCED record confirms (synced_records.py).
+Damage to such data is corruption, and the node refuses to start. Any other damage at the end of the
+last segment is a torn write from a crash, and is truncated.
+
+docs/disk-format.md explains why these rules are safe.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from dss.storage.records import TERMINATOR, Reader, Record
 _REMEDY = "This node must be re-admitted with an empty data directory; its peers have the data."
 
 _HEADER_BYTES_MAX: Final = 4096
-"""A header record is below 100 bytes; one read of a page."""
+"""How much is read to get a segment's header: one page, although a header is under 100 bytes."""
 _SCAN_BYTES: Final = 64 * 1024
 
 _header = msgspec.msgpack.Decoder(fmt.Header)
@@ -37,7 +39,7 @@ _reset = msgspec.msgpack.Decoder(tuple[int, int])
 
 
 class Recovered(msgspec.Struct):
-    """What `recover` found: the groups, and where writing goes on."""
+    """The result of `recover`: each group's log, and the position at which writing resumes."""
 
     logs: dict[int, GroupLog]
     entries: dict[int, list[Entry]]
@@ -67,11 +69,11 @@ class Recovered(msgspec.Struct):
 
 
 def recover(files: Files, mark: DurableMark) -> Recovered | None:
-    """Read every segment; repair a torn tail durably. None: the directory holds no log yet.
+    """Replay all segments and durably truncate a torn tail. Return None if there is no WAL yet.
 
     Raises:
-        CorruptData: stored data is damaged where it was known to be durable.
-        ConfigProblem: a newer version of DSS wrote it.
+        CorruptData: data that was known to be durable is damaged.
+        ConfigProblem: a newer version of DSS wrote the WAL.
     """
     numbers = [n for n in map(fmt.segment_number, files.list()) if n is not None]
     bound = mark.bound
@@ -92,7 +94,7 @@ def recover(files: Files, mark: DurableMark) -> Recovered | None:
 
 
 def _read(files: Files, number: int, size: int | None = None) -> tuple[bytes, int]:
-    """(the first `size` bytes of a segment, its length)."""
+    """Return the first `size` bytes of a segment (all by default) and the file's length."""
     file = files.open(fmt.segment_name(number), create=False)
     try:
         length = file.size()
@@ -102,7 +104,7 @@ def _read(files: Files, number: int, size: int | None = None) -> tuple[bytes, in
 
 
 def _read_sealed(replay: _Replay, number: int) -> None:
-    """A segment with a successor: its records must reach exactly the end the successor names."""
+    """Replay a sealed segment. It must end exactly where the next segment's header says."""
     successor = Reader(_read(replay.files, number + 1, _HEADER_BYTES_MAX)[0]).next()
     header = None if successor is None else _decode_header(successor)
     if header is None:
@@ -158,19 +160,19 @@ def _read_last(replay: _Replay, number: int, bound: Position | None) -> Recovere
 
 
 def _make_durable(file: File, records: bytes, tail_bytes: int) -> None:
-    """Put the last segment's records on the disk, and zeros over the `tail_bytes` behind them.
+    """Rewrite and sync the last segment's records, and zero the `tail_bytes` after them.
 
-    All of them are written again, because a sync alone proves nothing here: what was read may be
-    in the kernel's memory only. A killed process leaves pages that were never synced, and a failed
-    fsync leaves pages that count as clean without being on the disk: the next one skips them.
+    An fsync alone is not enough, because the records may have been read from the page cache. A
+    killed process leaves pages that were never synced. A failed fsync leaves pages that are marked
+    clean although they are not on disk, and the next fsync skips those.
     """
-    # Old bytes behind the records must never pass as records once new ones reach them.
+    # Zero the tail, so that its stale bytes cannot pass as records after later writes.
     file.pwrite(records + bytes(max(tail_bytes, len(TERMINATOR))), 0)
     file.datasync()
 
 
 def _nonzero_end(data: bytes, start: int) -> int:
-    """Where the last byte that is not zero ends; `start` if all from there on are."""
+    """Return the offset just past the last nonzero byte, or `start` if only zeros follow it."""
     end = len(data)
     while end > start:
         piece = data[max(start, end - _SCAN_BYTES) : end]
@@ -201,7 +203,7 @@ def _refuse(files: Files, name: str, offset: int, what: str) -> NoReturn:
 
 
 class _Replay:
-    """Applies records in order to the groups' logs; every impossible step is damage."""
+    """Rebuilds each group's log from WAL records. An inconsistent record counts as corruption."""
 
     def __init__(self, files: Files, first: int) -> None:
         self.files = files
@@ -209,15 +211,18 @@ class _Replay:
         self.entries: dict[int, list[Entry]] = {}
         self.sizes: dict[int, int] = {}
         self.recycled = False
-        """Whether the segment read last was made from an older one's file."""
+        """True if the most recently read segment reuses the file of an older one."""
         self.version = 0
-        """Of the segment read last."""
+        """The format version of the most recently read segment."""
         self.key = 0
-        """CRC at the end of its opening."""
+        """The checksum key for the SYNCED records of the most recently read segment."""
         self._first = first
         self._missing_to: dict[int, int] = {}
-        """Per group: entries up to here stood in segments that are gone. They must turn out
-        to be void or in a snapshot; otherwise a segment was lost."""
+        """Per group, the last index whose entry was in a segment that has been deleted.
+
+        Replay must show that these entries were overwritten or are covered by a snapshot. Otherwise
+        a segment has been lost.
+        """
         self._group: int | None = None
 
     def refuse(self, number: int, offset: int, what: str) -> NoReturn:
@@ -225,7 +230,7 @@ class _Replay:
         _refuse(self.files, fmt.segment_name(number), offset, what + group)
 
     def segment(self, number: int, size: int, reader: Reader) -> None:
-        """One segment: its opening must be whole; records follow as far as they are valid."""
+        """Replay one segment up to its last valid record. Its preamble must be complete."""
         self.sizes[number] = size
         self._group = None
         record = reader.next()
@@ -320,7 +325,7 @@ class _Replay:
         ]
 
     def check_complete(self, number: int) -> None:
-        """At the end nothing may be missing between a group's snapshot and its last entry."""
+        """Raise CorruptData if a group lacks entries between its snapshot and its last entry."""
         for group, log in self.logs.items():
             if self._missing_to[group] > log.snapshot_index:
                 self._group = group

@@ -1,6 +1,7 @@
-"""The seed: a node's copy of a backup, from `dss restore` until its groups are founded.
+"""The seed: a backup that `dss restore` has copied into a node's data directory.
 
-A seed is no Raft state, and makes nobody a member: see consensus/seeding.py.
+The node keeps the seed until it has bootstrapped its Raft groups from it. A seed is not Raft state,
+and does not make the node a member of any group (consensus/seeding.py).
 """
 
 from __future__ import annotations
@@ -19,12 +20,15 @@ _GOING_NAME: Final = "restore.old"
 
 
 def has_data(data_dir: Path) -> bool:
-    """Whether a node has run here, or a whole seed waits for one."""
+    """Return True if `data_dir` contains WAL files or a completely restored backup."""
     return (data_dir / SEED_NAME).exists() or any(data_dir.glob("wal/*"))
 
 
 class Seed:
-    """Make one with `Seed.open`. `read` and `remove` block."""
+    """A restored backup in a data directory, from which the node bootstraps its Raft groups.
+
+    Create one with `Seed.open`. `read` and `remove` do blocking I/O.
+    """
 
     def __init__(self, path: Path, manifest: Manifest) -> None:
         self._path = path
@@ -32,11 +36,11 @@ class Seed:
 
     @classmethod
     def open(cls, data_dir: Path) -> Seed | None:
-        """None: there is none.
+        """Return the seed in `data_dir`, or None if there is none.
 
         Raises:
-            ConfigProblem: `dss restore` has begun here, and has not ended.
-            CorruptData: its manifest is damaged.
+            ConfigProblem: `dss restore` was started on this directory and has not finished.
+            CorruptData: the manifest is damaged.
         """
         shutil.rmtree(data_dir / _GOING_NAME, ignore_errors=True)
         if (data_dir / COMING_NAME).exists():
@@ -50,12 +54,12 @@ class Seed:
         return cls(path, decode_manifest(_read(path / MANIFEST_NAME) or b"", str(path)))
 
     def read(self, group: int) -> tuple[bytes, int]:
-        """(state, log time) of `group`. Raises CorruptData."""
+        """Return the backed-up state of `group` and its log time. Raises CorruptData if damaged."""
         [part] = [part for part in self.manifest.parts if part.group == group]
         return part.checked(_read(self._path / part.file), str(self._path)), part.log_ms
 
     def remove(self) -> None:
-        """It loses its name first: a seed is whole or absent."""
+        """Delete the seed. It is renamed first, so that a crash cannot leave a partial seed."""
         going = self._path.rename(self._path.with_name(_GOING_NAME))
         OsFiles(str(going.parent)).sync_dir()
         shutil.rmtree(going)

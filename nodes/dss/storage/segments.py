@@ -1,4 +1,4 @@
-"""WAL segments: their names, their opening records, and the making of a new one."""
+"""WAL segment files: naming, the preamble (header and checkpoints), preallocation and reuse."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ MAGIC: Final = "DSS WAL"
 FORMAT_VERSION: Final = 2
 FORMAT_WITH_RESETS: Final = 3
 FORMATS_READ: Final = (1, FORMAT_VERSION, FORMAT_WITH_RESETS)
-"""Version 1 has no SYNCED records, version 2 no RESET ones: a log that never had one stays at 2,
-for the way back to an older release. A segment keeps the version it began with."""
+"""The segment formats that this release can read.
+
+Version 2 added SYNCED records, and version 3 added RESET records. The WAL stays at version 2 until
+it needs a RESET record, so that a downgrade remains possible. A segment's version never changes.
+"""
 
 HEADER: Final = 1
 CHECKPOINT: Final = 2
@@ -37,10 +40,11 @@ _TMP_SUFFIX: Final = ".tmp"
 class Header(msgspec.Struct, frozen=True, array_like=True):
     """The first record of every segment.
 
-    `previous_end` is where the records of the segment before end (0: there is none before) and
-    `previous_crc` the CRC of its last record, so that the chain goes on across segments;
-    `groups` is how many checkpoint records follow; `recycled` says that the file held an older
-    segment, so that bytes behind the last record mean nothing.
+    Attributes:
+        previous_end: the offset at which the previous segment's records end; 0 if there is none.
+        previous_crc: the CRC of that segment's last record, which links the two segments.
+        groups: the number of checkpoint records that follow.
+        recycled: True if the file held an older segment, so stale bytes may follow the records.
     """
 
     magic: str
@@ -63,9 +67,11 @@ def segment_number(name: str) -> int | None:
 
 
 def salt_of(number: int) -> int:
-    """A salt per segment number, no two alike in 2**32 segments (an odd factor is a bijection).
+    """Return the salt for a segment number.
 
-    Not random: a number is used for one segment's life only, and the simulator stays repeatable.
+    Multiplying by an odd factor is a bijection, so 2**32 consecutive segments get distinct salts.
+    The salt need not be random, because segment numbers are never reused, and this keeps the
+    simulator deterministic.
     """
     return (number * 0x9E3779B1 + 0x7F4A7C15) & 0xFFFFFFFF
 
@@ -78,7 +84,10 @@ def opening(
     marks: Sequence[Checkpoint],
     version: int,
 ) -> tuple[bytes, int, int]:
-    """(bytes, their length without the terminator, seed of the next record) of a new segment."""
+    """Encode the header and checkpoint records that start a new segment.
+
+    Return the bytes, their length without the terminator, and the CRC seed for the next record.
+    """
     encode = msgspec.msgpack.encode
     header = Header(
         MAGIC,
@@ -101,10 +110,10 @@ def opening(
 
 
 class Spares:
-    """Preallocated files without a segment number yet: fresh ones and reclaimed segments.
+    """A pool of preallocated files for future WAL segments, either new or reclaimed.
 
-    `prepare` may run in a thread beside everything else: `list.append`/`pop` are atomic and
-    names come from one counter.
+    `prepare` may run in another thread concurrently with the other methods: `list.append` and
+    `list.pop` are atomic, and all file names come from one counter.
     """
 
     def __init__(self, files: Files, segment_bytes: int, spares_max: int) -> None:
@@ -113,7 +122,7 @@ class Spares:
         self._spares_max = spares_max
         self._names: list[str] = []
         self._new: dict[str, bool] = {}
-        """Spares known to hold zeros only (made by this process)."""
+        """The spares that this process created, which are known to contain only zeros."""
         highest = 0
         for name in files.list():
             match = _SPARE.fullmatch(name)
@@ -137,7 +146,7 @@ class Spares:
         return len(self._names)
 
     def prepare(self) -> None:
-        """Have a spare: allocates, zero-fills and syncs one file when there is none."""
+        """Create, zero-fill and sync a spare file if the pool is empty."""
         if not self._names:
             name = self._make(self._segment_bytes)
             self._new[name] = True
@@ -161,7 +170,10 @@ class Spares:
         return name
 
     def take(self, size: int) -> tuple[str, bool]:
-        """(name, whether it held an older segment) of a spare of at least `size` bytes."""
+        """Take a spare of at least `size` bytes, creating one if needed.
+
+        Return its name, and True if it may contain data from an older segment.
+        """
         if size > self._segment_bytes:
             return self._make(size), False
         try:
@@ -171,10 +183,10 @@ class Spares:
         return name, name not in self._new
 
     def become(self, name: str, number: int, content: bytes) -> File:
-        """Turn the spare `name` into the durable segment `number` that begins with `content`.
+        """Turn the spare `name` into segment `number`, which starts with `content`, and open it.
 
-        The content is durable before the segment's name is, and the name before anything else is
-        written: a file with a segment's name always has a whole opening.
+        The content is synced before the rename, and the rename before any further write. A file
+        that has a segment's name therefore always has a complete preamble.
         """
         self._new.pop(name, None)
         file = self._files.open(name, create=False)
@@ -185,10 +197,10 @@ class Spares:
         return file
 
     def recycle(self, number: int, size: int) -> None:
-        """Segment `number` is needed no more: keep its file as a spare, or remove it.
+        """Keep the file of the obsolete segment `number` as a spare, or delete it.
 
-        The directory is synced before this returns, so that the file is never overwritten while
-        a crash could still bring back its segment name.
+        The directory is synced before this returns. Otherwise a crash could restore the segment's
+        name after the file has been overwritten.
         """
         name = segment_name(number)
         if size == self._segment_bytes and len(self._names) < self._spares_max:

@@ -1,10 +1,11 @@
-"""Snapshots of state machines: one file per (group, index), whole or absent, checksummed in blocks.
+"""Stores state machine snapshots, one file per (group, index).
 
-A file is written under a temporary name, synced, renamed, and the directory synced: a snapshot
-with its final name is complete. Each 64 KiB block has its own CRC32C, so that a piece for a
-follower is read and checked without the rest. The bytes are in docs/disk-format.md § Snapshots.
+A snapshot is written under a temporary name, synced and renamed, and then the directory is synced.
+A file with its final name is therefore complete. Each 64 KiB block has its own CRC32C, so a chunk
+can be verified and sent to a follower without reading the rest. docs/disk-format.md describes the
+format.
 
-Threads: `save` may run in a thread beside everything else.
+`save` may run in another thread concurrently with the other methods.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _REMEDY: Final = (
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
-    """What a snapshot is of. `size` is the length of its data in bytes."""
+    """The header of a snapshot file. `size` is the length of the snapshot's data in bytes."""
 
     group: int
     index: int
@@ -48,7 +49,7 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Layout(msgspec.Struct, frozen=True):
-    """A checked header and block table."""
+    """The verified header and block checksums of a snapshot file."""
 
     meta: SnapshotMeta
     start: int
@@ -65,11 +66,12 @@ def _name(group: int, index: int) -> str:
 
 
 class SnapshotReceiver:
-    """A snapshot that comes in pieces, in order, into a temporary file.
+    """Writes the chunks of a snapshot, in order, to a temporary file.
 
     Attributes:
-        identity: (index, term, size, checksum) as announced: only pieces of the same go together.
-        received: how many bytes are held: the next offset wanted.
+        identity: the announced (index, term, size, checksum). All chunks must belong to a
+            snapshot with this identity.
+        received: the number of bytes written so far, which is the next expected offset.
     """
 
     def __init__(
@@ -89,12 +91,12 @@ class SnapshotReceiver:
         self._file.pwrite(_PREFIX.pack(_MAGIC, len(header), self._seed) + header, 0)
 
     def write_chunk(self, offset: int, data: bytes) -> int:
-        """Keep `data` if it continues what is held; returns `received`.
+        """Append `data` if `offset` is the expected one, and return the next expected offset.
 
-        A chunk from elsewhere is not kept: the answer tells the sender where to go on.
+        A chunk at any other offset is ignored. The result tells the sender where to resume.
 
         Raises:
-            Invalid: the chunk reaches beyond the announced size.
+            Invalid: the chunk extends past the announced size.
         """
         if offset != self.received:
             return self.received
@@ -115,10 +117,10 @@ class SnapshotReceiver:
         return self.received
 
     def finish(self) -> None:
-        """Make it a durable snapshot of the store.
+        """Sync the completed snapshot and add it to the store.
 
         Raises:
-            Invalid: bytes are still missing.
+            Invalid: some bytes have not been received.
         """
         meta = self._meta
         if self.received != meta.size:
@@ -130,7 +132,7 @@ class SnapshotReceiver:
         self._store.adopt(self._tmp, meta)
 
     def abandon(self) -> None:
-        """Throw away what was received."""
+        """Discard the partial snapshot and delete its temporary file."""
         self._file.close()
         remove_if_there(self._store.files, self._tmp)
 
@@ -142,14 +144,14 @@ class SnapshotStore:
         self.files = files
         self._layouts: dict[str, _Layout] = {}
         self._known: dict[int, dict[int, None]] = {}
-        """Group -> indexes that have a file, so that asking costs no system call."""
+        """The indexes of each group's snapshot files, cached to avoid system calls."""
         for name in files.list():
             match = _NAME.fullmatch(name)
             if name.endswith(".tmp"):
                 remove_if_there(files, name)
             elif match:
                 self._known.setdefault(int(match[1]), {})[int(match[2])] = None
-        # A killed process may have left names that only the kernel knows yet.
+        # A killed process may have left directory changes that are not on disk yet.
         files.sync_dir()
 
     # --- writing ------------------------------------------------------------------------------
@@ -163,7 +165,7 @@ class SnapshotStore:
         configuration: Configuration,
         pieces: Sequence[bytes],
     ) -> None:
-        """Write a snapshot; durable when this returns. Blocks: run it in a thread if large."""
+        """Write a snapshot durably. This blocks, so run it in a thread if the snapshot is large."""
         size = sum(map(len, pieces))
         if size > limits.SNAPSHOT_BYTES_MAX:
             raise Invalid(_too_large(size))
@@ -188,14 +190,14 @@ class SnapshotStore:
         size: int,
         checksum: int = 0,
     ) -> SnapshotReceiver:
-        """Begin a snapshot of `size` bytes that comes in chunks; one at a time per group."""
+        """Start receiving a snapshot of `size` bytes. A group can receive only one at a time."""
         if not 0 <= size <= limits.SNAPSHOT_BYTES_MAX:
             raise Invalid(_too_large(size))
         meta = SnapshotMeta(group, index, term, log_ms, configuration, size)
         return SnapshotReceiver(self, meta, f"receive-{group}.tmp", checksum)
 
     def adopt(self, tmp: str, meta: SnapshotMeta) -> None:
-        """Give the synced file `tmp` its final name. A whole snapshot there before stays."""
+        """Rename the synced file `tmp` to its final name, unless an intact copy already exists."""
         name = _name(meta.group, meta.index)
         if self.files.exists(name) and self._is_whole(meta.group, meta.index):
             remove_if_there(self.files, tmp)
@@ -206,15 +208,15 @@ class SnapshotStore:
         self._known.setdefault(meta.group, {})[meta.index] = None
 
     def prune(self, group: int, keep_index: int) -> int:
-        """Remove the group's snapshots before `keep_index`; returns how many.
+        """Delete the group's snapshots older than `keep_index`, and return how many there were.
 
-        Only once the WAL's mark at `keep_index` is durable (`Wal.durable_snapshot`): recovery
-        asks for the snapshot that the WAL names.
+        Call this only after the WAL's record of the snapshot at `keep_index` is durable
+        (`Wal.durable_snapshot`), because recovery loads the snapshot that the WAL refers to.
         """
         return self._remove(group, [i for i in self._indexes(group) if i < keep_index])
 
     def prune_all(self, group: int) -> int:
-        """Remove all snapshots of a group whose log needs none."""
+        """Delete all snapshots of a group, and return how many. The WAL must not refer to any."""
         return self._remove(group, self._indexes(group))
 
     def _remove(self, group: int, old: Sequence[int]) -> int:
@@ -227,27 +229,27 @@ class SnapshotStore:
     # --- reading ------------------------------------------------------------------------------
 
     def latest(self, group: int) -> SnapshotMeta | None:
-        """The newest snapshot of `group`; None when it has none."""
+        """Return the metadata of the group's newest snapshot, or None if it has none."""
         indexes = self._indexes(group)
         return self._layout(group, indexes[-1]).meta if indexes else None
 
     def meta(self, group: int, index: int) -> SnapshotMeta | None:
-        """The snapshot of `group` at `index`; None when it is not there (any more)."""
+        """Return the metadata of the group's snapshot at `index`, or None if it does not exist."""
         return self._layout(group, index).meta if index in self._indexes(group) else None
 
     def checksum(self, group: int, index: int) -> int:
-        """Of the whole snapshot at `index`: other bytes, or the same of another index, differ.
+        """Return a checksum of the whole snapshot at `index`, covering its header and its data.
 
         Raises:
-            CorruptData: damaged or missing.
+            CorruptData: the snapshot is damaged or missing.
         """
         return self._layout(group, index).checksum
 
     def load(self, group: int, index: int) -> memoryview:
-        """Return the whole data as a view of the file, which takes no memory of the process's own.
+        """Verify a snapshot and return its data as a memory-mapped view, without copying it.
 
         Raises:
-            CorruptData: damaged or missing.
+            CorruptData: the snapshot is damaged or missing.
         """
         layout = self._verified(group, index)
         file = self.files.open(_name(group, index), create=False)
@@ -257,7 +259,10 @@ class SnapshotStore:
             file.close()
 
     def _verified(self, group: int, index: int) -> _Layout:
-        """Check every block. A read error is then an exception, not a SIGBUS in a mapped page."""
+        """Verify every block with ordinary reads, and return the file's layout.
+
+        An I/O error then raises an exception here, instead of a SIGBUS on a mapped page later.
+        """
         layout = self._layout(group, index)
         size = layout.meta.size
         for first in range(0, size, limits.MIB):
@@ -265,10 +270,10 @@ class SnapshotStore:
         return layout
 
     def read(self, group: int, index: int, offset: int, size: int) -> tuple[bytes, int]:
-        """(at most `size` bytes at `offset`, the whole length), checked.
+        """Return up to `size` verified bytes at `offset`, and the snapshot's total size.
 
         Raises:
-            CorruptData: damaged or missing.
+            CorruptData: the snapshot is damaged or missing.
         """
         layout = self._layout(group, index)
         whole = layout.meta.size
@@ -291,7 +296,7 @@ class SnapshotStore:
         return True
 
     def _blocks(self, layout: _Layout, first: int, last: int) -> bytes:
-        """Bytes `first` (a block's start) to `last` (a block's end), each block checked."""
+        """Read and verify the bytes from `first` to `last`, which must be block boundaries."""
         meta = layout.meta
         name = _name(meta.group, meta.index)
         file = self.files.open(name, create=False)
@@ -364,7 +369,7 @@ class SnapshotStore:
 
 
 def _block_seed(seed: int, number: int) -> int:
-    """Blocks of another snapshot, or in another place, must not pass."""
+    """Return a block's CRC seed, so that a misplaced or foreign block fails its checksum."""
     return extend_crc(seed, _U32.pack(number))
 
 

@@ -1,11 +1,13 @@
-"""SYNCED records: each write of the log says up to where the log was durable when it was made.
+"""SYNCED records, with which each WAL write states how much of its segment was already synced.
 
-So damage is told from a torn tail by what stands behind it, wherever the side file is after a power
-loss: only the newest write has no successor that vouches for it. What such a record says is found
-without its neighbours (they may be the damage): it carries a checksum of its own, whose key is the
-CRC at the end of the segment's opening. An older life of the file had another one, and a client
-whose data imitates such a record does not know it (but in segment 1, whose opening is always the
-same).
+They let recovery tell corruption from a torn write, even if a power loss left the side file
+(durable_mark.py) out of date. If a SYNCED record after the damage covers the damaged offset, the
+data had been synced and is corrupt. Only the latest write has no later record to confirm it.
+
+Recovery must find these records without the CRC chain, which the damage has broken. Each one
+therefore has its own checksum, keyed with the CRC at the end of the segment's preamble. Stale
+records in a recycled file have a different key. A client cannot imitate a record in its payload,
+because it does not know the key (except in segment 1, whose preamble is always the same).
 """
 
 from __future__ import annotations
@@ -22,13 +24,13 @@ PAYLOAD_BYTES: Final = _BODY.size + _CRC.size
 
 
 def encode(key: int, offset: int) -> bytes:
-    """The payload of a SYNCED record: everything before `offset` of this segment was durable."""
+    """Return the payload of a SYNCED record: the segment is durable up to `offset`."""
     body = _BODY.pack(_MAGIC, offset)
     return body + _CRC.pack(extend_crc(key, body))
 
 
 def decode(key: int, payload: bytes) -> int | None:
-    """The offset; None: this is no such payload of this segment."""
+    """Return the offset in a SYNCED payload, or None if it is invalid for this segment's `key`."""
     if len(payload) != PAYLOAD_BYTES or not payload.startswith(_MAGIC):
         return None
     body = payload[: _BODY.size]
@@ -39,7 +41,7 @@ def decode(key: int, payload: bytes) -> int | None:
 
 
 def vouched(data: bytes, start: int, key: int) -> int:
-    """The largest offset that a SYNCED record at or behind `start` vouches for; 0: none does."""
+    """Return the largest offset confirmed by a SYNCED record at or after `start`, or 0 if none."""
     best = 0
     at = data.find(_MAGIC, start)
     while at >= 0:

@@ -1,10 +1,12 @@
-"""The write-ahead log: one for all groups of a process, one write and one fsync for a batch.
+"""The write-ahead log (WAL), which all Raft groups of a process share.
 
-The bytes are in docs/disk-format.md; recovery.py reads them back.
+The WAL uses group commit: callers buffer records for any number of groups, `write` writes them with
+one pwrite, and `sync` makes them durable with one fdatasync. docs/disk-format.md describes the
+format, and recovery.py reads it back.
 
-Threads: everything on one thread, except that `sync` may run in another one while this one goes
-on buffering records (`append`, `save_state`, …), but not `write`, `reclaim` or `close`; and
-`prepare` may run in another one at any time.
+All methods run on one thread, with two exceptions. `sync` may run in another thread while the main
+thread buffers records (`append`, `save_state`, …), but not during `write`, `reclaim` or `close`.
+`prepare` may run in another thread at any time.
 """
 
 from __future__ import annotations
@@ -32,16 +34,16 @@ _CHECK_DISK: Final = "check the disk (space, health), then start it again"
 
 
 class Wal:
-    """See the module. Make one with `Wal.open`.
+    """The write-ahead log of all Raft groups in a process. Create one with `Wal.open`.
 
-    A failed write or sync poisons it: that call and every later one raise StorageFailed, and the
-    node must stop, because what the kernel did with the dirty pages is unknown.
+    A failed write or sync poisons the WAL: that call and every later one raise StorageFailed. The
+    node must then stop, because the state of the kernel's dirty pages is unknown.
 
     Attributes:
-        torn_bytes: length of the torn tail that `open` cut off; 0 after a clean stop.
-        syncs: fsyncs of log data so far.
-        bytes_written: bytes written into segments so far.
-        last_sync_ns: how long the last `sync` took.
+        torn_bytes: the length of the torn tail that `open` truncated; 0 after a clean shutdown.
+        syncs: the number of fsyncs of log data so far.
+        bytes_written: the number of bytes written to segments so far.
+        last_sync_ns: the duration of the latest `sync`.
     """
 
     def __init__(self, files: Files, segment_bytes: int, mark: DurableMark) -> None:
@@ -57,13 +59,13 @@ class Wal:
         self._room_end = 0
         self._seed = 0
         self._key = 0
-        """CRC at the end of the segment's opening: the key of SYNCED records."""
+        """The checksum key for SYNCED records: the CRC at the end of this segment's preamble."""
         self._vouches = True
-        """Whether SYNCED records go into this segment: not if an older version began it."""
+        """True if the current segment's format version allows SYNCED records."""
         self._version = fmt.FORMAT_VERSION
-        """Of the segments to come."""
+        """The format version for new segments."""
         self._takes_resets = False
-        """Whether this segment's version has them."""
+        """True if the current segment's format version allows RESET records."""
         self._durable_offset = self._vouched_offset = 0
         self._pending: list[tuple[int, bytes, int, tuple[Any, ...]]] = []
         self._unsynced = False
@@ -81,12 +83,12 @@ class Wal:
     def open(
         cls, files: Files, *, segment_bytes: int = limits.WAL_SEGMENT_BYTES
     ) -> tuple[Wal, dict[int, GroupState]]:
-        """Recover what `files` holds, or begin there.
+        """Recover the WAL in `files`, or create one. Return it with the state of each group.
 
         Raises:
-            CorruptData: damage where the data was durable: this node must not serve.
-            ConfigProblem: the format is newer than this program.
-            StorageFailed: the disk refuses to be read or written.
+            CorruptData: durable data is damaged, so the node must not start.
+            ConfigProblem: a newer release wrote the WAL.
+            StorageFailed: reading or writing the disk failed.
         """
         warn_if_slow()
         try:
@@ -98,7 +100,7 @@ class Wal:
 
     @classmethod
     def _open(cls, files: Files, segment_bytes: int) -> tuple[Wal, dict[int, GroupState]]:
-        # A killed process may have left names that only the kernel knows yet.
+        # A killed process may have left directory changes that are not on disk yet.
         files.sync_dir()
         fresh = not any(fmt.segment_number(name) is not None for name in files.list())
         mark = DurableMark.open(files, fresh=fresh)
@@ -121,33 +123,36 @@ class Wal:
     # --- buffering: nothing reaches a file before `write` ------------------------------------
 
     def create_group(self, group: int, configuration: Configuration) -> None:
-        """Found `group` with its first configuration, term 0, an empty log."""
+        """Buffer the creation of `group` with its initial membership, term 0 and an empty log."""
         self._buffer(fmt.CREATE, (group, configuration), group, (configuration,))
 
     def save_state(self, group: int, term: int, voted_for: str | None) -> None:
-        """Term and vote of `group`."""
+        """Buffer the group's current term and vote."""
         self._buffer(fmt.STATE, (group, term, voted_for), group, (term, voted_for))
 
     def append(self, group: int, entries: Sequence[Entry]) -> None:
-        """Consecutive entries; those stored from the first one's index on are void."""
+        """Buffer consecutive entries. They replace stored entries from their first index onward."""
         if entries:
             self._buffer(fmt.APPEND, (group, entries), group, (entries,))
 
     def snapshot(
         self, group: int, index: int, term: int, log_ms: int, configuration: Configuration
     ) -> None:
-        """Everything up to `index` is in a durable snapshot: those entries may go.
+        """Buffer a record that a durable snapshot covers the log up to `index`.
 
-        Entries behind `index` stay if the log has `term` at `index`; otherwise (a snapshot from
-        the leader over a log that ended earlier or disagrees) they are void too.
+        The covered entries can then be reclaimed. Later entries are kept if the log has `term` at
+        `index`. Otherwise the snapshot came from the leader and the local log is too short or
+        conflicts with it, so they are discarded too.
         """
         self._check()
-        # The payload needs the log's end at this point, so it is encoded by `write`.
+        # The payload includes the log's last index, which is known only in `write`.
         self._pending.append((fmt.SNAPSHOT, b"", group, (index, term, log_ms, configuration)))
 
     def reset_group(self, group: int, left_at: int) -> None:
-        """`group` begins anew without members, entries or snapshot; its term and vote stay.
-        `left_at`: see Configuration."""
+        """Buffer a record that clears the group's membership, entries and snapshot.
+
+        The term and vote are kept. `left_at` becomes `Configuration.left_at` of the empty group.
+        """
         self._buffer(fmt.RESET, (group, left_at), group, (left_at,))
 
     def _buffer(self, kind: int, payload: tuple[Any, ...], group: int, args: Any) -> None:
@@ -157,7 +162,7 @@ class Wal:
     # --- writing ------------------------------------------------------------------------------
 
     def write(self) -> None:
-        """Write everything buffered: one pwrite, or one per segment when it rolls."""
+        """Write all buffered records with one pwrite per segment, without syncing them."""
         self._check()
         pending, self._pending = self._pending, []
         parts: list[bytes] = []
@@ -186,7 +191,7 @@ class Wal:
             self._fail("write", error)
 
     def _vouch(self, parts: list[bytes]) -> int:
-        """Let the write that begins here say what is durable; the length of its record."""
+        """Add a SYNCED record to `parts` and return its size; 0 if the segment cannot take it."""
         payload = synced_records.encode(self._key, self._durable_offset)
         size = framed_bytes(payload)
         if not self._vouches or self._offset + size > self._room_end:
@@ -197,7 +202,7 @@ class Wal:
         return size
 
     def _note(self, kind: int, group: int, args: tuple[Any, ...]) -> None:
-        """Keep the group's bookkeeping in step with the record."""
+        """Update the group's in-memory metadata for a record that is being written."""
         if kind == fmt.APPEND:
             self._logs[group].append(args[0], self._number)
         elif kind == fmt.STATE:
@@ -224,10 +229,10 @@ class Wal:
         self.bytes_written += end - start
 
     def _roll(self, record_bytes: int) -> None:
-        """Begin the next segment, with room for a record of `record_bytes`.
+        """Start the next segment, large enough for a record of `record_bytes`.
 
-        The old one is synced first: a segment that has a successor is whole (recovery relies on
-        it). The new one's opening is durable before its name is (segments.Spares.become).
+        The old segment is synced first, because recovery assumes that every segment but the last is
+        complete. The new segment's preamble is durable before its name is (`SparePool.activate`).
         """
         old = self._file
         if old is not None:
@@ -256,7 +261,7 @@ class Wal:
         self._mark.begin(Position(number, length))
 
     def sync(self) -> None:
-        """One fdatasync: everything written before is durable when this returns."""
+        """Make everything written so far durable, with one fdatasync."""
         self._check()
         if not self._unsynced:
             return
@@ -277,11 +282,13 @@ class Wal:
             self._marks_durable.update(marks)
 
     def prepare(self) -> bool:
-        """Have the next segment's file ready, so that rolling costs two small syncs only.
+        """Preallocate the next segment's file, so that rolling over costs only two small syncs.
 
-        Blocks for a segment's zero-fill when there is no spare: call it in a thread, or when
-        idle. Without it, rolling makes the file itself. Returns whether a spare is there;
-        if not, `prepare_error` says why (a full disk), and nothing is poisoned.
+        If there is no spare, this blocks while it zero-fills a file, so call it in a thread or when
+        idle. It is optional: rolling over creates the file if necessary.
+
+        Return True if a spare is ready. A failure, such as a full disk, is stored in
+        `prepare_error` and does not poison the WAL.
         """
         self._check()
         try:
@@ -294,16 +301,16 @@ class Wal:
 
     @property
     def prepared(self) -> bool:
-        """Whether a spare is at hand: when not, call `prepare`."""
+        """True if a spare segment file is ready. If not, call `prepare`."""
         return len(self._spares) > 0
 
     # --- reclaiming ---------------------------------------------------------------------------
 
     def reclaim(self) -> int:
-        """Free the oldest segments that no group needs; returns how many.
+        """Free the oldest segments that no group needs, and return how many were freed.
 
-        Syncs first if something is unsynced: what makes a segment needless must be durable
-        before the segment goes.
+        Pending writes are synced first: the records that make a segment obsolete must be durable
+        before the segment is removed.
         """
         self._check()
         needed = min(self._oldest(log) for log in self._logs.values()) if self._logs else 0
@@ -313,7 +320,7 @@ class Wal:
                 if number >= needed or number == self._number:
                     break
                 self.sync()
-                # Oldest first, each durably: a crash leaves no hole between segments.
+                # Remove the oldest first, each durably, so that a crash leaves no gap.
                 self._spares.recycle(number, self._sizes[number])
                 del self._sizes[number]
                 freed += 1
@@ -326,30 +333,30 @@ class Wal:
         return self._number if oldest is None else oldest
 
     def pinned(self) -> dict[int, int]:
-        """Group -> how many old segments stay for its sake, whatever the others need.
+        """Return, for each group, how many old segments it prevents from being reclaimed.
 
-        Groups that need only the current segment are left out. A snapshot of the group with the
-        largest number, then `reclaim`, frees the most.
+        Groups that need only the current segment are omitted. To free the most space, snapshot the
+        group with the largest count and then call `reclaim`.
         """
         counts = {group: self._number - self._oldest(log) for group, log in self._logs.items()}
         return {group: count for group, count in counts.items() if count > 0}
 
     def durable_snapshot(self, group: int) -> int:
-        """The index of the group's newest snapshot whose mark is durable; 0: none.
+        """Return the index of the group's newest snapshot whose WAL record is durable, or 0.
 
-        Snapshot files before it may be pruned; that one is what recovery will ask for.
+        Recovery would load this snapshot, so older snapshot files can be pruned.
         """
         return self._marks_durable.get(group, 0)
 
     @property
     def segments(self) -> int:
-        """How many segments the log has now, the current one included."""
+        """The number of segments in the WAL, including the current one."""
         return len(self._sizes)
 
-    # --- ending -------------------------------------------------------------------------------
+    # --- closing and failure ------------------------------------------------------------------
 
     def close(self) -> None:
-        """Close the files. What was buffered or written but not synced may be lost."""
+        """Close the files. Records that have not been synced may be lost."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -363,7 +370,7 @@ class Wal:
     def _fail(self, doing: str, error: Exception) -> NoReturn:
         if isinstance(error, OSError):
             what, remedy = str(error), _CHECK_DISK
-        else:  # a record that cannot be: nothing of it was written
+        else:  # an inconsistent record, which was not written
             what = f"unknown group {error}" if isinstance(error, KeyError) else str(error)
             remedy = "this is a defect of DSS; please report it with the log"
         self._poison = f"{doing} failed: {what}"

@@ -1,12 +1,12 @@
-"""Messages between nodes, over one TCP connection per pair.
+"""Messaging between nodes, over one authenticated TCP connection (a link) per pair.
 
-* `ports.py`: the transport as its users see it
-* `links.py`: this node's links to all others
-* `link.py`: one of them
-* `wire.py`: frames
-* `handshake.py`: how two nodes prove who they are
-* `dialer.py`: connecting, by the name that others know a node by
-* `accept.py`: a port that takes a connection only when there is room
-* `reach.py`: which nodes a node reaches, there and back
-* `calls.py`: calls that are not answered yet
+* `ports.py`: the Transport interface that services use
+* `links.py`: its TCP implementation, which manages the links to all peers
+* `link.py`: one connection: handshake, framing and buffering
+* `wire.py`: the message types
+* `handshake.py`: mutual authentication with the cluster secret
+* `dialer.py`: resolves a peer's host name and connects to it
+* `accept.py`: a TCP listener with backpressure
+* `reach.py`: round-trip reachability probes
+* `calls.py`: tracks the calls that await a response
 """

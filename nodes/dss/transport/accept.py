@@ -1,8 +1,8 @@
-"""A listening port that takes a connection only when there is room for it.
+"""A TCP listener with backpressure: it accepts a connection only when there is capacity for it.
 
-asyncio's servers take whatever has come, in one go: a thousand connections can use up the last
-descriptor before anybody may say no, and a node that cannot open its next log file stops. Here
-what has no room stays in the kernel's queue until there is some.
+An asyncio server accepts all pending connections at once. A burst can use up the process's file
+descriptors before the application can reject anything, and a node that cannot open its next WAL
+segment stops. This listener leaves excess connections in the kernel's backlog instead.
 """
 
 from __future__ import annotations
@@ -22,26 +22,26 @@ from dss.observe.logs import event
 
 BACKLOG: Final = 1_024
 ACCEPTS_PER_TURN: Final = 32
-"""Connections taken in one go: about a millisecond."""
+"""How many connections are accepted per event loop iteration: about a millisecond of work."""
 SETTLING_S: Final = 1.0
-"""Whoever is asked to leave for a newcomer has had this long to say something."""
+"""A connection has at least this long to send something before a new one may evict it."""
 LEAVES_S: Final = 0.001
-"""Until the descriptor of a connection that is being closed is free."""
+"""The delay after evicting a connection, until its file descriptor is free."""
 NO_ROOM_S: Final = 0.05
-"""Pause before the next look when nobody can leave, or the system is short of something."""
+"""The delay before accepting again when no connection can be evicted, or `accept` has failed."""
 QUIET_S: Final = 60.0
-"""That there is no room is logged once in so long."""
+"""The minimum interval between warnings that connections are waiting for capacity."""
 
 _log = logging.getLogger("dss.transport")
 
 Room = Callable[[], float]
-"""0: there is room for one more; else in how many seconds to look again."""
+"""Returns 0 if another connection can be accepted, or else the seconds until the next check."""
 
 
 def connections_max() -> int:
-    """How many connections this process can have, with descriptors left for its files and peers.
+    """Return how many client connections this process can hold, leaving descriptors in reserve.
 
-    The soft limit of open files is raised to the hard one first, which any process may do.
+    This first raises the soft limit on open files to the hard limit, which needs no privileges.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
@@ -59,10 +59,10 @@ def connections_max() -> int:
 async def listen(
     host: str, port: int, room: Room, protocol: Callable[[], asyncio.Protocol]
 ) -> Acceptor:
-    """Listen on every address of `host`.
+    """Listen on every address of `host`, accepting connections while `capacity_check` allows.
 
     Raises:
-        OSError: the port is taken, or the host is not one of this machine's.
+        OSError: the port is in use, or `host` is not an address of this machine.
     """
     sockets: list[socket.socket] = []
     try:
@@ -93,7 +93,7 @@ async def _addresses(host: str, port: int) -> list[tuple[int, Any]]:
 
 
 class Acceptor(asyncio.AbstractServer):
-    """Takes connections from `sockets` until it is closed."""
+    """An asyncio server that accepts connections on `sockets` while there is capacity."""
 
     def __init__(
         self,
@@ -111,8 +111,10 @@ class Acceptor(asyncio.AbstractServer):
             self._watch(sock)
 
     def close(self) -> None:
-        """Take no more. Whoever is connected already may have asked something: closing would reset
-        those that are still in the kernel's queue, so they are taken first."""
+        """Stop listening, after accepting the connections that are in the kernel's backlog.
+
+        Those clients may already have sent a request, and closing the socket would reset them.
+        """
         sockets, self.sockets = self.sockets, ()
         for sock in sockets:
             self._loop.remove_reader(sock)
@@ -127,14 +129,14 @@ class Acceptor(asyncio.AbstractServer):
         return bool(self.sockets)
 
     async def start_serving(self) -> None:
-        """It does from the beginning."""
+        """Do nothing: the listener serves from the moment it is created."""
 
     async def serve_forever(self) -> None:
-        """It does until it is closed, whoever waits."""
+        """Block until cancelled. The listener serves whether or not this is awaited."""
         await self._loop.create_future()
 
     async def wait_closed(self) -> None:
-        """Until all that have been taken are connections."""
+        """Wait until every accepted socket has been attached to its protocol."""
         if self._beginning:
             await asyncio.wait(self._beginning)
 
@@ -152,7 +154,7 @@ class Acceptor(asyncio.AbstractServer):
                 taken, _ = listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
-            except OSError as error:  # out of descriptors or memory, this process or the machine
+            except OSError as error:  # the process or the machine is out of descriptors or memory
                 self._pause(listening, NO_ROOM_S, error.strerror or str(error))
                 return
             taken.setblocking(False)
@@ -163,7 +165,7 @@ class Acceptor(asyncio.AbstractServer):
     async def _begin(self, protocol: asyncio.Protocol, taken: socket.socket) -> None:
         try:
             await self._loop.connect_accepted_socket(lambda: protocol, taken)
-        except OSError as error:  # it has gone already
+        except OSError as error:  # the client has already disconnected
             taken.close()
             protocol.connection_lost(error)
 

@@ -1,4 +1,4 @@
-"""Calls to other nodes that are not answered yet."""
+"""Tracks calls to other nodes until they return, time out or lose their connection."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class _Open(msgspec.Struct, frozen=True):
 
 
 class Calls:
-    """Of one node; each future ends once."""
+    """This node's outgoing calls that await a response. Each call's future completes once."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -33,13 +33,17 @@ class Calls:
         return len(self._open)
 
     def refused(self, why: str, retry_after_ms: int | None = None) -> asyncio.Future[bytes]:
-        """The future of a call that is not made."""
+        """Return a future that has failed with Unavailable, for a call that was not sent."""
         future: asyncio.Future[bytes] = self._loop.create_future()
         future.set_exception(Unavailable(why, retry_after_ms=retry_after_ms))
         return future
 
     def open(self, node_id: str, method: str, timeout_ms: int) -> tuple[int, asyncio.Future[bytes]]:
-        """The id to send it under, and its future; 0: there are too many, nothing is to be sent."""
+        """Register a call and start its timeout. Return its call id and its future.
+
+        If too many calls are pending, the id is 0 and the future has failed. Do not send the call
+        then.
+        """
         if len(self._open) >= limits.PEER_CALLS_MAX:
             return 0, self.refused("too many unanswered calls", retry_after_ms=100)
         call_id = self._next_id
@@ -68,7 +72,7 @@ class Calls:
         future.set_exception(Indeterminate(f"{node_id} sent an unreadable answer"))
 
     def lost(self, node_id: str, reason: str) -> None:
-        """The link to `node_id` broke."""
+        """Fail all pending calls to `node_id` with Indeterminate, because its link broke."""
         for call_id in [at for at, call in self._open.items() if call.node_id == node_id]:
             call = self._open.pop(call_id)
             _fail(call, f"the link to {node_id} broke during {call.method}: {reason}")
@@ -89,4 +93,4 @@ def _fail(call: _Open, why: str) -> None:
     call.timer.cancel()
     if not call.future.done():
         call.future.set_exception(Indeterminate(why))
-        call.future.exception()  # nobody may have waited
+        call.future.exception()  # mark as retrieved: the future may have no waiter

@@ -1,4 +1,4 @@
-"""A connection to a node, by the name that others know it by."""
+"""Resolves a peer's host name and opens a TCP connection to it."""
 
 from __future__ import annotations
 
@@ -11,20 +11,23 @@ from dss.topology.nodes import NodeSpec
 from dss.transport.link import Link
 
 RESOLVE_TIMEOUT_S: Final = 10.0
-"""For a peer's name: two tries of the usual resolver, of which the first server may be dead."""
+"""The DNS timeout. It allows for two resolver attempts, in case the first name server is down."""
 DIAL_TIMEOUT_S: Final = 1.0
-"""For a connection: a dead pod's address may not answer at all, and its name has a new one soon."""
+"""The TCP connect timeout. It is short because a dead pod's address may never respond, while its
+name soon resolves to a new address.
+"""
 
 
 async def dial(peer: NodeSpec, make: Callable[[], Link]) -> Link:
-    """A connection to the first address that takes it.
+    """Connect to the first of the peer's addresses that accepts, and return the link.
 
-    The name is resolved anew at every dial: a restarted pod has a new address. Look-up, connection
-    and transport are three steps, because uvloop leaves a look-up behind that is given up within
-    create_connection, and closes a transport there without a word to its protocol.
+    The name is resolved on every dial, because a restarted pod has a new address. Resolving,
+    connecting and creating the transport are separate steps: if `create_connection` is cancelled,
+    uvloop leaks the lookup, or closes the transport without notifying its protocol.
 
     Raises:
-        OSError, ValueError: none; says why.
+        OSError: the name did not resolve, or no address accepted the connection.
+        ValueError: the host name is invalid.
     """
     loop = asyncio.get_running_loop()
     try:
@@ -36,7 +39,7 @@ async def dial(peer: NodeSpec, make: Callable[[], Link]) -> Link:
     for family, *_, address in found:
         try:
             sock = await _connect(family, address)
-            # No limit from here on: this loop may have stood still, and the link may be up already.
+            # No timeout here: after an event loop stall, it could cancel a link that is already up.
             _, link = await loop.create_connection(make, sock=sock)
             return link
         except TimeoutError:

@@ -1,15 +1,17 @@
-"""How two nodes prove who they are before the first frame: mutual HMAC over the cluster secret.
+"""The peer handshake: mutual authentication by HMAC with the cluster secret.
 
     dialer   -> Hello(magic, cluster, from, to, incarnation, boot, nonce, level)
     acceptor -> Welcome(magic, from, incarnation, boot, nonce, proof, level)   or Reject(reason)
     dialer   -> Proof(proof)                                                   or nothing, closes
 
-Both say which feature level they support (base/levels.py), and their role; a node of a release
-without levels says none, and is not told any: it would take a longer welcome for a forged one.
+Each proof is an HMAC-SHA256 over a label and the transcript so far. The transcript includes a fresh
+nonce from each side, so a recorded handshake cannot be replayed. Later frames are not encrypted.
 
-Each proof is HMAC-SHA256 over a label and every byte said so far, so a recorded handshake is
-worth nothing: the other side's nonce is new. Frames after it are not encrypted.
-It knows no sockets: bytes come in, bytes go out.
+Both sides announce their role and the feature level they support (base/levels.py). A dialer from a
+release without feature levels announces none. It gets a Welcome without these fields, because it
+would fail to verify the proof of a longer one.
+
+This module does no I/O: it consumes and produces bytes.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from dss.transport.ports import CacheList
 MAGIC: Final = "dss-peer/1"
 NONCE_BYTES: Final = 32
 HANDSHAKE_BYTES_MAX: Final = 4096
-"""A handshake message is a few hundred bytes; more is not a DSS node."""
+"""The size limit for a handshake message. A real one has a few hundred bytes."""
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -39,11 +41,11 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     boot_id: str
     nonce: bytes
     secret_id: bytes = b""
-    """Which secret the dialer means, while a new one is being handed out."""
+    """Identifies the secret that the dialer uses. The acceptor knows two during a rotation."""
     feature_level: int = 0
-    """What the dialer supports; 0: its release has no levels."""
+    """The highest feature level that the dialer supports; 0 if its release predates levels."""
     role: str = ""
-    """Who says it need not be in anybody's peer list."""
+    """The dialer's role. A dialer that states one is accepted even if it is in no peer list."""
     cache_list: CacheList = CacheList()
 
 
@@ -60,7 +62,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 _PROOF_AT: Final = 1 + Welcome.__struct_fields__.index("proof")
-"""Where the proof stands in an encoded Welcome, behind the tag."""
+"""The index of the proof in an encoded Welcome array, whose first element is the tag."""
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -77,11 +79,11 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class HandshakeRefused(Exception):
-    """The other end is not a node of this cluster, or this one is not to it."""
+    """The handshake failed: one side did not accept the other as a node of its cluster."""
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Who this process is to its peers."""
+    """The ids, secrets and capabilities that this process uses in peer handshakes."""
 
     cluster_id: str
     node_id: str
@@ -89,25 +91,26 @@ class Identity(msgspec.Struct, frozen=True):
     boot_id: str
     secret: bytes
     previous_secret: bytes | None = None
-    """Accepted as well: not all nodes get a new secret at the same moment."""
+    """The previous secret, which stays valid because a rotation reaches nodes at different times.
+    """
     feature_level: int = BASE_LEVEL
-    """What this process supports."""
+    """The highest feature level that this process supports."""
     role: str = ""
     cache_list: CacheList = CacheList()
 
     @property
     def secrets(self) -> tuple[bytes, ...]:
-        """Those to accept, the current one first."""
+        """The secrets that this process accepts, with the current one first."""
         return (self.secret,) if self.previous_secret is None else (
             self.secret, self.previous_secret,
         )  # fmt: skip
 
     def with_boot(self, boot_id: str, cache_list: CacheList) -> Identity:
-        """As another process of the same node."""
+        """Return a copy with a new boot id and cache list, which peers see as a restart."""
         return msgspec.structs.replace(self, boot_id=boot_id, cache_list=cache_list)
 
     def with_secret(self, secret: bytes) -> Identity:
-        """The same process with a new secret; the current one stays good beside it."""
+        """Return a copy that uses `secret`, and still accepts the secret that it replaces."""
         return msgspec.structs.replace(self, secret=secret, previous_secret=self.secret)
 
 
@@ -120,7 +123,7 @@ def decode(data: bytes) -> HandshakeMessage:
 
 
 def _secret_id(secret: bytes) -> bytes:
-    """Tells two secrets apart and nothing about either."""
+    """Return a short fingerprint that identifies a secret without revealing it."""
     return hmac.new(secret, b"secret id", "sha256").digest()[:8]
 
 
@@ -133,14 +136,14 @@ def _prove(secret: bytes, label: bytes, *said: bytes) -> bytes:
 
 
 def _with_proof(welcome: bytes, proof: bytes) -> bytes:
-    """The encoded Welcome with that proof, whatever fields stand behind it."""
+    """Return the encoded Welcome with its proof replaced, preserving any unknown later fields."""
     fields = msgspec.msgpack.decode(welcome)
     fields[_PROOF_AT] = proof
     return _encode(fields)
 
 
 class Dialer:
-    """The dialing side: `hello()` goes out first, then `welcomed(bytes)` gives the proof."""
+    """The dialing side of a handshake: send `hello()`, then pass the reply to `on_welcome`."""
 
     def __init__(self, me: Identity, to: str) -> None:
         self._me = me
@@ -165,7 +168,7 @@ class Dialer:
         return self._hello
 
     def welcomed(self, data: bytes) -> tuple[Welcome, bytes]:
-        """Check the acceptor; returns its Welcome and the Proof message to send."""
+        """Verify the acceptor's Welcome. Return it, and the encoded Proof to send back."""
         message = decode(data)
         if isinstance(message, Reject):
             raise HandshakeRefused(f"{self._to} refused: {message.reason[:200]}")
@@ -182,7 +185,7 @@ class Dialer:
 
 
 class Acceptor:
-    """The accepting side: `greeted(bytes)` gives the Welcome, then `proved(bytes)` the Hello."""
+    """The accepting side of a handshake: call `on_hello`, send its result, then call `on_proof`."""
 
     def __init__(self, me: Identity, known: frozenset[str]) -> None:
         self._me = me
@@ -192,9 +195,10 @@ class Acceptor:
         self._said = b""
         self._hello: Hello | None = None
         self.caller = ("", "")
-        """Who says hello, as (node_id, boot_id); nothing is proved yet."""
+        """The (node_id, boot_id) that the dialer claims. It is unverified until `on_proof`."""
 
     def greeted(self, data: bytes) -> bytes:
+        """Validate the dialer's Hello and return the encoded Welcome to send back."""
         me = self._me
         message = decode(data)
         if not isinstance(message, Hello) or message.magic != MAGIC:
@@ -231,6 +235,7 @@ class Acceptor:
         return self._said
 
     def proved(self, data: bytes) -> Hello:
+        """Verify the dialer's Proof and return its Hello, which is now authenticated."""
         message = decode(data)
         assert self._hello is not None
         if not isinstance(message, Proof):

@@ -1,8 +1,8 @@
-"""One TCP connection between two nodes: the handshake first, then frames.
+"""One TCP connection between two nodes: a handshake, followed by frames.
 
-A frame is `u32 length | msgpack array of messages`; all that was sent in one loop iteration leaves
-as one frame. Half-open connections are found by TCP keepalive and TCP_USER_TIMEOUT (the kernel's
-work, no application pings).
+A frame is `u32 length | msgpack array of messages`. All messages sent in one event loop iteration
+are batched into one frame. The kernel detects half-open connections through TCP keepalive and
+TCP_USER_TIMEOUT, so this layer sends no pings.
 """
 
 from __future__ import annotations
@@ -38,18 +38,22 @@ log = logging.getLogger("dss.transport")
 HANDSHAKE_TIMEOUT_S: Final = 3.0
 CROSSING_TURN_S: Final = 0.01
 CROSSING_TURNS: Final = 200
-"""For how long the lesser of two nodes that dial each other waits for the greater one's connection.
-Turns, not seconds: a loop that stood still reads what has come before it gives up. Without a bound,
-a stranger who says a node's name could keep that node's link down."""
+"""When two nodes dial each other at once, how often the node with the lower id polls for the other
+node's connection before it uses its own.
+
+The limit counts polls rather than seconds, so that a stalled event loop reads pending data before
+it gives up. Without a limit, an unauthenticated client that claims a node's id could keep that
+node's link down.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 _frames: msgspec.msgpack.Decoder[list[Message]] = msgspec.msgpack.Decoder(list[Message])
 
 
 def encode_frames(messages: list[Message]) -> bytes:
-    """Length-prefixed frames of at most FRAME_BYTES_MAX each; usually one.
+    """Encode `messages` as length-prefixed frames of at most FRAME_BYTES_MAX, usually just one.
 
-    A single message beyond the limit is dropped with an error line: no sender may make one.
+    A single message above the limit is a bug in its sender. It is logged and dropped.
     """
     body = _encode(messages)
     if len(body) <= limits.FRAME_BYTES_MAX:
@@ -62,7 +66,7 @@ def encode_frames(messages: list[Message]) -> bytes:
 
 
 class Link(asyncio.Protocol):
-    """One TCP connection: handshake first, then frames."""
+    """A TCP connection to a peer, which performs the handshake and then exchanges frames."""
 
     def __init__(self, links: Links, dial_to: str | None) -> None:
         self.links = links
@@ -73,9 +77,9 @@ class Link(asyncio.Protocol):
         self.outbox: list[Message] = []
         self.buffer = bytearray()
         self.node_id = dial_to or ""
-        """Whom this is to, or who the other end says it is."""
+        """The id of the node that was dialed, or the id that an incoming connection claims."""
         self.welcomed = False
-        """The welcome was said or heard: only the dialer's proof is missing."""
+        """True once the Welcome has been sent or received, leaving only the dialer's Proof."""
         self.frames = 0
         self.established: asyncio.Future[None] = links.loop.create_future()
         self.closed: asyncio.Future[None] = links.loop.create_future()
@@ -85,7 +89,7 @@ class Link(asyncio.Protocol):
     # --- asyncio.Protocol ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = stream = typed(asyncio.Transport, transport)  # uvloop's is no subclass
+        self.transport = stream = typed(asyncio.Transport, transport)  # uvloop's is not a subclass
         _tune(transport.get_extra_info("socket"))
         stream.set_write_buffer_limits(high=limits.PEER_OUTBOX_BYTES_MAX)
         self.links.connections[self] = None
@@ -108,13 +112,13 @@ class Link(asyncio.Protocol):
         self.links.connections.pop(self, None)
         if not self.established.done():
             self.established.set_exception(ConnectionError(self.reason))
-            self.established.exception()  # the dialer may have given up: not "never retrieved"
+            self.established.exception()  # mark as retrieved: the dialer may have given up
         if not self.closed.done():
             self.closed.set_result(None)
         self.links.link_lost(self)
 
     def data_received(self, data: bytes) -> None:
-        # The common case is one or a few whole frames in one read: no copy then.
+        # Usually a read contains only complete frames, which are parsed without copying.
         if self.buffer:
             self.buffer += data
             data = bytes(self.buffer)
@@ -151,7 +155,8 @@ class Link(asyncio.Protocol):
         if transport.get_write_buffer_size() > limits.PEER_OUTBOX_BYTES_MAX:
             self.links.dropped += len(messages)
             if any(isinstance(message, Call | Return | Cast) for message in messages):
-                # Raft repeats itself, nobody repeats these: whoever waits must hear of it.
+                # Raft retransmits its messages, but calls and casts are sent only once. Close the
+                # link so that their senders learn of the loss.
                 self.close(f"it does not read: {limits.PEER_OUTBOX_BYTES_MAX} bytes are unsent")
             return
         self._write(encode_frames(messages))
@@ -166,10 +171,10 @@ class Link(asyncio.Protocol):
         self._write(len(body).to_bytes(4, "big") + body)
 
     def _write(self, data: bytes) -> None:
-        """All that leaves. A connection that is gone ends this link, never its sender.
+        """Write to the socket. If the connection is gone, close this link instead of raising.
 
-        asyncio takes what is written to a closed transport in silence. uvloop raises, and such a
-        transport may neither say that it is closing nor tell its protocol that it was lost.
+        asyncio silently discards writes to a closed transport, but uvloop raises. Such a uvloop
+        transport may neither report that it is closing nor call `connection_lost`.
         """
         transport = self.transport
         if transport is None:
@@ -213,11 +218,12 @@ class Link(asyncio.Protocol):
                 self.transport = None
 
     def _prove(self, proof: bytes, peer: Peer, turns: int) -> None:
-        """Make this the link, unless the other node's connection becomes it.
+        """Send the Proof and establish this link, unless the peer's own dial takes precedence.
 
-        Two would replace each other, and what was sent on the first would be lost. Of two nodes
-        that dial each other, the lesser one decides: it gives no proof while it has welcomed the
-        other, and no welcome when it has given its proof.
+        When two nodes dial each other at once, the second connection would replace the first and
+        lose the messages sent on it. The node with the lower id breaks the tie: it withholds its
+        Proof while it has welcomed the peer's connection, and withholds its Welcome once it has
+        sent its Proof.
         """
         if self.transport is None or self.closed.done():
             return
@@ -253,7 +259,7 @@ def _peer(said: Hello | Welcome) -> Peer:
 
 
 def in_words(error: BaseException) -> str:
-    """For people: `connection refused`, not `[Errno 111] Connection refused`."""
+    """Return a readable message, such as `connection refused` without `[Errno 111]`."""
     if isinstance(error, ConnectionRefusedError):
         return "connection refused"
     if isinstance(error, OSError) and error.strerror:
@@ -274,5 +280,5 @@ def _tune(sock: socket.socket | None) -> None:
         ("TCP_USER_TIMEOUT", 5_000),
     ):
         option = getattr(socket, name, None)
-        if option is not None:  # Linux has them all; elsewhere the defaults must do
+        if option is not None:  # Linux has all of these; other systems keep their defaults
             sock.setsockopt(socket.IPPROTO_TCP, option, value)

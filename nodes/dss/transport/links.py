@@ -1,8 +1,11 @@
-"""Peer links over TCP: one per pair of nodes, all groups and calls on it.
+"""The TCP transport: one link per pair of nodes, shared by all Raft groups and calls.
 
-The node with the greater id dials. The other one does, too, where that does not come: its peer
-lists may not name this node, or its name tells an old address for half a minute yet (a Kubernetes
-pod's DNS record). A stopped but reachable peer is Raft's and the callers' time-outs' matter.
+Normally the node with the higher id dials. If no link appears, the node with the lower id dials as
+a fallback. The peer may not have this node in its peer lists, or DNS may still return this node's
+old address, which can last 30 s for a Kubernetes pod.
+
+The transport does not detect a peer that is connected but frozen. Raft's timeouts and the callers'
+timeouts handle that.
 """
 
 from __future__ import annotations
@@ -35,25 +38,28 @@ log = logging.getLogger("dss.transport")
 
 REDIAL_MIN_S: Final = 0.05
 REDIAL_MAX_S: Final = 0.4
-"""With its jitter below an election timeout: a node that has come back is reached before the
-requests that it holds meanwhile are refused."""
+"""The upper limit of the exponential backoff between dials.
+
+Including jitter, it is below an election timeout. A restarted node is therefore reconnected before
+the requests that it is holding time out.
+"""
 KNOCK_AFTER_S: Final = 0.5
-"""Peers that know this node's address have dialed it by then."""
+"""The minimum delay before dialing a peer with a higher id, which normally dials first."""
 REFUSALS_REMEMBERED_MAX: Final = 64
-"""Refused handshakes that are logged once only: peers dial again and again."""
+"""How many distinct handshake failures are remembered, so that each is logged only once."""
 RaftListener = Callable[[Peer, list[RaftMessage]], None]
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class Links:
-    """The transport of one node (implements transport.ports.Transport).
+    """Manages this node's TCP links to all peers. Implements `transport.ports.Transport`.
 
     Args:
-        identity: who this node is; `identity.secret` never leaves the process.
-        me: where to listen (`peer_port`) .
-        bind_host: address to listen on.
-        peers: all other nodes of the cluster that the peer lists name.
+        identity: this node's handshake identity. `identity.secret` never leaves the process.
+        me: this node's entry in the peer lists, which provides the `peer_port` to listen on.
+        bind_host: the address to listen on.
+        peers: the other nodes in the peer lists.
     """
 
     def __init__(
@@ -73,7 +79,7 @@ class Links:
         self._peers = {peer.id: peer for peer in peers if peer.id != me.id}
         self.known = frozenset(self._peers)
         self.learned: dict[str, NodeSpec] = {}
-        """Nodes that no peer list names."""
+        """The nodes added by `learn`, which are not in the static peer lists."""
         self._up: dict[str, Link] = {}
         self._state: dict[str, tuple[bool, float, str]] = {
             node_id: (False, time.monotonic(), "not connected yet") for node_id in self._peers
@@ -87,16 +93,15 @@ class Links:
         self._calls = Calls(self.loop)
         self._server: Acceptor | None = None
         self._strangers: dict[Link, float] = {}
-        """Who has come and not proved yet to be a node, and when; the oldest first."""
+        """Accepted connections that are not authenticated yet -> accept time, oldest first."""
         self._dialers: dict[str, asyncio.Task[None]] = {}
         self._stopping = False
         self._refusals: dict[str, None] = {}
 
-    # --- life cycle ---
+    # --- lifecycle ---
 
     async def start(self) -> None:
-        """Listen, and dial every peer with a smaller id until it answers, for ever; the others only
-        where they do not dial this node."""
+        """Start listening, and start one background task per peer that keeps its link up."""
         self._server = await listen(self._bind_host, self._me.peer_port, self._room, self._stranger)
         for node_id in sorted(self._peers):
             self._dial(node_id)
@@ -111,7 +116,7 @@ class Links:
         self.flush()
         for link in list(self.connections):
             if link.transport is not None:
-                link.transport.close()  # lets what was flushed leave first
+                link.transport.close()  # flushes the write buffer first
         self._calls.stop()
 
     def _stranger(self) -> Link:
@@ -120,7 +125,11 @@ class Links:
         return link
 
     def _room(self) -> float:
-        """See transport.accept.Room."""
+        """Return 0 if another connection can be accepted, or else the seconds to wait.
+
+        At the limit, this evicts the oldest unauthenticated connection once its grace period is
+        over.
+        """
         if len(self._strangers) < PEER_STRANGERS_MAX:
             return 0.0
         link, since = next(iter(self._strangers.items()))
@@ -154,6 +163,7 @@ class Links:
                     self._dial(node.id)
 
     async def _keep_dialing(self, node_id: str) -> None:
+        """Keep a link to a peer with a lower id, redialing with exponential backoff."""
         delay_s = REDIAL_MIN_S
         while node_id in self._peers:
             knocked = self._up.get(node_id)
@@ -166,18 +176,18 @@ class Links:
                 await link.established
                 delay_s = REDIAL_MIN_S
                 await link.closed
-            except (OSError, ValueError) as error:  # ValueError: a name that is no host name
+            except (OSError, ValueError) as error:  # ValueError: invalid host name
                 reason = link.reason if link else in_words(error)
                 if node_id not in self._up:
                     self._note(node_id, False, reason)
             if link is not None and not link.closed.done():
                 link.close("dial abandoned")
-            # Jitter, so that nodes started together do not dial in step.
+            # Jitter prevents nodes that started together from dialing in lockstep.
             await asyncio.sleep(delay_s * (0.5 + random.random()))  # noqa: S311
             delay_s = min(delay_s * 2, REDIAL_MAX_S)
 
     async def _knock(self, node_id: str) -> None:
-        """Dial a greater peer while there is no link, whoever makes it."""
+        """Dial a peer with a higher id whenever that peer has not established the link itself."""
         while True:
             await asyncio.sleep(KNOCK_AFTER_S * (1 + random.random()))  # noqa: S311
             if node_id not in self._peers:
@@ -196,17 +206,16 @@ class Links:
                 link.close("dial abandoned")
 
     def use_secret(self, secret: bytes) -> bool:
-        """Prove this secret in new handshakes; established links and the old secret stay good.
+        """Rotate to `secret` for new handshakes, and return True if it differs from the old one.
 
-        Returns:
-            Whether it is another one than before.
+        Established links stay up, and the old secret is still accepted.
         """
         if secret == self.identity.secret:
             return False
         self.identity = self.identity.with_secret(secret)
         return True
 
-    # --- the port ---
+    # --- the Transport interface ---
 
     def begin_anew(self, boot_id: str, cache_list: CacheList | None = None) -> None:
         self.identity = self.identity.with_boot(boot_id, cache_list or self.identity.cache_list)
@@ -264,12 +273,12 @@ class Links:
         return link.peer if link is not None else None
 
     def frames_from(self, node_id: str) -> int:
-        """How many have come over the present link; 0 without one."""
+        """Return the number of frames received on the current link to `node_id`, or 0."""
         link = self._up.get(node_id)
         return link.frames if link is not None else 0
 
     def unsent_bytes(self, node_id: str) -> int:
-        """What waits here for the kernel to take it."""
+        """Return the number of bytes in the write buffer of the link to `node_id`."""
         link = self._up.get(node_id)
         if link is None or link.transport is None:
             return 0
@@ -282,14 +291,17 @@ class Links:
             for node_id, (up, since, reason) in sorted(self._state.items())
         }
 
-    # --- from the links ---
+    # --- called by Link ---
 
     def awaits_proof(self, node_id: str) -> bool:
-        """Whether somebody of that name has dialed this node, and was welcomed."""
+        """Return True if an incoming connection that claims to be `node_id` is mid-handshake."""
         return any(link.node_id == node_id for link in self._strangers)
 
     def has_just_dialed(self, node_id: str, boot_id: str) -> bool:
-        """Whether this node's proof may still be on its way to that process."""
+        """Return True if this node dialed that peer process and has received no frame from it.
+
+        In that case, this node's Proof may still be in flight.
+        """
         link = self._up.get(node_id)
         if link is None or link.peer is None or link.dialer is None:
             return False
@@ -301,7 +313,7 @@ class Links:
         node_id = link.peer.node_id
         old = self._up.pop(node_id, None)
         if old is not None:
-            # The peer has a new connection, so it has given the old one up: it restarted.
+            # The peer reconnected, so it has abandoned the old connection, usually by restarting.
             old.peer = None
             old.close("replaced by a newer connection")
             self._down(node_id, old.reason)
@@ -326,7 +338,7 @@ class Links:
                 listener(node_id, False, reason)
 
     def refused(self, reason: str, *, dialed: bool) -> None:
-        """A handshake failed: a matter for a person, who must see it, but not every second."""
+        """Log a failed handshake. Peers redial constantly, so each reason is logged only once."""
         text = f"{'a peer' if dialed else 'this node'} refused a peer connection: {reason}"
         if text not in self._refusals:
             if len(self._refusals) >= REFUSALS_REMEMBERED_MAX:
@@ -350,7 +362,7 @@ class Links:
         return (state[2] or "link is down") if state else "it is in no peer list"
 
     def received(self, link: Link, messages: list[Message]) -> None:
-        """Dispatch one frame: Raft messages as one batch, the rest one by one."""
+        """Dispatch a frame's messages: calls and casts individually, Raft messages as one batch."""
         peer = link.peer
         assert peer is not None
         self.frames_received += 1
@@ -382,7 +394,7 @@ class Links:
         call_id, node_id = call.call_id, peer.node_id
 
         def reply(status: int, body: bytes) -> None:
-            # Over the link that asked, or not at all: a restarted peer uses the same ids again.
+            # Reply only on the link that carried the call: a restarted peer reuses call ids.
             if self._up.get(node_id) is link:
                 self.send(node_id, Return(call_id, status, body))
 

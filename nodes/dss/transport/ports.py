@@ -1,6 +1,6 @@
-"""The transport as services see it: a protocol, so that tests and simulators can stand in.
+"""The Transport interface that services use to talk to other nodes.
 
-The implementation over TCP is `links.py`.
+`links.py` implements it over TCP. Tests and the simulator provide their own implementations.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dss.transport.wire import Message
 
 
 class CacheList(msgspec.Struct, frozen=True, array_like=True):
-    """What a cache node says of itself: the nodes in its CACHE_PEERS, and since when it runs."""
+    """What a cache node announces in its handshake: its CACHE_PEERS and its start time."""
 
     nodes: str = ""
     since_ms: int = 0
@@ -30,35 +30,44 @@ class Peer(msgspec.Struct, frozen=True):
     incarnation: str
     boot_id: str
     feature_level: int = BASE_LEVEL
-    """What it supports."""
+    """The highest feature level that the peer supports."""
     role: str = ""
-    """What it says it is. Releases before feature level 3 say nothing: the peer lists know."""
+    """The role that the peer announced. Empty for releases before feature level 3, whose role is
+    known only from the peer lists.
+    """
     cache_list: CacheList = CacheList()
 
 
 CallHandler = Callable[[Peer, bytes, Callable[[int, bytes], None]], None]
-"""handler(peer, body, reply): call `reply(200, body)` once, now or later; or
-`reply(status, msgpack({"code", "message", …}))` for an error. Raising DssError replies with it."""
+"""Handles an incoming call: `handler(peer, body, reply)`.
+
+The handler calls `reply` exactly once, immediately or later: `reply(200, body)` on success, or
+`reply(status, msgpack({"code", "message", …}))` on failure. If it raises a DssError, that error is
+sent as the reply.
+"""
 
 
 class Transport(Protocol):
-    """Links to all nodes of the cluster. All methods are for the loop's thread."""
+    """Messaging and RPC to all other nodes. Call every method on the event loop's thread."""
 
     def send(self, node_id: str, message: Message) -> None:
-        """Queue for `node_id`, flushed at the end of this loop iteration or by `flush`.
+        """Queue a message for `node_id`, to be written by `flush` or after this loop iteration.
 
-        Dropped when the link is down (Raft repeats; calls fail through their future).
+        The message is dropped if the link is down. Raft retransmits its own messages, and a call
+        fails through its future.
         """
 
     def flush(self) -> None:
-        """Write everything queued now: the engine calls this before its fsync."""
+        """Write all queued messages now. The engine calls this before it starts an fsync."""
 
     def call(self, node_id: str, method: str, body: bytes, timeout_ms: int) -> Future[bytes]:
-        """Ask `node_id`. The future fails with:
+        """Call `method` on `node_id`, and return a future for the response body.
 
-        * Unavailable("… link is down"): not sent, nothing happened there;
-        * Indeterminate: the link broke or the time ran out after it was sent;
-        * the DssError that the handler replied with (same code, status, message, extra).
+        The future can fail with:
+
+        * Unavailable: the call was not sent, so it had no effect.
+        * Indeterminate: the call was sent, and then the link broke or the timeout expired.
+        * The handler's DssError, with the same code, status, message and extra fields.
         """
         ...
 
@@ -69,19 +78,23 @@ class Transport(Protocol):
     def on_cast(self, method: str, handler: Callable[[Peer, bytes], None]) -> None: ...
 
     def on_link(self, listener: Callable[[str, bool, str], None]) -> None:
-        """listener(node_id, up, reason) on every change."""
+        """Register `listener(node_id, up, reason)`, which is called when a link goes up or down."""
 
     def begin_anew(self, boot_id: str, cache_list: CacheList | None = None) -> None:
-        """Break all links at once; on the next ones this node is another process, with that list if
-        one is given."""
+        """Close all links and reconnect under a new boot id, so that peers see a restart.
+
+        If `cache_list` is given, the new handshakes announce it.
+        """
 
     def peer(self, node_id: str) -> Peer | None:
-        """The established link's peer, or None when there is no link."""
+        """Return the authenticated peer `node_id`, or None if the link to it is down."""
 
     def learn(self, nodes: Iterable[NodeSpec]) -> None:
-        """Keep links to these, too: no peer list names them, or they have another address now.
-        Whoever was learned before and is not among them has gone."""
+        """Set the nodes to stay connected to, in addition to those in the static peer lists.
+
+        Each call replaces the previous set: addresses are updated, and omitted nodes are forgotten.
+        """
 
     def links(self) -> dict[str, dict[str, Any]]:
-        """Per known node: `{"up": bool, "since_ms": int, "reason": str}` for status pages."""
+        """Return `{"up": bool, "since_ms": int, "reason": str}` for each known node."""
         ...

@@ -1,7 +1,7 @@
-"""Which nodes a node reaches, there and back. A link may be up and carry nothing, or one way only.
+"""Round-trip reachability probes. An established link may be stalled, or work only one way.
 
-Every node answers an echo at once. It also tells which others it reaches itself, so that another
-one can learn whether a third is gone or only out of its own sight.
+Every node responds to an echo immediately. A node can also probe others on request, which lets the
+caller distinguish a dead node from one that only the caller cannot reach.
 """
 
 from __future__ import annotations
@@ -16,16 +16,18 @@ from dss.base.errors import Indeterminate, Unavailable
 from dss.transport.ports import Peer, Transport
 
 ECHO: Final = "link.echo"
-"""A node that does not know it answers so, which is an echo as well."""
+"""The method name of the echo call. An "unknown method" error counts as a reply too."""
 REACH: Final = "link.reach"
-"""Names -> those of them that the asked node reaches. Nodes of older releases refuse it."""
+"""The method name of the indirect probe. The callee probes the given node ids and returns the
+reachable ones. Older releases reject it.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[str]).decode
 
 
 async def reached(transport: Transport, nodes: Iterable[str], timeout_ms: int) -> dict[str, None]:
-    """Those of `nodes` whose echo comes in time."""
+    """Probe `nodes` concurrently, and return those that reply within `timeout_ms`."""
     asked = {node: transport.call(node, ECHO, b"", timeout_ms) for node in nodes}
     echoes = await asyncio.gather(*asked.values(), return_exceptions=True)
     return {
@@ -38,17 +40,17 @@ async def reached(transport: Transport, nodes: Iterable[str], timeout_ms: int) -
 def ask_reach(
     transport: Transport, node: str, others: Iterable[str], timeout_ms: int
 ) -> asyncio.Future[bytes]:
-    """What `node` answers when asked which of `others` it reaches; see `told_reach`."""
+    """Ask `node` which of `others` it can reach. Decode the response with `decode_reachable`."""
     return transport.call(node, REACH, _encode(list(others)), timeout_ms)
 
 
 def told_reach(answer: bytes) -> dict[str, None]:
-    """The nodes that an answer names."""
+    """Return the reachable node ids in the response to `probe_via`."""
     return dict.fromkeys(_decode(answer))
 
 
 def serve_reach(transport: Transport, timeout_ms: int) -> None:
-    """Answer `ask_reach`; an echo counts if it comes within `timeout_ms`."""
+    """Register the handler for `probe_via`, which gives each probed node `timeout_ms` to reply."""
     answering: set[asyncio.Task[None]] = set()
 
     async def answer(others: list[str], reply: Callable[[int, bytes], None]) -> None:

@@ -1,7 +1,8 @@
-"""What travels between nodes: a frame is a msgpack array of messages, length-prefixed by a u32.
+"""The messages between nodes. A frame is a msgpack array of them, prefixed by a u32 length.
 
-Raft's messages have tags 1-9 (core/raft/messages.py); everything else is a call, its return, or a
-cast, whose bodies belong to the service that registered the method. New fields go last.
+Raft messages have tags 1-9 (core/raft/messages.py). Every other message is a Call, its Return, or a
+one-way Cast. The service that registers a method defines the format of its bodies. New fields must
+go last, for compatibility with older releases.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from dss.core.raft.messages import RaftMessage
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
-    """A request: answered by one Return with the same `call_id`."""
+    """An RPC request. The peer responds with one Return that has the same `call_id`."""
 
     call_id: int
     method: str
@@ -20,7 +21,7 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
 
 
 class Return(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
-    """`status` 200: `body` is the method's answer; else a msgpack problem `{code, message}`."""
+    """An RPC response. Unless `status` is 200, `body` is a msgpack error: `{code, message}`."""
 
     call_id: int
     status: int
@@ -28,7 +29,7 @@ class Return(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
 
 
 class Cast(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
-    """One-way: may be lost with the link."""
+    """A one-way message without a response. It may be lost if the link breaks."""
 
     method: str
     body: bytes
