@@ -109,7 +109,7 @@ class Node:
         self.config = config
         self.registry = Registry()
         self._stop = asyncio.Event()
-        self._failed = ""
+        self._failure = ""
         self._ending = web_app.Ending()
         self._services: list[Service] = []
         self._routes: list[Route] = []
@@ -119,14 +119,14 @@ class Node:
         self._host: Host | None = None
         self._seeding: Seeding | None = None
         self._nodes: Callable[[], NodeConfig] = lambda: config
-        self._lists = PeerLists(config)
+        self._peer_lists = PeerLists(config)
         self._memory_limit = resources.memory_limit(config.queue_memory_mib * limits.MIB)
 
     async def run(self) -> int:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop.set)
-        loop.set_exception_handler(self._unhandled)
+        loop.set_exception_handler(self._on_unhandled_exception)
         config = self.config
         data_dir = DataDir.open(config.data_dir, config.cluster_id, config.node_id)
         try:
@@ -142,16 +142,16 @@ class Node:
                     config.data_dir,
                 )
                 await self._stop.wait()
-                log.info("stopping%s", f": {self._failed}" if self._failed else "")
+                log.info("stopping%s", f": {self._failure}" if self._failure else "")
         finally:
             data_dir.close()
         if self._host is not None and self._host.unsupported:
             return EXIT_CONFIG
-        return EXIT_FAILED if self._failed else 0
+        return EXIT_FAILED if self._failure else 0
 
     async def _start(self, stack: contextlib.AsyncExitStack, data_dir: DataDir) -> None:
         config = self.config
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         identity = Identity(
             config.cluster_id,
             config.node_id,
@@ -168,9 +168,9 @@ class Node:
         stack.push_async_callback(links.stop)
         host = self._make_host(data_dir, links) if config.role != "cache" else None
         build: dict[str, Callable[[Host | None, Links, DataDir], None]] = {
-            "lock": self._lock_role,
-            "queue": self._queue_role,
-            "cache": self._cache_role,
+            "lock": self._build_lock_role,
+            "queue": self._build_queue_role,
+            "cache": self._build_cache_role,
         }
         build[config.role](host, links, data_dir)
         admin = RaftAdmin(
@@ -192,7 +192,7 @@ class Node:
             # When peers see a new process, they assume that all copies handed out by the previous
             # one are gone. That process has exited, because we hold its data directory, but clients
             # may still read from their near caches. Wait until those leases have expired.
-            await asyncio.sleep(began_s + limits.CACHE_NEAR_MS / 1_000 - time.monotonic())
+            await asyncio.sleep(started_s + limits.CACHE_NEAR_MS / 1_000 - time.monotonic())
         runner = await self._listen(links, stack)
         if host is not None:
             stack.push_async_callback(host.stop)
@@ -208,7 +208,7 @@ class Node:
 
     async def _drain(self, host: Host | None, runner: web.AppRunner) -> None:
         """Start a graceful shutdown: transfer leadership, then let in-flight requests finish."""
-        if self._failed:
+        if self._failure:
             return
         self._ending.begun = True
         if host is not None:
@@ -231,7 +231,7 @@ class Node:
             readiness=self.readiness,
             registry=self.registry,
             cluster=lambda: cluster.cluster_view(
-                self._lists.applied_to(self._nodes(), links),
+                self._peer_lists.applied_to(self._nodes(), links),
                 links.links(),
             ),
             guard=guard,
@@ -261,25 +261,27 @@ class Node:
         config = self.config
         guard = Guard(config.auth_tokens) if config.auth_tokens else None
 
-        def take_tokens(text: str) -> bool:
+        def reload_tokens(text: str) -> bool:
             assert guard is not None
             return guard.replace(parse_watched("AUTH_TOKENS", config.auth_tokens_file, text))
 
-        def take_secret(text: str) -> bool:
+        def reload_secret(text: str) -> bool:
             secret = parse_watched("CLUSTER_SECRET", config.cluster_secret_file, text)
             return links.use_secret(secret.encode())
 
-        def take_cache_nodes(peers: tuple[NodeSpec, ...]) -> None:
+        def reload_cache_nodes(peers: tuple[NodeSpec, ...]) -> None:
             if self._cache is not None:
                 links.learn(peers)
                 self._cache.use_nodes([peer.id for peer in peers])
 
-        self._services += self._lists.watch(take_cache_nodes)
+        self._services += self._peer_lists.watch(reload_cache_nodes)
         if config.auth_tokens_file:
-            self._services.append(WatchedFile("AUTH_TOKENS", config.auth_tokens_file, take_tokens))
+            self._services.append(
+                WatchedFile("AUTH_TOKENS", config.auth_tokens_file, reload_tokens)
+            )
         if config.cluster_secret_file:
             self._services.append(
-                WatchedFile("CLUSTER_SECRET", config.cluster_secret_file, take_secret)
+                WatchedFile("CLUSTER_SECRET", config.cluster_secret_file, reload_secret)
             )
         return guard
 
@@ -292,7 +294,7 @@ class Node:
             check_fit(seed.manifest, config)
             finish_foundings(seed, wal, recovered, snapshots)
         if wal.torn_bytes:
-            log.info("cut %d unfinished bytes off the end of the log", wal.torn_bytes)
+            log.info("truncated a torn write of %d bytes at the end of the log", wal.torn_bytes)
         settings = RaftSettings(
             heartbeat_ms=config.heartbeat_ms,
             election_min_ms=config.election_min_ms,
@@ -327,7 +329,9 @@ class Node:
         raft_metrics.register(self.registry, host)
         return host
 
-    def _unhandled(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def _on_unhandled_exception(
+        self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]
+    ) -> None:
         """Log an uncaught exception. A failed assertion also stops the node with exit code 1."""
         loop.default_exception_handler(context)
         error = context.get("exception")
@@ -335,13 +339,13 @@ class Node:
             self._fail(f"a defect of DSS, please report it: {error}")
 
     def _fail(self, reason: str) -> None:
-        self._failed = reason
+        self._failure = reason
         self._stop.set()
 
     def readiness(self) -> str | None:
         """Return None if every service is ready, or else the first reason why one is not."""
         if self._stop.is_set():
-            return "it stops"
+            return "the node is shutting down"
         for service in self._services:
             reason = service.readiness()
             if reason is not None:
@@ -350,7 +354,7 @@ class Node:
 
     # --- roles --------------------------------------------------------------------------
 
-    def _lock_role(self, host: Host | None, links: Links, data_dir: DataDir) -> None:
+    def _build_lock_role(self, host: Host | None, links: Links, data_dir: DataDir) -> None:
         from dss.api import locks as locks_api
         from dss.api import queue_nodes
         from dss.services.locks.service import LockService, register_metrics
@@ -373,7 +377,7 @@ class Node:
         self._routes += locks_api.routes(locks)
         self._routes += queue_nodes.routes(QueueNodes(host, links, self.config))
 
-    def _queue_role(self, host: Host | None, links: Links, data_dir: DataDir) -> None:
+    def _build_queue_role(self, host: Host | None, links: Links, data_dir: DataDir) -> None:
         from dss.api import queues as queues_api
         from dss.services.metadata.view import MetadataView
         from dss.services.queues import metrics as queue_metrics
@@ -390,7 +394,7 @@ class Node:
         self._services += [monitor, view, queues, LevelKeeper(host)]
         self._routes += queues_api.routes(queues)
 
-    def _cache_role(self, host: Host | None, links: Links, data_dir: DataDir) -> None:
+    def _build_cache_role(self, host: Host | None, links: Links, data_dir: DataDir) -> None:
         from dss.api import cache as cache_api
         from dss.memory import AnotherMemory, follow_url, open_memory
         from dss.services.cache import metrics
@@ -401,18 +405,18 @@ class Node:
         if config.memory_url_file:
             url = config.memory_url
 
-            def take_url(text: str) -> bool:
+            def reload_url(text: str) -> bool:
                 nonlocal url
                 new = parse_watched("MEMORY_URL", config.memory_url_file, text)
                 try:
                     changed = follow_url(memory, url, new)
                 except AnotherMemory:
-                    self._fail("MEMORY_URL names another main memory now: start again with it")
+                    self._fail("MEMORY_URL now names a different backing store: restart to use it")
                     return False
                 url = new
                 return changed
 
-            self._services.append(WatchedFile("MEMORY_URL", config.memory_url_file, take_url))
+            self._services.append(WatchedFile("MEMORY_URL", config.memory_url_file, reload_url))
         cache = CacheService(links, memory, config, data_dir.boot_id, links.identity.cache_list)
         metrics.register(self.registry, cache)
         self._cache = cache

@@ -149,7 +149,7 @@ class SimTransport:
     def on_link(self, listener: Callable[[str, bool, str], None]) -> None:
         """Who waits for a link looks again by itself."""
 
-    def begin_anew(self, boot_id: str, cache_list: CacheList | None = None) -> None:
+    def reconnect_as(self, boot_id: str, cache_list: CacheList | None = None) -> None:
         raise AssertionError("cache nodes do that")
 
     def learn(self, nodes: Iterable[NodeSpec]) -> None:

@@ -201,7 +201,7 @@ def torn_tail_drops_what_was_durable() -> Iterator[None]:
 
     with (
         mock.patch("dss.storage.wal.recover", broken),
-        mock.patch("dss.storage.recovery.synced_records.vouched", return_value=0),
+        mock.patch("dss.storage.recovery.synced_records.max_synced_offset", return_value=0),
     ):
         yield
 

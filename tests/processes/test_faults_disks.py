@@ -83,7 +83,7 @@ def test_torn_tail__is_cut_off_and_the_node_goes_on(trio: FaultCluster) -> None:
             torn_bytes = tear_tail(trio.dir_of(leader))
         trio.start_node(leader)
         play.whole_again()
-        line = f"cut {torn_bytes} unfinished bytes off the end of the log"
+        line = f"truncated a torn write of {torn_bytes} bytes at the end of the log"
         assert any(line in text for text in trio.logs[leader][said:]), trio.report()
 
 

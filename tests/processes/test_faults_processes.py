@@ -95,6 +95,6 @@ def test_all_killed_at_once__nothing_lost(trio: FaultCluster, torn: bool) -> Non
                 trio.start_node(name)
         if torn:
             for name in trio.names("lock"):
-                said = f"cut {bytes_torn} unfinished bytes off the end of the log"
+                said = f"truncated a torn write of {bytes_torn} bytes at the end of the log"
                 assert any(said in line for line in trio.logs[name]), trio.report()
         play.whole_again()

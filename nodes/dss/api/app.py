@@ -31,7 +31,7 @@ from dss.api.stream import leave_streams
 from dss.base.errors import DssError, Invalid, TooLarge, Unavailable, WrongRole
 from dss.base.limits import BODY_BYTES_MAX
 from dss.base.names import has_dot_segment
-from dss.observe.logs import unexpected
+from dss.observe.logs import log_unexpected
 from dss.observe.metrics import CONTENT_TYPE as METRICS_TYPE
 from dss.observe.metrics import Histogram, Registry
 from dss.topology.nodes import NodeConfig
@@ -266,7 +266,7 @@ def _instrumented(
         except Exception as bug:
             if request.transport is None or request.transport.is_closing():
                 raise  # the client has gone: nobody to answer, nothing to report
-            unexpected(_log, f"{method} {route}", bug)
+            log_unexpected(_log, f"{method} {route}", bug)
             response = _failed(request, DssError("internal error; the node's log has the cause"))
         status = response.status
         if ending.begun:

@@ -11,7 +11,7 @@ from aiohttp import web
 from dss.api.problem import path_name
 from dss.api.routes import Route
 from dss.base.errors import NotFound, Overloaded
-from dss.base.limits import BACKUP_READERS_MAX, BACKUP_SILENCE_MS_MAX, SNAPSHOT_CHUNK_BYTES
+from dss.base.limits import BACKUP_IDLE_MS_MAX, BACKUP_READERS_MAX, SNAPSHOT_CHUNK_BYTES
 from dss.consensus.export import export
 from dss.consensus.host import Host
 
@@ -65,7 +65,7 @@ async def _send(
         await response.prepare(request)
         for piece in pieces:
             for at in range(0, len(piece), SNAPSHOT_CHUNK_BYTES):
-                async with asyncio.timeout(BACKUP_SILENCE_MS_MAX / 1_000):
+                async with asyncio.timeout(BACKUP_IDLE_MS_MAX / 1_000):
                     await response.write(piece[at : at + SNAPSHOT_CHUNK_BYTES])
                 await asyncio.sleep(0)  # a fast reader never makes `write` wait
     except (TimeoutError, ConnectionError):

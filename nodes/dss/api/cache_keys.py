@@ -12,7 +12,7 @@ from aiohttp import web
 from dss.api.problem import check_utf8
 from dss.base.errors import Invalid
 from dss.base.limits import NAME_BYTES_MAX
-from dss.base.names import excess_size, has_dot_segment
+from dss.base.names import has_dot_segment, size_if_too_long
 
 ANY_KEY: Final = "/v1/cache:value"
 """The route of a value whose key is in the query."""
@@ -21,7 +21,7 @@ KEY_QUERY: Final = {"key": f"The key, percent-encoded: any text of 1 to {NAME_BY
 
 def check_key(key: str) -> str:
     """`key`, if it is one. Raises Invalid."""
-    if size := excess_size(key):
+    if size := size_if_too_long(key):
         raise Invalid(
             f"the key has {size} bytes; at most {NAME_BYTES_MAX} bytes of UTF-8 are allowed",
             limit=NAME_BYTES_MAX,

@@ -117,7 +117,7 @@ async def delete_prefix(service: CacheService, wanted: DeletePrefix) -> DeletedP
 
 
 async def _invalidate_loads(service: CacheService, prefix: str) -> int:
-    """Delete the keys that are being loaded; CACHE_CLAIMS_MAX bounds their number at each home."""
+    """Delete the keys that are being loaded; CACHE_LOAD_LEASES_MAX bounds their number at each home."""
     deleted, after = 0, ""
     while True:
         page = await service.loads(prefix, after)

@@ -21,10 +21,10 @@ from dss.base.errors import DssError
 from dss.base.limits import HEAD_MS_MAX, IDLE_CONNECTIONS_MAX
 from dss.observe.logs import event
 from dss.transport.accept import (
-    LEAVES_S,
-    NO_ROOM_S,
-    SETTLING_S,
-    Acceptor,
+    ACCEPT_RETRY_S,
+    EVICTION_DELAY_S,
+    EVICTION_GRACE_S,
+    TcpListener,
     connections_max,
     listen,
 )
@@ -102,12 +102,12 @@ class Connections:
         if len(self._open) < self._open_max and without_request < IDLE_CONNECTIONS_MAX:
             return 0.0
         leaver = next(iter(self._heads), None)
-        if leaver is None or self._heads[leaver] + SETTLING_S > self._loop.time():
+        if leaver is None or self._heads[leaver] + EVICTION_GRACE_S > self._loop.time():
             leaver = next(iter(self._idle), None)
         if leaver is None:
-            return NO_ROOM_S
+            return ACCEPT_RETRY_S
         self._close(leaver)
-        return LEAVES_S
+        return EVICTION_DELAY_S
 
     def owes_head(self, connection: _Connection) -> None:
         """It is new, or has begun to ask for something."""
@@ -225,7 +225,9 @@ class Site(web.BaseSite):
         server = self._runner.server
         assert server is not None
         connections = Connections(server, self._keep_alive_s)
-        self._server: Acceptor | None = await listen(*self._at, connections.room, connections.make)
+        self._server: TcpListener | None = await listen(
+            *self._at, connections.room, connections.make
+        )
 
     async def stop(self) -> None:
         acceptor = self._server

@@ -16,8 +16,8 @@ import msgspec
 from aiohttp import StreamReader, web
 
 from dss.base.errors import DssError, Invalid, TooLarge
-from dss.base.limits import BODY_BYTES_MAX, BODY_MS_MAX, BODY_SILENCE_MS_MAX, NAME_BYTES_MAX
-from dss.base.names import excess_size, has_dot_segment
+from dss.base.limits import BODY_BYTES_MAX, BODY_IDLE_MS_MAX, BODY_MS_MAX, NAME_BYTES_MAX
+from dss.base.names import has_dot_segment, size_if_too_long
 
 Struct = TypeVar("Struct")
 
@@ -129,15 +129,15 @@ async def _arriving(content: StreamReader) -> bytes:
     ends = clock() + BODY_MS_MAX / 1_000
     body = bytearray()
     try:
-        async with asyncio.timeout(BODY_SILENCE_MS_MAX / 1_000) as limit:
+        async with asyncio.timeout(BODY_IDLE_MS_MAX / 1_000) as limit:
             while piece := await content.readany():
                 body += piece
                 if len(body) > BODY_BYTES_MAX:
                     _body_too_large()
-                limit.reschedule(min(ends, clock() + BODY_SILENCE_MS_MAX / 1_000))
+                limit.reschedule(min(ends, clock() + BODY_IDLE_MS_MAX / 1_000))
     except TimeoutError:
         raise BodyTimeout(
-            f"{len(body)} bytes of the body came, and then none for {BODY_SILENCE_MS_MAX // 1_000} "
+            f"{len(body)} bytes of the body came, and then none for {BODY_IDLE_MS_MAX // 1_000} "
             f"s, or not all of them within {BODY_MS_MAX // 1_000} s; nothing was done"
         ) from None
     return bytes(body)
@@ -195,7 +195,7 @@ def path_name(request: web.Request, key: str = "name") -> str:
 
 def check_name(name: str) -> None:
     """The rule of names, for paths, bodies and streams alike; raises Invalid."""
-    if size := excess_size(name):
+    if size := size_if_too_long(name):
         raise Invalid(
             f"the name has {size} bytes; at most {NAME_BYTES_MAX} bytes of UTF-8 are allowed",
             limit=NAME_BYTES_MAX,

@@ -23,7 +23,7 @@ import msgspec
 from aiohttp import web
 
 from dss.api.websocket_handshake import upgrade
-from dss.base.brief import ANSWERS_HEADER, BRIEF
+from dss.base.compact_encoding import COMPACT_ENCODING, ENCODING_HEADER
 from dss.base.errors import DssError, Indeterminate, Invalid
 from dss.base.limits import (
     STREAM_CLOSE_S,
@@ -32,8 +32,8 @@ from dss.base.limits import (
     STREAM_MESSAGE_BYTES_MAX,
     STREAM_OUTBOX_BYTES_MAX,
 )
-from dss.base.websocket import GOING_AWAY, INVALID_DATA, WebSocketEnd
-from dss.observe.logs import unexpected
+from dss.base.websocket import GOING_AWAY, INVALID_DATA, WebSocketConnection
+from dss.observe.logs import log_unexpected
 
 
 class StreamSession(Protocol):
@@ -75,7 +75,7 @@ class StreamConnection:
 
     def __init__(self, app: web.Application, transport: asyncio.Transport) -> None:
         self.app = app
-        self._end = WebSocketEnd(
+        self._end = WebSocketConnection(
             transport,
             self._received,
             message_bytes_max=STREAM_MESSAGE_BYTES_MAX,
@@ -96,7 +96,7 @@ class StreamConnection:
         self._submit = submit
         # What it wants of a parser is feed_data and feed_eof.
         request.protocol.set_parser(cast(Any, self._end))
-        await asyncio.shield(self._end.over)
+        await asyncio.shield(self._end.closed)
 
     def _received(self, payload: bytes) -> None:
         if self.leaving or self._submit is None:
@@ -106,7 +106,7 @@ class StreamConnection:
         except Invalid as error:
             self.close(INVALID_DATA, error.message)
         except Exception as bug:
-            unexpected(_log, "stream", bug)
+            log_unexpected(_log, "stream", bug)
             self.close(INTERNAL_ERROR, "internal error; the node's log has the cause")
 
     @property
@@ -168,7 +168,7 @@ class StreamConnection:
         """Close now, because the node stops; returns when it is over."""
         self._say_answers()
         self.close(SERVICE_RESTART if self._open else GOING_AWAY, _STOPS)
-        await asyncio.shield(self._end.over)
+        await asyncio.shield(self._end.closed)
 
     def give_up(self) -> None:
         """Close now, because the node is cut off. What it has taken may have happened."""
@@ -201,7 +201,7 @@ class StreamConnection:
             self._send(answers[middle:])
             return
         self._end.send(message)
-        if self._end.over.done():
+        if self._end.closed.done():
             self.drop()
 
 
@@ -251,7 +251,7 @@ def session_handler(begin: Callable[[StreamConnection], StreamSession]) -> Handl
         if transport is None:  # gone during the handshake
             return response
         connection = StreamConnection(request.app, transport)
-        connection.brief = request.headers.get(ANSWERS_HEADER) == BRIEF
+        connection.brief = request.headers.get(ENCODING_HEADER) == COMPACT_ENCODING
         _connections.add(connection)
         session = begin(connection)
         try:

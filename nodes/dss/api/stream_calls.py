@@ -20,7 +20,7 @@ from dss.api.stream import StreamConnection
 from dss.base.errors import DssError, Invalid, Overloaded
 from dss.base.limits import STREAM_IN_FLIGHT_BYTES_MAX, STREAM_IN_FLIGHT_MAX
 from dss.core.machine import UNREADABLE
-from dss.observe.logs import unexpected
+from dss.observe.logs import log_unexpected
 
 Value = TypeVar("Value")
 Handle = Callable[[int, Any, int], bool]
@@ -176,5 +176,5 @@ def _known(error: Exception) -> DssError:
     """The error to answer with; a bug is logged."""
     if isinstance(error, DssError):
         return error
-    unexpected(_log, "stream", error)
+    log_unexpected(_log, "stream", error)
     return DssError("internal error; the node's log has the cause")

@@ -11,7 +11,7 @@ from typing import Final
 
 from aiohttp import web
 
-from dss.base.websocket import accept_of
+from dss.base.websocket import accept_key
 
 _VERSION: Final = "13"
 _KEY_BYTES: Final = 16
@@ -53,7 +53,7 @@ def _accept(request: web.Request) -> str:
         valid = False
     if not valid:
         raise web.HTTPBadRequest(text="Sec-WebSocket-Key is 16 bytes in base64")
-    return accept_of(key)
+    return accept_key(key)
 
 
 def _tokens(header: str | None) -> list[str]:

@@ -155,7 +155,7 @@ def read_manifest(folder: Location) -> Backup:
 
 def read_part(folder: Location, part: Part) -> bytes:
     """Raises CorruptData."""
-    return part.checked(folder.read(part.file), folder.where)
+    return part.verify(folder.read(part.file), folder.where)
 
 
 def verify(folder: Location) -> Manifest:

@@ -15,7 +15,7 @@ from dss.consensus.seeding import check_fit
 from dss.storage.files import OsFiles
 from dss.storage.identity import DataDir
 from dss.storage.manifest import MANIFEST_NAME, Manifest, encode_manifest
-from dss.storage.seed import COMING_NAME, SEED_NAME, has_data
+from dss.storage.seed import SEED_NAME, STAGING_NAME, has_data
 from dss.topology.nodes import NodeConfig
 
 
@@ -27,12 +27,12 @@ def plant(source: Location, config: NodeConfig) -> Manifest:
     manifest = read_manifest(source)
     check_fit(manifest, config)
     with _emptied(config) as path:
-        coming = Folder(path / COMING_NAME)
+        coming = Folder(path / STAGING_NAME)
         coming.write(MANIFEST_NAME, encode_manifest(manifest))
         for part in manifest.parts:
             if (part.group >= FIRST_PARTITION_GROUP) == (config.role == "queue"):
                 coming.write(part.file, read_part(source, part))
-        (path / COMING_NAME).rename(path / SEED_NAME)
+        (path / STAGING_NAME).rename(path / SEED_NAME)
     return manifest
 
 
@@ -52,7 +52,7 @@ def _emptied(config: NodeConfig) -> Iterator[Path]:
     ):
         if has_data(path):
             raise ConfigProblem(f"DATA_DIR {path} has data: a backup goes into an empty one")
-        if (path / COMING_NAME).exists():
-            shutil.rmtree(path / COMING_NAME)
+        if (path / STAGING_NAME).exists():
+            shutil.rmtree(path / STAGING_NAME)
         yield path
         OsFiles(str(path)).sync_dir()

@@ -13,7 +13,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 from botocore.session import Session
 
 from dss.base.errors import ConfigProblem, Invalid, StorageFailed
-from dss.base.limits import BACKUP_SILENCE_MS_MAX
+from dss.base.limits import BACKUP_IDLE_MS_MAX
 
 _KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _CONNECT_S: Final = 10
@@ -31,7 +31,7 @@ def open_bucket(url: str, environ: Mapping[str, str]) -> Bucket:
     config = Config(
         defaults_mode="standard",
         connect_timeout=_CONNECT_S,
-        read_timeout=BACKUP_SILENCE_MS_MAX / 1_000,
+        read_timeout=BACKUP_IDLE_MS_MAX / 1_000,
         s3={"addressing_style": "path" if endpoint else "auto"},
         # Not every server knows Amazon's newer checksums, and the manifest has its own.
         request_checksum_calculation="when_required",

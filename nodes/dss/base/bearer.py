@@ -12,7 +12,7 @@ from typing import Final
 
 from dss.base.errors import Invalid
 
-VARIABLE: Final = "DSS_TOKEN"
+ENVIRONMENT_VARIABLE: Final = "DSS_TOKEN"
 
 
 def authorization(token: str | None = None) -> dict[str, str]:
@@ -23,11 +23,13 @@ def authorization(token: str | None = None) -> dict[str, str]:
     Raises:
         Invalid: the token is not a valid header value. The message does not reveal the token.
     """
-    given = one_line(token or "", "token") or one_line(os.environ.get(VARIABLE, ""), VARIABLE)
-    return {"Authorization": f"Bearer {given}"} if given else {}
+    value = require_single_line(token or "", "token") or require_single_line(
+        os.environ.get(ENVIRONMENT_VARIABLE, ""), ENVIRONMENT_VARIABLE
+    )
+    return {"Authorization": f"Bearer {value}"} if value else {}
 
 
-def one_line(text: str, name: str) -> str:
+def require_single_line(text: str, name: str) -> str:
     """Strip whitespace and a byte order mark from `text`, and check that it is a single line.
 
     Args:
@@ -38,13 +40,13 @@ def one_line(text: str, name: str) -> str:
         Invalid: the text contains a control character, or is not valid UTF-8.
     """
     text = text.strip().strip("\ufeff").strip()
-    for at, character in enumerate(text, 1):
+    for position, character in enumerate(text, 1):
         if (character < " " and character != "\t") or character == "\x7f":
             kind = "a line end" if character in "\r\n" else "a control character"
             raise Invalid(
-                f"{name} has {kind} at character {at} of {len(text)}: it must be one line of text. "
-                "Look at the file that it came from"
+                f"{name} has {kind} at character {position} of {len(text)}: "
+                "it must be one line of text. Check the file that it came from"
             )
         if "\ud800" <= character <= "\udfff":
-            raise Invalid(f"{name} is not UTF-8 text: look at the file that it came from")
+            raise Invalid(f"{name} is not UTF-8 text: check the file that it came from")
     return text

@@ -9,7 +9,7 @@ from typing import Final
 _CHARSET: Final = re.compile(r';\s*charset="?([\w.:-]+)', re.IGNORECASE)
 
 
-def text_of(data: bytes, content_type: str) -> str | None:
+def decode_text(data: bytes, content_type: str) -> str | None:
     """Decode `data` by its charset, or else as UTF-8. Return None if it is neither.
 
     UTF-8 is often mislabelled, for example as `us-ascii` or `utf8mb4`.

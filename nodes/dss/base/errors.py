@@ -39,7 +39,7 @@ class DssError(Exception):
         subclasses that take more arguments, and makes a multiprocessing pool hang while it
         unpickles a worker's exception.
         """
-        return _bare, (type(self),), {**self.__dict__, "args": self.args}
+        return _new_uninitialized, (type(self),), {**self.__dict__, "args": self.args}
 
     def body(self) -> dict[str, Any]:
         """Return the error as a dict, as sent in stream responses and problem documents."""
@@ -50,7 +50,7 @@ class DssError(Exception):
         return body
 
 
-def _bare(kind: type[DssError]) -> DssError:
+def _new_uninitialized(kind: type[DssError]) -> DssError:
     """Create an instance without calling `__init__`. Unpickling then restores its fields."""
     return kind.__new__(kind)
 

@@ -20,11 +20,11 @@ CACHE_HAND_OVER_LEVEL: Final = 3
 
 LEVELS: Final[dict[int, str]] = {
     1: "everything before there were levels",
-    2: "the levels themselves: a machine's snapshot names its own; locks: kept places lapse, "
-    "repeats of a request that waits get its answer, waits and holders are bounded in all",
-    3: "queues: order by key, priorities, lives, deduplication, dead letters to read and send "
-    "again, messages given back without a try, settings changed one at a time, batches of mere "
-    "bodies as one command; cache nodes: at a planned stop another one serves the keys meanwhile",
+    2: "snapshots record their feature level; locks: saved wait queue positions expire, "
+    "retries of a waiting request share its result, cluster-wide limits on waiters and holders",
+    3: "queues: ordering by key, priorities, message TTLs, deduplication, reading and redriving "
+    "dead letters, release without counting an attempt, partial updates of settings, record "
+    "batches; cache: another node serves a node's keys during its graceful shutdown",
     4: "queues: max_bytes, a message whose TTL expires after a failed attempt becomes a dead "
     "letter, small queues can use a partition that another queue has filled",
 }

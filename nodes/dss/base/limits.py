@@ -45,7 +45,7 @@ HEAD_MS_MAX: Final = 10_000
 silent clients cannot use up its connections. The time counts from the connect, or from the first
 byte of a later request.
 """
-BODY_SILENCE_MS_MAX: Final = 30_000
+BODY_IDLE_MS_MAX: Final = 30_000
 """The node responds with 408 if a request body stalls for this long. A slow upload may continue as
 long as it makes progress.
 """
@@ -55,11 +55,11 @@ IDLE_CONNECTIONS_MAX: Final = 10_000
 """Each idle HTTP connection costs the node up to 14 KiB. At this limit, or when file descriptors
 run short, the node closes the longest-idle connection to accept a new one.
 """
-OPEN_FILES_KEPT: Final = 128
+OPEN_FILES_RESERVED: Final = 128
 """A node reserves this many of its file descriptors (`ulimit -n`) for its log, snapshots and peers.
 The rest are for HTTP clients; when none is free, new connections wait.
 """
-PEER_STRANGERS_MAX: Final = 32
+PEER_HANDSHAKES_MAX: Final = 32
 """Limits the unauthenticated connections to a node's peer port. A handshake takes milliseconds, and
 a cluster has fewer nodes than this.
 """
@@ -144,7 +144,7 @@ SNAPSHOT_INLINE_ROWS: Final = 2_000
 """A state machine with at most this many rows is snapshotted inline on the event loop, which takes
 less time than pausing apply for a background snapshot.
 """
-STORY_LINES_MAX: Final = 64
+TRACE_LINES_MAX: Final = 64
 """How many recent events a core keeps in its debug trace, which is printed on a failure."""
 
 # --- storage ---
@@ -162,7 +162,7 @@ BACKUP_READERS_MAX: Final = 2
 """Each running backup holds a copy of one group's state in the node's memory. Further backups are
 told to retry later.
 """
-BACKUP_SILENCE_MS_MAX: Final = 60_000
+BACKUP_IDLE_MS_MAX: Final = 60_000
 """A backup is aborted if a node, the backup client or the S3 server transfers no data for this
 long.
 """
@@ -275,7 +275,7 @@ arrived up to nine seconds earlier, so low priorities cannot starve.
 """
 PRIORITY_STEP_MS: Final = 1_000
 """Each priority level queues a waiter as if it had arrived this much earlier."""
-LOCKS_TOGETHER_MAX: Final = 100
+LOCKS_PER_ACQUIRE_MAX: Final = 100
 """A request for several locks acquires all or none, and waits in the wait queue of every one of
 them.
 """
@@ -287,17 +287,17 @@ DEADLOCK_EDGES_ENTRY_MAX: Final = 50_000
 """The deadlock detection budget for all waits in one log entry, so that one client cannot stall the
 others. A wait that is skipped is checked when its client retries.
 """
-PLACES_KEPT_MAX: Final = 64
+SAVED_POSITIONS_MAX: Final = 64
 """When a wait is aborted by a deadlock or a node shutdown, its position in the wait queue is saved
 for the retry. At this limit the session's oldest saved position is dropped.
 """
-PLACE_KEPT_MS: Final = 30_000
+SAVED_POSITION_TTL_MS: Final = 30_000
 """A client must retry within this time to resume its saved position in a wait queue. That allows
 for one other wait of maximum length; a later retry would unfairly overtake newer waiters.
 """
-PLACE_BYTES: Final = 512
+WAITER_BYTES: Final = 512
 """The bytes accounted for one waiter or saved queue position, excluding its strings."""
-PLACE_ITEM_BYTES: Final = 128
+WAITER_ITEM_BYTES: Final = 128
 """The bytes accounted for each lock that a waiter requests, excluding the lock's name."""
 WAITS_BYTES_MAX: Final = 128 * MIB
 """Waiters and saved queue positions are kept in memory; above this size, new waits get 429. It fits
@@ -307,7 +307,7 @@ long names can take 40 KiB.
 HOLDS_MAX: Final = 2 * LOCKS_MAX
 """Shared locks and semaphores have several holders each, so this limit is twice the limit on locks.
 """
-REPEATS_ANSWERED_MAX: Final = 8
+WAITER_REQUESTS_MAX: Final = 8
 """Retries of a waiting request (same sequence number or idempotency key, on any node) all receive
 the same result. At this limit the oldest retry is told that it was superseded.
 """
@@ -317,17 +317,17 @@ SEQUENCE_WINDOW: Final = 1_024
 """To deduplicate retries, the result of each sequenced command is stored until the session
 acknowledges it.
 """
-ANSWER_BYTES: Final = 128
+RESULT_BYTES: Final = 128
 """The bytes accounted for a typical stored result: the snapshot size of a grant or a release,
 rounded up.
 """
-ANSWER_ITEM_BYTES: Final = 48
+RESULT_ITEM_BYTES: Final = 48
 """The bytes accounted for each item of a multi-item stored result, excluding its strings."""
-SESSION_ANSWERS_BYTES_MAX: Final = 1 * MIB
+SESSION_RESULTS_BYTES_MAX: Final = 1 * MIB
 """Results are stored until the session acknowledges them. This fits a full window of typical
 results, or 30 grants of 100 locks with the longest names.
 """
-ANSWERS_BYTES_MAX: Final = 128 * MIB
+RESULTS_BYTES_MAX: Final = 128 * MIB
 """This fits ten typical stored results for each of the maximum number of sessions, and is a
 sixteenth of the largest snapshot.
 """
@@ -375,7 +375,7 @@ WAITS_LEADERLESS_MS: Final = 5_000
 The wait is replicated, so the next leader can complete it. This is longer than an election and
 shorter than a client's timeout.
 """
-GONE_CLIENT_MS: Final = 2_000
+RECONNECT_GRACE_MS: Final = 2_000
 """A client that disconnects while waiting for a lock keeps its queue position for this long."""
 
 # --- streams ---
@@ -430,15 +430,15 @@ caused by one response.
 """
 CACHE_PENDING_MAX: Final = 16_384
 """Each request that waits for a key's home node uses memory. Further requests get 429."""
-CACHE_CLAIMS_MAX: Final = 16_384
+CACHE_LOAD_LEASES_MAX: Final = 16_384
 """Each home node tracks this many load leases. Further values are loaded by their clients, but not
 cached.
 """
-CACHE_CLAIM_WAITERS_MAX: Final = 65_536
+CACHE_LOAD_WAITERS_MAX: Final = 65_536
 """Each home node lets this many reads wait for values that are being loaded. Further readers load
 the value themselves.
 """
-CACHE_CLAIM_KEY_WAITERS_MAX: Final = 16_384
+CACHE_LOAD_KEY_WAITERS_MAX: Final = 16_384
 """This many reads can wait for one value that is being loaded. Further readers load the value
 themselves.
 """
@@ -459,11 +459,11 @@ not delay lease renewals.
 CACHE_NEAR_MS: Final = 300
 """The lease of a client's near cache. A write waits at most this long for an unresponsive client.
 """
-CACHE_NEAR_QUIET_MS: Final = 2_000
+CACHE_NEAR_COOLDOWN_MS: Final = 2_000
 """After a write invalidates a key in near caches, no client may cache the key for this long,
 because it is likely to be written again.
 """
-CACHE_NEAR_QUIET_MAX: Final = 10_000
+CACHE_NEAR_COOLDOWN_KEYS_MAX: Final = 10_000
 """How many recently written keys a node tracks for the near cache cooldown."""
 CACHE_NEAR_KEYS_MAX: Final = 1_000
 """The number of keys in one message between a near cache and its node."""
@@ -541,7 +541,7 @@ DEDUP_SWEEP_MS_MAX: Final = 60_000
 """An expired `dedup_id` stays in memory for at most this long."""
 QUEUE_EXPIRES_MS_MIN: Final = 60_000
 """A queue that is in use must not expire during a node restart or the longest poll."""
-RUN_MESSAGES_MIN: Final = 8
+RECORD_BATCH_MESSAGES_MIN: Final = 8
 """The smallest record batch. Fewer messages are cheaper to store individually."""
 SWEEP_ITEMS_MAX: Final = 1_000
 """How many messages one log entry purges, redrives or drops, so that it applies within a few
@@ -549,7 +549,7 @@ milliseconds.
 """
 HEADERS_MAX: Final = 32
 """Message headers are meant for metadata, such as trace ids and types. Data belongs in the body."""
-DEATH_HEADERS: Final = 4
+DEAD_LETTER_HEADERS_ADDED: Final = 4
 """How many headers are added to a message when it moves to a `dead_letter_queue`."""
 HEADER_CHARS_MAX: Final = 1_024
 """Header names and values are metadata, and are held in memory with every message."""
@@ -557,11 +557,11 @@ DUE_ITEMS_MAX: Final = 1_000
 """How many expired leases and delays one log entry processes. Those that are due in the same
 millisecond are processed together, even above this limit.
 """
-INTERESTS_MAX: Final = 10_000
+LONG_POLLS_MAX: Final = 10_000
 """Each long poll uses memory on its node; further receives get 429. The same limit applies to the
 queues that one peer may be waiting for.
 """
-TAKE_PARTITIONS_MAX: Final = 8
+RECEIVE_PARTITIONS_MAX: Final = 8
 """How many partitions one receive takes messages from. With one message of the largest size from
 each, the response still fits RECEIVE_BYTES_MAX.
 """

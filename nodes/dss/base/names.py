@@ -14,7 +14,7 @@ _CHARACTERS_SAFE: Final = NAME_BYTES_MAX // 4
 """A name this short cannot be longer than NAME_BYTES_MAX in UTF-8."""
 
 
-def excess_size(name: str) -> int:
+def size_if_too_long(name: str) -> int:
     """Return the name's size in UTF-8 bytes if it exceeds NAME_BYTES_MAX, and 0 otherwise."""
     if len(name) <= _CHARACTERS_SAFE:
         return 0

@@ -8,7 +8,7 @@ _PLAIN: Final = [str(number) for number in range(1_000)]
 _PADDED: Final = [text.zfill(3) for text in _PLAIN]
 
 
-def numbered(before: str, first: int, count: int, after: str = "") -> str:
+def format_sequence(prefix: str, first: int, count: int, suffix: str = "") -> str:
     """Return `count` consecutive numbers, starting at `first`, as one space-separated string.
 
     Each number is wrapped in `prefix` and `suffix`.
@@ -19,9 +19,9 @@ def numbered(before: str, first: int, count: int, after: str = "") -> str:
     pieces = []
     while count > 0:
         thousands, rest = divmod(first, 1_000)
-        head, tails = (f"{before}{thousands}", _PADDED) if thousands else (before, _PLAIN)
-        some = tails[rest : rest + count]
-        pieces.append(head + f"{after} {head}".join(some) + after)
-        first += len(some)
-        count -= len(some)
+        head, tails = (f"{prefix}{thousands}", _PADDED) if thousands else (prefix, _PLAIN)
+        digits = tails[rest : rest + count]
+        pieces.append(head + f"{suffix} {head}".join(digits) + suffix)
+        first += len(digits)
+        count -= len(digits)
     return " ".join(pieces)

@@ -16,12 +16,12 @@ def short_id(session_id: str) -> str:
     return session_id[:SHORT_ID_CHARS]
 
 
-def looks_short(session: str) -> bool:
+def is_short_id(session: str) -> bool:
     """Return True if `session` is a short id, such as `0123abcd` or `0123abcd…`."""
     shown = session.removesuffix("…")
     return len(shown) == SHORT_ID_CHARS and set(shown) <= set(string.hexdigits)
 
 
-def shown_owner(session: str, owner: str) -> str:
+def displayed_owner(session: str, owner: str) -> str:
     """Return the owner to display: "" if it is the default owner, the secret session id."""
     return "" if owner == session else owner

@@ -30,22 +30,22 @@ PING: Final = 0x9
 PONG: Final = 0xA
 _FINAL: Final = 0x80
 _RESERVED: Final = 0x70
-_WHOLE_BINARY: Final = _FINAL | BINARY
+_FINAL_BINARY: Final = _FINAL | BINARY
 _SHORT: Final = struct.Struct("!BB").pack
 _LONG: Final = struct.Struct("!BBH").pack
 _HUGE: Final = struct.Struct("!BBQ").pack
 """Frame header encoders for 7-bit, 16-bit and 64-bit payload lengths."""
 
-NO_CODE: Final = 1005
+NO_STATUS_RECEIVED: Final = 1005
 """The close code reported when the peer's close frame contains no code."""
-CUT_OFF: Final = 1006
+ABNORMAL_CLOSURE: Final = 1006
 """The close code reported when the connection ended without a closing handshake."""
 GOING_AWAY: Final = 1001
 PROTOCOL_ERROR: Final = 1002
 UNSUPPORTED_DATA: Final = 1003
 INVALID_DATA: Final = 1007
 TOO_BIG: Final = 1009
-_CODES_OF_OTHERS: Final = (1000, 1001, 1002, 1003, *range(1007, 1015))
+_VALID_CLOSE_CODES: Final = (1000, 1001, 1002, 1003, *range(1007, 1015))
 """The close codes below 3000 that may appear in a close frame."""
 
 _GUID: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
@@ -53,17 +53,17 @@ _GUID: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 CONTROL_BYTES_MAX: Final = 125
 """The largest payload of a control frame (RFC 6455 §5.5), including a close frame's 2-byte code."""
 
-_TAKEN: Final = (False, b"")
+_CONSUMED: Final = (False, b"")
 """The result that aiohttp expects from `feed_data`: no EOF, and no unconsumed bytes."""
 
 
-def accept_of(key: str) -> str:
+def accept_key(key: str) -> str:
     """Return the Sec-WebSocket-Accept value for a Sec-WebSocket-Key (RFC 6455 §4.2.2)."""
     digest = hashlib.sha1(key.encode() + _GUID, usedforsecurity=False).digest()
     return base64.b64encode(digest).decode()
 
 
-class WebSocketEnd:
+class WebSocketConnection:
     """The client or server side of an open WebSocket.
 
     Pass it to aiohttp's `protocol.set_parser()` to start receiving.
@@ -85,22 +85,22 @@ class WebSocketEnd:
     __slots__ = (
         "_close_s",
         "_closing",
-        "_deaf",
-        "_heard_s",
+        "_fragments",
         "_heartbeat_s",
-        "_kept",
+        "_ignore_input",
+        "_last_ping_s",
+        "_last_read_s",
         "_masks",
         "_message_bytes_max",
         "_needed",
-        "_parts",
+        "_partial_frame",
         "_peer_masks",
-        "_pinged_s",
         "_received",
         "_timer",
         "_transport",
         "_unread_bytes_max",
+        "closed",
         "loop",
-        "over",
     )
 
     def __init__(
@@ -122,24 +122,26 @@ class WebSocketEnd:
         self._unread_bytes_max = unread_bytes_max
         self._heartbeat_s = heartbeat_s
         self._close_s = close_s
-        self._kept = bytearray()
+        self._partial_frame = bytearray()
         """The bytes of an incomplete frame. Parsing resumes when there are `_needed` of them."""
         self._needed = 0
-        self._parts: bytearray | None = None
+        self._fragments: bytearray | None = None
         """The fragments received so far of a fragmented message."""
         self._closing = False
         """True once our close frame has been sent. Incoming messages are dropped from then on."""
-        self._deaf = False
+        self._ignore_input = False
         """True once input is ignored, because the connection ended or a frame was invalid."""
         self.loop = loop = asyncio.get_running_loop()
-        self._heard_s = self._pinged_s = loop.time()
-        self._timer: asyncio.TimerHandle | None = loop.call_later(heartbeat_s, self._beat)
-        self.over: asyncio.Future[int] = loop.create_future()
+        self._last_read_s = self._last_ping_s = loop.time()
+        self._timer: asyncio.TimerHandle | None = loop.call_later(
+            heartbeat_s, self._check_heartbeat
+        )
+        self.closed: asyncio.Future[int] = loop.create_future()
 
     @property
     def is_open(self) -> bool:
         """True if messages can still be sent."""
-        return not (self._closing or self._deaf or self._transport.is_closing())
+        return not (self._closing or self._ignore_input or self._transport.is_closing())
 
     @property
     def unsent_bytes(self) -> int:
@@ -150,112 +152,118 @@ class WebSocketEnd:
 
     def feed_data(self, data: bytes) -> tuple[bool, bytes]:
         """Parse bytes that aiohttp has read from the socket, and deliver the complete messages."""
-        self._heard_s = self.loop.time()
-        if self._deaf:
-            return _TAKEN
+        self._last_read_s = self.loop.time()
+        if self._ignore_input:
+            return _CONSUMED
         if self._needed:
-            self._kept += data
-            if len(self._kept) < self._needed:
-                return _TAKEN
-            data, self._kept = bytes(self._kept), bytearray()
+            self._partial_frame += data
+            if len(self._partial_frame) < self._needed:
+                return _CONSUMED
+            data, self._partial_frame = bytes(self._partial_frame), bytearray()
             self._needed = 0
         elif type(data) is not bytes:  # the Windows event loop passes another buffer type
             data = bytes(data)
-        self._frames(data)
-        return _TAKEN
+        self._parse_frames(data)
+        return _CONSUMED
 
     def feed_eof(self) -> None:
         """Handle the loss of the connection. Called by aiohttp."""
-        self._end(CUT_OFF)
+        self._finish(ABNORMAL_CLOSURE)
 
-    def _frames(self, data: bytes) -> None:
+    def _parse_frames(self, data: bytes) -> None:
         """Process every complete frame in `data`, and buffer the remaining bytes."""
-        at, end, peer_masks = 0, len(data), self._peer_masks
-        while end - at >= 2:
-            first, second = data[at], data[at + 1]
-            size, body = second & 0x7F, at + 2
+        position, end, peer_masks = 0, len(data), self._peer_masks
+        while end - position >= 2:
+            first, second = data[position], data[position + 1]
+            size, body = second & 0x7F, position + 2
             if size > CONTROL_BYTES_MAX:
                 body += 2 if size == 126 else 8
                 if body > end:
                     break
-                size = int.from_bytes(data[at + 2 : body], "big")
-            if first != _WHOLE_BINARY or self._parts is not None or size > self._message_bytes_max:
-                fault = self._fault(first, size)
-                if fault is not None:
-                    self._fail(*fault)
+                size = int.from_bytes(data[position + 2 : body], "big")
+            if (
+                first != _FINAL_BINARY
+                or self._fragments is not None
+                or size > self._message_bytes_max
+            ):
+                violation = self._check_header(first, size)
+                if violation is not None:
+                    self._fail(*violation)
                     return
             if second >> 7 != peer_masks:
-                self._fail(PROTOCOL_ERROR, "a client masks its frames, a server does not")
+                self._fail(PROTOCOL_ERROR, "client frames must be masked, server frames must not")
                 return
             if peer_masks:
                 body += 4
             stop = body + size
             if stop > end:
-                self._keep(data[at:], stop - at)
+                self._buffer_partial(data[position:], stop - position)
                 return
             payload = data[body:stop]
             if peer_masks:
                 unmasked = bytearray(payload)
                 websocket_mask(data[body - 4 : body], unmasked)
                 payload = bytes(unmasked)
-            at = stop
-            if first != _WHOLE_BINARY:
-                self._unusual(first, payload)
+            position = stop
+            if first != _FINAL_BINARY:
+                self._handle_other_frame(first, payload)
             elif not self._closing:
                 self._received(payload)
-            if self._deaf:
+            if self._ignore_input:
                 return
-        if at < end:
-            self._keep(data[at:], end - at + 1)
+        if position < end:
+            self._buffer_partial(data[position:], end - position + 1)
 
-    def _keep(self, data: bytes, needed: int) -> None:
-        self._kept = bytearray(data)
+    def _buffer_partial(self, data: bytes, needed: int) -> None:
+        self._partial_frame = bytearray(data)
         self._needed = needed
 
-    def _fault(self, first: int, size: int) -> tuple[int, str] | None:
+    def _check_header(self, first: int, size: int) -> tuple[int, str] | None:
         """Return (close code, reason) if a frame header is invalid (RFC 6455 §5), else None."""
-        opcode, parts = first & 0x0F, self._parts
+        opcode, fragments = first & 0x0F, self._fragments
         if first & _RESERVED:
             return PROTOCOL_ERROR, "reserved bits are set"
         if opcode >= CLOSE:
             if opcode > PONG or not first & _FINAL or size > CONTROL_BYTES_MAX:
-                return PROTOCOL_ERROR, f"no such control frame: opcode {opcode}, {size} bytes"
-        elif opcode > BINARY or (parts is None) != (opcode > 0):
-            return PROTOCOL_ERROR, f"opcode {opcode} where it must not be"
-        elif size + len(parts or b"") > self._message_bytes_max:
-            return TOO_BIG, f"a message has at most {self._message_bytes_max} bytes"
+                return PROTOCOL_ERROR, f"invalid control frame: opcode {opcode}, {size} bytes"
+        elif opcode > BINARY or (fragments is None) != (opcode > 0):
+            return PROTOCOL_ERROR, f"unexpected opcode {opcode}"
+        elif size + len(fragments or b"") > self._message_bytes_max:
+            return TOO_BIG, f"the message exceeds {self._message_bytes_max} bytes"
         return None
 
-    def _unusual(self, first: int, payload: bytes) -> None:
+    def _handle_other_frame(self, first: int, payload: bytes) -> None:
         """Handle a frame off the fast path: a control frame, a text message or a fragment."""
         opcode = first & 0x0F
         if opcode == CLOSE:
-            self._peer_closes(payload)
+            self._handle_close_frame(payload)
         elif opcode == PING:
             if not self._closing:
                 self._write(PONG, payload)
         elif opcode == TEXT:
             self.close(UNSUPPORTED_DATA, "send binary messages")
         elif opcode != PONG:
-            parts = self._parts = bytearray() if self._parts is None else self._parts
-            parts += payload
+            fragments = self._fragments = (
+                bytearray() if self._fragments is None else self._fragments
+            )
+            fragments += payload
             if first & _FINAL:
-                self._parts = None
+                self._fragments = None
                 if not self._closing:
-                    self._received(bytes(parts))
+                    self._received(bytes(fragments))
 
-    def _peer_closes(self, payload: bytes) -> None:
-        code = int.from_bytes(payload[:2], "big") if payload else NO_CODE
+    def _handle_close_frame(self, payload: bytes) -> None:
+        code = int.from_bytes(payload[:2], "big") if payload else NO_STATUS_RECEIVED
         if payload and (
             len(payload) < 2
-            or not (3_000 <= code < 5_000 or code in _CODES_OF_OTHERS)
+            or not (3_000 <= code < 5_000 or code in _VALID_CLOSE_CODES)
             or not _is_utf8(payload[2:])
         ):
-            self._fail(PROTOCOL_ERROR, "a close frame without a valid code and reason")
+            self._fail(PROTOCOL_ERROR, "invalid code or reason in close frame")
             return
         if not self._closing:
             self._write(CLOSE, payload[:2])
-        self._end(code)
+        self._finish(code)
         self._transport.close()  # flushes the write buffer first
         if self.unsent_bytes:
             self.loop.call_later(self._close_s, self._transport.abort)
@@ -264,7 +272,7 @@ class WebSocketEnd:
 
     def send(self, message: bytes) -> None:
         """Send one binary message. It is dropped if the connection is closing or closed."""
-        if not (self._closing or self._deaf):
+        if not (self._closing or self._ignore_input):
             self._write(BINARY, message)
 
     def close(self, code: int, reason: str = "") -> None:
@@ -272,18 +280,18 @@ class WebSocketEnd:
 
         Await `closed` to wait for the handshake to finish.
         """
-        if self._closing or self._deaf:
+        if self._closing or self._ignore_input:
             return
-        cut = reason.encode()[: CONTROL_BYTES_MAX - 2].decode(errors="ignore").encode()
-        self._write(CLOSE, code.to_bytes(2, "big") + cut)
+        truncated = reason.encode()[: CONTROL_BYTES_MAX - 2].decode(errors="ignore").encode()
+        self._write(CLOSE, code.to_bytes(2, "big") + truncated)
         self._closing = True
-        if not self._deaf:
+        if not self._ignore_input:
             self._set_timer(self._close_s, self.abort)
 
     def abort(self) -> None:
         """Close the connection immediately, without a handshake. Does nothing if it has ended."""
-        if not self.over.done():
-            self._end(CUT_OFF)
+        if not self.closed.done():
+            self._finish(ABNORMAL_CLOSURE)
             self._transport.abort()
 
     def _write(self, opcode: int, payload: bytes) -> None:
@@ -299,34 +307,34 @@ class WebSocketEnd:
     def _fail(self, code: int, reason: str) -> None:
         """Send a close frame for a protocol violation, and ignore all further input."""
         self.close(code, reason)
-        self._deaf = True
+        self._ignore_input = True
 
-    def _end(self, code: int) -> None:
-        self._deaf = True
-        self._kept, self._parts = bytearray(), None
+    def _finish(self, code: int) -> None:
+        self._ignore_input = True
+        self._partial_frame, self._fragments = bytearray(), None
         self._received = _ignore  # the callback often refers to this object: break the cycle
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if not self.over.done():
-            self.over.set_result(code)
+        if not self.closed.done():
+            self.closed.set_result(code)
 
-    def _set_timer(self, after_s: float, do: Callable[[], None]) -> None:
+    def _set_timer(self, after_s: float, callback: Callable[[], None]) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self.loop.call_later(after_s, do)
+        self._timer = self.loop.call_later(after_s, callback)
 
-    def _beat(self) -> None:
+    def _check_heartbeat(self) -> None:
         now_s = self.loop.time()
-        silent_s = now_s - self._heard_s
+        silent_s = now_s - self._last_read_s
         if silent_s < self._heartbeat_s * 0.99:  # timers are not exact
-            self._set_timer(self._heartbeat_s - silent_s, self._beat)
+            self._set_timer(self._heartbeat_s - silent_s, self._check_heartbeat)
         # always ping before aborting: our loop may have stalled
-        elif self._pinged_s <= self._heard_s:
-            self._pinged_s = now_s
+        elif self._last_ping_s <= self._last_read_s:
+            self._last_ping_s = now_s
             self._write(PING, b"")
-            if not self._deaf:
-                self._set_timer(self._heartbeat_s / 2, self._beat)
+            if not self._ignore_input:
+                self._set_timer(self._heartbeat_s / 2, self._check_heartbeat)
         else:
             self.abort()
 

@@ -7,7 +7,7 @@ import base64
 import sys
 from typing import Any
 
-from dss.base.charsets import text_of
+from dss.base.charsets import decode_text
 from dss.base.errors import EXIT_USAGE
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.base.names import has_dot_segment
@@ -24,7 +24,7 @@ def get(args: argparse.Namespace) -> int:
         return 0
     version = answer.headers.get("etag", "").strip('"')
     kind, left = answer.headers.get("content-type"), answer.headers.get("dss-ttl-ms")
-    text = text_of(answer.body, kind or "")
+    text = decode_text(answer.body, kind or "")
     if text is None:
         text = answer.body.decode("utf-8", "replace")
     found = {"key": args.key, "value": text, "version": version, "content_type": kind}
@@ -61,7 +61,7 @@ def _cell(result: dict[str, Any]) -> str:
     """Return a batch result's value as text. The batch route ignores the value's charset."""
     is_utf8 = "value" in result
     data = result["value"].encode() if is_utf8 else base64.b64decode(result["value_base64"])
-    text = text_of(data, result.get("content_type", ""))
+    text = decode_text(data, result.get("content_type", ""))
     return "(no text: see --json)" if text is None else text
 
 

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from dss.base.errors import EXIT_TRY_AGAIN
-from dss.base.limits import BACKUP_SILENCE_MS_MAX
+from dss.base.limits import BACKUP_IDLE_MS_MAX
 from dss.cli.http import Answer, CliError, Nodes, Problem, nodes_of
 from dss.storage.manifest import Part, digest
 
@@ -68,7 +68,7 @@ class GroupStates:
         """The state, or why another try is needed."""
         path = f"/v1/raft/groups/{group}/state"
         try:
-            answer = self._nodes.ask_one(url, path, BACKUP_SILENCE_MS_MAX / 1_000)
+            answer = self._nodes.ask_one(url, path, BACKUP_IDLE_MS_MAX / 1_000)
         except Problem as problem:
             if problem.status == 404:
                 return f"{url} does not hand it out. Is its release older than dss backup?"

@@ -23,7 +23,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
-from dss.base.bearer import authorization, one_line
+from dss.base.bearer import authorization, require_single_line
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from dss.cli import json_bodies
 from dss.cli.suggestions import program
@@ -102,7 +102,7 @@ class Nodes:
                 )
         self._only_https = all(urlsplit(url).scheme == "https" for url in self.endpoints)
         given = authorization(token)
-        if host := one_line(host_header, "DSS_HOST_HEADER"):
+        if host := require_single_line(host_header, "DSS_HOST_HEADER"):
             given["Host"] = host
         self._headers = {"Accept": "application/json", "User-Agent": "dss-cli"}
         # http.client writes Latin-1; the nodes read UTF-8.

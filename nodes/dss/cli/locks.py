@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from dss.base.errors import EXIT_USAGE
 from dss.base.limits import LIST_ITEMS_MAX
-from dss.base.session_ids import SHORT_ID_CHARS, looks_short
+from dss.base.session_ids import SHORT_ID_CHARS, is_short_id
 from dss.cli.acquisition import Acquisition, end_session, open_session
 from dss.cli.connect import nodes, sdk
 from dss.cli.http import CliError, Problem, query, segment
@@ -59,7 +59,7 @@ def _whole_session(args: argparse.Namespace) -> Iterator[None]:
     try:
         yield
     except Problem as problem:
-        if problem.code != "session_expired" or not looks_short(args.session or ""):
+        if problem.code != "session_expired" or not is_short_id(args.session or ""):
             raise
         raise CliError(
             f"--session {args.session} is a short id, the first {SHORT_ID_CHARS} characters of a "

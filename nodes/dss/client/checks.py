@@ -11,7 +11,7 @@ from typing import Final
 from dss.base.errors import Invalid
 from dss.base.limits import (
     LABEL_CHARS_MAX,
-    LOCKS_TOGETHER_MAX,
+    LOCKS_PER_ACQUIRE_MAX,
     NAME_BYTES_MAX,
     PRIORITY_MAX,
     SEMAPHORE_PERMITS_MAX,
@@ -48,8 +48,8 @@ def check_names(names: Sequence[str]) -> tuple[str, ...]:
         check_name(name)
     if len(names) == 1:
         return tuple(names)
-    if not 1 <= len(names) <= LOCKS_TOGETHER_MAX:
-        raise Invalid(f"1 to {LOCKS_TOGETHER_MAX} locks are taken at once, not {len(names)}")
+    if not 1 <= len(names) <= LOCKS_PER_ACQUIRE_MAX:
+        raise Invalid(f"1 to {LOCKS_PER_ACQUIRE_MAX} locks are taken at once, not {len(names)}")
     duplicates = {name for name in names if list(names).count(name) > 1}
     if duplicates:
         raise Invalid(f"a lock is named twice: {min(duplicates)!r:.60}")

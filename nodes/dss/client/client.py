@@ -15,7 +15,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any, TypeVar
 
-from dss.base.bearer import authorization, one_line
+from dss.base.bearer import authorization, require_single_line
 from dss.base.errors import DssError
 from dss.base.limits import SESSION_TTL_MS_DEFAULT
 from dss.client.affinity import Affinity, caller
@@ -227,7 +227,9 @@ def connect(
         client = await connect()  # for as long as a program runs
         await client.aclose()
     """
-    sent = {key: one_line(value, f"header {key}") for key, value in (headers or {}).items()}
+    sent = {
+        key: require_single_line(value, f"header {key}") for key, value in (headers or {}).items()
+    }
     sent |= authorization(token)
     limits = CacheLimits.of(cache_wait, cache_on_error)
     near_bytes = size_of(near_cache)

@@ -13,7 +13,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from dss.consensus.watcher import Watcher
-from dss.transport.reach import ask_reach, reached, serve_reach, told_reach
+from dss.transport.reachability import decode_reachable, probe_reachable, probe_via, serve_probes
 
 if TYPE_CHECKING:
     from dss.consensus.host import Host
@@ -31,7 +31,7 @@ class Bridge(Watcher):
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         self._echo_ms = host.settings.election_min_ms
-        serve_reach(host.links, self._echo_ms)
+        serve_probes(host.links, self._echo_ms)
 
     async def _watch(self) -> None:
         missed: dict[str, int] = {}
@@ -40,7 +40,7 @@ class Bridge(Watcher):
             led = self._led()
             others = dict.fromkeys(voter for voters in led.values() for voter in voters)
             others.pop(self._host.node_id, None)
-            here = await reached(self._host.links, others, self._echo_ms)
+            here = await probe_reachable(self._host.links, others, self._echo_ms)
             missed = {node: missed.get(node, 0) + 1 for node in others if node not in here}
             if here and any(times >= ROUNDS for times in missed.values()):
                 await self._give_away(led, here, list(others))
@@ -59,15 +59,15 @@ class Bridge(Watcher):
     ) -> None:
         """Each group to the voter that reaches most of the others, if that is not this node."""
         host = self._host
-        asked = [ask_reach(host.links, node, others, 2 * self._echo_ms) for node in here]
+        asked = [probe_via(host.links, node, others, 2 * self._echo_ms) for node in here]
         answers = await asyncio.gather(*asked, return_exceptions=True)
         sights = {
-            node: {**told_reach(answer), node: None, host.node_id: None}
+            node: {**decode_reachable(answer), node: None, host.node_id: None}
             for node, answer in zip(here, answers, strict=True)
             if isinstance(answer, bytes)
         }
         # Anew: what kept this node from reaching one may have ended before the others looked.
-        here = await reached(host.links, others, self._echo_ms)
+        here = await probe_reachable(host.links, others, self._echo_ms)
         for group, voters in led.items():
             reach = {
                 node: sum(voter in sight for voter in voters)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from dss.base.errors import NoQuorum
 from dss.consensus.watcher import Watcher
-from dss.transport.reach import reached
+from dss.transport.reachability import probe_reachable
 
 if TYPE_CHECKING:
     from dss.consensus.host import Host
@@ -101,7 +101,7 @@ class CutOff(Watcher):
         others = dict.fromkeys(voter for one in members for voter in one.voters)
         others.pop(host.node_id, None)
         echoing, _ = await asyncio.gather(
-            reached(host.links, others, self._echo_ms), asyncio.sleep(self._round_s)
+            probe_reachable(host.links, others, self._echo_ms), asyncio.sleep(self._round_s)
         )
         here = {host.node_id: None, **echoing}
         return any(sum(voter in here for voter in one.voters) >= one.quorum for one in members)

@@ -31,7 +31,7 @@ from dss.core.machine import Machine
 from dss.core.meta.commands import Origin
 from dss.core.meta.machine import MetaMachine
 from dss.core.raft.messages import Configuration, Member
-from dss.observe.logs import unexpected
+from dss.observe.logs import log_unexpected
 from dss.topology.nodes import NodeConfig
 from dss.transport.links import Links
 from dss.transport.ports import Peer
@@ -363,4 +363,4 @@ class Founding:
 
 def _ended(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
-        unexpected(log, "founding", error)
+        log_unexpected(log, "founding", error)

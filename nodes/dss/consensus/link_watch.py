@@ -19,7 +19,7 @@ import msgspec
 from dss.base.errors import Indeterminate, Unavailable
 from dss.transport.links import Links
 from dss.transport.ports import Peer
-from dss.transport.reach import ECHO
+from dss.transport.reachability import ECHO
 
 log = logging.getLogger("dss.transport")
 

@@ -43,7 +43,7 @@ def configure(
         node_id: included in every line.
     """
     handler = logging.StreamHandler(stream or sys.stderr)
-    handler.setFormatter(_JsonLines(node_id) if fmt == "json" else _TextLines(node_id))
+    handler.setFormatter(_JsonFormatter(node_id) if fmt == "json" else _TextFormatter(node_id))
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(max(LEVELS[level], logging.INFO))
@@ -58,14 +58,14 @@ def event(
         logger.log(level, name, extra={_FIELDS: fields})
 
 
-def unexpected(logger: logging.Logger, where: str, error: BaseException, **fields: Any) -> None:
+def log_unexpected(logger: logging.Logger, where: str, error: BaseException, **fields: Any) -> None:
     """Log an unexpected exception that the node survived, with the file and line that raised it."""
     frames = traceback.extract_tb(error.__traceback__)
-    place = f"{frames[-1].filename}:{frames[-1].lineno}" if frames else "?"
+    location = f"{frames[-1].filename}:{frames[-1].lineno}" if frames else "?"
     kind = type(error).__name__
     event(
         logger, "unexpected_error", level=logging.ERROR,
-        where=where, error=f"{kind}: {error}", at=place, **fields,
+        where=where, error=f"{kind}: {error}", at=location, **fields,
     )  # fmt: skip
 
 
@@ -93,12 +93,12 @@ def _masked(text: str) -> str:
     return _BEARER.sub(rf"\1{MASK}", _URL_USER.sub(rf"\1{MASK}@", text))
 
 
-class _Lines(logging.Formatter):
+class _BaseFormatter(logging.Formatter):
     def __init__(self, node_id: str) -> None:
         super().__init__()
         self._node_id = node_id
 
-    def _members(self, record: logging.LogRecord) -> dict[str, Any]:
+    def _fields(self, record: logging.LogRecord) -> dict[str, Any]:
         """Return the record's redacted fields, plus its traceback if it has one."""
         fields = redact(getattr(record, _FIELDS, {}))
         if record.exc_info and record.exc_info[1] is not None:
@@ -112,17 +112,17 @@ class _Lines(logging.Formatter):
         return f"{second}.{int(record.msecs):03d}Z"
 
 
-class _TextLines(_Lines):
+class _TextFormatter(_BaseFormatter):
     def format(self, record: logging.LogRecord) -> str:
         name = record.name.removeprefix("dss.")
         parts = [self._time(record), record.levelname.lower(), self._node_id, name]
         message = _masked(record.getMessage())
         parts.append(message.replace("\n", "\\n"))
-        parts.extend(f"{key}={_text(value)}" for key, value in self._members(record).items())
+        parts.extend(f"{key}={_text(value)}" for key, value in self._fields(record).items())
         return " ".join(part for part in parts if part)
 
 
-class _JsonLines(_Lines):
+class _JsonFormatter(_BaseFormatter):
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, Any] = {
             "time": self._time(record),
@@ -131,7 +131,7 @@ class _JsonLines(_Lines):
             "logger": record.name,
             "event": _masked(record.getMessage()),
         }
-        for key, value in self._members(record).items():
+        for key, value in self._fields(record).items():
             line[f"field_{key}" if key in line else key] = value
         return msgspec.json.encode(line, enc_hook=repr).decode()
 

@@ -32,7 +32,7 @@ SECONDS_BUCKETS: Final = (
 )  # fmt: skip
 """Histogram buckets for request and fsync durations, from 0.5 ms to the longest wait (30 s)."""
 
-LAG_EVERY_S: Final = 1.0
+LAG_SAMPLE_INTERVAL_S: Final = 1.0
 """How often event loop lag is sampled. One wake-up per second adds no measurable idle CPU."""
 
 Value = int | float
@@ -132,7 +132,7 @@ class Registry:
     def __init__(self) -> None:
         self._families: dict[str, _Family] = {}
         self._prometheus = CollectorRegistry(auto_describe=False)
-        self._prometheus.register(_Bridge(self._families))
+        self._prometheus.register(_FamilyCollector(self._families))
         ProcessCollector(registry=self._prometheus)
 
     def counter(self, name: str, help: str, **labels: str) -> Counter:
@@ -182,7 +182,7 @@ class Registry:
 
     def add(self, collect: Callable[[], Iterable[Metric]]) -> None:
         """Register a function that builds prometheus_client metric families on each scrape."""
-        self._prometheus.register(_Call(collect))
+        self._prometheus.register(_CallbackCollector(collect))
 
     def render(self) -> bytes:
         """Return all metrics in Prometheus' text format 0.0.4 (CONTENT_TYPE)."""
@@ -206,7 +206,7 @@ class Registry:
         return family
 
 
-class _Bridge(Collector):
+class _FamilyCollector(Collector):
     """Exposes the registry's metric families to prometheus_client's renderer."""
 
     def __init__(self, families: dict[str, _Family]) -> None:
@@ -217,7 +217,7 @@ class _Bridge(Collector):
             yield family.collect()
 
 
-class _Call(Collector):
+class _CallbackCollector(Collector):
     def __init__(self, collect: Callable[[], Iterable[Metric]]) -> None:
         self._collect = collect
 
@@ -251,7 +251,7 @@ class ProcessMonitor:
 
     def start(self) -> None:
         gc.callbacks.append(self._on_gc)
-        self._arm(asyncio.get_running_loop())
+        self._schedule_sample(asyncio.get_running_loop())
 
     def stop(self) -> None:
         if self._handle is not None:
@@ -260,13 +260,13 @@ class ProcessMonitor:
         if self._on_gc in gc.callbacks:
             gc.callbacks.remove(self._on_gc)
 
-    def _arm(self, loop: asyncio.AbstractEventLoop) -> None:
-        due = time.perf_counter() + LAG_EVERY_S
-        self._handle = loop.call_later(LAG_EVERY_S, self._sample, loop, due)
+    def _schedule_sample(self, loop: asyncio.AbstractEventLoop) -> None:
+        due = time.perf_counter() + LAG_SAMPLE_INTERVAL_S
+        self._handle = loop.call_later(LAG_SAMPLE_INTERVAL_S, self._sample, loop, due)
 
     def _sample(self, loop: asyncio.AbstractEventLoop, due: float) -> None:
         self._lag.observe(max(0.0, time.perf_counter() - due))
-        self._arm(loop)
+        self._schedule_sample(loop)
 
     def _on_gc(self, phase: str, info: dict[str, Any]) -> None:
         if phase == "start":

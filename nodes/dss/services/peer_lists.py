@@ -34,7 +34,7 @@ class PeerLists:
         `cache_changed` is called with the new list whenever the cache peers change.
         """
 
-        def take(name: str, path: str, text: str) -> bool:
+        def on_change(name: str, path: str, text: str) -> bool:
             peers = parse_watched(name, path, text)
             if peers == self._lists[name]:
                 return False
@@ -44,7 +44,9 @@ class PeerLists:
             return True
 
         paths = {name: getattr(self._config, f"{name.lower()}_file") for name in PEER_LISTS}
-        return [WatchedFile(n, path, partial(take, n, path)) for n, path in paths.items() if path]
+        return [
+            WatchedFile(n, path, partial(on_change, n, path)) for n, path in paths.items() if path
+        ]
 
     def applied_to(self, known: NodeConfig, links: Transport) -> NodeConfig:
         """Return `known` updated with the current peer lists.

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from dss.base.errors import ConfigProblem
 from dss.base.limits import SETTING_FILE_BYTES_MAX, SETTING_FILE_POLL_S
-from dss.observe.logs import unexpected
+from dss.observe.logs import log_unexpected
 
 log = logging.getLogger("dss.node")
 
@@ -33,13 +33,13 @@ class WatchedFile:
         self,
         name: str,
         path: str,
-        take: Callable[[str], bool],
+        on_change: Callable[[str], bool],
         *,
         poll_s: float = SETTING_FILE_POLL_S,
     ) -> None:
         self._name = name
         self._path = Path(path)
-        self._take = take
+        self._on_change = on_change
         self._poll_s = poll_s
         self._stamp: tuple[int, int, int] | None = None
         self._text: str | None = None
@@ -48,7 +48,7 @@ class WatchedFile:
 
     async def start(self) -> None:
         self._task = asyncio.create_task(self._run(), name=f"watch-{self._name}")
-        self._task.add_done_callback(self._ended)
+        self._task.add_done_callback(self._on_task_done)
 
     async def stop(self) -> None:
         if self._task is not None:
@@ -63,8 +63,8 @@ class WatchedFile:
         while True:
             try:
                 text = await asyncio.to_thread(self._read)
-                if text is not None and self._take(text):
-                    log.info("%s: took up the new content of %s", self._name, self._path)
+                if text is not None and self._on_change(text):
+                    log.info("%s: reloaded from %s", self._name, self._path)
                 self._problem = ""
             except ConfigProblem as problem:
                 self._report(problem.message)
@@ -90,8 +90,8 @@ class WatchedFile:
     def _report(self, problem: str) -> None:
         if problem != self._problem:  # log each problem once, not on every poll
             self._problem = problem
-            log.error("%s The node goes on with what it had.", problem)
+            log.error("%s The node keeps the previous value.", problem)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            unexpected(log, f"watching {self._path}", error)
+            log_unexpected(log, f"watching {self._path}", error)

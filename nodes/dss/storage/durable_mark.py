@@ -46,7 +46,7 @@ class DurableMark:
     def __init__(self, file: File, bound: Position | None, sequence: int) -> None:
         self._file = file
         self._sequence = sequence
-        self._turn = 1
+        self._next_slot = 1
         self.bound = bound
 
     @classmethod
@@ -65,12 +65,12 @@ class DurableMark:
             if found is not None:
                 sequence = max(sequence, found[0])
                 best = found[1] if best is None else max(best, found[1])
-        turned = file.pread((_SLOTS - 1) * _SLOT_STEP, _SLOT_STEP).strip(b"\0")
-        if best is None and fresh and not turned:
+        slot_2_written = file.pread((_SLOTS - 1) * _SLOT_STEP, _SLOT_STEP).strip(b"\0")
+        if best is None and fresh and not slot_2_written:
             # The file is new, or a crash interrupted its creation.
             file.allocate(_SLOTS * _SLOT_STEP)
             mark = cls(file, START, sequence)
-            mark.begin(START)
+            mark.write_synced(START)
             files.sync_dir()
             return mark
         mark = cls(file, best, sequence)
@@ -79,17 +79,17 @@ class DurableMark:
             files.sync_dir()
         return mark
 
-    def begin(self, position: Position) -> None:
+    def write_synced(self, position: Position) -> None:
         """Write `position` to slot 0 and sync it. Called for a new segment and after recovery."""
-        self._put(0, position)
+        self._write_slot(0, position)
         self._file.datasync()
 
-    def note(self, position: Position) -> None:
+    def write_unsynced(self, position: Position) -> None:
         """Record that the WAL is durable up to `position`, in slot 1 or 2 and without an fsync."""
-        self._put(self._turn, position)
-        self._turn = 3 - self._turn
+        self._write_slot(self._next_slot, position)
+        self._next_slot = 3 - self._next_slot
 
-    def _put(self, slot: int, position: Position) -> None:
+    def _write_slot(self, slot: int, position: Position) -> None:
         self._sequence += 1
         body = _SLOT.pack(_MAGIC, self._sequence, *position)
         self._file.pwrite(body + _CRC.pack(extend_crc(0, body)), slot * _SLOT_STEP)

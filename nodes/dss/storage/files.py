@@ -110,13 +110,13 @@ class OsFile:
         if len(data) == size or not data:
             return data
         parts = [data]
-        held = len(data)
-        while held < size:
-            data = _pread(self._fd, size - held, offset + held)
+        length = len(data)
+        while length < size:
+            data = _pread(self._fd, size - length, offset + length)
             if not data:
                 break
             parts.append(data)
-            held += len(data)
+            length += len(data)
         return b"".join(parts)
 
     def view(self) -> memoryview:
@@ -215,7 +215,7 @@ class OsFiles:
             os.close(fd)
 
 
-def remove_if_there(files: Files, name: str) -> None:
+def remove_if_exists(files: Files, name: str) -> None:
     """Remove the file `name` if it exists."""
     with contextlib.suppress(FileNotFoundError):
         files.remove(name)

@@ -59,12 +59,12 @@ class GroupLog:
         "configuration",
         "group",
         "last_index",
-        "runs",
         "snapshot_index",
         "snapshot_log_ms",
         "snapshot_term",
         "spans",
         "term",
+        "term_starts",
         "voted_for",
     )
 
@@ -72,16 +72,16 @@ class GroupLog:
         self.group = group
         self.term = 0
         self.voted_for: str | None = None
-        self._begin(configuration)
+        self._clear(configuration)
 
-    def _begin(self, configuration: Configuration) -> None:
+    def _clear(self, configuration: Configuration) -> None:
         self.configuration = configuration
         self.snapshot_index = 0
         self.snapshot_term = 0
         self.snapshot_log_ms = 0
         self.last_index = 0
         self.spans: list[tuple[int, int]] = []
-        self.runs: list[tuple[int, int]] = []
+        self.term_starts: list[tuple[int, int]] = []
 
     def checkpoint(self) -> Checkpoint:
         return Checkpoint(
@@ -96,21 +96,21 @@ class GroupLog:
         )
 
     @classmethod
-    def from_checkpoint(cls, mark: Checkpoint) -> GroupLog:
-        log = cls(mark.group, mark.configuration)
-        log.term, log.voted_for = mark.term, mark.voted_for
-        log.snapshot_index, log.snapshot_term = mark.snapshot_index, mark.snapshot_term
-        log.snapshot_log_ms, log.last_index = mark.snapshot_log_ms, mark.last_index
+    def from_checkpoint(cls, checkpoint: Checkpoint) -> GroupLog:
+        log = cls(checkpoint.group, checkpoint.configuration)
+        log.term, log.voted_for = checkpoint.term, checkpoint.voted_for
+        log.snapshot_index, log.snapshot_term = checkpoint.snapshot_index, checkpoint.snapshot_term
+        log.snapshot_log_ms, log.last_index = checkpoint.snapshot_log_ms, checkpoint.last_index
         return log
 
     def reset(self, left_at: int) -> None:
         """Clear the membership, log and snapshot. Raft requires the term and vote to be kept."""
-        self._begin(Configuration((), left_at=left_at))
+        self._clear(Configuration((), left_at=left_at))
 
     def save_state(self, term: int, voted_for: str | None) -> None:
         """Set the term and vote. The term cannot decrease, and a vote cannot change in its term."""
         if term < self.term:
-            raise ValueError(f"term goes back from {self.term} to {term}")
+            raise ValueError(f"term decreases from {self.term} to {term}")
         if term == self.term and self.voted_for not in (None, voted_for):
             raise ValueError(f"vote in term {term} changes: {self.voted_for} to {voted_for}")
         self.term, self.voted_for = term, voted_for
@@ -128,24 +128,24 @@ class GroupLog:
                 f" (snapshot at {self.snapshot_index})"
             )
         if last - first + 1 != len(entries):
-            raise ValueError(f"{len(entries)} entries cannot reach from {first} to {last}")
-        self._void_from(first)
+            raise ValueError(f"{len(entries)} entries cannot cover indexes {first} to {last}")
+        self._truncate_from(first)
         if not self.spans or self.spans[-1][1] != segment:
             self.spans.append((first, segment))
-        runs = self.runs
-        term = runs[-1][1] if runs else -1
+        term_starts = self.term_starts
+        term = term_starts[-1][1] if term_starts else -1
         if entries[0].term != term or entries[-1].term != term:
             for entry in entries:
                 if entry.term != term:
                     term = entry.term
-                    runs.append((entry.index, term))
+                    term_starts.append((entry.index, term))
         self.last_index = last
 
-    def _void_from(self, first: int) -> None:
+    def _truncate_from(self, first: int) -> None:
         while self.spans and self.spans[-1][0] >= first:
             self.spans.pop()
-        while self.runs and self.runs[-1][0] >= first:
-            self.runs.pop()
+        while self.term_starts and self.term_starts[-1][0] >= first:
+            self.term_starts.pop()
 
     def term_at(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if it is unknown."""
@@ -153,7 +153,7 @@ class GroupLog:
             return self.snapshot_term
         if index > self.last_index:
             return None
-        for first, term in reversed(self.runs):
+        for first, term in reversed(self.term_starts):
             if first <= index:
                 return term
         return None
@@ -173,19 +173,19 @@ class GroupLog:
     ) -> None:
         """Record a snapshot that covers the log up to `index`. The log now ends at `last_index`."""
         if index < self.snapshot_index:
-            raise ValueError(f"snapshot goes back from {self.snapshot_index} to {index}")
+            raise ValueError(f"snapshot index decreases from {self.snapshot_index} to {index}")
         if last_index < index:
             raise ValueError(f"snapshot at {index} beyond the log's end {last_index}")
         self.snapshot_index, self.snapshot_term = index, term
         self.snapshot_log_ms, self.configuration = log_ms, configuration
         self.last_index = last_index
-        self._void_from(last_index + 1)
+        self._truncate_from(last_index + 1)
         if last_index == index:
             self.spans.clear()
-            self.runs.clear()
-        for marks in (self.spans, self.runs):
-            while len(marks) > 1 and marks[1][0] <= index + 1:
-                marks.pop(0)
+            self.term_starts.clear()
+        for ranges in (self.spans, self.term_starts):
+            while len(ranges) > 1 and ranges[1][0] <= index + 1:
+                ranges.pop(0)
 
     def oldest_segment(self) -> int | None:
         """Return the oldest segment with an entry after the snapshot, or None if there is none."""

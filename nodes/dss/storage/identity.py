@@ -20,7 +20,7 @@ from typing import Final, NoReturn
 import msgspec
 
 from dss.base.errors import ConfigProblem, CorruptData
-from dss.storage.files import OsFiles, remove_if_there
+from dss.storage.files import OsFiles, remove_if_exists
 
 IDENTITY_NAME: Final = "identity.json"
 LOCK_NAME: Final = "lock"
@@ -74,11 +74,11 @@ class DataDir:
         except OSError as error:
             raise ConfigProblem(
                 f"DATA_DIR {full}: cannot be written ({error.strerror}). Expected a directory that"
-                f" uid {os.getuid()} owns, on a disk with room; for example DATA_DIR=/data"
+                f" uid {os.getuid()} owns, with free disk space; for example DATA_DIR=/data"
             ) from error
         try:
             _lock(full, lock_fd)
-            identity = _identity(OsFiles(full), cluster_id, node_id)
+            identity = _load_or_create_identity(OsFiles(full), cluster_id, node_id)
         except BaseException:
             os.close(lock_fd)
             raise
@@ -123,8 +123,8 @@ def _describe(holder: str) -> str:
     return f"pid {holder}"
 
 
-def _identity(files: OsFiles, cluster_id: str, node_id: str) -> Identity:
-    remove_if_there(files, IDENTITY_NAME + ".tmp")
+def _load_or_create_identity(files: OsFiles, cluster_id: str, node_id: str) -> Identity:
+    remove_if_exists(files, IDENTITY_NAME + ".tmp")
     # A killed process may have left directory changes that are not on disk yet.
     files.sync_dir()
     if files.exists(IDENTITY_NAME):
@@ -133,8 +133,8 @@ def _identity(files: OsFiles, cluster_id: str, node_id: str) -> Identity:
         full = os.path.join(files.where, sub)
         if os.path.isdir(full) and sub != "lost+found" and os.listdir(full):
             raise CorruptData(
-                f"{files.where}/{IDENTITY_NAME} is missing, but {sub}/ has data: it cannot be told"
-                " whose. Put the file back, or re-admit this node with an empty data directory;"
+                f"{files.where}/{IDENTITY_NAME} is missing, but {sub}/ has data, so its owner is"
+                " unknown. Restore the file, or re-admit this node with an empty data directory;"
                 " its peers have the data."
             )
     identity = Identity(
@@ -172,7 +172,7 @@ def _read(files: OsFiles, cluster_id: str, node_id: str) -> Identity:
         identity = msgspec.json.decode(data, type=Identity)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise CorruptData(
-            f"{name} is damaged ({error}). Put it back from a copy, or re-admit this node with an"
+            f"{name} is damaged ({error}). Restore it from a copy, or re-admit this node with an"
             " empty data directory; its peers have the data."
         ) from error
     if identity.format_version != _FORMAT_VERSION:
@@ -181,13 +181,13 @@ def _read(files: OsFiles, cluster_id: str, node_id: str) -> Identity:
             f" {_FORMAT_VERSION}: start the version that wrote it"
         )
     if identity.cluster_id != cluster_id:
-        _belongs(files, f"cluster {identity.cluster_id!r}", "CLUSTER_ID", cluster_id)
+        _raise_wrong_owner(files, f"cluster {identity.cluster_id!r}", "CLUSTER_ID", cluster_id)
     if identity.node_id != node_id:
-        _belongs(files, f"node {identity.node_id!r}", "NODE_ID", node_id)
+        _raise_wrong_owner(files, f"node {identity.node_id!r}", "NODE_ID", node_id)
     return identity
 
 
-def _belongs(files: OsFiles, owner: str, variable: str, value: str) -> NoReturn:
+def _raise_wrong_owner(files: OsFiles, owner: str, variable: str, value: str) -> NoReturn:
     raise ConfigProblem(
         f"DATA_DIR {files.where} belongs to {owner}, but {variable} is {value!r}: correct one of"
         " them; the data of another node must never be reused"

@@ -28,7 +28,7 @@ class Part(msgspec.Struct, frozen=True):
     def file(self) -> str:
         return f"group-{self.group:04d}.state"
 
-    def checked(self, data: bytes | None, where: str) -> bytes:
+    def verify(self, data: bytes | None, where: str) -> bytes:
         """Return `data` after verifying it against this part's checksum.
 
         Args:

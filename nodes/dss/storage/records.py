@@ -40,8 +40,8 @@ def warn_if_slow() -> None:
     """Log a warning, once, if google-crc32c is using its slow pure Python implementation."""
     if getattr(google_crc32c, "implementation", "c") == "python":
         log.warning(
-            "google-crc32c was installed without its C part: checksums of the log and of snapshots"
-            " take about 500 times as long. Install a wheel of it (pip install --force-reinstall"
+            "google-crc32c was installed without its C extension: log and snapshot checksums"
+            " are about 500 times slower. Install a binary wheel (pip install --force-reinstall"
             " --only-binary :all: google-crc32c), or use a version of Python that has one"
         )
 
@@ -84,7 +84,7 @@ class Reader:
         """Return the next record, or None if no valid record follows."""
         data, at = self._data, self.offset
         if at + len(TERMINATOR) > len(data):
-            self.problem = "" if at == len(data) else "cut off inside a record's head"
+            self.problem = "" if at == len(data) else "truncated inside a record header"
             return None
         length, crc = _LENGTH_CRC.unpack_from(data, at)
         if length == 0:

@@ -80,7 +80,7 @@ def recover(files: Files, mark: DurableMark) -> Recovered | None:
     if not numbers:
         if bound is None or bound.segment > 0:
             where = "is damaged" if bound is None else f"names segment {bound.segment}"
-            _refuse(files, "durable", 0, f"the side file {where}, but no segment is there")
+            _refuse(files, "durable", 0, f"the side file {where}, but there are no segments")
         return None
     if numbers[-1] - numbers[0] + 1 != len(numbers):
         _refuse(files, fmt.segment_name(numbers[0]), 0, "a segment after this one is missing")
@@ -129,10 +129,12 @@ def _read_last(replay: _Replay, number: int, bound: Position | None) -> Recovere
     if bound is not None and bound.segment == number and end < bound.offset:
         problem = problem or "its records end early"
         replay.refuse(number, end, f"{problem}; it was durable up to {bound.offset}")
-    vouched = synced_records.vouched(contents, end, replay.key)
-    if vouched > end:
+    synced_offset = synced_records.max_synced_offset(contents, end, replay.key)
+    if synced_offset > end:
         problem = problem or "its records end early"
-        replay.refuse(number, end, f"{problem}; a later write says it was durable up to {vouched}")
+        replay.refuse(
+            number, end, f"{problem}; a later write says it was durable up to {synced_offset}"
+        )
     tail_bytes = _nonzero_end(contents, end) - end
     torn_bytes = 0
     if problem or (tail_bytes and not replay.recycled):
@@ -140,7 +142,7 @@ def _read_last(replay: _Replay, number: int, bound: Position | None) -> Recovere
     if bound is None and torn_bytes:
         problem = problem or "bytes after the last record"
         replay.refuse(
-            number, end, f"{problem}, and the side file that tells a torn tail is damaged"
+            number, end, f"{problem}, and the side file needed to identify a torn write is damaged"
         )
     replay.check_complete(number)
     file = replay.files.open(fmt.segment_name(number), create=False)
@@ -198,8 +200,8 @@ def _decode_header(record: Record) -> fmt.Header | None:
     return header
 
 
-def _refuse(files: Files, name: str, offset: int, what: str) -> NoReturn:
-    raise CorruptData(f"{files.where}/{name} at byte {offset}: {what}. {_REMEDY}")
+def _refuse(files: Files, name: str, offset: int, problem: str) -> NoReturn:
+    raise CorruptData(f"{files.where}/{name} at byte {offset}: {problem}. {_REMEDY}")
 
 
 class _Replay:
@@ -225,9 +227,9 @@ class _Replay:
         """
         self._group: int | None = None
 
-    def refuse(self, number: int, offset: int, what: str) -> NoReturn:
+    def refuse(self, number: int, offset: int, problem: str) -> NoReturn:
         group = "" if self._group is None else f" (last record: group {self._group})"
-        _refuse(self.files, fmt.segment_name(number), offset, what + group)
+        _refuse(self.files, fmt.segment_name(number), offset, problem + group)
 
     def segment(self, number: int, size: int, reader: Reader) -> None:
         """Replay one segment up to its last valid record. Its preamble must be complete."""
@@ -239,7 +241,7 @@ class _Replay:
             self.refuse(number, 0, f"its header is damaged ({reader.problem or 'not a header'})")
         self.check_header(number, header)
         self.recycled = header.recycled
-        self._opening(number, header, reader)
+        self._read_preamble(number, header, reader)
         self.version, self.key = header.version, reader.seed
         while (record := reader.next()) is not None:
             try:
@@ -249,25 +251,25 @@ class _Replay:
 
     def check_header(self, number: int, header: fmt.Header) -> None:
         if header.segment != number or header.salt != fmt.salt_of(number):
-            self.refuse(number, 0, f"its header is that of segment {header.segment}")
+            self.refuse(number, 0, f"its header belongs to segment {header.segment}")
 
-    def _opening(self, number: int, header: fmt.Header, reader: Reader) -> None:
-        marks: dict[int, Checkpoint] = {}
+    def _read_preamble(self, number: int, header: fmt.Header, reader: Reader) -> None:
+        checkpoints: dict[int, Checkpoint] = {}
         for _ in range(header.groups):
             record = reader.next()
             if record is None or record.kind != fmt.CHECKPOINT:
                 self.refuse(number, reader.offset, f"its checkpoint is damaged: {reader.problem}")
             try:
-                mark = _checkpoint.decode(record.payload)
+                checkpoint = _checkpoint.decode(record.payload)
             except msgspec.MsgspecError as error:
                 self.refuse(number, record.offset, f"its checkpoint is damaged: {error}")
-            marks[mark.group] = mark
+            checkpoints[checkpoint.group] = checkpoint
         if number == self._first:
-            for group, mark in marks.items():
-                self.logs[group] = GroupLog.from_checkpoint(mark)
+            for group, checkpoint in checkpoints.items():
+                self.logs[group] = GroupLog.from_checkpoint(checkpoint)
                 self.entries[group] = []
-                self._missing_to[group] = mark.last_index
-        elif marks != {group: log.checkpoint() for group, log in self.logs.items()}:
+                self._missing_to[group] = checkpoint.last_index
+        elif checkpoints != {group: log.checkpoint() for group, log in self.logs.items()}:
             self.refuse(number, 0, "its checkpoint contradicts the segments before it")
 
     def _apply(self, record: Record, number: int) -> None:
@@ -281,9 +283,9 @@ class _Replay:
             self._group = group
             self.logs[group].save_state(term, voted_for)
         elif kind == fmt.SNAPSHOT:
-            group, *mark = _snapshot.decode(record.payload)
+            group, *fields = _snapshot.decode(record.payload)
             self._group = group
-            self._snapshot(group, mark)
+            self._snapshot(group, fields)
         elif kind == fmt.CREATE:
             group, configuration = _create.decode(record.payload)
             self._group = group
@@ -301,22 +303,22 @@ class _Replay:
         elif kind == fmt.SYNCED:
             offset = synced_records.decode(self.key, record.payload)
             if offset is None or offset > record.offset:
-                raise ValueError("it vouches for what it cannot")
+                raise ValueError("invalid synced offset")
         else:
             raise ValueError("unknown kind")
 
     def _append(self, group: int, entries: list[Entry], number: int) -> None:
         self.logs[group].append(entries, number)
         first = entries[0].index
-        held = self.entries[group]
-        if held and first <= held[-1].index:
-            del held[max(0, first - held[0].index) :]
-        held.extend(entries)
+        stored = self.entries[group]
+        if stored and first <= stored[-1].index:
+            del stored[max(0, first - stored[0].index) :]
+        stored.extend(entries)
         self._missing_to[group] = min(self._missing_to[group], first - 1)
 
-    def _snapshot(self, group: int, mark: Any) -> None:
+    def _snapshot(self, group: int, fields: Any) -> None:
         log = self.logs[group]
-        log.snapshot(*mark)
+        log.snapshot(*fields)
         self._missing_to[group] = min(self._missing_to[group], log.last_index)
         self.entries[group] = [
             entry

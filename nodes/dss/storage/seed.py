@@ -15,8 +15,8 @@ from dss.storage.files import OsFiles
 from dss.storage.manifest import MANIFEST_NAME, Manifest, decode_manifest
 
 SEED_NAME: Final = "restore"
-COMING_NAME: Final = "restore.tmp"
-_GOING_NAME: Final = "restore.old"
+STAGING_NAME: Final = "restore.tmp"
+_DELETING_NAME: Final = "restore.old"
 
 
 def has_data(data_dir: Path) -> bool:
@@ -42,11 +42,11 @@ class Seed:
             ConfigProblem: `dss restore` was started on this directory and has not finished.
             CorruptData: the manifest is damaged.
         """
-        shutil.rmtree(data_dir / _GOING_NAME, ignore_errors=True)
-        if (data_dir / COMING_NAME).exists():
+        shutil.rmtree(data_dir / _DELETING_NAME, ignore_errors=True)
+        if (data_dir / STAGING_NAME).exists():
             raise ConfigProblem(
-                f"DATA_DIR {data_dir}: dss restore has not ended here. Run it again, or remove "
-                f"{COMING_NAME} to start without the backup"
+                f"DATA_DIR {data_dir}: dss restore has not finished. Run it again, or remove "
+                f"{STAGING_NAME} to start without the backup"
             )
         path = data_dir / SEED_NAME
         if not path.exists():
@@ -56,13 +56,13 @@ class Seed:
     def read(self, group: int) -> tuple[bytes, int]:
         """Return the backed-up state of `group` and its log time. Raises CorruptData if damaged."""
         [part] = [part for part in self.manifest.parts if part.group == group]
-        return part.checked(_read(self._path / part.file), str(self._path)), part.log_ms
+        return part.verify(_read(self._path / part.file), str(self._path)), part.log_ms
 
     def remove(self) -> None:
         """Delete the seed. It is renamed first, so that a crash cannot leave a partial seed."""
-        going = self._path.rename(self._path.with_name(_GOING_NAME))
-        OsFiles(str(going.parent)).sync_dir()
-        shutil.rmtree(going)
+        deleting = self._path.rename(self._path.with_name(_DELETING_NAME))
+        OsFiles(str(deleting.parent)).sync_dir()
+        shutil.rmtree(deleting)
 
 
 def _read(path: Path) -> bytes | None:

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from dss.storage.files import File, Files, remove_if_there
+from dss.storage.files import File, Files, remove_if_exists
 from dss.storage.group_logs import Checkpoint
 from dss.storage.records import FIRST_SEED, TERMINATOR, frame
 
@@ -76,12 +76,12 @@ def salt_of(number: int) -> int:
     return (number * 0x9E3779B1 + 0x7F4A7C15) & 0xFFFFFFFF
 
 
-def opening(
+def encode_preamble(
     number: int,
     previous_end: int,
     previous_crc: int,
     recycled: bool,
-    marks: Sequence[Checkpoint],
+    checkpoints: Sequence[Checkpoint],
     version: int,
 ) -> tuple[bytes, int, int]:
     """Encode the header and checkpoint records that start a new segment.
@@ -96,12 +96,15 @@ def opening(
         salt_of(number),
         previous_end,
         previous_crc,
-        len(marks),
+        len(checkpoints),
         recycled,
     )
     parts: list[bytes] = []
     seed = FIRST_SEED
-    bodies = [(HEADER, encode(header)), *((CHECKPOINT, encode(mark)) for mark in marks)]
+    bodies = [
+        (HEADER, encode(header)),
+        *((CHECKPOINT, encode(checkpoint)) for checkpoint in checkpoints),
+    ]
     for kind, payload in bodies:
         head, seed = frame(seed, kind, payload)
         parts += (head, payload)
@@ -109,7 +112,7 @@ def opening(
     return b"".join([*parts, TERMINATOR]), length, seed
 
 
-class Spares:
+class SparePool:
     """A pool of preallocated files for future WAL segments, either new or reclaimed.
 
     `prepare` may run in another thread concurrently with the other methods: `list.append` and
@@ -121,13 +124,13 @@ class Spares:
         self._segment_bytes = segment_bytes
         self._spares_max = spares_max
         self._names: list[str] = []
-        self._new: dict[str, bool] = {}
+        self._zeroed: dict[str, bool] = {}
         """The spares that this process created, which are known to contain only zeros."""
         highest = 0
         for name in files.list():
             match = _SPARE.fullmatch(name)
             if name.endswith(_TMP_SUFFIX):
-                remove_if_there(files, name)
+                remove_if_exists(files, name)
             elif match:
                 highest = max(highest, int(match[1]))
                 self._adopt(name)
@@ -140,7 +143,7 @@ class Spares:
         if size == self._segment_bytes and len(self._names) < self._spares_max:
             self._names.append(name)
         else:
-            remove_if_there(self._files, name)
+            remove_if_exists(self._files, name)
 
     def __len__(self) -> int:
         return len(self._names)
@@ -148,11 +151,11 @@ class Spares:
     def prepare(self) -> None:
         """Create, zero-fill and sync a spare file if the pool is empty."""
         if not self._names:
-            name = self._make(self._segment_bytes)
-            self._new[name] = True
+            name = self._create(self._segment_bytes)
+            self._zeroed[name] = True
             self._names.append(name)
 
-    def _make(self, size: int) -> str:
+    def _create(self, size: int) -> str:
         number = next(self._counter)
         name = f"spare-{number:08d}.free"
         tmp = name + _TMP_SUFFIX
@@ -164,7 +167,7 @@ class Spares:
                 file.close()
             self._files.rename(tmp, name)
         except OSError:
-            remove_if_there(self._files, tmp)
+            remove_if_exists(self._files, tmp)
             raise
         self._files.sync_dir()
         return name
@@ -175,20 +178,20 @@ class Spares:
         Return its name, and True if it may contain data from an older segment.
         """
         if size > self._segment_bytes:
-            return self._make(size), False
+            return self._create(size), False
         try:
             name = self._names.pop()
         except IndexError:
-            return self._make(self._segment_bytes), False
-        return name, name not in self._new
+            return self._create(self._segment_bytes), False
+        return name, name not in self._zeroed
 
-    def become(self, name: str, number: int, content: bytes) -> File:
+    def activate(self, name: str, number: int, content: bytes) -> File:
         """Turn the spare `name` into segment `number`, which starts with `content`, and open it.
 
         The content is synced before the rename, and the rename before any further write. A file
         that has a segment's name therefore always has a complete preamble.
         """
-        self._new.pop(name, None)
+        self._zeroed.pop(name, None)
         file = self._files.open(name, create=False)
         file.pwrite(content, 0)
         file.datasync()

@@ -20,7 +20,7 @@ import msgspec
 from dss.base import limits
 from dss.base.errors import ConfigProblem, CorruptData, Invalid
 from dss.core.raft.messages import Configuration
-from dss.storage.files import File, Files, remove_if_there
+from dss.storage.files import File, Files, remove_if_exists
 from dss.storage.records import extend_crc
 
 _MAGIC: Final = b"DSSSNAP\n"
@@ -102,7 +102,7 @@ class SnapshotReceiver:
             return self.received
         if offset + len(data) > self._meta.size:
             raise Invalid(
-                f"snapshot chunk at {offset} reaches beyond the announced {self._meta.size} bytes"
+                f"snapshot chunk at {offset} extends past the announced {self._meta.size} bytes"
             )
         self._file.pwrite(data, self._start + offset)
         at = 0
@@ -134,7 +134,7 @@ class SnapshotReceiver:
     def abandon(self) -> None:
         """Discard the partial snapshot and delete its temporary file."""
         self._file.close()
-        remove_if_there(self._store.files, self._tmp)
+        remove_if_exists(self._store.files, self._tmp)
 
 
 class SnapshotStore:
@@ -148,7 +148,7 @@ class SnapshotStore:
         for name in files.list():
             match = _NAME.fullmatch(name)
             if name.endswith(".tmp"):
-                remove_if_there(files, name)
+                remove_if_exists(files, name)
             elif match:
                 self._known.setdefault(int(match[1]), {})[int(match[2])] = None
         # A killed process may have left directory changes that are not on disk yet.
@@ -199,8 +199,8 @@ class SnapshotStore:
     def adopt(self, tmp: str, meta: SnapshotMeta) -> None:
         """Rename the synced file `tmp` to its final name, unless an intact copy already exists."""
         name = _name(meta.group, meta.index)
-        if self.files.exists(name) and self._is_whole(meta.group, meta.index):
-            remove_if_there(self.files, tmp)
+        if self.files.exists(name) and self._is_intact(meta.group, meta.index):
+            remove_if_exists(self.files, tmp)
         else:
             self._layouts.pop(name, None)
             self.files.rename(tmp, name)
@@ -223,7 +223,7 @@ class SnapshotStore:
         for index in old:
             self._layouts.pop(_name(group, index), None)
             del self._known[group][index]
-            remove_if_there(self.files, _name(group, index))
+            remove_if_exists(self.files, _name(group, index))
         return len(old)
 
     # --- reading ------------------------------------------------------------------------------
@@ -276,19 +276,19 @@ class SnapshotStore:
             CorruptData: the snapshot is damaged or missing.
         """
         layout = self._layout(group, index)
-        whole = layout.meta.size
-        end = min(offset + size, whole)
+        total = layout.meta.size
+        end = min(offset + size, total)
         if not 0 <= offset <= end:
-            return b"", whole
+            return b"", total
         first = offset - offset % _BLOCK
-        last = min(-(-end // _BLOCK) * _BLOCK, whole)
+        last = min(-(-end // _BLOCK) * _BLOCK, total)
         data = self._blocks(layout, first, last)
-        return data[offset - first : end - first], whole
+        return data[offset - first : end - first], total
 
     def _indexes(self, group: int) -> list[int]:
         return sorted(self._known.get(group, ()))
 
-    def _is_whole(self, group: int, index: int) -> bool:
+    def _is_intact(self, group: int, index: int) -> bool:
         try:
             self._verified(group, index)
         except CorruptData:
@@ -305,7 +305,7 @@ class SnapshotStore:
         finally:
             file.close()
         if len(data) != last - first:
-            self._refuse(meta.group, name, layout.start + first + len(data), "cut off")
+            self._refuse(meta.group, name, layout.start + first + len(data), "truncated")
         for at in range(0, len(data), _BLOCK):
             number = (first + at) // _BLOCK
             found = extend_crc(_block_seed(layout.seed, number), data[at : at + _BLOCK])
@@ -333,7 +333,7 @@ class SnapshotStore:
         name = _name(group, index)
         prefix = file.pread(_PREFIX.size, 0)
         if len(prefix) < _PREFIX.size:
-            self._refuse(group, name, 0, "cut off inside its header")
+            self._refuse(group, name, 0, "truncated inside its header")
         magic, length, seed = _PREFIX.unpack(prefix)
         if magic != _MAGIC or length > _HEADER_BYTES_MAX:
             self._refuse(group, name, 0, "its header is damaged")
@@ -343,14 +343,14 @@ class SnapshotStore:
         try:
             meta = _decode_meta.decode(header)
         except msgspec.MsgspecError as error:
-            self._refuse(group, name, _PREFIX.size, f"its header is not one: {error}")
+            self._refuse(group, name, _PREFIX.size, f"its header cannot be decoded: {error}")
         if meta.version != _FORMAT_VERSION or meta.block_bytes != _BLOCK:
             raise ConfigProblem(
                 f"{self.files.where}/{name}: snapshot format {meta.version}, this version of DSS"
                 f" reads {_FORMAT_VERSION}: start the version that wrote it"
             )
         if (meta.group, meta.index) != (group, index):
-            self._refuse(group, name, _PREFIX.size, "it is another snapshot's file")
+            self._refuse(group, name, _PREFIX.size, "it contains a different snapshot")
         start = _PREFIX.size + length
         blocks = -(-meta.size // _BLOCK)
         table = file.pread(blocks * _U32.size + _U32.size, start + meta.size)
@@ -362,9 +362,9 @@ class SnapshotStore:
         checksum = extend_crc(seed, sums)
         return _Layout(meta, start, seed, struct.unpack(f"<{blocks}I", sums), checksum)
 
-    def _refuse(self, group: int, name: str, offset: int, what: str) -> NoReturn:
+    def _refuse(self, group: int, name: str, offset: int, problem: str) -> NoReturn:
         raise CorruptData(
-            f"{self.files.where}/{name} at byte {offset} (group {group}): {what}. {_REMEDY}"
+            f"{self.files.where}/{name} at byte {offset} (group {group}): {problem}. {_REMEDY}"
         )
 
 
@@ -374,4 +374,4 @@ def _block_seed(seed: int, number: int) -> int:
 
 
 def _too_large(size: int) -> str:
-    return f"a snapshot of {size} bytes is beyond the limit of {limits.SNAPSHOT_BYTES_MAX}"
+    return f"a snapshot of {size} bytes exceeds the limit of {limits.SNAPSHOT_BYTES_MAX}"

@@ -40,7 +40,7 @@ def decode(key: int, payload: bytes) -> int | None:
     return offset
 
 
-def vouched(data: bytes, start: int, key: int) -> int:
+def max_synced_offset(data: bytes, start: int, key: int) -> int:
     """Return the largest offset confirmed by a SYNCED record at or after `start`, or 0 if none."""
     best = 0
     at = data.find(_MAGIC, start)

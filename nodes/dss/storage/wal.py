@@ -30,7 +30,7 @@ from dss.storage.recovery import recover
 
 __all__ = ["GroupState", "Wal"]
 
-_CHECK_DISK: Final = "check the disk (space, health), then start it again"
+_CHECK_DISK: Final = "check the disk (space, health), then restart the node"
 
 
 class Wal:
@@ -50,27 +50,27 @@ class Wal:
         self._files = files
         self._segment_bytes = segment_bytes
         self._mark = mark
-        self._spares = fmt.Spares(files, segment_bytes, limits.WAL_SPARES_MAX)
+        self._spares = fmt.SparePool(files, segment_bytes, limits.WAL_SPARES_MAX)
         self._logs: dict[int, GroupLog] = {}
         self._sizes: dict[int, int] = {}
         self._number = 0
         self._file: File | None = None
         self._offset = 0
-        self._room_end = 0
+        self._usable_end = 0
         self._seed = 0
         self._key = 0
         """The checksum key for SYNCED records: the CRC at the end of this segment's preamble."""
-        self._vouches = True
+        self._allows_synced_records = True
         """True if the current segment's format version allows SYNCED records."""
         self._version = fmt.FORMAT_VERSION
         """The format version for new segments."""
-        self._takes_resets = False
+        self._allows_resets = False
         """True if the current segment's format version allows RESET records."""
-        self._durable_offset = self._vouched_offset = 0
+        self._durable_offset = self._announced_offset = 0
         self._pending: list[tuple[int, bytes, int, tuple[Any, ...]]] = []
         self._unsynced = False
-        self._marks_written: dict[int, int] = {}
-        self._marks_durable: dict[int, int] = {}
+        self._snapshots_written: dict[int, int] = {}
+        self._snapshots_durable: dict[int, int] = {}
         self._poison = ""
         self._encode = msgspec.msgpack.Encoder().encode
         self.torn_bytes = 0
@@ -111,13 +111,13 @@ class Wal:
             return wal, {}
         wal._logs, wal._sizes, wal._number = found.logs, found.sizes, found.number
         wal._file, wal._seed, wal.torn_bytes = found.file, found.seed, found.torn_bytes
-        wal._offset = wal._durable_offset = wal._vouched_offset = found.offset
-        wal._key, wal._vouches = found.key, found.version >= fmt.FORMAT_VERSION
+        wal._offset = wal._durable_offset = wal._announced_offset = found.offset
+        wal._key, wal._allows_synced_records = found.key, found.version >= fmt.FORMAT_VERSION
         wal._version = max(found.version, fmt.FORMAT_VERSION)
-        wal._takes_resets = found.version >= fmt.FORMAT_WITH_RESETS
-        wal._room_end = found.sizes[found.number] - len(TERMINATOR)
-        wal._marks_durable = {group: log.snapshot_index for group, log in wal._logs.items()}
-        mark.begin(Position(found.number, found.offset))
+        wal._allows_resets = found.version >= fmt.FORMAT_WITH_RESETS
+        wal._usable_end = found.sizes[found.number] - len(TERMINATOR)
+        wal._snapshots_durable = {group: log.snapshot_index for group, log in wal._logs.items()}
+        mark.write_synced(Position(found.number, found.offset))
         return wal, found.states()
 
     # --- buffering: nothing reaches a file before `write` ------------------------------------
@@ -144,7 +144,7 @@ class Wal:
         `index`. Otherwise the snapshot came from the leader and the local log is too short or
         conflicts with it, so they are discarded too.
         """
-        self._check()
+        self._check_usable()
         # The payload includes the log's last index, which is known only in `write`.
         self._pending.append((fmt.SNAPSHOT, b"", group, (index, term, log_ms, configuration)))
 
@@ -156,20 +156,20 @@ class Wal:
         self._buffer(fmt.RESET, (group, left_at), group, (left_at,))
 
     def _buffer(self, kind: int, payload: tuple[Any, ...], group: int, args: Any) -> None:
-        self._check()
+        self._check_usable()
         self._pending.append((kind, self._encode(payload), group, args))
 
     # --- writing ------------------------------------------------------------------------------
 
     def write(self) -> None:
         """Write all buffered records with one pwrite per segment, without syncing them."""
-        self._check()
+        self._check_usable()
         pending, self._pending = self._pending, []
         parts: list[bytes] = []
         start = end = self._offset
         try:
-            if pending and self._durable_offset > self._vouched_offset:
-                end += self._vouch(parts)
+            if pending and self._durable_offset > self._announced_offset:
+                end += self._add_synced_record(parts)
             for kind, payload, group, args in pending:
                 if kind == fmt.SNAPSHOT:
                     args = (*args, self._logs[group].last_after_snapshot(args[0], args[1]))
@@ -177,31 +177,31 @@ class Wal:
                 size = framed_bytes(payload)
                 if kind == fmt.RESET:
                     self._version = fmt.FORMAT_WITH_RESETS
-                if end + size > self._room_end or (kind == fmt.RESET and not self._takes_resets):
-                    self._put(parts, start, end)
+                if end + size > self._usable_end or (kind == fmt.RESET and not self._allows_resets):
+                    self._write_parts(parts, start, end)
                     parts = []
                     self._roll(size)
                     start = end = self._offset
-                self._note(kind, group, args)
+                self._update_group_log(kind, group, args)
                 head, self._seed = frame(self._seed, kind, payload)
                 parts += (head, payload)
                 end += size
-            self._put(parts, start, end)
+            self._write_parts(parts, start, end)
         except (OSError, ValueError, KeyError) as error:
             self._fail("write", error)
 
-    def _vouch(self, parts: list[bytes]) -> int:
+    def _add_synced_record(self, parts: list[bytes]) -> int:
         """Add a SYNCED record to `parts` and return its size; 0 if the segment cannot take it."""
         payload = synced_records.encode(self._key, self._durable_offset)
         size = framed_bytes(payload)
-        if not self._vouches or self._offset + size > self._room_end:
+        if not self._allows_synced_records or self._offset + size > self._usable_end:
             return 0
-        self._vouched_offset = self._durable_offset
+        self._announced_offset = self._durable_offset
         head, self._seed = frame(self._seed, fmt.SYNCED, payload)
         parts += (head, payload)
         return size
 
-    def _note(self, kind: int, group: int, args: tuple[Any, ...]) -> None:
+    def _update_group_log(self, kind: int, group: int, args: tuple[Any, ...]) -> None:
         """Update the group's in-memory metadata for a record that is being written."""
         if kind == fmt.APPEND:
             self._logs[group].append(args[0], self._number)
@@ -209,16 +209,16 @@ class Wal:
             self._logs[group].save_state(*args)
         elif kind == fmt.SNAPSHOT:
             self._logs[group].snapshot(*args)
-            self._marks_written[group] = args[0]
+            self._snapshots_written[group] = args[0]
         elif kind == fmt.RESET:
             self._logs[group].reset(*args)
-            self._marks_written[group] = 0
+            self._snapshots_written[group] = 0
         elif group in self._logs:
             raise ValueError(f"group {group} exists already")
         else:
             self._logs[group] = GroupLog(group, args[0])
 
-    def _put(self, parts: list[bytes], start: int, end: int) -> None:
+    def _write_parts(self, parts: list[bytes], start: int, end: int) -> None:
         if not parts:
             return
         assert self._file is not None
@@ -240,46 +240,48 @@ class Wal:
                 old.datasync()
                 self.syncs += 1
                 self._unsynced = False
-            self._marks_durable.update(self._marks_written)
+            self._snapshots_durable.update(self._snapshots_written)
             old.close()
         number = self._number + 1
-        marks = [log.checkpoint() for _, log in sorted(self._logs.items())]
+        checkpoints = [log.checkpoint() for _, log in sorted(self._logs.items())]
         previous = (self._offset, self._seed)
         version = self._version
-        opening_bytes = len(fmt.opening(number, *previous, True, marks, version)[0])
-        size = max(self._segment_bytes, opening_bytes + record_bytes)
+        preamble_bytes = len(fmt.encode_preamble(number, *previous, True, checkpoints, version)[0])
+        size = max(self._segment_bytes, preamble_bytes + record_bytes)
         spare, recycled = self._spares.take(size)
-        content, length, self._seed = fmt.opening(number, *previous, recycled, marks, version)
-        self._file = self._spares.become(spare, number, content)
+        content, length, self._seed = fmt.encode_preamble(
+            number, *previous, recycled, checkpoints, version
+        )
+        self._file = self._spares.activate(spare, number, content)
         self._number, self._offset = number, length
-        self._key, self._vouches = self._seed, True
-        self._takes_resets = version >= fmt.FORMAT_WITH_RESETS
-        self._durable_offset = self._vouched_offset = length
-        self._room_end = size - len(TERMINATOR)
+        self._key, self._allows_synced_records = self._seed, True
+        self._allows_resets = version >= fmt.FORMAT_WITH_RESETS
+        self._durable_offset = self._announced_offset = length
+        self._usable_end = size - len(TERMINATOR)
         self._sizes[number] = size
         self.bytes_written += length
-        self._mark.begin(Position(number, length))
+        self._mark.write_synced(Position(number, length))
 
     def sync(self) -> None:
         """Make everything written so far durable, with one fdatasync."""
-        self._check()
+        self._check_usable()
         if not self._unsynced:
             return
         assert self._file is not None
         self._unsynced = False
         position = Position(self._number, self._offset)
-        marks, self._marks_written = self._marks_written, {}
+        snapshots, self._snapshots_written = self._snapshots_written, {}
         started = time.perf_counter_ns()
         try:
             self._file.datasync()
-            self._mark.note(position)
+            self._mark.write_unsynced(position)
         except OSError as error:
             self._fail("sync", error)
         self.last_sync_ns = time.perf_counter_ns() - started
         self.syncs += 1
         self._durable_offset = position.offset
-        if marks:
-            self._marks_durable.update(marks)
+        if snapshots:
+            self._snapshots_durable.update(snapshots)
 
     def prepare(self) -> bool:
         """Preallocate the next segment's file, so that rolling over costs only two small syncs.
@@ -290,7 +292,7 @@ class Wal:
         Return True if a spare is ready. A failure, such as a full disk, is stored in
         `prepare_error` and does not poison the WAL.
         """
-        self._check()
+        self._check_usable()
         try:
             self._spares.prepare()
         except OSError as error:
@@ -312,7 +314,7 @@ class Wal:
         Pending writes are synced first: the records that make a segment obsolete must be durable
         before the segment is removed.
         """
-        self._check()
+        self._check_usable()
         needed = min(self._oldest(log) for log in self._logs.values()) if self._logs else 0
         freed = 0
         try:
@@ -346,7 +348,7 @@ class Wal:
 
         Recovery would load this snapshot, so older snapshot files can be pruned.
         """
-        return self._marks_durable.get(group, 0)
+        return self._snapshots_durable.get(group, 0)
 
     @property
     def segments(self) -> int:
@@ -363,16 +365,16 @@ class Wal:
             self._mark.close()
         self._poison = self._poison or "it is closed"
 
-    def _check(self) -> None:
+    def _check_usable(self) -> None:
         if self._poison:
             raise StorageFailed(f"the WAL in {self._files.where} cannot be used: {self._poison}")
 
-    def _fail(self, doing: str, error: Exception) -> NoReturn:
+    def _fail(self, operation: str, error: Exception) -> NoReturn:
         if isinstance(error, OSError):
-            what, remedy = str(error), _CHECK_DISK
+            problem, remedy = str(error), _CHECK_DISK
         else:  # an inconsistent record, which was not written
-            what = f"unknown group {error}" if isinstance(error, KeyError) else str(error)
+            problem = f"unknown group {error}" if isinstance(error, KeyError) else str(error)
             remedy = "this is a defect of DSS; please report it with the log"
-        self._poison = f"{doing} failed: {what}"
+        self._poison = f"{operation} failed: {problem}"
         message = f"the WAL in {self._files.where}: {self._poison}. The node stops; {remedy}"
         raise StorageFailed(message) from error

@@ -7,6 +7,6 @@
 * `handshake.py`: mutual authentication with the cluster secret
 * `dialer.py`: resolves a peer's host name and connects to it
 * `accept.py`: a TCP listener with backpressure
-* `reach.py`: round-trip reachability probes
+* `reachability.py`: round-trip reachability probes
 * `calls.py`: tracks the calls that await a response
 """

@@ -17,24 +17,24 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Any, Final
 
-from dss.base.limits import OPEN_FILES_KEPT
+from dss.base.limits import OPEN_FILES_RESERVED
 from dss.observe.logs import event
 
 BACKLOG: Final = 1_024
-ACCEPTS_PER_TURN: Final = 32
+ACCEPTS_PER_ITERATION: Final = 32
 """How many connections are accepted per event loop iteration: about a millisecond of work."""
-SETTLING_S: Final = 1.0
+EVICTION_GRACE_S: Final = 1.0
 """A connection has at least this long to send something before a new one may evict it."""
-LEAVES_S: Final = 0.001
+EVICTION_DELAY_S: Final = 0.001
 """The delay after evicting a connection, until its file descriptor is free."""
-NO_ROOM_S: Final = 0.05
+ACCEPT_RETRY_S: Final = 0.05
 """The delay before accepting again when no connection can be evicted, or `accept` has failed."""
-QUIET_S: Final = 60.0
+WARNING_INTERVAL_S: Final = 60.0
 """The minimum interval between warnings that connections are waiting for capacity."""
 
 _log = logging.getLogger("dss.transport")
 
-Room = Callable[[], float]
+CapacityCheck = Callable[[], float]
 """Returns 0 if another connection can be accepted, or else the seconds until the next check."""
 
 
@@ -53,12 +53,12 @@ def connections_max() -> int:
                 break
     if soft == resource.RLIM_INFINITY:
         return 2**31
-    return max(soft - OPEN_FILES_KEPT, soft // 4)
+    return max(soft - OPEN_FILES_RESERVED, soft // 4)
 
 
 async def listen(
-    host: str, port: int, room: Room, protocol: Callable[[], asyncio.Protocol]
-) -> Acceptor:
+    host: str, port: int, capacity_check: CapacityCheck, protocol: Callable[[], asyncio.Protocol]
+) -> TcpListener:
     """Listen on every address of `host`, accepting connections while `capacity_check` allows.
 
     Raises:
@@ -78,7 +78,7 @@ async def listen(
         for sock in sockets:
             sock.close()
         raise
-    return Acceptor(sockets, room, protocol)
+    return TcpListener(sockets, capacity_check, protocol)
 
 
 async def _addresses(host: str, port: int) -> list[tuple[int, Any]]:
@@ -92,21 +92,21 @@ async def _addresses(host: str, port: int) -> list[tuple[int, Any]]:
     return [(socket.AF_INET if version == 4 else socket.AF_INET6, (host, port))]
 
 
-class Acceptor(asyncio.AbstractServer):
+class TcpListener(asyncio.AbstractServer):
     """An asyncio server that accepts connections on `sockets` while there is capacity."""
 
     def __init__(
         self,
         sockets: list[socket.socket],
-        room: Room,
+        capacity_check: CapacityCheck,
         protocol: Callable[[], asyncio.Protocol],
     ) -> None:
         self.sockets = tuple(sockets)
         self._loop = asyncio.get_running_loop()
-        self._room = room
+        self._capacity_check = capacity_check
         self._protocol = protocol
-        self._beginning: set[asyncio.Task[None]] = set()
-        self._full_since = -QUIET_S
+        self._attaching: set[asyncio.Task[None]] = set()
+        self._warned_at = -WARNING_INTERVAL_S
         for sock in sockets:
             self._watch(sock)
 
@@ -118,8 +118,8 @@ class Acceptor(asyncio.AbstractServer):
         sockets, self.sockets = self.sockets, ()
         for sock in sockets:
             self._loop.remove_reader(sock)
-            for _ in range(BACKLOG // ACCEPTS_PER_TURN):
-                self._take(sock)
+            for _ in range(BACKLOG // ACCEPTS_PER_ITERATION):
+                self._accept(sock)
             sock.close()
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
@@ -137,44 +137,44 @@ class Acceptor(asyncio.AbstractServer):
 
     async def wait_closed(self) -> None:
         """Wait until every accepted socket has been attached to its protocol."""
-        if self._beginning:
-            await asyncio.wait(self._beginning)
+        if self._attaching:
+            await asyncio.wait(self._attaching)
 
     def _watch(self, sock: socket.socket) -> None:
         if sock in self.sockets:
-            self._loop.add_reader(sock, self._take, sock)
+            self._loop.add_reader(sock, self._accept, sock)
 
-    def _take(self, listening: socket.socket) -> None:
-        for _ in range(ACCEPTS_PER_TURN):
-            pause_s = self._room()
-            if pause_s:
-                self._pause(listening, pause_s, "all are in use")
+    def _accept(self, listening: socket.socket) -> None:
+        for _ in range(ACCEPTS_PER_ITERATION):
+            delay_s = self._capacity_check()
+            if delay_s:
+                self._pause(listening, delay_s, "connection limit reached")
                 return
             try:
-                taken, _ = listening.accept()
+                accepted, _ = listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:  # the process or the machine is out of descriptors or memory
-                self._pause(listening, NO_ROOM_S, error.strerror or str(error))
+                self._pause(listening, ACCEPT_RETRY_S, error.strerror or str(error))
                 return
-            taken.setblocking(False)
-            task = self._loop.create_task(self._begin(self._protocol(), taken))
-            self._beginning.add(task)
-            task.add_done_callback(self._beginning.discard)
+            accepted.setblocking(False)
+            task = self._loop.create_task(self._attach(self._protocol(), accepted))
+            self._attaching.add(task)
+            task.add_done_callback(self._attaching.discard)
 
-    async def _begin(self, protocol: asyncio.Protocol, taken: socket.socket) -> None:
+    async def _attach(self, protocol: asyncio.Protocol, accepted: socket.socket) -> None:
         try:
-            await self._loop.connect_accepted_socket(lambda: protocol, taken)
+            await self._loop.connect_accepted_socket(lambda: protocol, accepted)
         except OSError as error:  # the client has already disconnected
-            taken.close()
+            accepted.close()
             protocol.connection_lost(error)
 
-    def _pause(self, listening: socket.socket, pause_s: float, reason: str) -> None:
+    def _pause(self, listening: socket.socket, delay_s: float, reason: str) -> None:
         self._loop.remove_reader(listening)
-        self._loop.call_later(pause_s, partial(self._watch, listening))
+        self._loop.call_later(delay_s, partial(self._watch, listening))
         now = self._loop.time()
-        if pause_s >= NO_ROOM_S and now - self._full_since >= QUIET_S:
-            self._full_since = now
+        if delay_s >= ACCEPT_RETRY_S and now - self._warned_at >= WARNING_INTERVAL_S:
+            self._warned_at = now
             event(
                 _log, "connections_wait", level=logging.WARNING,
                 port=listening.getsockname()[1], reason=reason,

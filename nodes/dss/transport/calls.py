@@ -14,28 +14,28 @@ from dss.core.machine import UNREADABLE
 from dss.transport.wire import Return
 
 
-class _Open(msgspec.Struct, frozen=True):
+class _PendingCall(msgspec.Struct, frozen=True):
     future: asyncio.Future[bytes]
     node_id: str
     timer: asyncio.TimerHandle
     method: str
 
 
-class Calls:
+class PendingCalls:
     """This node's outgoing calls that await a response. Each call's future completes once."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._open: dict[int, _Open] = {}
+        self._pending: dict[int, _PendingCall] = {}
         self._next_id = 1
 
     def __len__(self) -> int:
-        return len(self._open)
+        return len(self._pending)
 
-    def refused(self, why: str, retry_after_ms: int | None = None) -> asyncio.Future[bytes]:
+    def refused(self, reason: str, retry_after_ms: int | None = None) -> asyncio.Future[bytes]:
         """Return a future that has failed with Unavailable, for a call that was not sent."""
         future: asyncio.Future[bytes] = self._loop.create_future()
-        future.set_exception(Unavailable(why, retry_after_ms=retry_after_ms))
+        future.set_exception(Unavailable(reason, retry_after_ms=retry_after_ms))
         return future
 
     def open(self, node_id: str, method: str, timeout_ms: int) -> tuple[int, asyncio.Future[bytes]]:
@@ -44,20 +44,20 @@ class Calls:
         If too many calls are pending, the id is 0 and the future has failed. Do not send the call
         then.
         """
-        if len(self._open) >= limits.PEER_CALLS_MAX:
-            return 0, self.refused("too many unanswered calls", retry_after_ms=100)
+        if len(self._pending) >= limits.PEER_CALLS_MAX:
+            return 0, self.refused("too many pending calls to other nodes", retry_after_ms=100)
         call_id = self._next_id
         self._next_id += 1
         timer = self._loop.call_later(timeout_ms / 1000, self._timed_out, call_id)
         future: asyncio.Future[bytes] = self._loop.create_future()
-        self._open[call_id] = _Open(future, node_id, timer, method)
+        self._pending[call_id] = _PendingCall(future, node_id, timer, method)
         return call_id, future
 
-    def returned(self, node_id: str, message: Return) -> None:
-        call = self._open.get(message.call_id)
+    def on_return(self, node_id: str, message: Return) -> None:
+        call = self._pending.get(message.call_id)
         if call is None or call.node_id != node_id:
             return
-        del self._open[message.call_id]
+        del self._pending[message.call_id]
         call.timer.cancel()
         future = call.future
         if future.done():
@@ -69,28 +69,28 @@ class Calls:
             body = msgspec.msgpack.decode(message.body, type=dict[str, Any])
             future.set_exception(RemoteError(message.status, body))
             return
-        future.set_exception(Indeterminate(f"{node_id} sent an unreadable answer"))
+        future.set_exception(Indeterminate(f"{node_id} sent an undecodable response"))
 
-    def lost(self, node_id: str, reason: str) -> None:
+    def on_link_lost(self, node_id: str, reason: str) -> None:
         """Fail all pending calls to `node_id` with Indeterminate, because its link broke."""
-        for call_id in [at for at, call in self._open.items() if call.node_id == node_id]:
-            call = self._open.pop(call_id)
+        for call_id in [at for at, call in self._pending.items() if call.node_id == node_id]:
+            call = self._pending.pop(call_id)
             _fail(call, f"the link to {node_id} broke during {call.method}: {reason}")
 
     def stop(self) -> None:
-        calls, self._open = self._open, {}
+        calls, self._pending = self._pending, {}
         for call in calls.values():
-            _fail(call, f"this node stops; asked {call.node_id}")
+            _fail(call, f"this node shut down during a call to {call.node_id}")
 
     def _timed_out(self, call_id: int) -> None:
-        call = self._open.pop(call_id, None)
+        call = self._pending.pop(call_id, None)
         if call is not None and not call.future.done():
             error = Indeterminate(f"{call.node_id} did not answer {call.method} in time")
             call.future.set_exception(error)
 
 
-def _fail(call: _Open, why: str) -> None:
+def _fail(call: _PendingCall, reason: str) -> None:
     call.timer.cancel()
     if not call.future.done():
-        call.future.set_exception(Indeterminate(why))
+        call.future.set_exception(Indeterminate(reason))
         call.future.exception()  # mark as retrieved: the future may have no waiter

@@ -18,7 +18,7 @@ name soon resolves to a new address.
 """
 
 
-async def dial(peer: NodeSpec, make: Callable[[], Link]) -> Link:
+async def dial(peer: NodeSpec, link_factory: Callable[[], Link]) -> Link:
     """Connect to the first of the peer's addresses that accepts, and return the link.
 
     The name is resolved on every dial, because a restarted pod has a new address. Resolving,
@@ -34,13 +34,13 @@ async def dial(peer: NodeSpec, make: Callable[[], Link]) -> Link:
         async with asyncio.timeout(RESOLVE_TIMEOUT_S):
             found = await loop.getaddrinfo(peer.host, peer.peer_port, type=socket.SOCK_STREAM)
     except TimeoutError:
-        raise OSError("name look-up timed out") from None
-    failure = OSError("the name has no address")
+        raise OSError("DNS lookup timed out") from None
+    failure = OSError("the host name has no address")
     for family, *_, address in found:
         try:
             sock = await _connect(family, address)
             # No timeout here: after an event loop stall, it could cancel a link that is already up.
-            _, link = await loop.create_connection(make, sock=sock)
+            _, link = await loop.create_connection(link_factory, sock=sock)
             return link
         except TimeoutError:
             failure = OSError("dial timed out")

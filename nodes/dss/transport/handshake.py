@@ -61,7 +61,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     cache_list: CacheList = CacheList()
 
 
-_PROOF_AT: Final = 1 + Welcome.__struct_fields__.index("proof")
+_PROOF_INDEX: Final = 1 + Welcome.__struct_fields__.index("proof")
 """The index of the proof in an encoded Welcome array, whose first element is the tag."""
 
 
@@ -127,9 +127,9 @@ def _secret_id(secret: bytes) -> bytes:
     return hmac.new(secret, b"secret id", "sha256").digest()[:8]
 
 
-def _prove(secret: bytes, label: bytes, *said: bytes) -> bytes:
+def _prove(secret: bytes, label: bytes, *transcript: bytes) -> bytes:
     mac = hmac.new(secret, label, "sha256")
-    for part in said:
+    for part in transcript:
         mac.update(len(part).to_bytes(4, "big"))
         mac.update(part)
     return mac.digest()
@@ -138,7 +138,7 @@ def _prove(secret: bytes, label: bytes, *said: bytes) -> bytes:
 def _with_proof(welcome: bytes, proof: bytes) -> bytes:
     """Return the encoded Welcome with its proof replaced, preserving any unknown later fields."""
     fields = msgspec.msgpack.decode(welcome)
-    fields[_PROOF_AT] = proof
+    fields[_PROOF_INDEX] = proof
     return _encode(fields)
 
 
@@ -167,13 +167,13 @@ class Dialer:
     def hello(self) -> bytes:
         return self._hello
 
-    def welcomed(self, data: bytes) -> tuple[Welcome, bytes]:
+    def on_welcome(self, data: bytes) -> tuple[Welcome, bytes]:
         """Verify the acceptor's Welcome. Return it, and the encoded Proof to send back."""
         message = decode(data)
         if isinstance(message, Reject):
             raise HandshakeRefused(f"{self._to} refused: {message.reason[:200]}")
         if not isinstance(message, Welcome) or message.magic != MAGIC:
-            raise HandshakeRefused(f"{self._to} answered something else than a welcome")
+            raise HandshakeRefused(f"{self._to} did not respond with a Welcome message")
         if message.node_id != self._to:
             raise HandshakeRefused(f"dialed {self._to}, but {message.node_id[:64]} answered")
         unsigned = _with_proof(data, b"")
@@ -191,13 +191,13 @@ class Acceptor:
         self._me = me
         self._known = known
         self._secret = me.secret
-        self._heard = b""
-        self._said = b""
+        self._hello_bytes = b""
+        self._welcome_bytes = b""
         self._hello: Hello | None = None
         self.caller = ("", "")
         """The (node_id, boot_id) that the dialer claims. It is unverified until `on_proof`."""
 
-    def greeted(self, data: bytes) -> bytes:
+    def on_hello(self, data: bytes) -> bytes:
         """Validate the dialer's Hello and return the encoded Welcome to send back."""
         me = self._me
         message = decode(data)
@@ -228,19 +228,19 @@ class Acceptor:
             (known for known in me.secrets if _secret_id(known) == message.secret_id), me.secret
         )
         proof = _prove(self._secret, b"accept", data, welcome)
-        self._heard = data
-        self._said = _with_proof(welcome, proof)
+        self._hello_bytes = data
+        self._welcome_bytes = _with_proof(welcome, proof)
         self._hello = message
         self.caller = (message.node_id, message.boot_id)
-        return self._said
+        return self._welcome_bytes
 
-    def proved(self, data: bytes) -> Hello:
+    def on_proof(self, data: bytes) -> Hello:
         """Verify the dialer's Proof and return its Hello, which is now authenticated."""
         message = decode(data)
         assert self._hello is not None
         if not isinstance(message, Proof):
             raise HandshakeRefused("expected a proof")
-        expected = _prove(self._secret, b"dial", self._heard, self._said)
+        expected = _prove(self._secret, b"dial", self._hello_bytes, self._welcome_bytes)
         if not hmac.compare_digest(expected, message.proof):
             raise HandshakeRefused("wrong CLUSTER_SECRET")
         return self._hello

@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.transport")
 
 HANDSHAKE_TIMEOUT_S: Final = 3.0
-CROSSING_TURN_S: Final = 0.01
-CROSSING_TURNS: Final = 200
+TIE_BREAK_POLL_S: Final = 0.01
+TIE_BREAK_POLLS_MAX: Final = 200
 """When two nodes dial each other at once, how often the node with the lower id polls for the other
 node's connection before it uses its own.
 
@@ -59,7 +59,7 @@ def encode_frames(messages: list[Message]) -> bytes:
     if len(body) <= limits.FRAME_BYTES_MAX:
         return len(body).to_bytes(4, "big") + body
     if len(messages) == 1:
-        log.error("a %s of %d bytes is beyond the frame limit", type(messages[0]), len(body))
+        log.error("a %s of %d bytes exceeds the frame limit", type(messages[0]), len(body))
         return b""
     half = len(messages) // 2
     return encode_frames(messages[:half]) + encode_frames(messages[half:])
@@ -90,7 +90,7 @@ class Link(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = stream = typed(asyncio.Transport, transport)  # uvloop's is not a subclass
-        _tune(transport.get_extra_info("socket"))
+        _set_socket_options(transport.get_extra_info("socket"))
         stream.set_write_buffer_limits(high=limits.PEER_OUTBOX_BYTES_MAX)
         self.links.connections[self] = None
         self.deadline = self.links.loop.call_later(
@@ -106,7 +106,7 @@ class Link(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if exc is not None:
-            self.reason = in_words(exc)
+            self.reason = describe_error(exc)
         if self.deadline:
             self.deadline.cancel()
         self.links.connections.pop(self, None)
@@ -129,14 +129,14 @@ class Link(asyncio.Protocol):
             size = int.from_bytes(view[position : position + 4], "big")
             bound = limits.FRAME_BYTES_MAX if self.peer else HANDSHAKE_BYTES_MAX
             if size > bound:
-                self.close(f"frame of {size} bytes is beyond the limit of {bound}")
+                self.close(f"frame of {size} bytes exceeds the limit of {bound}")
                 return
             if end - position - 4 < size:
                 break
             body = view[position + 4 : position + 4 + size]
             position += 4 + size
             if self.peer is not None:
-                self._frame(body)
+                self._on_frame(body)
             else:
                 self._handshake(bytes(body))
         if position < end and self.transport is not None:
@@ -157,7 +157,9 @@ class Link(asyncio.Protocol):
             if any(isinstance(message, Call | Return | Cast) for message in messages):
                 # Raft retransmits its messages, but calls and casts are sent only once. Close the
                 # link so that their senders learn of the loss.
-                self.close(f"it does not read: {limits.PEER_OUTBOX_BYTES_MAX} bytes are unsent")
+                self.close(
+                    f"the peer is not reading: {limits.PEER_OUTBOX_BYTES_MAX} bytes are unsent"
+                )
             return
         self._write(encode_frames(messages))
 
@@ -192,22 +194,22 @@ class Link(asyncio.Protocol):
             if self.dialer:
                 if self.welcomed:
                     raise HandshakeRefused(f"{self.node_id} did not wait for the proof")
-                welcome, proof = self.dialer.welcomed(body)
+                welcome, proof = self.dialer.on_welcome(body)
                 self.welcomed = True
                 greater = self.links.identity.node_id > self.node_id
-                self._prove(proof, _peer(welcome), 0 if greater else CROSSING_TURNS)
+                self._send_proof(proof, _peer(welcome), 0 if greater else TIE_BREAK_POLLS_MAX)
                 return
             assert self.acceptor is not None
             if self.welcomed:
-                self._establish(_peer(self.acceptor.proved(body)))
+                self._establish(_peer(self.acceptor.on_proof(body)))
                 return
-            answer = self.acceptor.greeted(body)
+            welcome_bytes = self.acceptor.on_hello(body)
             self.node_id, boot_id = self.acceptor.caller
             if self.links.has_just_dialed(self.node_id, boot_id):
-                self.close("this node has dialed it already")
+                self.close("duplicate connection: this node dialed first")
             else:
                 self.welcomed = True
-                self._write_one(answer)
+                self._write_one(welcome_bytes)
         except HandshakeRefused as error:
             if self.acceptor is not None:
                 self._write_one(reject(str(error)))
@@ -217,7 +219,7 @@ class Link(asyncio.Protocol):
                 self.transport.close()
                 self.transport = None
 
-    def _prove(self, proof: bytes, peer: Peer, turns: int) -> None:
+    def _send_proof(self, proof: bytes, peer: Peer, polls_left: int) -> None:
         """Send the Proof and establish this link, unless the peer's own dial takes precedence.
 
         When two nodes dial each other at once, the second connection would replace the first and
@@ -228,9 +230,11 @@ class Link(asyncio.Protocol):
         if self.transport is None or self.closed.done():
             return
         if self.links.peer(self.node_id) is not None:
-            self.close(f"{self.node_id} has dialed this node meanwhile")
-        elif turns and self.links.awaits_proof(self.node_id):
-            self.links.loop.call_later(CROSSING_TURN_S, self._prove, proof, peer, turns - 1)
+            self.close(f"duplicate connection: {self.node_id} dialed first")
+        elif polls_left and self.links.awaits_proof(self.node_id):
+            self.links.loop.call_later(
+                TIE_BREAK_POLL_S, self._send_proof, proof, peer, polls_left - 1
+            )
         else:
             self._write_one(proof)
             self._establish(peer)
@@ -244,7 +248,7 @@ class Link(asyncio.Protocol):
             self.established.set_result(None)
         self.links.link_made(self)
 
-    def _frame(self, body: memoryview) -> None:
+    def _on_frame(self, body: memoryview) -> None:
         try:
             messages = _frames.decode(body)
         except UNREADABLE as error:
@@ -253,12 +257,19 @@ class Link(asyncio.Protocol):
         self.links.received(self, messages)
 
 
-def _peer(said: Hello | Welcome) -> Peer:
-    level = max(said.feature_level, BASE_LEVEL)
-    return Peer(said.node_id, said.incarnation, said.boot_id, level, said.role, said.cache_list)
+def _peer(message: Hello | Welcome) -> Peer:
+    level = max(message.feature_level, BASE_LEVEL)
+    return Peer(
+        message.node_id,
+        message.incarnation,
+        message.boot_id,
+        level,
+        message.role,
+        message.cache_list,
+    )
 
 
-def in_words(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return a readable message, such as `connection refused` without `[Errno 111]`."""
     if isinstance(error, ConnectionRefusedError):
         return "connection refused"
@@ -267,7 +278,7 @@ def in_words(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
-def _tune(sock: socket.socket | None) -> None:
+def _set_socket_options(sock: socket.socket | None) -> None:
     if sock is None:
         return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -21,16 +21,22 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import DssError, Unavailable
-from dss.base.limits import PEER_STRANGERS_MAX
+from dss.base.limits import PEER_HANDSHAKES_MAX
 from dss.core.machine import UNREADABLE
 from dss.core.raft.messages import RaftMessage
-from dss.observe.logs import unexpected
+from dss.observe.logs import log_unexpected
 from dss.topology.nodes import NodeSpec
-from dss.transport.accept import LEAVES_S, NO_ROOM_S, SETTLING_S, Acceptor, listen
-from dss.transport.calls import Calls
+from dss.transport.accept import (
+    ACCEPT_RETRY_S,
+    EVICTION_DELAY_S,
+    EVICTION_GRACE_S,
+    TcpListener,
+    listen,
+)
+from dss.transport.calls import PendingCalls
 from dss.transport.dialer import dial
 from dss.transport.handshake import Identity
-from dss.transport.link import Link, in_words
+from dss.transport.link import Link, describe_error
 from dss.transport.ports import CacheList, CallHandler, Peer
 from dss.transport.wire import Call, Cast, Message, Return
 
@@ -43,7 +49,7 @@ REDIAL_MAX_S: Final = 0.4
 Including jitter, it is below an election timeout. A restarted node is therefore reconnected before
 the requests that it is holding time out.
 """
-KNOCK_AFTER_S: Final = 0.5
+FALLBACK_DIAL_AFTER_S: Final = 0.5
 """The minimum delay before dialing a peer with a higher id, which normally dials first."""
 REFUSALS_REMEMBERED_MAX: Final = 64
 """How many distinct handshake failures are remembered, so that each is logged only once."""
@@ -90,9 +96,9 @@ class Links:
         self._on_link: list[Callable[[str, bool, str], None]] = []
         self._call_handlers: dict[str, CallHandler] = {}
         self._cast_handlers: dict[str, Callable[[Peer, bytes], None]] = {}
-        self._calls = Calls(self.loop)
-        self._server: Acceptor | None = None
-        self._strangers: dict[Link, float] = {}
+        self._calls = PendingCalls(self.loop)
+        self._server: TcpListener | None = None
+        self._unauthenticated: dict[Link, float] = {}
         """Accepted connections that are not authenticated yet -> accept time, oldest first."""
         self._dialers: dict[str, asyncio.Task[None]] = {}
         self._stopping = False
@@ -102,7 +108,9 @@ class Links:
 
     async def start(self) -> None:
         """Start listening, and start one background task per peer that keeps its link up."""
-        self._server = await listen(self._bind_host, self._me.peer_port, self._room, self._stranger)
+        self._server = await listen(
+            self._bind_host, self._me.peer_port, self._check_capacity, self._new_incoming_link
+        )
         for node_id in sorted(self._peers):
             self._dial(node_id)
 
@@ -119,29 +127,29 @@ class Links:
                 link.transport.close()  # flushes the write buffer first
         self._calls.stop()
 
-    def _stranger(self) -> Link:
+    def _new_incoming_link(self) -> Link:
         link = Link(self, None)
-        self._strangers[link] = self.loop.time()
+        self._unauthenticated[link] = self.loop.time()
         return link
 
-    def _room(self) -> float:
+    def _check_capacity(self) -> float:
         """Return 0 if another connection can be accepted, or else the seconds to wait.
 
         At the limit, this evicts the oldest unauthenticated connection once its grace period is
         over.
         """
-        if len(self._strangers) < PEER_STRANGERS_MAX:
+        if len(self._unauthenticated) < PEER_HANDSHAKES_MAX:
             return 0.0
-        link, since = next(iter(self._strangers.items()))
-        if since + SETTLING_S > self.loop.time():
-            return NO_ROOM_S
-        del self._strangers[link]
-        link.close("it has not proved to be a node, and others wait")
-        return LEAVES_S
+        link, since = next(iter(self._unauthenticated.items()))
+        if since + EVICTION_GRACE_S > self.loop.time():
+            return ACCEPT_RETRY_S
+        del self._unauthenticated[link]
+        link.close("evicted: too many unauthenticated connections")
+        return EVICTION_DELAY_S
 
     def _dial(self, node_id: str) -> None:
         if node_id not in self._dialers:
-            dialing = self._keep_dialing if node_id < self._me.id else self._knock
+            dialing = self._keep_dialing if node_id < self._me.id else self._dial_as_fallback
             task = self._dialers[node_id] = self.loop.create_task(dialing(node_id))
             task.add_done_callback(lambda task: self._dialers.pop(node_id))
 
@@ -166,9 +174,9 @@ class Links:
         """Keep a link to a peer with a lower id, redialing with exponential backoff."""
         delay_s = REDIAL_MIN_S
         while node_id in self._peers:
-            knocked = self._up.get(node_id)
-            if knocked is not None:
-                await asyncio.wait([knocked.closed])
+            existing = self._up.get(node_id)
+            if existing is not None:
+                await asyncio.wait([existing.closed])
                 continue
             link: Link | None = None
             try:
@@ -177,19 +185,19 @@ class Links:
                 delay_s = REDIAL_MIN_S
                 await link.closed
             except (OSError, ValueError) as error:  # ValueError: invalid host name
-                reason = link.reason if link else in_words(error)
+                reason = link.reason if link else describe_error(error)
                 if node_id not in self._up:
-                    self._note(node_id, False, reason)
+                    self._set_state(node_id, False, reason)
             if link is not None and not link.closed.done():
                 link.close("dial abandoned")
             # Jitter prevents nodes that started together from dialing in lockstep.
             await asyncio.sleep(delay_s * (0.5 + random.random()))  # noqa: S311
             delay_s = min(delay_s * 2, REDIAL_MAX_S)
 
-    async def _knock(self, node_id: str) -> None:
+    async def _dial_as_fallback(self, node_id: str) -> None:
         """Dial a peer with a higher id whenever that peer has not established the link itself."""
         while True:
-            await asyncio.sleep(KNOCK_AFTER_S * (1 + random.random()))  # noqa: S311
+            await asyncio.sleep(FALLBACK_DIAL_AFTER_S * (1 + random.random()))  # noqa: S311
             if node_id not in self._peers:
                 return
             link = self._up.get(node_id)
@@ -201,7 +209,7 @@ class Links:
                 await link.established
                 continue
             except (OSError, ValueError) as error:
-                log.debug("knocked at %s in vain: %s", node_id, in_words(error))
+                log.debug("fallback dial to %s failed: %s", node_id, describe_error(error))
             if link is not None and not link.closed.done():
                 link.close("dial abandoned")
 
@@ -217,10 +225,10 @@ class Links:
 
     # --- the Transport interface ---
 
-    def begin_anew(self, boot_id: str, cache_list: CacheList | None = None) -> None:
+    def reconnect_as(self, boot_id: str, cache_list: CacheList | None = None) -> None:
         self.identity = self.identity.with_boot(boot_id, cache_list or self.identity.cache_list)
         for link in list(self.connections):
-            link.close(f"{self._me.id} begins anew")
+            link.close(f"{self._me.id} is reconnecting with a new boot id")
             self.link_lost(link)
 
     def send(self, node_id: str, message: Message) -> None:
@@ -295,7 +303,7 @@ class Links:
 
     def awaits_proof(self, node_id: str) -> bool:
         """Return True if an incoming connection that claims to be `node_id` is mid-handshake."""
-        return any(link.node_id == node_id for link in self._strangers)
+        return any(link.node_id == node_id for link in self._unauthenticated)
 
     def has_just_dialed(self, node_id: str, boot_id: str) -> bool:
         """Return True if this node dialed that peer process and has received no frame from it.
@@ -309,7 +317,7 @@ class Links:
 
     def link_made(self, link: Link) -> None:
         assert link.peer is not None
-        self._strangers.pop(link, None)
+        self._unauthenticated.pop(link, None)
         node_id = link.peer.node_id
         old = self._up.pop(node_id, None)
         if old is not None:
@@ -318,21 +326,21 @@ class Links:
             old.close("replaced by a newer connection")
             self._down(node_id, old.reason)
         self._up[node_id] = link
-        self._note(node_id, True, "")
+        self._set_state(node_id, True, "")
         for listener in self._on_link:
             listener(node_id, True, "")
 
     def link_lost(self, link: Link) -> None:
         self._dirty.pop(link, None)
-        self._strangers.pop(link, None)
+        self._unauthenticated.pop(link, None)
         peer = link.peer
         if peer is not None and self._up.get(peer.node_id) is link:
             del self._up[peer.node_id]
             self._down(peer.node_id, link.reason)
 
     def _down(self, node_id: str, reason: str) -> None:
-        self._note(node_id, False, reason)
-        self._calls.lost(node_id, reason)
+        self._set_state(node_id, False, reason)
+        self._calls.on_link_lost(node_id, reason)
         if not self._stopping:
             for listener in self._on_link:
                 listener(node_id, False, reason)
@@ -346,7 +354,7 @@ class Links:
             self._refusals[text] = None
             log.warning("%s", text)
 
-    def _note(self, node_id: str, up: bool, reason: str) -> None:
+    def _set_state(self, node_id: str, up: bool, reason: str) -> None:
         was_up, _, old_reason = self._state.get(node_id, (False, 0.0, ""))
         if was_up != up or old_reason != reason:
             self._state[node_id] = (up, time.monotonic(), reason)
@@ -370,27 +378,29 @@ class Links:
         raft: list[RaftMessage] = []
         for message in messages:
             if isinstance(message, Call):
-                self._called(link, peer, message)
+                self._handle_call(link, peer, message)
             elif isinstance(message, Return):
-                self._calls.returned(peer.node_id, message)
+                self._calls.on_return(peer.node_id, message)
             elif isinstance(message, Cast):
                 cast_handler = self._cast_handlers.get(message.method)
                 if cast_handler is not None:
-                    self._guard(cast_handler, peer, message)
+                    self._handle_cast(cast_handler, peer, message)
             else:
                 raft.append(message)
         if raft and self._raft is not None:
             self._raft(peer, raft)
 
-    def _guard(self, handler: Callable[[Peer, bytes], None], peer: Peer, message: Cast) -> None:
+    def _handle_cast(
+        self, handler: Callable[[Peer, bytes], None], peer: Peer, message: Cast
+    ) -> None:
         try:
             handler(peer, message.body)
         except (DssError, *UNREADABLE) as error:
             log.warning("cast %s from %s: %s", message.method, peer.node_id, error)
         except Exception as error:  # one bad message must not break the link for all groups
-            unexpected(log, f"cast {message.method} from {peer.node_id}", error)
+            log_unexpected(log, f"cast {message.method} from {peer.node_id}", error)
 
-    def _called(self, link: Link, peer: Peer, call: Call) -> None:
+    def _handle_call(self, link: Link, peer: Peer, call: Call) -> None:
         call_id, node_id = call.call_id, peer.node_id
 
         def reply(status: int, body: bytes) -> None:
@@ -409,5 +419,5 @@ class Links:
             body = {"code": "invalid", "message": f"{call.method}: {error}"}
             reply(422, _encode(body))
         except Exception as error:
-            unexpected(log, f"call {call.method} from {node_id}", error)
+            log_unexpected(log, f"call {call.method} from {node_id}", error)
             reply(500, _encode({"code": "internal", "message": "see the node's log"}))

@@ -80,7 +80,7 @@ class Transport(Protocol):
     def on_link(self, listener: Callable[[str, bool, str], None]) -> None:
         """Register `listener(node_id, up, reason)`, which is called when a link goes up or down."""
 
-    def begin_anew(self, boot_id: str, cache_list: CacheList | None = None) -> None:
+    def reconnect_as(self, boot_id: str, cache_list: CacheList | None = None) -> None:
         """Close all links and reconnect under a new boot id, so that peers see a restart.
 
         If `cache_list` is given, the new handshakes announce it.

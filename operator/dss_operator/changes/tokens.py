@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from dss.base.bearer import one_line
+from dss.base.bearer import require_single_line
 from dss.base.errors import Invalid
 from dss.base.limits import AUTH_TOKENS_MAX
 from dss.topology.kube.secrets import TOKENS, sha256_of
@@ -72,7 +72,7 @@ class OwnTokens:
             for key in sorted(secret.get("data") or {}):
                 place = f"{key} of Secret {source.name}"
                 try:
-                    value = one_line(values.get(key, ""), place)
+                    value = require_single_line(values.get(key, ""), place)
                 except Invalid as error:
                     problems.append(error.message)
                     continue

@@ -126,7 +126,7 @@ def test_long_poll_slow_upload_and_idle_client__outlive_the_deadline_of_a_head(
 
 
 def test_body_that_falls_silent__408(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(problem, "BODY_SILENCE_MS_MAX", 300)
+    monkeypatch.setattr(problem, "BODY_IDLE_MS_MAX", 300)
 
     async def scenario(port: int) -> None:
         answer = await say(port, post(100, b"Connection: close\r\n"), b"x")
@@ -141,7 +141,7 @@ def test_more_connections_than_descriptors__silent_and_idle_ones_leave_a_request
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(connections, "connections_max", lambda: 10)
-    monkeypatch.setattr(connections, "SETTLING_S", 0.1)
+    monkeypatch.setattr(connections, "EVICTION_GRACE_S", 0.1)
 
     async def scenario(port: int) -> None:
         poll = asyncio.create_task(

@@ -25,7 +25,7 @@ from dss.services.locks.service import LockService
 
 @pytest.fixture(autouse=True)
 def little_patience(monkeypatch):
-    monkeypatch.setattr(gone_clients, "GONE_CLIENT_MS", 50)
+    monkeypatch.setattr(gone_clients, "RECONNECT_GRACE_MS", 50)
     monkeypatch.setattr(api, "HANG_UP_LOOK_S", 0.02)
 
 
@@ -112,7 +112,7 @@ def test_upgrade_granted_to_nobody__stays_with_its_session():
         await hang_up_while_waiting(http, consensus, "/v1/locks/a/upgrade", body)
         await post(http, "/v1/locks/a/release", {"session": one, "token": first["token"]})
         assert consensus.lock_machine.find_lock("a").mode == "exclusive"
-        await asyncio.sleep(3 * gone_clients.GONE_CLIENT_MS / 1_000)
+        await asyncio.sleep(3 * gone_clients.RECONNECT_GRACE_MS / 1_000)
         assert consensus.lock_machine.find_lock("a").mode == "exclusive"
 
     run_with_server(test)

@@ -23,7 +23,7 @@ from waiting import until
 
 from dss.api import stream
 from dss.api.stream import StreamConnection
-from dss.base.websocket import BINARY, WebSocketEnd, frame
+from dss.base.websocket import BINARY, WebSocketConnection, frame
 from dss.core.locks.commands import Acquire, FollowEvents, SessionCreate, UnfollowEvents
 from dss.core.locks.machine import LockMachine
 from dss.services.locks import subscriptions as module
@@ -294,7 +294,7 @@ def test_a_client_that_reads_nothing__is_cut_off_with_little_kept_for_it(monkeyp
     unread = []
 
     def noting(connection):
-        unread.append(WebSocketEnd.unsent_bytes.fget(connection._end))
+        unread.append(WebSocketConnection.unsent_bytes.fget(connection._end))
         return unread[-1]
 
     monkeypatch.setattr(StreamConnection, "unread_bytes", property(noting))
@@ -314,7 +314,7 @@ def test_a_client_that_reads_nothing__is_cut_off_with_little_kept_for_it(monkeyp
         writer.write(frame(BINARY, payload, b"\0\0\0\0"))
         await until(lambda: unread and unread[-1] > module.STREAM_EVENTS_UNREAD_BYTES)
         [connection] = [each for each in stream._connections if each.app is app]
-        await connection._end.over
+        await connection._end.closed
         writer.close()
         assert max(unread) < 2 * module.STREAM_EVENTS_UNREAD_BYTES
 

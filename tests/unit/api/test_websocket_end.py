@@ -11,14 +11,14 @@ from typing import Any, cast
 import pytest
 
 from dss.base.websocket import (
+    ABNORMAL_CLOSURE,
     BINARY,
     CLOSE,
-    CUT_OFF,
-    NO_CODE,
+    NO_STATUS_RECEIVED,
     PING,
     PONG,
     TEXT,
-    WebSocketEnd,
+    WebSocketConnection,
     frame,
     websocket_mask,
     xor_by_table,
@@ -71,7 +71,7 @@ class Peer:
             "close_s": 10.0,
             **more,
         }
-        self.end = WebSocketEnd(
+        self.end = WebSocketConnection(
             cast(asyncio.Transport, self.transport),
             self.messages.append,
             masks=(lambda: MASK) if masks else None,
@@ -188,12 +188,12 @@ def test_what_is_no_binary_message__closes_with_its_code_and_is_not_received(
 
 @scenario
 async def test_peer_closes__answered_with_its_code_and_over() -> None:
-    for payload, code in ((b"\x03\xe9gone", 1001), (b"", NO_CODE), (b"\x0f\xa0", 4000)):
+    for payload, code in ((b"\x03\xe9gone", 1001), (b"", NO_STATUS_RECEIVED), (b"\x0f\xa0", 4000)):
         peer = Peer()
         behind = frame(BINARY, b"behind it", MASK)
         written = peer.hears(frame(CLOSE, payload, MASK), behind)
         assert written == frame(CLOSE, payload[:2])
-        assert (await peer.end.over, peer.messages) == (code, [])
+        assert (await peer.end.closed, peer.messages) == (code, [])
         assert peer.transport.closed
         assert not peer.transport.aborted
 
@@ -205,9 +205,9 @@ async def test_own_close__what_comes_before_the_peers_is_dropped() -> None:
     peer.end.close(1012, "said once")
     assert peer.transport.taken() == frame(CLOSE, b"\x03\xe9this node stops")
     assert peer.hears(frame(BINARY, b"late", MASK), frame(PING, b"", MASK)) == b""
-    assert not peer.end.over.done()
+    assert not peer.end.closed.done()
     assert peer.hears(close_frame(1001)) == b""
-    assert (await peer.end.over, peer.messages) == (1001, [])
+    assert (await peer.end.closed, peer.messages) == (1001, [])
 
 
 @scenario
@@ -221,14 +221,14 @@ async def test_reason_that_is_too_long__cut_between_characters() -> None:
 async def test_peer_that_does_not_close__cut_off_in_time() -> None:
     peer = Peer(close_s=0.02)
     peer.end.close(1001)
-    assert await peer.end.over == CUT_OFF
+    assert await peer.end.closed == ABNORMAL_CLOSURE
     assert peer.transport.aborted
 
 
 @scenario
 async def test_silent_peer__pinged_and_then_cut_off() -> None:
     peer = Peer(masks=True, heartbeat_s=0.04)
-    assert await peer.end.over == CUT_OFF
+    assert await peer.end.closed == ABNORMAL_CLOSURE
     assert peer.transport.taken() == frame(PING, b"", MASK)
     assert peer.transport.aborted
 
@@ -256,7 +256,7 @@ async def test_loop_that_stood_still__asks_the_peer_before_it_gives_it_up() -> N
         assert not peer.transport.aborted
         assert peer.transport.taken() == frame(PING, b"")
         peer.hears(frame(PONG, b"", MASK))
-    assert await peer.end.over == CUT_OFF  # now it says nothing
+    assert await peer.end.closed == ABNORMAL_CLOSURE  # now it says nothing
     assert peer.transport.taken() == frame(PING, b"")
 
 
@@ -269,7 +269,7 @@ async def test_peer_that_does_not_read__cut_off() -> None:
         peer = Peer(unread_bytes_max=1_000)
         peer.transport.unsent = 1_001
         provoke(peer)
-        assert await peer.end.over == CUT_OFF
+        assert await peer.end.closed == ABNORMAL_CLOSURE
         assert peer.transport.aborted
         peer.end.send(b"into the void")
 
@@ -279,7 +279,7 @@ async def test_lost_connection__over_and_nothing_is_written_any_more() -> None:
     peer = Peer()
     peer.hears(b"\x82\xff")  # in the middle of a frame
     peer.end.feed_eof()
-    assert await peer.end.over == CUT_OFF
+    assert await peer.end.closed == ABNORMAL_CLOSURE
     peer.end.send(b"late")
     peer.end.close(1001)
     peer.end.abort()

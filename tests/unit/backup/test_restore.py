@@ -119,7 +119,7 @@ def test_restore_cut_short__no_node_starts_until_it_is_repeated(source, data_dir
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Folder, "write", write_and_die)
         assert restore(source.where) == 130
-    with pytest.raises(ConfigProblem, match="has not ended"):
+    with pytest.raises(ConfigProblem, match="has not finished"):
         Seed.open(data_dir)
     assert restore(source.where) == 0
     assert Seed.open(data_dir).read(1) == (States().fetch(1)[1], LOG_MS)

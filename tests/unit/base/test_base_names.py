@@ -9,7 +9,7 @@ import pytest
 from dss.api import problem
 from dss.base.errors import Invalid
 from dss.base.limits import NAME_BYTES_MAX
-from dss.base.names import excess_size, has_dot_segment
+from dss.base.names import has_dot_segment, size_if_too_long
 from dss.client import checks
 from dss.core.locks import commands
 
@@ -29,8 +29,8 @@ CHECKS: dict[str, Callable[[str], None]] = {
 
 
 def test_names__one_rule_in_bytes_and_segments():
-    assert [excess_size(name) for name in GOOD] == [0] * len(GOOD)
-    assert [excess_size(name) for name in LONG] == [257, 258, 260]
+    assert [size_if_too_long(name) for name in GOOD] == [0] * len(GOOD)
+    assert [size_if_too_long(name) for name in LONG] == [257, 258, 260]
     assert [name for name in GOOD if has_dot_segment(name)] == []
     assert [name for name in ("", *DOTS) if not has_dot_segment(name)] == []
 

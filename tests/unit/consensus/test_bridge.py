@@ -70,7 +70,7 @@ def test_cut_ends_before_the_others_look__the_leader_stays(monkeypatch):
     async def scenario(world):
         leader, (lost, _) = world.leader, world.followers
         sends = {member: member.links.send for member in world.members.values()}
-        ask = bridge.ask_reach
+        ask = bridge.probe_via
 
         def heal_then_ask(*args):
             asked.append(args)
@@ -79,7 +79,7 @@ def test_cut_ends_before_the_others_look__the_leader_stays(monkeypatch):
             return ask(*args)
 
         asked = []
-        monkeypatch.setattr(bridge, "ask_reach", heal_then_ask)
+        monkeypatch.setattr(bridge, "probe_via", heal_then_ask)
         async with bridged(world):
             cut(world, leader.name, lost.name)
             await until(lambda: asked, 20)

@@ -99,7 +99,7 @@ def test_new_cluster_secret__taken_up_and_a_bad_one_not(cache_node, caplog):
         mounted(etc, "secret", "short")
         await until(lambda: "CLUSTER_SECRET: expected 16 to 256" in caplog.text)
         mounted(etc, "secret", "n" * 32)
-        await until(lambda: "CLUSTER_SECRET: took up the new content" in caplog.text)
+        await until(lambda: "CLUSTER_SECRET: reloaded from" in caplog.text)
         node._stop.set()
 
     assert cache_node(scenario) == 0

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dss.observe.logs import configure, event, unexpected
+from dss.observe.logs import configure, event, log_unexpected
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ def test_secrets__never_reach_a_line(out: io.StringIO, fmt: str) -> None:
     try:
         raise ValueError("redis://:s3cr3t@redis")
     except ValueError as error:
-        unexpected(log, "here", error)
+        log_unexpected(log, "here", error)
         log.exception("there")
     text = out.getvalue()
     assert "s3cr3t" not in text

@@ -9,7 +9,7 @@ import time
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from dss.observe.metrics import LAG_EVERY_S, ProcessMonitor, Registry
+from dss.observe.metrics import LAG_SAMPLE_INTERVAL_S, ProcessMonitor, Registry
 
 
 def samples(registry: Registry) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
@@ -76,7 +76,7 @@ def test_process_monitor__sees_a_blocked_loop_and_a_collection() -> None:
     async def scenario() -> None:
         monitor.start()
         await asyncio.sleep(0.01)
-        time.sleep(LAG_EVERY_S + 0.3)  # noqa: ASYNC251 - blocking the loop is the scenario
+        time.sleep(LAG_SAMPLE_INTERVAL_S + 0.3)  # noqa: ASYNC251 - blocking the loop is the scenario
         await asyncio.sleep(0.01)
         gc.collect()
         monitor.stop()

@@ -14,14 +14,14 @@ def run_with_watched_file(scenario, path):
     async def within():
         taken = []
 
-        def take(text):
+        def on_change(text):
             if text == "bad":
                 raise ConfigProblem("AUTH_TOKENS: expected something good.")
             changed = text not in taken[-1:]
             taken.append(text)
             return changed
 
-        watched = WatchedFile("AUTH_TOKENS", str(path), take, poll_s=0.01)
+        watched = WatchedFile("AUTH_TOKENS", str(path), on_change, poll_s=0.01)
         await watched.start()
         try:
             await scenario(taken)
@@ -87,9 +87,9 @@ def test_bad_or_missing_content__reported_once_and_the_next_good_one_is_taken(tm
         run_with_watched_file(scenario, path)
     said = [record.getMessage() for record in caplog.records]
     assert said == [
-        "AUTH_TOKENS: expected something good. The node goes on with what it had.",
+        "AUTH_TOKENS: expected something good. The node keeps the previous value.",
         f"AUTH_TOKENS_FILE: {path} cannot be read: No such file or directory. "
-        "The node goes on with what it had.",
+        "The node keeps the previous value.",
         f"AUTH_TOKENS_FILE: {path} cannot be read: it is not UTF-8 text. "
-        "The node goes on with what it had.",
+        "The node keeps the previous value.",
     ]

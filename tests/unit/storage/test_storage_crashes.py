@@ -13,7 +13,7 @@ from dss.base.errors import CorruptData, StorageFailed
 from dss.core.raft.messages import Entry
 from dss.storage.files import File
 from dss.storage.recovery import _Replay
-from dss.storage.segments import Spares, segment_name
+from dss.storage.segments import SparePool, segment_name
 from dss.storage.wal import Wal
 from simulation.disk import SimCrash, SimFiles
 from simulation.zoo.consensus import restart_trusts_the_page_cache
@@ -130,7 +130,7 @@ def keep_void_entries(replay: _Replay, group: int, entries: list[Entry], number:
     replay.entries[group].extend(entries)
 
 
-def roll_without_directory_sync(spares: Spares, name: str, number: int, content: bytes) -> File:
+def roll_without_directory_sync(spares: SparePool, name: str, number: int, content: bytes) -> File:
     file = spares._files.open(name, create=False)
     file.pwrite(content, 0)
     file.datasync()
@@ -143,7 +143,7 @@ def roll_without_directory_sync(spares: Spares, name: str, number: int, content:
     [
         (Wal, "sync", lying_sync),
         (_Replay, "_append", keep_void_entries),
-        (Spares, "become", roll_without_directory_sync),
+        (SparePool, "activate", roll_without_directory_sync),
     ],
 )
 def test_planted_bug__is_found(

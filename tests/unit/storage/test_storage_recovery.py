@@ -238,7 +238,7 @@ def test_all_segments_missing__is_refused() -> None:
     files, _ = three_segments()
     for number in (1, 2, 3):
         files.remove(segment_name(number))
-    with pytest.raises(CorruptData, match="no segment is there"):
+    with pytest.raises(CorruptData, match="there are no segments"):
         open_wal(files)
 
 
@@ -384,7 +384,7 @@ def test_segment_of_the_former_version__is_read_and_written_on_as_it_began(
     files = SimFiles(Random(1))
     with monkeypatch.context() as former:
         former.setattr(segments, "FORMAT_VERSION", 1)
-        former.setattr(Wal, "_vouch", lambda self, parts: 0)
+        former.setattr(Wal, "_add_synced_record", lambda self, parts: 0)
         wal, _ = open_wal(files)
         wal.create_group(1, ABC)
         for index in range(1, 4):

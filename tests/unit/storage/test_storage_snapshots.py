@@ -80,7 +80,7 @@ def test_chunk_out_of_order__is_not_kept_and_the_wanted_offset_is_told(files: Fi
     assert receiver.write_chunk(0, b"b" * 10) == 10
     with pytest.raises(Invalid, match="10 of 30"):
         receiver.finish()
-    with pytest.raises(Invalid, match="beyond the announced 30"):
+    with pytest.raises(Invalid, match="past the announced 30"):
         receiver.write_chunk(10, b"x" * 21)
     receiver.write_chunk(10, b"c" * 20)
     receiver.finish()
@@ -90,7 +90,7 @@ def test_chunk_out_of_order__is_not_kept_and_the_wanted_offset_is_told(files: Fi
 def test_announced_size_beyond_the_limit__is_refused(files: Files) -> None:
     store = SnapshotStore(files)
     for size in (limits.SNAPSHOT_BYTES_MAX + 1, -1):
-        with pytest.raises(Invalid, match="beyond the limit"):
+        with pytest.raises(Invalid, match="exceeds the limit"):
             store.begin_receive(1, 50, 3, 777, ABC, size)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 
-from dss.transport.accept import ACCEPTS_PER_TURN, listen
+from dss.transport.accept import ACCEPTS_PER_ITERATION, listen
 
 
 class Echo(asyncio.Protocol):
@@ -21,7 +21,7 @@ def test_closed_while_clients_wait_to_be_taken__they_are_answered() -> None:
         acceptor = await listen("127.0.0.1", 0, lambda: 0.0, Echo)
         address = acceptor.sockets[0].getsockname()
         # Nothing else runs meanwhile: they stay in the kernel's queue.
-        clients = [socket.create_connection(address) for _ in range(ACCEPTS_PER_TURN + 5)]
+        clients = [socket.create_connection(address) for _ in range(ACCEPTS_PER_ITERATION + 5)]
         for client in clients:
             client.sendall(b"asked")
             client.setblocking(False)

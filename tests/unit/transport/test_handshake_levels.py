@@ -46,9 +46,9 @@ def old_check(hello: bytes, data: bytes) -> None:
 
 
 def shake(dialer, acceptor):
-    welcome = acceptor.greeted(dialer.hello())
-    heard, proof = dialer.welcomed(welcome)
-    return heard, acceptor.proved(proof)
+    welcome = acceptor.on_hello(dialer.hello())
+    heard, proof = dialer.on_welcome(welcome)
+    return heard, acceptor.on_proof(proof)
 
 
 def test_both_tell_levels__each_knows_the_others():
@@ -61,10 +61,10 @@ def test_dialer_without_levels__is_let_in_and_can_check_the_welcome():
     acceptor = Acceptor(identity("a", level=5), frozenset(("b",)))
     secret_id = handshake._secret_id(SECRET)
     hello = encode(OldHello("dss-peer/1", "test", "b", "a", "i", "boot", b"n" * 32, secret_id))
-    welcome = acceptor.greeted(hello)
+    welcome = acceptor.on_hello(hello)
     old_check(hello, welcome)
     proof = encode(handshake.Proof(handshake._prove(SECRET, b"dial", hello, welcome)))
-    assert acceptor.proved(proof).feature_level == 0
+    assert acceptor.on_proof(proof).feature_level == 0
 
 
 def test_acceptor_without_levels__supports_the_base_level():
@@ -73,7 +73,7 @@ def test_acceptor_without_levels__supports_the_base_level():
     assert heard.secret_id == handshake._secret_id(SECRET), "it reads the longer hello"
     unsigned = OldWelcome("dss-peer/1", "a", "i", "boot", b"n" * 32, b"")
     proof = handshake._prove(SECRET, b"accept", dialer.hello(), encode(unsigned))
-    welcome, _ = dialer.welcomed(encode(msgspec.structs.replace(unsigned, proof=proof)))
+    welcome, _ = dialer.on_welcome(encode(msgspec.structs.replace(unsigned, proof=proof)))
     assert welcome.feature_level == 1
 
 
@@ -86,13 +86,13 @@ def test_level_changed_on_the_way__is_refused(side):
         fields = msgspec.msgpack.decode(hello)
         fields[1 + Hello.__struct_fields__.index("feature_level")] = 9  # behind the tag
         hello = encode(fields)
-    welcome = acceptor.greeted(hello)
+    welcome = acceptor.on_hello(hello)
     if side == "welcome":
         fields = msgspec.msgpack.decode(welcome)
         fields[1 + Welcome.__struct_fields__.index("feature_level")] = 9
         welcome = encode(fields)
     with pytest.raises(HandshakeRefused, match="CLUSTER_SECRET"):
-        dialer.welcomed(welcome)
+        dialer.on_welcome(welcome)
 
 
 def test_node_in_no_peer_list__is_let_in_when_it_says_what_it_is():

@@ -262,7 +262,7 @@ def test_peer_that_does_not_read__the_link_is_given_up_and_calls_fail(monkeypatc
         for _ in range(40):
             b.cast("a", "big", bytes(1_000_000))
             b.flush()
-        with pytest.raises(Indeterminate, match="does not read"):
+        with pytest.raises(Indeterminate, match="is not reading"):
             await future
         assert b.dropped > 0
         await stop(a, b)
@@ -332,7 +332,7 @@ def test_names_that_fail_hang_and_then_resolve__dialed_each_time_and_quietly(mon
 
         monkeypatch.setattr(loop, "getaddrinfo", getaddrinfo)
         monkeypatch.setattr(dialer, "RESOLVE_TIMEOUT_S", 0.3)
-        monkeypatch.setattr(links_module, "KNOCK_AFTER_S", 60.0)  # a waits to be dialed
+        monkeypatch.setattr(links_module, "FALLBACK_DIAL_AFTER_S", 60.0)  # a waits to be dialed
         nodes = specs("a", "b")
         a = make_links("a", nodes)
         named = [NodeSpec("a", "a.nodes.ns.svc", nodes[0].port, nodes[0].peer_port), nodes[1]]

@@ -23,7 +23,7 @@ class Wire:
     """A connection whose bytes arrive when the test says so."""
 
     def __init__(self, dialer, acceptor):
-        self.near, self.far = Link(dialer, acceptor.identity.node_id), acceptor._stranger()
+        self.near, self.far = Link(dialer, acceptor.identity.node_id), acceptor._new_incoming_link()
         self.due = [self.connect]
 
     def connect(self):
@@ -75,7 +75,7 @@ async def deliver(wires, done):
 
 @pytest.fixture(autouse=True)
 def _a_turn_of_the_loop_is_a_turn(monkeypatch):
-    monkeypatch.setattr(link_module, "CROSSING_TURN_S", 0)
+    monkeypatch.setattr(link_module, "TIE_BREAK_POLL_S", 0)
 
 
 @pytest.mark.parametrize("turns", [0, 25], ids=["quick", "slow"])
@@ -127,7 +127,7 @@ def test_peer_has_given_the_link_up_unheard__its_new_one_replaces_it(restarted):
         old = Wire(a, b)
         await deliver([old], lambda: b.peer("a"))
         if restarted:
-            b.begin_anew("another boot")
+            b.reconnect_as("another boot")
         else:
             b.cast("a", "word", b"")
             await deliver([old], lambda: a.frames_from("b"))
@@ -149,7 +149,7 @@ def test_boot_id_changes_during_a_handshake__no_link_keeps_the_old_one(restarts,
         for _ in range(steps):
             wire.step()
         node, other = (a, b) if restarts == "dialer" else (b, a)
-        node.begin_anew("new boot")
+        node.reconnect_as("new boot")
         await deliver([wire], wire.near.established.done)
         name = node.identity.node_id
         if other.peer(name) is None:

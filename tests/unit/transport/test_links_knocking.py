@@ -48,7 +48,7 @@ def test_peer_that_dials_the_old_address__is_dialed_and_the_link_stays():
 
 
 def test_peer_that_does_not_list_this_node__is_dialed_whenever_it_has_restarted(monkeypatch):
-    monkeypatch.setattr(links_module, "KNOCK_AFTER_S", 0.02)
+    monkeypatch.setattr(links_module, "FALLBACK_DIAL_AFTER_S", 0.02)
 
     async def scenario():
         nodes = specs("a", "b")
@@ -81,7 +81,7 @@ def test_peer_that_knows_the_address__is_left_to_dial():
 
 
 def test_node_that_was_learned_and_has_gone__is_dialed_no_more(monkeypatch):
-    monkeypatch.setattr(links_module, "KNOCK_AFTER_S", 0.02)
+    monkeypatch.setattr(links_module, "FALLBACK_DIAL_AFTER_S", 0.02)
 
     async def scenario():
         nodes = specs("a", "b", "c")
@@ -99,7 +99,7 @@ def test_node_that_was_learned_and_has_gone__is_dialed_no_more(monkeypatch):
 
 
 def test_both_dial_at_the_same_moment__one_connection_and_no_call_is_lost(monkeypatch):
-    monkeypatch.setattr(links_module, "KNOCK_AFTER_S", 0.0)
+    monkeypatch.setattr(links_module, "FALLBACK_DIAL_AFTER_S", 0.0)
 
     async def scenario():
         for turn in range(40):

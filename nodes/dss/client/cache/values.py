@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from dss.base.charsets import text_of
+from dss.base.charsets import decode_text
 from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, NAME_BYTES_MAX
 from dss.client.json_text import json_text
@@ -61,7 +61,7 @@ def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
         return msgspec.json.decode(data)
     if kind != _JSON and type is bytes:
         return data
-    text = text_of(data, content_type) if kind == "text/plain" else None
+    text = decode_text(data, content_type) if kind == "text/plain" else None
     plain = data if text is None else text
     if type is None:
         return plain

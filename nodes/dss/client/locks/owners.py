@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
-from dss.base.session_ids import short_id, shown_owner
+from dss.base.session_ids import displayed_owner, short_id
 from dss.client.errors import DeadlockError
 
 if TYPE_CHECKING:
@@ -126,7 +126,7 @@ def _waits_for_itself(caller: str, held: Held) -> DeadlockError:
         cycle=[
             {
                 "session": short_id(session),
-                "owner": shown_owner(session, held.owner),
+                "owner": displayed_owner(session, held.owner),
                 "label": f"this {caller}",
                 "name": held.name,
             }

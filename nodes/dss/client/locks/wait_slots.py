@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from dss.base.limits import (
-    ANSWER_ITEM_BYTES,
     KIB,
     NAME_BYTES_MAX,
+    RESULT_ITEM_BYTES,
     SEQUENCE_WINDOW,
     STREAM_IN_FLIGHT_MAX,
 )
@@ -37,7 +37,7 @@ TRIES_PER_S: Final = 50
 
 def size_of(names: Sequence[str]) -> int:
     """Return the slots that a wait for these locks takes. Larger results take more slots."""
-    return 1 + len(names) * (ANSWER_ITEM_BYTES + NAME_BYTES_MAX) // KIB
+    return 1 + len(names) * (RESULT_ITEM_BYTES + NAME_BYTES_MAX) // KIB
 
 
 class ClientSlots:

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base import error_text
-from dss.base.brief import sent_ids
+from dss.base.compact_encoding import sent_ids
 from dss.base.errors import DssError, Indeterminate, Invalid, Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.client.clock import clock_s

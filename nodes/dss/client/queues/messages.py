@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.numbering import numbered
+from dss.base.numbering import format_sequence
 
 
 class _Content(msgspec.Struct, frozen=True, kw_only=True):
@@ -146,8 +146,8 @@ def messages_of(response: dict[str, Any]) -> list[Message]:
 def _expand_batch(prefix: str, first: _CompactMessage) -> list[Message]:
     count = 1 + len(first.more)
     rows = zip(
-        numbered(prefix, first.sequence, count).split(" "),
-        numbered(prefix, first.sequence, count, "-1").split(" "),
+        format_sequence(prefix, first.sequence, count).split(" "),
+        format_sequence(prefix, first.sequence, count, "-1").split(" "),
         range(first.token, first.token + count),
         (first.body, *first.more),
         strict=True,

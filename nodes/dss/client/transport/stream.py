@@ -18,13 +18,13 @@ import aiohttp
 import msgspec
 
 from dss.base.bearer import authorization
-from dss.base.brief import ANSWERS_HEADER, BRIEF
+from dss.base.compact_encoding import COMPACT_ENCODING, ENCODING_HEADER
 from dss.base.errors import DssError, Indeterminate, Invalid, TooLarge, Unavailable
 from dss.base.limits import (
     STREAM_IN_FLIGHT_MAX,
     STREAM_MESSAGE_BYTES_MAX,
 )
-from dss.base.websocket import GOING_AWAY, WebSocketEnd
+from dss.base.websocket import GOING_AWAY, WebSocketConnection
 from dss.client.errors import Closed, describe_error, error_of, unreachable
 from dss.client.transport.base import LateResponseHandler, Response
 from dss.client.transport.websocket_handshake import (
@@ -46,7 +46,7 @@ UNSENT_BYTES_MAX: Final = STREAM_MESSAGE_BYTES_MAX
 """The limit on the socket's send buffer. Further requests stay queued, and can go to another node.
 """
 
-Mark = tuple[int, WebSocketEnd | None]
+Mark = tuple[int, WebSocketConnection | None]
 _Item = tuple[int, "asyncio.Future[Response]", bytes]
 
 
@@ -93,7 +93,7 @@ class Stream:
         self._role = role
         self._headers = dict(authorization(token)) if token else {}
         if brief:
-            self._headers[ANSWERS_HEADER] = BRIEF
+            self._headers[ENCODING_HEADER] = COMPACT_ENCODING
         self._http = http
         self._own_http: aiohttp.ClientSession | None = None
         self.on_push = on_push
@@ -109,7 +109,7 @@ class Stream:
         self._send_at_once = False
         """The caller seems to send one request at a time, so the next request is sent at once."""
         self._task: asyncio.Task[None] | None = None
-        self._end: WebSocketEnd | None = None
+        self._end: WebSocketConnection | None = None
         self._messages_received = 0
         """The number of messages received, over all connections."""
         self.closed = False
@@ -250,12 +250,12 @@ class Stream:
             end = self._end = opened.end
             try:
                 self._flush()
-                code = await asyncio.shield(end.over)
+                code = await asyncio.shield(end.closed)
                 self._on_disconnect(code)
             except asyncio.CancelledError:
                 self._on_disconnect(None)
                 end.close(aiohttp.WSCloseCode.OK)
-                await asyncio.shield(end.over)
+                await asyncio.shield(end.closed)
                 raise
             finally:
                 opened.release()

@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 import aiohttp
 
 from dss.base.limits import STREAM_OUTBOX_BYTES_MAX
-from dss.base.websocket import WebSocketEnd, accept_of
+from dss.base.websocket import WebSocketConnection, accept_key
 
 HEARTBEAT_S: Final = 4.0
 """The ping interval. A dead node is detected within 1.5 intervals, which is less than a usual TTL.
@@ -41,7 +41,7 @@ class NoWebSocket(Exception):
 class Opened:
     """An open WebSocket. Call `release` when it has closed, to free the HTTP connection."""
 
-    end: WebSocketEnd
+    end: WebSocketConnection
     _response: aiohttp.ClientResponse
 
     def release(self) -> None:
@@ -75,7 +75,7 @@ async def open_websocket(
         connection = response.connection
         if (
             response.status != 101
-            or response.headers.get("Sec-WebSocket-Accept") != accept_of(key)
+            or response.headers.get("Sec-WebSocket-Accept") != accept_key(key)
             or connection is None
         ):
             refused = response.status in (401, 403)
@@ -83,7 +83,7 @@ async def open_websocket(
         protocol, transport = connection.protocol, connection.transport
         if protocol is None or transport is None:
             raise aiohttp.ServerDisconnectedError
-        end = WebSocketEnd(
+        end = WebSocketConnection(
             transport,
             received,
             masks=_masks().__next__,

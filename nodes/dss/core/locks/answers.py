@@ -7,16 +7,16 @@ from itertools import islice
 from typing import Any, Final
 
 from dss.base.limits import (
-    ANSWERS_BYTES_MAX,
     HOLDS_MAX,
     IDEMPOTENCY_KEYS_BYTES_MAX,
     IDEMPOTENCY_KEYS_MAX,
     KIB,
     LOCKS_MAX,
     MIB,
+    RESULTS_BYTES_MAX,
     SEQUENCE_WINDOW,
-    SESSION_ANSWERS_BYTES_MAX,
     SESSION_HOLDS_MAX,
+    SESSION_RESULTS_BYTES_MAX,
     WAITERS_SHOWN_MAX,
     WAITS_BYTES_MAX,
 )
@@ -256,7 +256,7 @@ def session_answers_full() -> Result:
     return problem(
         429,
         "overloaded",
-        f"the unacknowledged answers of this session take {SESSION_ANSWERS_BYTES_MAX // KIB} KiB: "
+        f"the unacknowledged answers of this session take {SESSION_RESULTS_BYTES_MAX // KIB} KiB: "
         "raise `ack`.",
     )
 
@@ -265,7 +265,7 @@ def answers_full() -> Result:
     return problem(
         429,
         "overloaded",
-        f"the unacknowledged answers of all sessions take {ANSWERS_BYTES_MAX // MIB} MiB: raise "
+        f"the unacknowledged answers of all sessions take {RESULTS_BYTES_MAX // MIB} MiB: raise "
         "`ack` in each, and end the sessions that nobody uses.",
         retry_after_ms=1_000,
     )

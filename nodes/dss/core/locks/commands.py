@@ -20,7 +20,7 @@ from dss.base.limits import (
     LABEL_CHARS_MAX,
     LIST_ITEMS_DEFAULT,
     LIST_ITEMS_MAX,
-    LOCKS_TOGETHER_MAX,
+    LOCKS_PER_ACQUIRE_MAX,
     NAME_BYTES_MAX,
     PRIORITY_MAX,
     SEMAPHORE_PERMITS_MAX,
@@ -30,7 +30,7 @@ from dss.base.limits import (
     TOKEN_MAX,
     WAIT_MS_MAX,
 )
-from dss.base.names import excess_size, has_dot_segment
+from dss.base.names import has_dot_segment, size_if_too_long
 from dss.core.machine import CommandCodec
 
 SessionId = Annotated[str, Meta(min_length=1, max_length=LABEL_CHARS_MAX)]
@@ -38,7 +38,7 @@ NewSessionId = Annotated[str, Meta(pattern="^[0-9a-f]{32}$")]
 """128 random bits in hex. Whoever knows it may act for the session, so it must not be guessable."""
 Label = Annotated[str, Meta(max_length=LABEL_CHARS_MAX)]
 LockName = Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX)]
-LockNames = Annotated[list[LockName], Meta(min_length=1, max_length=LOCKS_TOGETHER_MAX)]
+LockNames = Annotated[list[LockName], Meta(min_length=1, max_length=LOCKS_PER_ACQUIRE_MAX)]
 Prefix = Annotated[str, Meta(max_length=NAME_BYTES_MAX)]
 TtlMs = Annotated[int, Meta(ge=SESSION_TTL_MS_MIN, le=SESSION_TTL_MS_MAX)]
 WaitMs = Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)]
@@ -56,7 +56,7 @@ def check_name(name: str) -> None:
 
     1..256 bytes of UTF-8; none of its `/`-separated segments is empty, `.` or `..`.
     """
-    if size := excess_size(name):
+    if size := size_if_too_long(name):
         raise ValueError(f"a name has at most {NAME_BYTES_MAX} bytes, this one {size}")
     if has_dot_segment(name):
         raise ValueError(f"a name has no empty, '.' or '..' segment: {name!r}")

@@ -9,10 +9,10 @@ from typing import Any
 import msgspec
 
 from dss.base.limits import (
-    ANSWER_BYTES,
     IDEMPOTENCY_KEEP_MS,
     IDEMPOTENCY_KEYS_BYTES_MAX,
     IDEMPOTENCY_KEYS_MAX,
+    RESULT_BYTES,
 )
 
 KeyRow = tuple[str, bytes, int, int, Any]
@@ -61,7 +61,7 @@ class Keys:
 
     def keep(self, key: str, digest: bytes, now_ms: int, answer: tuple[int, Any]) -> None:
         """Until `keep_answer` its answer counts as an ordinary one."""
-        size = _size(key, digest, ANSWER_BYTES)
+        size = _size(key, digest, RESULT_BYTES)
         self._entries[key] = KeyEntry(digest, now_ms + IDEMPOTENCY_KEEP_MS, answer, size)
         self.bytes += size
 

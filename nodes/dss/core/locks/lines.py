@@ -15,8 +15,8 @@ from typing import Final
 
 from dss.base.limits import (
     HOLDS_MAX,
-    PLACE_KEPT_MS,
-    PLACES_KEPT_MAX,
+    SAVED_POSITION_TTL_MS,
+    SAVED_POSITIONS_MAX,
     SESSION_HOLDS_MAX,
     TOKEN_MAX,
     WAITERS_MAX,
@@ -343,9 +343,9 @@ class LockLines(LockState):
     def _keep_place(self, waiter: Waiter) -> None:
         """Of a wait that has just ended."""
         session = self._sessions[waiter.session]
-        if session.places and len(session.places) >= PLACES_KEPT_MAX:
+        if session.places and len(session.places) >= SAVED_POSITIONS_MAX:
             self._forget_place(session, *next(iter(session.places)))
-        until_ms = self._now_ms + PLACE_KEPT_MS if self.level >= 2 else 0
+        until_ms = self._now_ms + SAVED_POSITION_TTL_MS if self.level >= 2 else 0
         self._keep(
             Place(
                 waiter.ticket, session.id, waiter.owner, waiter.names, waiter.since_ms, until_ms

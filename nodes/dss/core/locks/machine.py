@@ -31,7 +31,7 @@ from dss.base.limits import (
     DEADLOCK_EDGES_ENTRY_MAX,
     EXPIRY_BATCH_MAX,
     EXPIRY_RETRY_MS,
-    PLACE_KEPT_MS,
+    SAVED_POSITION_TTL_MS,
     SESSIONS_MAX,
 )
 from dss.core.locks import answers, snapshots, views
@@ -145,7 +145,7 @@ class LockMachine(LockEndings):
         for session in self._sessions.values():
             for place in (session.places or {}).values():
                 if not place.until_ms:
-                    place.until_ms = log_ms + PLACE_KEPT_MS
+                    place.until_ms = log_ms + SAVED_POSITION_TTL_MS
                     self._places[place.ticket] = place
                     self._schedule(place.until_ms, place)
 

@@ -10,10 +10,10 @@ from typing import Any, TypeVar
 
 from dss.base.errors import DssError
 from dss.base.limits import (
-    ANSWERS_BYTES_MAX,
-    REPEATS_ANSWERED_MAX,
+    RESULTS_BYTES_MAX,
     SEQUENCE_WINDOW,
-    SESSION_ANSWERS_BYTES_MAX,
+    SESSION_RESULTS_BYTES_MAX,
+    WAITER_REQUESTS_MAX,
 )
 from dss.core.locks import answers
 from dss.core.locks.answers import problem
@@ -72,9 +72,9 @@ class LockOnce(LockLines):
             return answers.too_old(seq, session.floor)
         if seq > session.floor + SEQUENCE_WINDOW:
             return answers.window_full()
-        if session.answers_bytes >= SESSION_ANSWERS_BYTES_MAX:
+        if session.answers_bytes >= SESSION_RESULTS_BYTES_MAX:
             return answers.session_answers_full()
-        if self.answers_bytes >= ANSWERS_BYTES_MAX:
+        if self.answers_bytes >= RESULTS_BYTES_MAX:
             return answers.answers_full()
         result = handler(command, session, position)
         # "Too many waiters, come again" was true for a moment. Kept under its number, it would be
@@ -105,7 +105,7 @@ class LockOnce(LockLines):
         if self.level < 2:
             return self._take_over(waiter, position)
         questions = waiter.questions
-        if len(questions) >= REPEATS_ANSWERED_MAX:
+        if len(questions) >= WAITER_REQUESTS_MAX:
             self._wakes.append(Wake(*questions.pop(0), *answers.superseded(waiter.names)))
         waiter.also = questions
         return self._wait_on(waiter, position)

@@ -85,7 +85,7 @@ class Claims:
         elif claim is None or claim.overdue:
             if claim is not None:
                 self._end(claim)
-            if len(self._open) >= limits.CACHE_CLAIMS_MAX and not self._end_overdue():
+            if len(self._open) >= limits.CACHE_LOAD_LEASES_MAX and not self._end_overdue():
                 self.reply(peer, boot, message, why=TOO_MANY)
             else:
                 since = claim.since if claim is not None else 0
@@ -93,8 +93,8 @@ class Claims:
         elif message.version or not message.park_ms:
             self.reply(peer, boot, message, why="another one loads it")
         elif (
-            len(claim.waiters) >= limits.CACHE_CLAIM_KEY_WAITERS_MAX
-            or self.waiting >= limits.CACHE_CLAIM_WAITERS_MAX
+            len(claim.waiters) >= limits.CACHE_LOAD_KEY_WAITERS_MAX
+            or self.waiting >= limits.CACHE_LOAD_WAITERS_MAX
         ):
             self.reply(peer, boot, message, why=TOO_MANY_WAIT)
         else:

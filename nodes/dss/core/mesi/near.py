@@ -114,7 +114,7 @@ class Near:
         """Of those copies."""
         self.kept = 0
         """Copies that clients have, all together."""
-        self.quiet_ms = limits.CACHE_NEAR_QUIET_MS
+        self.quiet_ms = limits.CACHE_NEAR_COOLDOWN_MS
         self._agent = agent
         self._home_of = home_of
         self._lease_ms = min(limits.CACHE_NEAR_MS, agent.lease_ms // 3)
@@ -293,7 +293,7 @@ class Near:
         quiet.pop(key, None)
         while quiet:
             first = next(iter(quiet))
-            if quiet[first] > now_ms and len(quiet) < limits.CACHE_NEAR_QUIET_MAX:
+            if quiet[first] > now_ms and len(quiet) < limits.CACHE_NEAR_COOLDOWN_KEYS_MAX:
                 break
             del quiet[first]
         quiet[key] = now_ms + self.quiet_ms

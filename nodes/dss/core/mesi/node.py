@@ -105,7 +105,7 @@ class CacheNode:
         self.me = me
         self.boot = boot
         self.epoch = epoch
-        self.story: deque[str] = deque(maxlen=limits.STORY_LINES_MAX)
+        self.story: deque[str] = deque(maxlen=limits.TRACE_LINES_MAX)
         self.agent = Agent(
             me,
             boot,

@@ -15,7 +15,7 @@ import msgspec
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     BODY_BYTES_MAX,
-    DEATH_HEADERS,
+    DEAD_LETTER_HEADERS_ADDED,
     DEDUP_ID_CHARS_MAX,
     DEDUP_WINDOW_MS_DEFAULT,
     DEDUP_WINDOW_MS_MAX,
@@ -41,7 +41,7 @@ Body = Annotated[bytes, msgspec.Meta(max_length=BODY_BYTES_MAX)]
 Key = Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)]
 HeaderText = Annotated[str, msgspec.Meta(max_length=HEADER_CHARS_MAX)]
 KeptHeaders = Annotated[
-    dict[HeaderText, HeaderText], msgspec.Meta(max_length=HEADERS_MAX + DEATH_HEADERS)
+    dict[HeaderText, HeaderText], msgspec.Meta(max_length=HEADERS_MAX + DEAD_LETTER_HEADERS_ADDED)
 ]
 """Those that a message was sent with, and those that it got with its death."""
 DelayMs = Annotated[int, msgspec.Meta(ge=0, le=VISIBILITY_MS_MAX)]

@@ -36,7 +36,7 @@ DEAD_CAUSE: Final = "dss-dead-cause"
 DEAD_REASON: Final = "dss-dead-reason"
 DEAD_TRIES: Final = "dss-dead-tries"
 DEATH_STORY: Final = (DEAD_QUEUE, DEAD_CAUSE, DEAD_REASON, DEAD_TRIES)
-"""What a message has in a `dead_letter_queue` besides its own headers (limits.DEATH_HEADERS)."""
+"""What a message has in a `dead_letter_queue` besides its own headers (limits.DEAD_LETTER_HEADERS_ADDED)."""
 TTL_REASON: Final = "expired after a failed attempt"
 
 

@@ -9,8 +9,8 @@ from typing import Annotated
 import msgspec
 
 from dss.base.errors import Invalid
-from dss.base.limits import RUN_MESSAGES_MIN
-from dss.base.numbering import numbered
+from dss.base.limits import RECORD_BATCH_MESSAGES_MIN
+from dss.base.numbering import format_sequence
 
 _Number = Annotated[int, msgspec.Meta(le=2**63 - 1)]
 _decode_deliveries = msgspec.json.Decoder(tuple[tuple[_Number, _Number], ...]).decode
@@ -70,7 +70,10 @@ def runs_of(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | N
     runs: list[tuple[int, int]] = []
     partition = at = 0
     while at < len(texts):
-        if len(runs) >= min(len(texts), 2 * RUN_MESSAGES_MIN + at) // RUN_MESSAGES_MIN:
+        if (
+            len(runs)
+            >= min(len(texts), 2 * RECORD_BATCH_MESSAGES_MIN + at) // RECORD_BATCH_MESSAGES_MIN
+        ):
             return None
         numbers = _numbers(texts[at], 3)
         if numbers is None or (runs and numbers[0] != partition):
@@ -93,7 +96,7 @@ def _counting_up(texts: Sequence[str], at: int, partition: int, first: int) -> i
     count = len(texts) - at
     if breaks(count - 1):
         count = bisect_left(range(count), True, key=breaks)
-    right = numbered(f"{partition}-", first, count, "-1")
+    right = format_sequence(f"{partition}-", first, count, "-1")
     return count if " ".join(texts[at : at + count]) == right else 0
 
 

@@ -7,7 +7,7 @@ from heapq import heappop
 from itertools import accumulate
 from typing import Final
 
-from dss.base.limits import RUN_MESSAGES_MIN
+from dss.base.limits import RECORD_BATCH_MESSAGES_MIN
 from dss.core.machine import Result
 from dss.core.queueing.commands import Delivered, Message, Receive
 from dss.core.queueing.dead_letters import DeadLetters
@@ -160,7 +160,7 @@ class Receives(DeadLetters, Runs):
                 queue.fresh.popleft()
             else:
                 heappop(queue.returned)
-        if fit < RUN_MESSAGES_MIN:
+        if fit < RECORD_BATCH_MESSAGES_MIN:
             for record in self._records_for(queue, part):
                 record.state = LEASED
                 taken.append(record)

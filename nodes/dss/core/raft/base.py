@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from dss.base.limits import STORY_LINES_MAX
+from dss.base.limits import TRACE_LINES_MAX
 from dss.core.raft import effects as fx
 from dss.core.raft import messages as msg
 from dss.core.raft.log import RaftLog, SnapshotMeta
@@ -59,7 +59,7 @@ class RaftBase:
         self.commit_index = self.applied_index = snapshot.index if snapshot else 0
         self.synced_index = self.log.last_index
         self.membership = Membership(configuration, entries, Member(node_id, incarnation))
-        self.story: deque[str] = deque(maxlen=STORY_LINES_MAX)
+        self.story: deque[str] = deque(maxlen=TRACE_LINES_MAX)
         # Each election that was started ends as one of the three. `lost`: another leader of its
         # term is heard of, or a quorum could never be had because the own log is behind.
         # `split`: its term ends without either.

@@ -282,7 +282,7 @@ class CacheProcess:
         if nodes is not None:
             cache_list = list_of(nodes)
             self._use(nodes, cache_list)
-        self._transport.begin_anew(boot_id, cache_list)
+        self._transport.reconnect_as(boot_id, cache_list)
         self._inbox.append(LinkDown(self.node_id))
         self._cycle()  # what is still open then was never sent
         self._memory_work.retire()

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 from dss.base.errors import NoQuorum, Overloaded
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import EVENT_STREAMS_MAX, STREAM_WATCHES_MAX
-from dss.base.session_ids import shown_owner
+from dss.base.session_ids import displayed_owner
 from dss.core.locks.history import Hold
 from dss.core.locks.journal import WAITING, Happening, Loss
 from dss.core.locks.machine import LockMachine
@@ -267,7 +267,7 @@ def rendered(index: int, happening: Happening, log_ms: int) -> dict[str, Any]:
         "waiter": label_of(session, session_name, owner),
         "mode" if kind == WAITING else "reason": detail,
         "ago_ms": max(0, log_ms - at_ms),
-        "owner": shown_owner(session, owner),
+        "owner": displayed_owner(session, owner),
     }
 
 
@@ -278,5 +278,5 @@ def _of_hold(index: int, kind: str, hold: Hold) -> dict[str, Any]:
         "name": hold.name,
         "token": hold.token,
         "holder": label_of(hold.session, hold.session_name, hold.owner),
-        "owner": shown_owner(hold.session, hold.owner),
+        "owner": displayed_owner(hold.session, hold.owner),
     }

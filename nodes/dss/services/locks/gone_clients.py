@@ -1,6 +1,6 @@
 """Clients that left before they had an answer: their waits end, what they were granted goes back.
 
-A client that comes back within GONE_CLIENT_MS, over any node, keeps its place. A request that can
+A client that comes back within RECONNECT_GRACE_MS, over any node, keeps its place. A request that can
 be repeated (it has an Idempotency-Key, or a `seq`) keeps its grant: the repeat gets it.
 """
 
@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from dss.base.errors import DssError
 from dss.base.ids import LOCK_GROUP
-from dss.base.limits import GONE_CLIENT_MS
+from dss.base.limits import RECONNECT_GRACE_MS
 from dss.core.locks.commands import Acquire, AcquireMany, Cancel, Release, Upgrade
 from dss.core.machine import Result
 from dss.engine.ports import Consensus
@@ -69,7 +69,7 @@ class GoneClients:
             if not self.stopped:
                 self._spawn(work(before_ms))
 
-        asyncio.get_running_loop().call_later(GONE_CLIENT_MS / 1_000, begin)
+        asyncio.get_running_loop().call_later(RECONNECT_GRACE_MS / 1_000, begin)
 
     async def _after(
         self, command: Waiting, answer: asyncio.Future[Result], repeatable: bool, before_ms: int

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dss.base.session_ids import short_id, shown_owner
+from dss.base.session_ids import displayed_owner, short_id
 from dss.core.machine import Result
 
 
@@ -31,5 +31,5 @@ def shown(result: Result) -> Result:
 
 
 def _hide(row: dict[str, Any]) -> None:
-    row["owner"] = shown_owner(row["session"], row["owner"])
+    row["owner"] = displayed_owner(row["session"], row["owner"])
     row["session"] = short_id(row["session"])

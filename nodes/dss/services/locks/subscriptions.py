@@ -19,7 +19,7 @@ from dss.base.limits import (
 )
 from dss.core.locks.commands import FollowEvents, Local
 from dss.engine.ports import Sink
-from dss.observe.logs import unexpected
+from dss.observe.logs import log_unexpected
 from dss.services.locks.events import LockEvents
 
 LOOK_S: Final = 0.02
@@ -105,7 +105,7 @@ class Subscriptions:
                     while sink.unread_bytes > STREAM_EVENTS_UNREAD_BYTES:  # noqa: ASYNC110
                         await asyncio.sleep(LOOK_S)
         except Exception as bug:
-            unexpected(_log, "events of a stream", bug)
+            log_unexpected(_log, "events of a stream", bug)
             error = DssError("internal error; the node's log has the cause")
         else:
             if self._events.stopped:

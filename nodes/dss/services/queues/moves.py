@@ -25,12 +25,12 @@ from dss.base.levels import BASE_LEVEL
 from dss.core.raft.messages import Member
 from dss.core.ring.moves import HAND_OVER, LET_IN, Step, next_step
 from dss.engine.ports import Consensus
-from dss.observe.logs import unexpected
+from dss.observe.logs import log_unexpected
 from dss.services.metadata.calls import LED
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.partitions import REACH_TIMEOUT_MS, Partitions
 from dss.transport.ports import Peer, Transport
-from dss.transport.reach import reached
+from dss.transport.reachability import probe_reachable
 
 log = logging.getLogger("dss.queues")
 
@@ -130,7 +130,7 @@ class Moves:
                 try:
                     pause_s = await self._look()
                 except Exception as error:  # a defect in one step must not end all moves
-                    unexpected(log, "moving partitions", error)
+                    log_unexpected(log, "moving partitions", error)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await self._changed.wait()
@@ -202,7 +202,7 @@ class Moves:
         voters = self._partitions.members(partition).voters
         heirs = [member.node_id for member in self.wanted(partition) if member in voters]
         for node in heirs:
-            if await reached(self._transport, [node], REACH_TIMEOUT_MS):
+            if await probe_reachable(self._transport, [node], REACH_TIMEOUT_MS):
                 return node
         if heirs:
             raise Unavailable(f"{', '.join(heirs)} cannot be reached")

@@ -37,13 +37,13 @@ from dss.core.raft.messages import Configuration, Member
 from dss.core.ring.ring import point
 from dss.engine.levels import not_known, refusal
 from dss.engine.ports import Consensus, Seeds
-from dss.observe.logs import unexpected
+from dss.observe.logs import log_unexpected
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.repairs import configure, repairs
 from dss.services.queues.rides import Rides
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Peer, Transport
-from dss.transport.reach import ask_reach, told_reach
+from dss.transport.reachability import decode_reachable, probe_via
 
 log = logging.getLogger("dss.queues")
 
@@ -455,7 +455,7 @@ class Partitions:
         if task.cancelled():
             return
         if (error := task.exception()) is not None:
-            unexpected(log, "restoring partitions", error)
+            log_unexpected(log, "restoring partitions", error)
         elif self._view.state.founded:  # the table may have changed meanwhile
             self._found()
 
@@ -528,7 +528,7 @@ class Partitions:
                 continue
             if now_s - self._offered_s.get(partition, -TRANSFER_AGAIN_S) >= TRANSFER_AGAIN_S:
                 self._offered_s[partition] = now_s
-                told = ask_reach(self._transport, row[0].node_id, voters, REACH_TIMEOUT_MS)
+                told = probe_via(self._transport, row[0].node_id, voters, REACH_TIMEOUT_MS)
                 told.add_done_callback(partial(self._offer, partition, row[0].node_id, voters))
                 offers += 1
 
@@ -540,7 +540,7 @@ class Partitions:
         if told.cancelled():
             return
         refusal = told.exception()  # a node of an older release refuses, and is there
-        sight = told_reach(told.result()) if refusal is None else dict.fromkeys(voters)
+        sight = decode_reachable(told.result()) if refusal is None else dict.fromkeys(voters)
         others = [voter for voter in voters if voter not in (self._me, node, *sight)]
         if isinstance(refusal, Indeterminate | Unavailable) or any(
             self._transport.peer(other) is not None for other in others

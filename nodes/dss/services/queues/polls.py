@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import Overloaded
-from dss.base.limits import INTERESTS_MAX
+from dss.base.limits import LONG_POLLS_MAX
 from dss.transport.ports import Peer, Transport
 
 INTEREST: Final = "queue.interest"
@@ -125,10 +125,10 @@ class Polls:
     # --- polls of this node -------------------------------------------------------------
 
     def begin(self, queue: str, gone: Callable[[], bool]) -> Poll:
-        """Register a poll and tell the others. Raises Overloaded beyond INTERESTS_MAX."""
-        if self._count >= INTERESTS_MAX:
+        """Register a poll and tell the others. Raises Overloaded beyond LONG_POLLS_MAX."""
+        if self._count >= LONG_POLLS_MAX:
             raise Overloaded(
-                f"{INTERESTS_MAX} receives wait on this node already", retry_after_ms=1_000
+                f"{LONG_POLLS_MAX} receives wait on this node already", retry_after_ms=1_000
             )
         loop = asyncio.get_running_loop()
         poll = Poll(loop, gone)
@@ -198,11 +198,11 @@ class Polls:
             del self._interests[queue]
 
     def interested(self, node: str, queue: str) -> None:
-        """`node` has polls that wait for `queue`. Beyond INTERESTS_MAX queues it is not noted:
+        """`node` has polls that wait for `queue`. Beyond LONG_POLLS_MAX queues it is not noted:
         that node's polls then look once a second."""
         nodes = self._interests.get(queue)
         if nodes is None:
-            if len(self._interests) >= INTERESTS_MAX:
+            if len(self._interests) >= LONG_POLLS_MAX:
                 return
             nodes = self._interests[queue] = {}
         nodes[node] = asyncio.get_running_loop().time() + INTEREST_LASTS_S

@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol, TypeVar
 import msgspec
 
 from dss.base.errors import DssError, Indeterminate, NotFound, Unavailable
-from dss.base.limits import QUEUES_MAX, RECEIVE_BYTES_MAX, TAKE_PARTITIONS_MAX
+from dss.base.limits import QUEUES_MAX, RECEIVE_BYTES_MAX, RECEIVE_PARTITIONS_MAX
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import Delivered, Receive
 from dss.core.queueing.records import QUEUES_LEVEL
@@ -169,7 +169,7 @@ class Receiver:
             if share > 0:
                 shares.append((partition, share))
                 wanted -= share
-                if wanted == 0 or len(shares) == TAKE_PARTITIONS_MAX:
+                if wanted == 0 or len(shares) == RECEIVE_PARTITIONS_MAX:
                     break
         if not shares:
             return []

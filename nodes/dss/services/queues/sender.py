@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import DssError, Invalid
-from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, RUN_MESSAGES_MIN
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, RECORD_BATCH_MESSAGES_MIN
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import (
     Message,
@@ -127,7 +127,7 @@ class Sender:
             messages = [messages[position] for position in positions]
         if (
             type(messages) is Bodies
-            and len(messages) >= RUN_MESSAGES_MIN
+            and len(messages) >= RECORD_BATCH_MESSAGES_MIN
             and self._partitions.knows_runs(partition)
         ):
             return SendBodies(entry.name, entry.incarnation, messages.bodies, messages.base64)

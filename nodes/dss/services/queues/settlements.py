@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from dss.base.limits import RUN_MESSAGES_MIN, VISIBILITY_MS_MAX
+from dss.base.limits import RECORD_BATCH_MESSAGES_MIN, VISIBILITY_MS_MAX
 from dss.core.queueing.commands import Ack, AckRuns, Extend, Fail, Nack, Reject, Settled
 from dss.core.queueing.receipts import deliveries_of, parse_receipt, runs_of
 from dss.services.queues.base import DONE, Outcome, QueueBase, done
@@ -42,7 +42,7 @@ class Settlements(QueueBase):
         """
         submit = self.partitions.submit
         rides = not hurry and not (await self._registry.get(queue)).settings.ordered
-        found = runs_of(receipts) if len(receipts) >= RUN_MESSAGES_MIN else None
+        found = runs_of(receipts) if len(receipts) >= RECORD_BATCH_MESSAGES_MIN else None
         if found is not None and not self.partitions.knows_runs(found[0]):
             found = None
         kind = Ack if found is None else AckRuns

@@ -15,7 +15,7 @@ from waiting import run
 
 from dss.base.errors import Indeterminate, TooLarge, Unavailable
 from dss.base.limits import STREAM_MESSAGE_BYTES_MAX
-from dss.base.websocket import BINARY, CLOSE, WebSocketEnd, frame
+from dss.base.websocket import BINARY, CLOSE, WebSocketConnection, frame
 from dss.client.transport import stream as stream_module
 from dss.client.transport.stream import Stream
 
@@ -56,7 +56,7 @@ async def raw_server(serve: Serve) -> AsyncIterator[str]:
 async def read_requests(reader: asyncio.StreamReader) -> list[list[Any]]:
     """The requests of one message of a client."""
     _, second = await reader.readexactly(2)
-    assert second & 0x80, "a client masks"
+    assert second & 0x80, "client frames must be masked"
     size = second & 0x7F
     if size > 125:
         size = int.from_bytes(await reader.readexactly(2 if size == 126 else 8), "big")
@@ -239,7 +239,7 @@ async def read_requests_fast(reader: asyncio.StreamReader) -> list[Any]:
         def is_closing(self) -> bool:
             return False
 
-    end = WebSocketEnd(
+    end = WebSocketConnection(
         Sink(),  # type: ignore[arg-type]
         got.append,
         message_bytes_max=STREAM_MESSAGE_BYTES_MAX,

@@ -36,8 +36,8 @@ def test_place_of_a_wait_that_was_withdrawn__lapses_and_an_event_says_so():
     other = world.wait(3, wait_ms=30_000)
     world.reload()
     [kept] = world.machine.describe_session(sid(2), world.now_ms)["kept"]
-    assert (kept["names"], kept["lapses_in_ms"]) == (["a"], limits.PLACE_KEPT_MS - 1)
-    world.later(limits.PLACE_KEPT_MS - 2)
+    assert (kept["names"], kept["lapses_in_ms"]) == (["a"], limits.SAVED_POSITION_TTL_MS - 1)
+    world.later(limits.SAVED_POSITION_TTL_MS - 2)
     assert (world.machine.lapses, "lapsed" in told(world)) == (0, False)
     world.later(1)
     assert (world.machine.lapses, told(world)[-1]) == (1, "lapsed")
@@ -53,7 +53,7 @@ def test_place_within_its_time__is_had_again_and_never_lapses():
     token = withdrawn(world)
     world.later(1)
     world.wait(3, wait_ms=30_000)
-    world.later(limits.PLACE_KEPT_MS - 2)
+    world.later(limits.SAVED_POSITION_TTL_MS - 2)
     mine = world.wait(2, wait_ms=30_000)
     world.later(1)
     world.release(1, token)
@@ -70,7 +70,7 @@ def test_place_of_a_deadlocks_victim__lapses_too():
     assert world.wakes()[world.index].body["code"] == "deadlock"
     assert len(world.machine.find_session(sid(2)).places) == 1
     world.reload()
-    world.later(limits.PLACE_KEPT_MS)
+    world.later(limits.SAVED_POSITION_TTL_MS)
     assert not world.machine.find_session(sid(2)).places
     assert world.machine.lapses == 1
 
@@ -87,13 +87,13 @@ def test_session_ends_first__nothing_is_left_to_lapse():
 def test_place_kept_below_level_2__stays_until_the_level_is_raised_then_lapses():
     world = World(sessions=2, ttl_ms=limits.SESSION_TTL_MS_MAX)
     withdrawn(world)
-    world.later(10 * limits.PLACE_KEPT_MS)
+    world.later(10 * limits.SAVED_POSITION_TTL_MS)
     [kept] = world.machine.describe_session(sid(2), world.now_ms)["kept"]
     assert kept["lapses_in_ms"] is None
     world.reload()
     world.raise_level()
     world.reload()
-    world.later(limits.PLACE_KEPT_MS - 1)
+    world.later(limits.SAVED_POSITION_TTL_MS - 1)
     assert world.machine.lapses == 0
     world.later(1)
     assert world.machine.lapses == 1
@@ -101,12 +101,12 @@ def test_place_kept_below_level_2__stays_until_the_level_is_raised_then_lapses()
 
 def test_more_places_than_are_kept__the_oldest_goes():
     world = World(sessions=1, level=2)
-    for at in range(limits.PLACES_KEPT_MAX + 2):
+    for at in range(limits.SAVED_POSITIONS_MAX + 2):
         world.token(1, f"{at}", owner="holder")
         waiting = world.wait(1, f"{at}")
         world.do(Withdraw([(waiting, 0)]))
     places = world.machine.find_session(sid(1)).places
-    assert len(places) == limits.PLACES_KEPT_MAX
+    assert len(places) == limits.SAVED_POSITIONS_MAX
     assert next(iter(places))[1] == ("2",)
 
 
@@ -155,9 +155,9 @@ def test_another_request_of_the_same_owner__both_questions_are_superseded(ask):
 def test_too_many_repeats__the_oldest_is_told_that_it_was_superseded(ask):
     world = World(sessions=2, level=2)
     world.token(1)
-    for _ in range(limits.REPEATS_ANSWERED_MAX):
+    for _ in range(limits.WAITER_REQUESTS_MAX):
         assert world.do(ask()) == PENDING
-    oldest = world.index - limits.REPEATS_ANSWERED_MAX + 1
+    oldest = world.index - limits.WAITER_REQUESTS_MAX + 1
     assert world.wakes() == {}
     world.do(ask())
     [wake] = world.wakes().values()

@@ -122,7 +122,7 @@ def test_large_answers__a_session_keeps_no_more_than_its_budget_until_it_acknowl
     assert "ack" in got[1]["message"]
     assert 30 <= seq < limits.SEQUENCE_WINDOW
     holds = 100 * 600
-    assert len(world.machine.snapshot()) - empty < limits.SESSION_ANSWERS_BYTES_MAX + holds
+    assert len(world.machine.snapshot()) - empty < limits.SESSION_RESULTS_BYTES_MAX + holds
     count = world.machine.describe(NAMES[0], 0)["holders"][0]["count"]
     assert count == seq, "the refused one did nothing"
     world.reload()
@@ -133,7 +133,7 @@ def test_large_answers__a_session_keeps_no_more_than_its_budget_until_it_acknowl
 
 
 def test_answers_of_all_sessions__are_bounded_and_one_that_ends_makes_room(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.once.ANSWERS_BYTES_MAX", 50_000)
+    monkeypatch.setattr("dss.core.locks.once.RESULTS_BYTES_MAX", 50_000)
     world = World(sessions=3)
     assert world.do(AcquireMany(sid(1), NAMES, seq=1))[0] == 200
     assert world.do(AcquireMany(sid(2), ["b" + name[1:] for name in NAMES], seq=1))[0] == 200
@@ -165,10 +165,10 @@ def test_answer_of_a_wait__has_its_room_set_aside_and_given_back_in_every_way():
     world.reload()
     assert world.do(AcquireMany(sid(3), NAMES, 1_000, seq=2, ack=1)) == PENDING
     world.acquire(3, "z", seq=3, ack=2)  # it says that it had an answer that never was
-    assert world.machine.answers_bytes == aside + limits.ANSWER_BYTES
+    assert world.machine.answers_bytes == aside + limits.RESULT_BYTES
     world.reload()
     world.later(2_000)
-    assert world.machine.answers_bytes == aside + limits.ANSWER_BYTES
+    assert world.machine.answers_bytes == aside + limits.RESULT_BYTES
 
 
 def test_count_of_an_answer__is_never_below_what_a_snapshot_holds():

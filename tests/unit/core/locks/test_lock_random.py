@@ -49,9 +49,9 @@ NAMES = ["a", "b", "c"]
 def small_memories(monkeypatch):
     monkeypatch.setattr(keys_module, "IDEMPOTENCY_KEEP_MS", lock_model.KEY_MS)
     monkeypatch.setattr(once_module, "SEQUENCE_WINDOW", lock_model.WINDOW)
-    monkeypatch.setattr(once_module, "REPEATS_ANSWERED_MAX", lock_model.TOGETHER)
-    monkeypatch.setattr(lines_module, "PLACE_KEPT_MS", lock_model.PLACE_MS)
-    monkeypatch.setattr(machine_module, "PLACE_KEPT_MS", lock_model.PLACE_MS)
+    monkeypatch.setattr(once_module, "WAITER_REQUESTS_MAX", lock_model.TOGETHER)
+    monkeypatch.setattr(lines_module, "SAVED_POSITION_TTL_MS", lock_model.PLACE_MS)
+    monkeypatch.setattr(machine_module, "SAVED_POSITION_TTL_MS", lock_model.PLACE_MS)
 
 
 class Run:

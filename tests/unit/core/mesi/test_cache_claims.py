@@ -307,8 +307,8 @@ def test_home_of_an_older_release__load_and_do_not_store(tmp_path: Path) -> None
 def test_too_many_claims_or_waiters__refused_and_the_read_still_answered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "CACHE_CLAIMS_MAX", 1)
-    monkeypatch.setattr(limits, "CACHE_CLAIM_KEY_WAITERS_MAX", 1)
+    monkeypatch.setattr(limits, "CACHE_LOAD_LEASES_MAX", 1)
+    monkeypatch.setattr(limits, "CACHE_LOAD_KEY_WAITERS_MAX", 1)
 
     async def main() -> None:
         async with cluster(tmp_path) as made:

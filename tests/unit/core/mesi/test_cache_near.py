@@ -108,7 +108,7 @@ def test_key_that_was_written__is_kept_by_nobody_for_a_while() -> None:
     (asked,) = write(made, "k", 10)
     made.near.dropped(ONE, asked.number)
     carry_out(made, list(made.step([], 20)), 20)
-    for now_ms, kept in ((30, False), (10 + limits.CACHE_NEAR_QUIET_MS, True)):
+    for now_ms, kept in ((30, False), (10 + limits.CACHE_NEAR_COOLDOWN_MS, True)):
         line = made.agent.lookup("k", now_ms)
         assert line is not None
         made.near.renew(ONE, now_ms, fresh=True)

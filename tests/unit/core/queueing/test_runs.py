@@ -10,7 +10,7 @@ from marks import slow_after
 from queue_servers import run_with_queue_servers
 
 from dss.base.errors import Invalid
-from dss.base.numbering import numbered
+from dss.base.numbering import format_sequence
 from dss.client import connect
 from dss.core.machine import join_items
 from dss.core.queueing import commands as c
@@ -54,7 +54,7 @@ def test_any_commands__as_a_machine_that_never_had_a_run(seed, monkeypatch):
     monkeypatch.setattr(sends, "SWEEP_ITEMS_MAX", 7)
     monkeypatch.setattr(sends, "PARTITION_MESSAGES_MAX", 60)
     monkeypatch.setattr(endings, "DUE_ITEMS_MAX", 3)
-    monkeypatch.setattr(receives, "RUN_MESSAGES_MIN", 2 + seed % 3)
+    monkeypatch.setattr(receives, "RECORD_BATCH_MESSAGES_MIN", 2 + seed % 3)
     monkeypatch.setattr("dss.core.queueing.runs.PIECE", 1 + seed % 4)
     settings = {"visibility_ms": 50, "max_deliveries": 2, "ordered": seed == 0}
     quick, plain = Bench(**settings).machine, Bench(**settings).machine
@@ -118,7 +118,7 @@ def test_commands__of_level_3_and_bounded():
 @pytest.mark.parametrize("count", [0, 1, 100, 2_001])
 def test_numbered(first, count):
     expected = [f"3-{at}-1" for at in range(first, first + count)]
-    assert numbered("3-", first, count, "-1") == " ".join(expected)
+    assert format_sequence("3-", first, count, "-1") == " ".join(expected)
 
 
 def test_receipts_as_runs__as_one_by_one_or_not_at_all():

@@ -296,7 +296,7 @@ def test_node_stops_without_a_quorum__gives_up_in_time():
 
 @pytest.mark.parametrize("comes_back", [True, False])
 def test_stream_breaks__the_wait_ends_unless_another_node_took_it_over(comes_back, monkeypatch):
-    monkeypatch.setattr(gone_module, "GONE_CLIENT_MS", 20)
+    monkeypatch.setattr(gone_module, "RECONNECT_GRACE_MS", 20)
 
     async def scenario():
         consensus, sink = FakeConsensus(), ListSink()

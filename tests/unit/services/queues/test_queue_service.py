@@ -28,7 +28,7 @@ from dss.services.queues.service import QueueService
 from dss.services.queues.taken import Taken
 from dss.services.queues.turns import OWN_EVERY
 from dss.transport.ports import Peer
-from dss.transport.reach import REACH
+from dss.transport.reachability import REACH
 
 Scenario = Callable[[World, list[QueueService]], Awaitable[None]]
 

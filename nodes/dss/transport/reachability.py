@@ -26,39 +26,41 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[str]).decode
 
 
-async def reached(transport: Transport, nodes: Iterable[str], timeout_ms: int) -> dict[str, None]:
+async def probe_reachable(
+    transport: Transport, nodes: Iterable[str], timeout_ms: int
+) -> dict[str, None]:
     """Probe `nodes` concurrently, and return those that reply within `timeout_ms`."""
-    asked = {node: transport.call(node, ECHO, b"", timeout_ms) for node in nodes}
-    echoes = await asyncio.gather(*asked.values(), return_exceptions=True)
+    calls = {node: transport.call(node, ECHO, b"", timeout_ms) for node in nodes}
+    echoes = await asyncio.gather(*calls.values(), return_exceptions=True)
     return {
         node: None
-        for node, echo in zip(asked, echoes, strict=True)
+        for node, echo in zip(calls, echoes, strict=True)
         if not isinstance(echo, Indeterminate | Unavailable)
     }
 
 
-def ask_reach(
+def probe_via(
     transport: Transport, node: str, others: Iterable[str], timeout_ms: int
 ) -> asyncio.Future[bytes]:
     """Ask `node` which of `others` it can reach. Decode the response with `decode_reachable`."""
     return transport.call(node, REACH, _encode(list(others)), timeout_ms)
 
 
-def told_reach(answer: bytes) -> dict[str, None]:
+def decode_reachable(response: bytes) -> dict[str, None]:
     """Return the reachable node ids in the response to `probe_via`."""
-    return dict.fromkeys(_decode(answer))
+    return dict.fromkeys(_decode(response))
 
 
-def serve_reach(transport: Transport, timeout_ms: int) -> None:
+def serve_probes(transport: Transport, timeout_ms: int) -> None:
     """Register the handler for `probe_via`, which gives each probed node `timeout_ms` to reply."""
-    answering: set[asyncio.Task[None]] = set()
+    tasks: set[asyncio.Task[None]] = set()
 
-    async def answer(others: list[str], reply: Callable[[int, bytes], None]) -> None:
-        reply(200, _encode(list(await reached(transport, others, timeout_ms))))
+    async def probe_and_reply(others: list[str], reply: Callable[[int, bytes], None]) -> None:
+        reply(200, _encode(list(await probe_reachable(transport, others, timeout_ms))))
 
-    def asked(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        task = asyncio.get_running_loop().create_task(answer(_decode(body), reply))
-        answering.add(task)
-        task.add_done_callback(answering.discard)
+    def handle_call(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+        task = asyncio.get_running_loop().create_task(probe_and_reply(_decode(body), reply))
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
 
-    transport.on_call(REACH, asked)
+    transport.on_call(REACH, handle_call)

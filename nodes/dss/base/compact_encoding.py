@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from dss.base.numbering import numbered
+from dss.base.numbering import format_sequence
 
-ANSWERS_HEADER: Final = "DSS-Answers"
-BRIEF: Final = "brief"
+ENCODING_HEADER: Final = "DSS-Answers"
+COMPACT_ENCODING: Final = "brief"
 
 
-def sent_ids(answer: dict[str, Any], count: int) -> list[str]:
+def sent_ids(response: dict[str, Any], count: int) -> list[str]:
     """Return the ids of the `count` messages that a compact send response confirms."""
-    return numbered(f"{answer['partition']}-", answer["first"], count).split(" ")
+    return format_sequence(f"{response['partition']}-", response["first"], count).split(" ")
