@@ -1,25 +1,27 @@
-"""The simulator: real cores, engine, WAL and machines on a simulated net, disk and clock, broken on
-purpose. `python -m simulation` runs seeds; the product never imports it.
+"""A deterministic simulator with fault injection.
 
-* `raftsim.py`: one seed: break, heal, converge
-* `plan.py`: what a seed turns on
-* `world.py`: time, and the net
-* `disk.py`: a faulty disk, in memory
-* `simnode.py`: one node
-* `chaos.py`: when to break what
-* `chaos_members.py`: members replaced, removed, added meanwhile
-* `upgrades.py`: a rolling upgrade meanwhile
-* `invariants.py`: what must hold of a Raft group at every moment
-* `witness.py`: what each machine was given and answered
-* `workload.py`: what a group is for: a machine, its users, their checks
-* `tally.py`: the simplest machine
-* `tally_load.py`: its users
-* `locks/`: the lock group's users and checks
-* `queueing/`: a queue partition's users and checks
-* `moving/`: partitions that move between queue nodes
-* `cache/`: every order of what happens to a few cache nodes
-* `linearize.py`: is a history linearizable
-* `runner.py`: one seed in a process of its own
-* `ledger.py`: a line for each seed that was run
-* `zoo/`: planted bugs that all this must find
+It runs the real cores, engine, WAL and state machines on a simulated network, disk and clock.
+`python -m simulation` runs a range of seeds. The product never imports this package.
+
+* `raftsim.py`: runs one seed: inject faults, heal, check convergence
+* `plan.py`: the cluster size, settings and fault kinds that a seed selects
+* `world.py`: simulated time and the faulty network
+* `disk.py`: a faulty in-memory disk
+* `simnode.py`: one simulated node
+* `chaos.py`: schedules and injects faults
+* `chaos_members.py`: replaces, removes and adds members during the faults
+* `upgrades.py`: performs a rolling upgrade during the faults
+* `invariants.py`: Raft's safety properties, checked after every step
+* `witness.py`: checks that all replicas produce the same results and state
+* `workload.py`: the interface of a workload: a state machine, its clients and its checks
+* `tally.py`: a minimal state machine for testing consensus
+* `tally_load.py`: the workload for that state machine
+* `locks/`: the lock workload
+* `queueing/`: the queue workload
+* `moving/`: a simulation of partitions that move between queue nodes
+* `cache/`: explores the interleavings of events on a few cache nodes
+* `linearize.py`: a linearizability checker
+* `runner.py`: runs one seed in a worker process
+* `ledger.py`: records the outcome of each seed, so that a long run can resume
+* `zoo/`: planted bugs, which the simulator must detect
 """

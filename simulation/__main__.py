@@ -1,9 +1,8 @@
-"""`python -m simulation`: run seeds of the simulation, in several processes, and say what they
-covered.
+"""Run simulation seeds, optionally in parallel, and report what they covered.
 
-Exit code 1 and the failing seed when a check fails; `--seed N` runs that one again, and `--twice`
-runs every seed a second time and compares the trace hashes. With `--ledger FILE` every seed leaves
-a line there, and those that have one are not run again: a long run can be made in pieces.
+If a check fails, the seed is printed and the exit code is 1. `--seed N` reproduces that seed.
+`--twice` runs every seed twice and compares the trace hashes. `--ledger FILE` records each seed's
+outcome and skips seeds that are already recorded, so a long run can be resumed.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ PROGRESS_EVERY_S = 30.0
 
 
 def outcomes(work: Sequence[Work], jobs: int) -> Iterator[Outcome]:
-    """As they come, in no order when there are several jobs."""
+    """Run the seeds and yield their outcomes, in order of completion."""
     if jobs == 1:
         yield from map(run_seed, work)
         return

@@ -1,7 +1,7 @@
-"""When to break what: crashes, partitions, pauses, disks, clocks, leadership fights.
+"""Fault injection: crashes, partitions, pauses, disk faults, clock jumps and competing leaders.
 
-The fault model of the parts stands where they are (disk.py, world.py); here is what a seed does
-with them. At most a minority of nodes ever loses its disk for good: more is beyond any promise.
+disk.py and world.py define the fault models; this module decides when to apply them. At most a
+minority of the nodes is without its data at any time, because Raft guarantees nothing beyond that.
 """
 
 from __future__ import annotations
@@ -19,11 +19,14 @@ if TYPE_CHECKING:
 
 CALM_EVERY_MS = 10_000.0
 ROOM_BYTES_MAX = 20_000
-"""A disk that fills up has at most this much left."""
+"""The most free space that a disk has left when the `disk_full` fault strikes."""
 
 
 class Chaos:
-    """Draws faults from a stream of its own while `breaking`."""
+    """Injects the plan's faults at random times, for as long as `active` is true.
+
+    The fault kind `x` is implemented by the method `_x`, which returns False if it could not apply.
+    """
 
     def __init__(self, sim: Simulation) -> None:
         self.sim = sim
@@ -59,7 +62,7 @@ class Chaos:
             self.counts[kind] += 1
 
     def _calm(self) -> bool:
-        """Now and then everything is mended for a while (nodes that are down come up then)."""
+        """Return True during a calm period. At the start of one, heal all faults."""
         calm = self.sim.plan.calms and self.sim.world.now % CALM_EVERY_MS < CALM_EVERY_MS / 3
         if calm and not self._was_calm:
             self._mend()
@@ -82,13 +85,13 @@ class Chaos:
         if self._rng.random() < 0.2:
             self.died(node, power=False)
         elif self._rng.random() < 0.5:
-            # In the middle of a later disk operation, inside an fsync perhaps.
+            # Crash during a later disk operation, possibly an fsync.
             node.wal_files.crash_after(self._rng.randrange(1, 30))
         else:
             self.died(node)
 
     def died(self, node: SimNode, *, power: bool = True) -> None:
-        """Power it off (or kill only its process) and start it again after a while."""
+        """Cut a node's power (or only kill its process), and schedule its restart."""
         if not node.alive:
             return
         node.crash(power=power)
@@ -103,7 +106,7 @@ class Chaos:
         self.sim.world.after(delay, lambda: self.restart(node))
 
     def damaged(self, node: SimNode) -> None:
-        """It found its data damaged where it was durable: it must not serve any more."""
+        """Handle a node that has detected corruption: it stays down until its disk is replaced."""
         assert node.node_id in self.members.endangered, f"{node.node_id}: damage that nobody did"
         node.lost = True
         self.counts["damage_found"] += 1
@@ -118,7 +121,7 @@ class Chaos:
             self._link(node, other.node_id, up=True)
 
     def _stop(self) -> bool:
-        """As by SIGTERM: its clients' waits are withdrawn, its groups handed over, then it ends."""
+        """Shut a node down gracefully: withdraw its clients' waits, transfer leadership, exit."""
         node = self._pick()
         engine = node.engine
         if not node.alive or node.paused or engine is None:
@@ -150,7 +153,7 @@ class Chaos:
             self.died(node)
 
     def new_leader(self, node: SimNode) -> None:
-        """It has just won: perhaps it dies before the others have all of its log (fig. 8)."""
+        """Possibly crash a new leader before it has replicated its log (Raft paper, fig. 8)."""
         plan = self.sim.plan
         if not self.breaking or self._rng.random() >= plan.kills_new_leaders:
             return
@@ -185,7 +188,7 @@ class Chaos:
                     node.engine.event(gid, fx.Transfer(target))
 
     def _fight(self) -> None:
-        """A leader that reaches too few writes on; then it vanishes, and others take over."""
+        """Let a leader replicate to a minority only, then crash or isolate it (Raft fig. 8)."""
         leaders = self._leaders()
         if not leaders:
             return
@@ -228,10 +231,10 @@ class Chaos:
         node = self._pick()
         node.jump(self._rng.choice([50.0, 1_000.0, 20_000.0]))
 
-    # --- net ---
+    # --- network ---
 
     def _link(self, node: SimNode, peer: str, *, up: bool) -> None:
-        """The node's transport says that a link broke, or is there again."""
+        """Notify `node`, after a short delay, that its link to `peer` went down or came up."""
         if node.node_id == peer or node.engine is None or not node.alive:
             return
         engine = node.engine
@@ -246,7 +249,7 @@ class Chaos:
             victim = self._pick().node_id
             pairs = [(victim, other) for other in names if other != victim]
         elif shape == "split":
-            # In place of earlier cuts: leadership then moves from side to side (Raft fig. 8).
+            # Replace earlier cuts, so that leadership moves between the sides (Raft fig. 8).
             net.heal()
             side = [name for name in names if rng.random() < 0.5]
             pairs = [(a, b) for a in side for b in names if b not in side]
@@ -266,7 +269,7 @@ class Chaos:
                 self._link(nodes[b], a, up=False)
 
     def _slow_link(self) -> None:
-        """All that reaches a node is old; then nobody hears it any more, but it does not know."""
+        """Delay all messages to one node, then silently drop all messages from it."""
         net, others = self.sim.net, list(self.sim.nodes)
         victim = self._pick().node_id
         others.remove(victim)
@@ -291,8 +294,10 @@ class Chaos:
     # --- disks ---
 
     def _disk_error(self) -> None:
-        """Any operation fails, or a sync that has much to write: what it loses is not all written
-        over by the next record."""
+        """Make an upcoming disk operation fail, or the next fsync of several sectors.
+
+        A multi-sector failure matters because the next record does not overwrite all the lost data.
+        """
         files, operations = self._pick().wal_files, self._rng.randrange(1, 20)
         if operations % 2:
             files.fail_after(operations)
@@ -311,10 +316,11 @@ class Chaos:
         self.sim.world.after(self._rng.uniform(100.0, 3_000.0), room_again)
 
     def _bit_rot(self) -> bool:
-        """A stored bit flips; the process is killed, and so reads what it has.
+        """Flip a stored bit, and kill the process so that it reads the damage on restart.
 
-        One flip a disk, and no power loss with it: the side file that tells damage from a torn
-        tail is not synced (storage/durable_mark.py), so both at once can hide the loss of a tail.
+        Each disk gets at most one flip, and never together with a power loss. The side file that
+        distinguishes corruption from a torn write is not synced (storage/durable_mark.py), so both
+        faults together could hide the loss of the log's tail.
         """
         node, rng = self._pick(), self._rng
         files = rng.choice([node.wal_files, node.wal_files, node.snapshot_files])
@@ -330,7 +336,7 @@ class Chaos:
         return True
 
     def _wipe(self) -> bool:
-        """Its disk is replaced by an empty one."""
+        """Replace a node's disk with an empty one."""
         node = self._pick()
         if node.absent or not self.members.may_lose(node):
             return False
@@ -345,7 +351,7 @@ class Chaos:
             self.restart(node)
 
     def _slow_disk(self) -> None:
-        """Every sync of a node takes long for a while: a disk that somebody else uses up."""
+        """Slow down a node's fsyncs for a while, as a noisy neighbour on the same disk would."""
         node = self._pick()
         node.stall_ms = self._rng.uniform(50.0, 1_000.0)
 
@@ -359,20 +365,21 @@ class Chaos:
     def _expel(self) -> bool:
         return self.members.expel(self._pick())
 
-    # --- the end ---
+    # --- healing ---
 
     def end(self) -> None:
-        """Stop breaking things, for good."""
+        """Stop injecting faults permanently, and heal everything."""
         self.breaking = False
         self.sim.net.faults = NetFaults()
-        # Where entries go one by one, thousands that piled up behind a partition are a matter of
-        # the disk alone (seed 456: 3,400 of them, 13 s with syncs of 3 ms), not of convergence.
+        # With one entry per append, a backlog from a partition needs one fsync per entry (in one
+        # seed, 3,400 entries took 13 s at 3 ms each). Speed up the disk, so that the convergence
+        # deadline does not measure fsync latency.
         piecemeal = self.sim.plan.settings.max_append_bytes == 1
         self.sim.plan.sync_ms = min(self.sim.plan.sync_ms, 0.3 if piecemeal else 3.0)
         self._mend()
 
     def _mend(self) -> None:
-        """The net, the disks, and every node that has its data."""
+        """Heal the network and the disks, and resume or restart every node that has its data."""
         for node in self.sim.nodes.values():
             node.wal_files.heal()
             node.snapshot_files.heal()

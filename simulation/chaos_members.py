@@ -1,11 +1,12 @@
-"""What an operator does with members while all else breaks: replace, remove, add.
+"""Membership changes that an administrator makes while faults are being injected.
 
-* A node with a new disk is removed as it was, and added anew under its new incarnation.
-* A healthy voter is removed while it runs. Once that is committed its disk is taken, or it gives up
-  the groups' data only, as a queue node does whose partition is elsewhere. Then it is let in again.
-* A node that founded nothing, with an id that no configuration has had, joins at some moment.
+* Replace: a node with a new disk is removed, and then added under its new incarnation.
+* Remove: a healthy voter is removed while it runs. Once that is committed, its disk is wiped, or it
+  drops only the groups' data, as a queue node does when a partition moves away. It then rejoins.
+* Add: a node with a new id, which took no part in the bootstrap, joins at a random time.
 
-At most a minority is outside, or on its way in or out, at any moment: more is beyond any promise.
+At most a minority of the nodes is absent, joining or leaving at any time, because Raft guarantees
+nothing beyond that.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ LOOK_EVERY_MS: Final = 200.0
 
 
 class MemberChanges:
-    """See the module.
+    """Drives the removal and addition of members, one step per poll.
 
     Attributes:
-        endangered: nodes whose data directory is damaged or gone, found out or not, or that are
-            on their way out.
+        endangered: the nodes that are leaving, or whose data is damaged or gone, even if the
+            node has not detected that yet.
     """
 
     def __init__(self, chaos: Chaos) -> None:
@@ -43,13 +44,13 @@ class MemberChanges:
         self._look()
 
     def may_lose(self, node: SimNode) -> bool:
-        """Whether this node's disk may be damaged: never those of a majority."""
+        """Return True if this node can lose its data while a majority still keeps theirs."""
         if node.node_id in self.endangered:
             return True
         return len(self.endangered) < (len(self.sim.nodes) - 1) // 2
 
     def expel(self, node: SimNode) -> bool:
-        """It is healthy, and is to leave."""
+        """Start removing a healthy node. Return False if that is not safe now."""
         if node.node_id in self.endangered or not self.may_lose(node):
             return False
         self.endangered[node.node_id] = None
@@ -71,9 +72,9 @@ class MemberChanges:
                 self.chaos.counts["readmitted"] += 1
 
     def _lead_out(self, node: SimNode) -> None:
-        """One step; once no group lists it any more, its disk is somebody else's."""
+        """Advance the removal of `node`. Once it has left all groups, discard its data."""
         if node.lost or node.absent:
-            node.leaving = False  # its disk went first
+            node.leaving = False  # it lost its disk before the removal finished
             return
         gone = {}
         for gid in self.sim.workloads:
@@ -102,7 +103,7 @@ class MemberChanges:
             self.sim.world.after(delay, lambda: self.chaos.restart(node))
 
     def _comes_now(self, node: SimNode) -> bool:
-        """A node that founded nothing waits for its moment."""
+        """Return True once the node's join time has come, or fault injection has ended."""
         return self.sim.world.now >= node.joins_ms or not self.chaos.breaking
 
     def _leader(self, gid: int) -> SimNode | None:
@@ -124,7 +125,7 @@ class MemberChanges:
         )
 
     def _let_in(self, node: SimNode, gid: int) -> bool:
-        """One step on its way into a group; True: it votes there, and that is committed."""
+        """Advance the addition of `node` to a group. Return True once it is a committed voter."""
         leader = self._leader(gid)
         if leader is None:
             return False

@@ -1,23 +1,23 @@
-"""A faulty disk in memory, under the real WAL, snapshot and identity code.
+"""A faulty in-memory disk for the real WAL and snapshot code.
 
 The fault model:
 
-* A sector is 512 bytes. Written but unsynced sectors are, after a power loss, each on its own:
-  kept, lost (the old bytes), torn (new bytes up to some point, old ones behind it, or the other
-  way round) or zeroed. Only bytes that the write *changed* are torn or zeroed: disks write
-  sectors such that a neighbour's bytes inside the same sector survive; no log that appends
-  within a sector could hold otherwise.
-* A grown or truncated size is durable after `datasync`; before, either size may be found.
-* Created, renamed and removed names are durable after `sync_dir`; before, any of them, in order,
-  may be found or not.
-* A failed `datasync` leaves the data visible but *not* durable, and a later successful one does
-  not repair that (Linux marks the pages clean: "fsyncgate"). Only writing it again does. Once the
-  process has died, the kernel may have dropped such pages: the old bytes are read then.
-* ENOSPC when the capacity is used up; EIO on request; bits flip on request.
-* The process may die in any operation (`crash_at`): a write is then applied in part.
+* A sector is 512 bytes. After a power loss, each unsynced sector is independently kept, lost (it
+  has the old bytes), torn (part new and part old) or zeroed. Only bytes that the write *changed*
+  are torn or zeroed. Real disks preserve the other bytes of the sector, and no log that appends
+  within a sector could be safe otherwise.
+* A change of file size is durable after `datasync`. Before that, either size may survive a crash.
+* Creating, renaming and removing files is durable after `sync_dir`. Before that, each change may or
+  may not survive; the survivors apply in order.
+* A failed `datasync` leaves the data readable but *not* durable, and a later successful one does
+  not repair that, because Linux marks the pages clean ("fsyncgate"). Only rewriting the data does.
+  After the process dies, the kernel may drop such pages, and reads then return the old bytes.
+* Writes fail with ENOSPC when the capacity is used up. EIO and bit flips happen on request.
+* The process can crash during any operation (`crash_at`), leaving a write partly applied.
 
-What lives here: the disk. What must not: when to use which fault (the simulator and the tests).
-Source: SQLite's and TigerBeetle's published storage fault models; Rebello et al., "Can
+The simulator and the tests decide when to inject each fault.
+
+Sources: SQLite's and TigerBeetle's published storage fault models; Rebello et al., "Can
 Applications Recover from fsync Failures?" (ATC 2020).
 """
 
@@ -36,7 +36,7 @@ class SimCrash(Exception):
 
 
 class _Inode:
-    """A file's bytes as the process sees them, and as the disk holds them."""
+    """A file's contents in the page cache (`data`) and on the disk (`durable`)."""
 
     __slots__ = ("data", "dirty", "durable", "lost")
 
@@ -46,10 +46,11 @@ class _Inode:
         self.dirty: dict[int, None] = {}
         """Sectors written since the last datasync."""
         self.lost: dict[int, None] = {}
-        """Sectors whose datasync failed: clean to the kernel, never written to the disk."""
+        """Sectors whose datasync failed. The kernel considers them clean, but they are not on disk.
+        """
 
     def copy(self) -> _Inode:
-        """The same state, the unsynced and the lost included."""
+        """Return an exact copy, including the record of unsynced and lost sectors."""
         twin = _Inode(self.data)
         twin.durable[:] = self.durable
         twin.dirty, twin.lost = dict(self.dirty), dict(self.lost)
@@ -87,7 +88,7 @@ class _Inode:
         self.dirty.clear()
 
     def drop_lost(self, rng: Random) -> None:
-        """Pages that count as clean may go at any time; then the disk's bytes are read."""
+        """Evict some lost sectors from the page cache, so that reads return the old bytes."""
         share = rng.choice((0.0, 0.5, 1.0))
         for sector in [each for each in self.lost if rng.random() < share]:
             start, end = sector * SECTOR_BYTES, min((sector + 1) * SECTOR_BYTES, len(self.data))
@@ -96,7 +97,10 @@ class _Inode:
             del self.lost[sector]
 
     def crashed(self, rng: Random, weights: tuple[int, int, int, int]) -> _Inode:
-        """What a power loss leaves."""
+        """Return the file as it would be after a power loss.
+
+        `weights` are the odds that an unsynced sector is kept, lost, torn or zeroed.
+        """
         size = len(self.durable)
         if len(self.data) != size:
             size = rng.choice((size, len(self.data), rng.randint(*sorted((size, len(self.data))))))
@@ -126,7 +130,7 @@ def _sector_after_crash(
 
 
 class SimFile:
-    """A File of SimFiles."""
+    """An open file on the simulated disk. Implements `storage.files.File`."""
 
     def __init__(self, disk: SimFiles, inode: _Inode) -> None:
         self._disk = disk
@@ -188,25 +192,25 @@ class SimFile:
             disk.die()
 
     def close(self) -> None:
-        """Nothing: like the kernel, closing makes nothing durable."""
+        """Do nothing. As with a real file, closing does not make any data durable."""
 
 
 class SimFiles:
-    """One directory on the faulty disk.
+    """One directory on the simulated disk. Implements `storage.files.Files`.
 
     Args:
-        rng: decides what a death inside an operation leaves done.
-        capacity_bytes: beyond, growing a file raises ENOSPC; None: no limit.
+        rng: decides how much of an operation takes effect when the process crashes in it.
+        capacity_bytes: growing the files beyond this total raises ENOSPC; None for no limit.
 
     Attributes:
-        ops: operations so far that change something.
-        crash_at: the operation (counted by `ops`, from 1) in which the process dies; from then
-            on every operation raises SimCrash.
-        fail: operation name (`pwrite`, `datasync`, `rename`, …) -> errnos of its next calls,
-            0 for a call that succeeds.
+        ops: the number of mutating operations so far.
+        crash_at: the operation (counted by `ops`, from 1) in which the process crashes. That
+            operation and all later ones raise SimCrash.
+        fail: for an operation name (`pwrite`, `datasync`, `rename`, …), the errnos of its next
+            calls, with 0 for a call that succeeds.
         fail_at: the operation (counted like `crash_at`) that fails with EIO.
-        fail_sync_of: the next `datasync` with at least so many sectors to write fails with EIO;
-            0: none does.
+        fail_sync_of: the next `datasync` with at least this many dirty sectors fails with EIO.
+            0 disables this.
     """
 
     def __init__(self, rng: Random, *, capacity_bytes: int | None = None) -> None:
@@ -221,7 +225,8 @@ class SimFiles:
         self._names: dict[str, _Inode] = {}
         self._durable_names: dict[str, _Inode] = {}
         self._undurable: list[tuple[str, str, _Inode | None]] = []
-        """(name removed or "", name made or "", its inode) since the last sync_dir."""
+        """Directory changes since the last sync_dir: (removed name or "", new name or "", inode).
+        """
 
     @property
     def where(self) -> str:
@@ -266,21 +271,21 @@ class SimFiles:
     # --- faults ---------------------------------------------------------------------------
 
     def crash_after(self, operations: int) -> None:
-        """The process dies in the changing operation that comes `operations` (>= 1) from now."""
+        """Make the process crash in the n-th mutating operation from now (`operations` >= 1)."""
         self.crash_at = self.ops + operations
 
     def fail_after(self, operations: int) -> None:
-        """The changing operation that comes `operations` (>= 1) from now fails with EIO."""
+        """Make the n-th mutating operation from now fail with EIO (`operations` >= 1)."""
         self.fail_at = self.ops + operations
 
     def heal(self) -> None:
-        """No planned death, no planned error. What was lost stays lost."""
+        """Cancel all scheduled crashes and errors. Data that was already lost stays lost."""
         self.crash_at = self.fail_at = None
         self.fail_sync_of = 0
         self.fail.clear()
 
     def crash(self, rng: Random) -> SimFiles:
-        """The disk as a power loss at this moment leaves it. This one stays as it is."""
+        """Return a copy of the disk as it would be after a power loss right now."""
         after = SimFiles(rng, capacity_bytes=self.capacity_bytes)
         names = dict(self._durable_names)
         keep = rng.choice((0.0, 0.5, 1.0))
@@ -295,8 +300,10 @@ class SimFiles:
         return after
 
     def kill(self) -> SimFiles:
-        """The disk as the end of the process alone leaves it: the kernel still has every write,
-        but for those whose `datasync` failed: some of them."""
+        """Return a copy of the disk as it would be after killing the process.
+
+        The page cache survives, except for some of the pages whose `datasync` failed.
+        """
         after = SimFiles(self.rng, capacity_bytes=self.capacity_bytes)
         copies = {
             id(inode): inode.copy()
@@ -317,42 +324,45 @@ class SimFiles:
         return after
 
     def copy(self) -> SimFiles:
-        """The same contents, everything durable: to damage on its own."""
+        """Return an independent copy of the current contents, with everything durable."""
         after = SimFiles(self.rng, capacity_bytes=self.capacity_bytes)
         after._names = {name: _Inode(bytes(inode.data)) for name, inode in self._names.items()}
         after._durable_names = dict(after._names)
         return after
 
     def flip(self, name: str, offset: int, bit: int) -> None:
-        """Bit rot: one bit of the stored byte at `offset`."""
+        """Simulate bit rot by flipping one bit of the byte at `offset`."""
         inode = self._names[name]
         for data in (inode.data, inode.durable):
             if offset < len(data):
                 data[offset] ^= 1 << bit
 
     def names(self) -> Sequence[str]:
-        """All files, whether or not the process lives."""
+        """Return all file names. Unlike `list`, this works after the process has crashed."""
         return sorted(self._names)
 
     def written_bytes(self, name: str) -> int:
-        """Where the last byte that is not zero ends in what is stored."""
+        """Return the length of a file's durable contents, excluding trailing zeros."""
         return len(self._names[name].durable.rstrip(b"\0"))
 
     def contents(self, name: str) -> bytes:
-        """What a reader of `name` sees."""
+        """Return the bytes that reading the file `name` would return."""
         return bytes(self._names[name].data)
 
     def used_bytes(self) -> int:
         return sum(len(inode.data) for inode in self._names.values())
 
-    # --- used by the files ----------------------------------------------------------------
+    # --- called by SimFile ----------------------------------------------------------------
 
     def read_step(self) -> None:
         if self._dead:
             raise SimCrash("the process is dead")
 
     def step(self, op: str) -> bool:
-        """Count a changing operation; True: the process dies in it. Raises a planned error."""
+        """Count a mutating operation, and return True if the process must crash during it.
+
+        Raise OSError if an error is scheduled for this operation.
+        """
         self.read_step()
         self.ops += 1
         planned = self.fail.get(op)
@@ -369,7 +379,7 @@ class SimFiles:
         raise SimCrash(f"died in operation {self.ops}")
 
     def room(self, growth: int) -> None:
-        """Raise ENOSPC when `growth` more bytes do not fit."""
+        """Raise ENOSPC if `growth` more bytes would exceed the disk's capacity."""
         if self.capacity_bytes is None or growth <= 0:
             return
         if self.used_bytes() + growth > self.capacity_bytes:

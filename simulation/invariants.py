@@ -1,11 +1,11 @@
-"""What must hold of a Raft group at every moment (Raft thesis, fig. 3.2), checked from outside.
+"""Checks Raft's safety properties (Raft thesis, fig. 3.2) from outside the nodes.
 
-* Election safety: at most one leader per term; a node grants at most one vote per term, for ever,
-  also across crashes.
-* Log matching and state machine safety: two nodes never disagree on a committed index.
-* Leader completeness: a new leader's log holds everything that was ever committed.
-* Terms never go back.
-* A machine's feature level is that of the last committed level entry which it has applied.
+* Election safety: a term has at most one leader. A node grants at most one vote per term, even
+  across crashes.
+* Log matching and state machine safety: two nodes never disagree about a committed entry.
+* Leader completeness: a new leader's log contains every committed entry.
+* A node's term never decreases.
+* A state machine's feature level is that of the last LEVEL entry that it has applied.
 """
 
 from __future__ import annotations
@@ -16,32 +16,32 @@ from dss.core.raft.messages import LEVEL
 from dss.core.raft.raft import Raft
 
 COMPLETENESS_LOOKS_BACK = 200
-"""How many of the newest committed entries a new leader is asked for."""
+"""How many of the latest committed entries are checked in a new leader's log."""
 
 
 class Invariants:
-    """Sees every node's every step, and remembers across crashes."""
+    """Observes every step of every node in one Raft group. Its records survive node crashes."""
 
     def __init__(self) -> None:
         self._leaders: dict[int, str] = {}
         self._votes: dict[tuple[str, int], str] = {}
         self._committed: dict[int, int] = {}
-        """index -> term of the entry that some node saw committed there"""
+        """The term of the committed entry at each index."""
         self._committed_in: dict[int, int] = {}
-        """index -> term of the node that first showed it as committed"""
+        """For each index, the current term of the first node that reported it as committed."""
         self._top = 0
         self._seen: dict[str, int] = {}
-        """node -> how far its commits were compared in this life"""
+        """For each node, the commit index that has been checked since the node last started."""
         self._terms: dict[str, int] = {}
         self._levels: dict[int, int] = {}
-        """index -> level of the level entry that some node saw committed there"""
+        """The feature level set by each committed LEVEL entry, by index."""
         self.checks = 0
 
     def founding(self, node: str) -> None:
         assert self._terms.get(node, 0) == 0, f"{node} lost its group in a crash"
 
     def voted(self, node: str, term: int, candidate: str) -> None:
-        """A granted vote leaves `node`."""
+        """Record a vote that `node` sends, and check that it is the node's only one in `term`."""
         earlier = self._votes.setdefault((node, term), candidate)
         assert earlier == candidate, (
             f"{node} voted in term {term} for {earlier} and then for {candidate}"
@@ -51,8 +51,8 @@ class Invariants:
         earlier = self._leaders.setdefault(term, node)
         assert earlier == node, f"term {term} has two leaders, {earlier} and {node}"
         for index in range(max(1, self._top - COMPLETENESS_LOOKS_BACK), self._top + 1):
-            # A node may hear late that it won an election that is history already (its votes
-            # were delayed): completeness is about what was committed in *earlier* terms.
+            # Delayed votes can make a node win an election for a term that is already over. Leader
+            # completeness covers only entries committed in *earlier* terms.
             if self._committed_in.get(index, term) < term:
                 self._holds(node, raft, index, "the new leader")
 
@@ -67,7 +67,7 @@ class Invariants:
         )
 
     def forget(self, node: str, raft: Raft | None = None) -> None:
-        """Begin anew with this node: what it was is gone (only a planted bug does that)."""
+        """Forget a node's term and progress. Only the planted bug that reuses an id needs this."""
         self._terms.pop(node, None)
         self._seen[node] = 0
 
@@ -80,12 +80,12 @@ class Invariants:
         self._seen[node] = 0
 
     def stepped(self, node: str, raft: Raft) -> None:
-        """After every cycle: what this node has just done was synced first."""
+        """Check a node's term and newly committed entries. Called after every engine cycle."""
         self.checks += 1
         raft.check_invariants()
         term = raft.term
         assert term >= self._terms.get(node, 0), f"the term of {node} went back"
-        # Only what was synced counts: the cycle that just ended synced everything.
+        # The term is durable here, because the cycle that just ended synced everything.
         self._terms[node] = term
         seen = self._seen[node]
         if raft.commit_index == seen:
@@ -102,7 +102,7 @@ class Invariants:
         self._seen[node] = max(seen, raft.commit_index)
 
     def levelled(self, node: str, raft: Raft, applied_index: int, level: int) -> None:
-        """After every cycle, behind `stepped`: at which level its machine is now."""
+        """Check that the state machine's feature `level` matches the log. Call after `stepped`."""
         if raft.membership.configuration.feature_level not in (BASE_LEVEL, *self._levels.values()):
             log = raft.log
             for entry in log.slice(log.base_index + 1, raft.commit_index):

@@ -1,7 +1,7 @@
-"""The ledger: one line of JSON for every seed that was run, and the figures over all of them.
+"""The ledger: a file with one JSON line per completed seed, and statistics over all of them.
 
-It is appended to as seeds finish, so a run that was stopped goes on where it was. All lines must
-come from the same code: the first names its digest.
+Lines are appended as seeds finish, so an interrupted run can resume. Each line includes a digest of
+the source code, because all seeds in a ledger must have run the same code.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ import dss
 from simulation.runner import Outcome
 
 SIMULATED: Final = ("base", "core", "engine", "storage")
-"""Packages of the product that run in the simulation."""
+"""The product packages that run in the simulation."""
 RANGES_MAX: Final = 8
-"""In a report. The seeds of one workload make hundreds."""
+"""The most seed ranges that a report lists. Selecting one workload produces hundreds of ranges."""
 
 
 class Line(msgspec.Struct):
-    """One seed."""
+    """One line of the ledger: a seed's outcome, its duration and the digest of the code it ran."""
 
     code: str
     seconds: float
@@ -36,7 +36,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 def code_digest() -> str:
-    """Of the sources that the simulation runs."""
+    """Return a hash of all source files that the simulation runs."""
     digest = hashlib.blake2b(digest_size=6)
     product = Path(dss.__file__).parent
     for folder in (*(product / package for package in SIMULATED), Path(__file__).parent):
@@ -46,7 +46,10 @@ def code_digest() -> str:
 
 
 class Ledger:
-    """A file of lines. Raises ValueError when it was begun with other code or another length."""
+    """Reads a ledger file and appends outcomes to it.
+
+    Raises ValueError if the file was written by different code or for a different duration.
+    """
 
     def __init__(self, path: Path, seconds: float) -> None:
         self._path = path
@@ -71,12 +74,12 @@ class Ledger:
             file.write(_encode(Line(self._code, self._seconds, outcome)) + b"\n")
 
     def report(self) -> str:
-        """For docs/testing.md."""
+        """Return the statistics of all recorded seeds, in the form used in docs/testing.md."""
         return f"code {self._code}, {self._seconds:g} s a seed\n{report(self.outcomes.values())}"
 
 
 def report(outcomes: Iterable[Outcome]) -> str:
-    """The figures, in lines of markdown."""
+    """Return summary statistics of `outcomes` as a Markdown table."""
     outcomes = sorted(outcomes, key=lambda each: each.seed)
     totals: Counter[str] = Counter()
     faults: Counter[str] = Counter()
@@ -108,7 +111,7 @@ def _figures(counts: Counter[str]) -> str:
 
 
 def _ranges(seeds: list[int]) -> str:
-    """1-40, 51-60"""
+    """Format sorted seeds as ranges, such as `1-40, 51-60`."""
     parts: list[list[int]] = []
     for seed in seeds:
         if parts and parts[-1][1] == seed - 1:

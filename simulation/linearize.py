@@ -1,13 +1,15 @@
-"""Is a history linearizable? Wing and Gong's search with Lowe's cache, as in Porcupine.
+"""A linearizability checker: Wing and Gong's search with Lowe's memoization, as in Porcupine.
 
-A history is a list of operations with the times of their call and return. It is linearizable when
-every operation can be given one moment between the two such that, in the order of these moments,
-each gives the answer that the specification gives. Operations whose outcome nobody knows
-(`returned` is infinite) may have happened at any moment after their call, or never.
+A history is a list of operations with their call and return times. It is linearizable if each
+operation can be assigned an instant between the two, such that executing the operations in that
+order gives the results that the specification requires. An operation with an unknown outcome
+(`returned` is infinite) may have taken effect at any time after its call, or never.
 
-Partition first: a history of independent objects is linearizable when each object's is. Source:
-Wing & Gong 1993; Lowe 2017 ("Testing for linearizability"); Horn & Kroening 2015; Athalye's
-Porcupine for the list that operations are lifted out of.
+Callers should check each independent object separately: a history is linearizable if the history of
+every object is.
+
+Sources: Wing & Gong 1993; Lowe 2017 ("Testing for linearizability"); Horn & Kroening 2015;
+Athalye's Porcupine for the linked list of events.
 """
 
 from __future__ import annotations
@@ -19,11 +21,15 @@ from typing import Any, Final, Protocol
 import msgspec
 
 STEPS_MAX: Final = 500_000
-"""Attempts to take an operation before the search gives up: "unknown", which counts as failure."""
+"""The search raises Unknown after this many steps, which callers treat as a failure."""
 
 
 class Operation(msgspec.Struct, frozen=True):
-    """`what` is the specification's own. `returned` is infinite when the outcome is unknown."""
+    """One operation in a history, with its call and return times.
+
+    `what` describes the operation and its result to the specification. `returned` is infinite if
+    the outcome is unknown.
+    """
 
     called: float
     returned: float
@@ -35,26 +41,26 @@ class Operation(msgspec.Struct, frozen=True):
 
 
 class Specification(Protocol):
-    """A sequential object."""
+    """The sequential model of an object, against which a history is checked."""
 
     def initial(self) -> Hashable: ...
 
     def step(self, state: Any, what: Any) -> Hashable | None:
-        """The state after `what` with its answer; None: it cannot have that answer here."""
+        """Return the state after operation `what`, or None if its result is impossible here."""
 
 
 class Unknown(Exception):
-    """The search gave up."""
+    """The search reached its step limit without deciding whether the history is linearizable."""
 
 
 class _Event:
-    """A call or a return in the list; lifted out and put back as the search goes."""
+    """A call or return in a linked list. The search unlinks it, and relinks it to backtrack."""
 
     __slots__ = ("match", "next", "number", "previous")
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.match: _Event | None = None  # a call's return
+        self.match: _Event | None = None  # for a call, its return event
         self.previous: _Event | None = None
         self.next: _Event | None = None
 
@@ -76,7 +82,10 @@ class _Event:
 
 
 def _events(history: Sequence[Operation]) -> tuple[_Event, dict[int, _Event]]:
-    """(the head of the list, return events by id()). A call sorts before a return at its time."""
+    """Link all calls and returns in time order, with calls first on a tie.
+
+    Return the head of the list, and the return events keyed by `id()`.
+    """
     points: list[tuple[float, int, _Event]] = []
     returns: dict[int, _Event] = {}
     for number, operation in enumerate(history):
@@ -98,10 +107,10 @@ def _events(history: Sequence[Operation]) -> tuple[_Event, dict[int, _Event]]:
 def is_linearizable(
     specification: Specification, history: Sequence[Operation], *, steps_max: int = STEPS_MAX
 ) -> bool:
-    """See the module.
+    """Return True if `history` is linearizable with respect to `specification`.
 
     Raises:
-        Unknown: no answer after `steps_max` attempts.
+        Unknown: the search did not finish within `steps_max` steps.
     """
     head, returns = _events(history)
     left = len(returns)
@@ -129,7 +138,7 @@ def is_linearizable(
                     continue
             event = event.next
             continue
-        # A return whose call was not taken, or only optional calls are left: go back.
+        # Backtrack: this return's call is not linearized yet, or only optional calls remain.
         if not stack:
             return False
         event, state = stack.pop()

@@ -1,7 +1,7 @@
-"""What one seed turns on: the cluster's size, its settings, its workloads, and its faults.
+"""The parameters that a seed selects: cluster size, settings, workloads and fault kinds.
 
-Everything is drawn from the seed's own stream `plan`; what the faults then hit comes from other
-streams (chaos.py).
+They are drawn from the seed's `plan` random generator. The timing and the targets of the faults
+come from other generators (chaos.py).
 """
 
 from __future__ import annotations
@@ -38,14 +38,16 @@ KINDS: Final = (
     "client_crash",
     "client_pause",
 )
-"""Faults that happen at moments. Those of the net, of latencies and of drift are always there."""
+"""The kinds of fault that Chaos injects as events. Message faults, latency and clock drift are
+continuous and are configured separately.
+"""
 
 DRIFT_PROMISED: Final = 0.001
-"""Lengths of leases hold while any two clocks differ by at most this much in speed."""
+"""The largest relative clock drift between two nodes at which lease durations are guaranteed."""
 
 
 class Plan:
-    """One seed's choices. A test may change them before the simulation starts."""
+    """The randomly drawn parameters of one seed. A test may change them before the run starts."""
 
     def __init__(self, rng: random.Random) -> None:
         self.nodes = rng.choice([1, 2, 3, 3, 3, 4, 5, 5, 7])
@@ -54,16 +56,16 @@ class Plan:
         self.settings = RaftSettings(
             heartbeat_ms=rng.choice([20, 50]),
             election_min_ms=election_min,
-            # Nearly equal timeouts make split votes and rival candidates.
+            # Nearly equal timeouts cause split votes and competing candidates.
             election_max_ms=int(election_min * rng.choice([1.05, 2, 3])),
             pre_vote=rng.random() < 0.7,
             log_tail_entries=rng.choice([5, 1_000]),
-            # One entry a message, and one message at a time: followers get a log piecemeal.
+            # With one entry per message and one message in flight, followers catch up slowly.
             max_append_bytes=rng.choice([1, 65_536]),
             max_inflight=rng.choice([1, 64]),
         )
         self.net = NetFaults.drawn(rng)
-        # One seed in ten breaks nothing but the net; the others at least two kinds of thing.
+        # One seed in ten has only network faults. The others have at least two more kinds.
         self.kinds = () if rng.random() < 0.1 else tuple(rng.sample(KINDS, rng.randint(2, 8)))
         self.drift = rng.choice([0.0, DRIFT_PROMISED, 0.2])
         self.sync_ms = rng.choice([0.0, 0.3, 3.0, 20.0])
@@ -71,11 +73,12 @@ class Plan:
         self.snapshot_every_entries = rng.choice([20, 100, 100_000])
         self.fault_every_ms = rng.choice([100.0, 500.0, 1_500.0, 4_000.0])
         self.calms = rng.random() < 0.6
-        """Whether all is mended for a third of the time, so that much gets done in between."""
+        """Whether all faults are healed for a third of the time, so that workloads make progress.
+        """
         self.down_ms_max = rng.choice([100.0, 1_000.0, 4_000.0])
         self.aims_at_leader = rng.choice([0.0, 0.5, 0.9])
         self.kills_new_leaders = rng.choice([0.0, 0.0, 0.3])
-        """How often a node that has just won an election dies within a few round trips."""
+        """The probability that a newly elected leader crashes within a few round trips."""
         self.proposal_every_ms = rng.choice([5.0, 10.0, 50.0])
         self.reads = rng.random() < 0.8
         self.clients = rng.randint(2, 5)
@@ -84,14 +87,15 @@ class Plan:
         self.ttl_ms = rng.choice([300, 1_000, 3_000])
         self.think_ms = rng.choice([20.0, 80.0, 300.0])
         self.joins_ms = rng.choice([0.0, 0.0, 0.0, rng.uniform(1.0, 20_000.0)])
-        """When a node that founded nothing joins; 0: there is none."""
+        """The time at which an additional node joins the cluster, or 0 if none does."""
         self.chunk_bytes = rng.choice([100, 1_000, 100_000])
-        """A snapshot goes in pieces: lost ones, and leaders that change in between."""
+        """The snapshot chunk size. Small chunks expose transfers to loss and leader changes."""
         self.inline_rows = rng.choice([3, 3, 1_000])
-        """Larger states are encoded beside the loop, while nothing is applied."""
+        """State machines with more rows are snapshotted in the background, while apply is paused.
+        """
         if self.chunk_bytes == 100 and self.snapshot_every_entries == 20:
-            # All nodes cut their snapshots at the same entries: a transfer that a leader began can
-            # be finished by the next.
+            # Make all nodes snapshot at the same indexes, so that a new leader can finish a
+            # transfer that the previous one started.
             self.settings = msgspec.structs.replace(self.settings, apply_align_entries=8)
         dice = rng.random()
         if dice < 0.12:
@@ -102,7 +106,7 @@ class Plan:
             self.settings = msgspec.structs.replace(
                 self.settings, quiesce_after=rng.choice([0, 0, 2, 20])
             )
-        # Drawn last: more or fewer seeds with it leave the rest of every plan as it is.
+        # Draw new parameters last, so that they do not change the rest of each seed's plan.
         self.settings = msgspec.structs.replace(self.settings, lazy_ms=rng.choice([0, 10, 10, 50]))
         self.log_budget_bytes = rng.choice([None, None, 4_000, 40_000])
         """A small budget drops the entries that slow followers need, and forces snapshots."""
@@ -112,7 +116,7 @@ class Plan:
         return cls(World(seed).rng("plan"))
 
     def _duel(self, rng: random.Random) -> None:
-        """Leaders follow each other faster than entries get to a majority (Raft fig. 8)."""
+        """Make leaders change faster than entries reach a majority (Raft paper, fig. 8)."""
         self.nodes = 5
         self.workloads = ("tally",)
         self.settings = msgspec.structs.replace(
@@ -134,7 +138,7 @@ class Plan:
         self.snapshot_every_entries = 100_000
 
     def _lag(self) -> None:
-        """Leaders that live in the past: what they hear is old, and nobody hears them."""
+        """Produce stale leaders, which receive delayed messages while their own are dropped."""
         self.nodes = 3
         self.workloads = ("tally",)
         self.settings = msgspec.structs.replace(
@@ -152,11 +156,11 @@ class Plan:
 
     @property
     def lengths_hold(self) -> bool:
-        """Whether the clocks are good enough for promises about the length of a lease."""
+        """True if this plan's clocks are accurate enough to guarantee lease durations."""
         return self.drift <= DRIFT_PROMISED and "clock_jump" not in self.kinds
 
 
 def seeds_with(workload: str | None, first: int) -> Iterator[int]:
-    """From `first` on, those that draw one of WORKLOADS; all of them for None."""
+    """Yield the seeds from `first` on whose plan includes `workload` (all of them for None)."""
     assert workload is None or workload in WORKLOADS, workload
     return (seed for seed in count(first) if not workload or workload in Plan.of(seed).workloads)

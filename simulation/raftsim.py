@@ -1,9 +1,9 @@
-"""Raft under faults: real cores, real engine, real WAL, on a simulated net, disk and clock.
+"""Runs Raft under faults: the real cores, engine and WAL on a simulated network, disk and clock.
 
-One `Simulation` is one seed: it draws the cluster's size, timeouts, workloads and which faults are
-on (plan.py), runs the workloads (tally_load.py, locks/load.py, queueing/) while it breaks things
-(chaos.py), heals everything, and requires convergence. What is checked after every cycle of every
-node stands in invariants.py; what a workload promises, with the workload.
+A `Simulation` runs one seed. It draws a plan (plan.py), runs the workloads while it injects faults
+(chaos.py), heals everything, and then requires the cluster to converge. Raft's invariants are
+checked after every cycle of every node (invariants.py), and each workload checks its own
+guarantees.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ KINDS: Final[dict[str, Callable[[Simulation, int], Workload]]] = {
     "queues": QueueWorkload,
 }
 CONVERGE_MS_MAX: Final = 15_000.0
-"""After a heal, converged within 15 s."""
+"""The cluster must converge within this time after all faults are healed."""
 QUIET_MS_MAX: Final = 40_000.0
-"""After that, sessions and waits that nobody renews have ended."""
+"""After convergence, all sessions and waits that are not renewed must expire within this time."""
 
 
 class Simulation:
-    """One seed from start to verdict. `run()` raises AssertionError on any violation."""
+    """The simulation of one seed. `run()` raises AssertionError if any check fails."""
 
     first_gid = 1
     node_kind: type[SimNode] = SimNode
@@ -65,13 +65,13 @@ class Simulation:
         self.upgrades = Upgrades(self)
 
     def _add_newcomer(self, name: str) -> None:
-        """A node that founds nothing, and is let in while all goes on."""
+        """Add a node that takes no part in the bootstrap, and joins the groups during the run."""
         node = self.nodes[name] = SimNode(self, name)
         node.wipe()
         node.joins_ms = self.plan.joins_ms
 
     def note_end_of(self, engine: Engine) -> None:
-        """Its process is over, and so are its counters."""
+        """Add an engine's snapshot counters to the totals, before the engine is discarded."""
         self.snapshots_taken += engine.snapshotter.taken
         self.snapshots_installed += engine.snapshotter.installed
 
@@ -89,11 +89,11 @@ class Simulation:
         return kind(node, machine, self.witnesses[gid])
 
     def leaders(self, gid: int) -> list[SimNode]:
-        """All nodes that believe that they lead."""
+        """Return all nodes that believe they lead group `gid`, including deposed leaders."""
         return [node for node in self.nodes.values() if node.leads(gid)]
 
     def members(self) -> list[SimNode]:
-        """The nodes that are voters: not those that wait to be let in with a new disk."""
+        """Return the nodes that are full members: not corrupt, joining or leaving."""
         return [
             node for node in self.nodes.values() if not (node.lost or node.absent or node.leaving)
         ]
@@ -126,7 +126,7 @@ class Simulation:
     def _deliver(self, sender: str, receiver: str, payload: Any) -> None:
         self.nodes[receiver].receive(sender, payload)
 
-    # --- the end ---
+    # --- final checks ---
 
     def _converge(self) -> None:
         until = self.world.now + CONVERGE_MS_MAX
@@ -138,12 +138,12 @@ class Simulation:
         )
 
     def _serves_again(self) -> None:
-        """Commands sent after the heal are acknowledged."""
+        """Check that every group acknowledges new commands after the faults are healed."""
         for gid, workload in self.workloads.items():
             before = workload.acknowledged
             until = self.world.now + CONVERGE_MS_MAX
             while workload.acknowledged == before and self.world.now < until:
-                for leader in self.leaders(gid):  # a client repeats: a hand-over may be under way
+                for leader in self.leaders(gid):  # retry: a leadership transfer may be in progress
                     workload.probe(leader)
                 self.world.run_until(self.world.now + 200.0)
             assert workload.acknowledged > before, "no command is acknowledged after the heal"
@@ -167,7 +167,7 @@ class Simulation:
         return everybody and all(each.quiet() for each in self.workloads.values())
 
     def _has_converged(self) -> bool:
-        """One leader, and everybody has applied all of its log."""
+        """Return True if every group has one leader, whose whole log all members have applied."""
         members = self.members()
         for gid in self.workloads:
             leaders = self.leaders(gid)
@@ -181,7 +181,7 @@ class Simulation:
         return True
 
     def _verdict(self) -> None:
-        """Everybody up, one leader, equal states, and what the workloads promise."""
+        """Check that all replicas have the same level and state, then run the workloads' checks."""
         for gid, workload in self.workloads.items():
             machines = {node.node_id: node.machine(gid) for node in self.members()}
             levels = [machine.level for machine in machines.values()]

@@ -1,4 +1,4 @@
-"""One seed in a process of a pool (`__main__.py`): what it did, as plain values."""
+"""Runs one seed in a worker process, and returns its outcome as plain, picklable values."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from simulation.raftsim import Simulation
 
 
 class Outcome(msgspec.Struct):
-    """What one seed did. `failure` is empty when all was well."""
+    """The result and statistics of one seed. `failure` is a traceback, or "" if the seed passed."""
 
     seed: int
     failure: str
@@ -25,21 +25,21 @@ class Outcome(msgspec.Struct):
 
 
 class Work(msgspec.Struct):
-    """One seed to run; `twice`: and whether it does the same again."""
+    """A seed to run. If `twice` is set, it runs a second time to check determinism."""
 
     seed: int
     seconds: float
     twice: bool = False
     moving: bool = False
-    """Partitions that move between queue nodes, instead of fixed groups."""
+    """Simulate partitions that move between queue nodes, instead of fixed groups."""
 
     def simulation(self) -> Simulation:
         return (Moving if self.moving else Simulation)(self.seed, seconds=self.seconds)
 
 
 def run_seed(work: Work) -> Outcome:
-    """One seed, in a process of the pool."""
-    # Where disks are lost, nodes say so all the time.
+    """Run one seed and return its outcome. A failure is returned as a traceback, not raised."""
+    # Seeds with moving partitions lose disks, and the nodes would log errors constantly.
     logging.getLogger("dss").setLevel(logging.CRITICAL if work.moving else logging.ERROR)
     simulation = work.simulation()
     failure = ""

@@ -1,6 +1,6 @@
-"""One simulated process: the real engine, cores and WAL on a simulated disk, clock and net.
+"""A simulated node: the real engine, cores and WAL on a simulated disk, clock and network.
 
-Its disk outlives it, everything else dies in a crash.
+Only the disk survives a crash.
 """
 
 from __future__ import annotations
@@ -32,21 +32,22 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(RaftMessage)
 
 RECLAIM_CHANCE = 0.01
-"""Per cycle; the real host does it every few seconds."""
+"""The probability of reclaiming WAL segments after a cycle. A real node does so on a timer."""
 
 
 class SimNode:
-    """See the module.
+    """One simulated node process and its disk. It provides the engine's hooks.
 
     Attributes:
-        alive: its process runs (or is paused).
-        lost: its data directory is damaged beyond use: it does not come up any more.
-        absent: its disk was replaced or it is new, and it is no voter of every group yet.
-        leaving: it runs, and is being removed from its groups.
-        keeps_disk: when it has left them it gives up their data, and nothing else.
-        joins_ms: a node that founded nothing is let in from then on.
-        stall_ms: every sync takes so much longer now.
-        supports: the feature level of its release, from its next start on (upgrades.py).
+        alive: the process is running or paused.
+        lost: the data directory is corrupt, so the node cannot start until it is wiped.
+        absent: the node is new or has a new disk, and is not yet a voter in every group.
+        leaving: the node is running, and is being removed from its groups.
+        keeps_disk: after leaving, the node drops only its groups' data instead of being wiped.
+        joins_ms: the earliest time at which a new node is added to the groups.
+        stall_ms: extra latency that is currently added to every fsync.
+        supported_level: the feature level of its release, from its next start (upgrades.py).
+        generation: increases at every start and crash, which invalidates scheduled actions.
     """
 
     def __init__(self, sim: Simulation, node_id: str) -> None:
@@ -68,7 +69,7 @@ class SimNode:
         self.keeps_disk = False
         self._giving_up: dict[int, int] | None = None
         self.left: Counter[int] = Counter()
-        """How often it has given up the data of each group."""
+        """How many times this node has dropped the data of each group."""
         self.joins_ms = 0.0
         self.stall_ms = 0.0
         self.supports = FEATURE_LEVEL
@@ -83,12 +84,12 @@ class SimNode:
         return self._incarnation
 
     def raft(self, gid: int) -> Raft | None:
-        """The core of a group; None: not running, or not a member."""
+        """Return a group's Raft core, or None if the node is down or does not have the group."""
         group = self.engine.groups.get(gid) if self.engine is not None else None
         return group.raft if group is not None else None
 
     def machine(self, gid: int) -> Machine:
-        """The machine of a group that this node has, as the workload made it."""
+        """Return this node's state machine for a group, without the witness's wrapper."""
         assert self.engine is not None
         observed = self.engine.groups[gid].machine
         assert isinstance(observed, Observed)
@@ -114,7 +115,7 @@ class SimNode:
         self.sim.net.send(self.node_id, peer, (self.incarnation, left, _encode(message)))
 
     def flush(self) -> None:
-        """The simulated net takes every message at once."""
+        """Do nothing: the simulated network does not buffer messages."""
 
     def wake(self) -> None:
         if not self._cycle_due:
@@ -154,10 +155,10 @@ class SimNode:
 
         self.later(self.rng.uniform(0.5, 30.0), both)
 
-    # --- life ---
+    # --- lifecycle ---
 
     def start(self) -> None:
-        """Recover from the disk and run. The first start founds the groups."""
+        """Recover from the disk and start running. The first start bootstraps the groups."""
         self.life += 1
         self.alive, self.paused = True, False
         self._held = []
@@ -183,14 +184,14 @@ class SimNode:
         self.arm()
 
     def open_groups(self, engine: Engine) -> None:
-        """Those that the disk has, or the first ones."""
+        """Open the groups that are on the disk, and create those that are not."""
         for gid in self.sim.workloads:
             self._open(engine, gid)
 
     def _open(self, engine: Engine, gid: int) -> None:
         machine = self.sim.new_machine(gid, self.node_id)
         if not engine.open_group(gid, machine):
-            if self.wipes:  # no founder: it waits to be let in
+            if self.wipes:  # a new disk must not bootstrap: wait to be added
                 engine.create_group(gid, Configuration(()), machine)
             else:
                 self.sim.invariants[gid].founding(self.incarnation)
@@ -198,7 +199,7 @@ class SimNode:
         self.sim.invariants[gid].restarted(self.incarnation, engine.groups[gid].raft)
 
     def crash(self, *, power: bool = True) -> None:
-        """Power loss: unsynced sectors may be kept, lost or torn. Without: as by kill -9."""
+        """Crash by power loss, which may lose or tear unsynced data, or else as by `kill -9`."""
         if not self.alive:
             return
         self.alive = False
@@ -217,7 +218,7 @@ class SimNode:
         self.sim.world.trace(self.node_id, "crash")
 
     def wipe(self) -> None:
-        """A new disk in the place of the old one. Only while it is down."""
+        """Replace the disk with an empty one. The node must be down."""
         assert not self.alive
         self.wipes += 1
         self._incarnation = incarnation_of(self.node_id, self.wipes)
@@ -228,8 +229,11 @@ class SimNode:
         self.snapshot_files = SimFiles(self.rng)
 
     def leave(self, left_at: dict[int, int]) -> bool:
-        """Give up the data of all groups, of which it is no member any more at these entries, each
-        at the end of a cycle. False: it is not done yet."""
+        """Drop the data of all groups after being removed from them. Return True when done.
+
+        `left_at` maps each group to a log index at which the node is no longer a member. The data
+        is dropped at the end of a cycle, so the caller must poll.
+        """
         if self._giving_up is None:
             self._giving_up = left_at
         if self._giving_up:
@@ -246,7 +250,7 @@ class SimNode:
                 self.has_left(gid)
 
     def times_left(self, peer: str, gid: int) -> int:
-        """How often this node or `peer` has given up the data of a group."""
+        """Return how many times this node and `peer` have dropped a group's data, in total."""
         other = self.sim.nodes.get(peer)
         return self.left.get(gid, 0) + (other.left.get(gid, 0) if other is not None else 0)
 
@@ -255,11 +259,11 @@ class SimNode:
         self.sim.invariants[gid].crashed(self.incarnation)
 
     def pause(self) -> None:
-        """Nothing runs until `resume`; what arrives waits in the sockets' buffers."""
+        """Freeze the process until `resume`. Incoming messages are buffered, as in a socket."""
         self.paused = True
 
     def resume(self) -> None:
-        """What came while it stood still, in the order in which it came; timers after that."""
+        """Unfreeze the process: handle the buffered events in order, then restart its timer."""
         self.paused = False
         held, self._held = self._held, []
         for action in held:
@@ -268,14 +272,14 @@ class SimNode:
         self.later(0.0, self.arm)
 
     def jump(self, by_ms: float) -> None:
-        """Its monotonic clock is set forward (a virtual machine that was suspended)."""
+        """Move the node's monotonic clock forward, as when a suspended virtual machine resumes."""
         self.offset_ms += by_ms
         if self.engine is not None:
             self._tick_at = None
             self.arm()
 
     def later(self, delay_ms: float, action: Callable[[], None], *, timer: bool = False) -> None:
-        """Run `action` in this life only, and not while paused."""
+        """Schedule `action`. It is dropped if the node crashes, and deferred while it is paused."""
         life = self.life
 
         def run() -> None:
@@ -283,26 +287,26 @@ class SimNode:
                 return
             if not self.paused:
                 self.guard(action)
-            elif not timer:  # `resume` sets the timer anew
+            elif not timer:  # `resume` restarts the timer
                 self._held.append(action)
 
         self.sim.world.after(delay_ms, run)
 
     def guard(self, action: Callable[[], None]) -> None:
-        """Run a piece of the process; what kills the real one kills this one."""
+        """Run `action`, and crash the node on any error that would stop a real one."""
         try:
             action()
         except SimCrash:
             self.sim.chaos.died(self)
         except ConfigProblem:
             if self.sim.upgrades.lists(self):
-                raise  # no member is ever given what it does not support
+                raise  # a member must never be sent a feature level that it does not support
             self.sim.upgrades.stopped(self)
         except CorruptData:
             self.sim.chaos.damaged(self)
         except (OSError, StorageFailed):
-            # A failed fsync or write: the real node stops, and its supervisor starts it again. Most
-            # often nothing else happens: the kernel goes on, and believes what it has in memory.
+            # After a failed write or fsync, a real node exits and its supervisor restarts it.
+            # Usually the machine stays up, so the page cache survives.
             if not {"disk_error", "disk_full"} & set(self.sim.plan.kinds):
                 raise
             self.sim.chaos.died(self, power=self._ends.random() < 0.3)
@@ -319,7 +323,7 @@ class SimNode:
         if delay < 0.05:
             self._sync_and_finish()
         else:
-            # As with the threaded fdatasync: nothing else cycles until it is done.
+            # As with the real fdatasync thread, no other cycle starts until the sync is done.
             self._cycle_due = True
             self.later(delay, self._sync_and_finish)
 
@@ -361,16 +365,17 @@ class SimNode:
         self._tick_at = None
         assert self.engine is not None
         self.engine.tick()
-        if not self.engine.pending:  # else the cycle that is due arms it
+        if not self.engine.pending:  # otherwise the pending cycle schedules the tick
             self.arm()
 
-    # --- what comes in ---
+    # --- incoming messages and requests ---
 
     def receive(self, sender: str, payload: tuple[str, int, bytes]) -> None:
-        """A datagram of a peer: its incarnation, which the link proved, and a message.
+        """Handle a datagram from a peer: (authenticated incarnation, drop count, Raft message).
 
-        What was said of a group before one of the two gave its data up does not come later: links
-        keep the order, and a node is asked before it is let in again.
+        A message is discarded if either node has dropped the group's data since it was sent. A real
+        cluster cannot deliver such a message: links preserve order, and a node is contacted before
+        it is added again.
         """
         incarnation, left, data = payload
         message = _decode.decode(data)
@@ -384,7 +389,7 @@ class SimNode:
         self.at_once(handle)
 
     def at_once(self, action: Callable[[], None]) -> None:
-        """Now, or when the pause ends; never when it is down."""
+        """Run `action` now, or on resume if the node is paused. Drop it if the node is down."""
         if not self.alive:
             return
         if self.paused:
@@ -393,7 +398,7 @@ class SimNode:
             self.guard(action)
 
     def propose(self, gid: int, rid: int, command: msgspec.Struct, sink: Sink) -> None:
-        """A client's command, as the host would hand it to the engine."""
+        """Propose a client's command to the engine, as the real host would."""
         assert self.engine is not None
         group = self.engine.groups.get(gid)
         if group is None:
@@ -403,7 +408,7 @@ class SimNode:
         self.engine.propose(gid, [rid], item, [command], sink)
 
     def read(self, gid: int, done: Callable[[Any], None]) -> None:
-        """A linearizable read: `done` gets the machine, or None when this node cannot tell."""
+        """Perform a linearizable read. `done` gets the state machine, or None if the read fails."""
         engine = self.engine
         assert engine is not None
         if gid not in engine.groups:

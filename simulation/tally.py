@@ -1,6 +1,6 @@
-"""The simplest replicated machine: it remembers every command id and a hash chain over them.
+"""A minimal state machine that records every command id, and a hash chain over the ids.
 
-Strong for checking consensus: a lost, doubled or reordered command changes the chain.
+It is a sensitive test of consensus: any lost, duplicated or reordered command changes the chain.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
 
 
 class Add(msgspec.Struct, frozen=True):
-    """Remember `ident`; `padding` makes entries as large as the workload wants."""
+    """A command that records `ident`. `padding` lets the workload vary the size of log entries."""
 
     ident: int
     padding: bytes = b""
@@ -30,7 +30,10 @@ class _State(msgspec.Struct, array_like=True):
 
 
 class Tally:
-    """Implements core.machine.Machine. From level 2 on every link of its chain holds the level."""
+    """A state machine that records command ids in order. Implements `core.machine.Machine`.
+
+    From feature level 2 on, the hash chain includes the level, which exposes level mismatches.
+    """
 
     def __init__(self) -> None:
         self.codec = CommandCodec({"add": Add})

@@ -1,6 +1,7 @@
-"""The workload of commands that are only counted: nothing acknowledged is lost, doubled, unseen.
+"""The Tally workload: acknowledged commands must not be lost, duplicated or missed by a read.
 
-Clients stay with a node that believes that it leads, so that its log diverges; they never repeat.
+Clients prefer any node that believes it leads, so that a deposed leader's log diverges. They never
+retry a command.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ if TYPE_CHECKING:
 
 
 class TallyWorkload:
-    """Implements workload.Workload, and its own (empty) rules."""
+    """Sends commands and reads to a Tally group. Implements `workload.Workload`.
+
+    It also serves as its own `witness.EntryChecks`, which are empty.
+    """
 
     def __init__(self, sim: Simulation, gid: int) -> None:
         self.sim = sim
@@ -30,24 +34,24 @@ class TallyWorkload:
         self._proposed = 0
         self._done: dict[int, None] = {}
         self._newest = (0, 0)
-        """Of what was acknowledged, the last in the log: (its place there, its ident)."""
+        """The (position, ident) of the acknowledged command that is latest in the log."""
 
-    # --- rules ---
+    # --- entry checks ---
 
     @property
     def rules(self) -> TallyWorkload:
         return self
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
-        """Its chain tells (tally.py)."""
+        """Do nothing: the hash chain already covers the feature level."""
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """Nothing."""
+        """Do nothing: a leader change needs no check in this workload."""
 
     def applied(
         self, index: int, log_ms: int, steps: Sequence[tuple[Any, Result, Sequence[Wake]]]
     ) -> None:
-        """Nothing: the chain over all commands is compared at the end."""
+        """Do nothing: the hash chain over all commands is compared at the end of the run."""
 
     # --- clients ---
 
@@ -66,7 +70,7 @@ class TallyWorkload:
             return
         sim, rng = self.sim, self._rng
         sim.world.after(rng.expovariate(1.0) * sim.plan.proposal_every_ms, self._next)
-        # A deposed leader that does not know it yet keeps its clients: its log must diverge.
+        # Include deposed leaders that have not noticed yet, so that their logs diverge.
         leaders = sim.leaders(self.gid)
         nodes = leaders if leaders and rng.random() < 0.9 else list(sim.nodes.values())
         node = rng.choice(nodes)
@@ -83,7 +87,7 @@ class TallyWorkload:
         node.at_once(lambda: node.propose(self.gid, command.ident, command, self))
 
     def answer(self, request_id: int, status: int, body: Any) -> None:
-        """Implements engine.ports.Sink."""
+        """Record the result of a proposal. Implements `engine.ports.Sink`."""
         if status == 200:
             self._done[request_id] = None
             if body > self._newest[0]:
@@ -92,10 +96,10 @@ class TallyWorkload:
             self.counts["commands"] += 1
 
     def flush(self) -> None:
-        """Nothing is buffered."""
+        """Do nothing: results are not buffered."""
 
     def _read(self, node: SimNode) -> None:
-        """A linearizable read must see every command acknowledged before it began."""
+        """Start a linearizable read, and check that it sees all commands acknowledged so far."""
         place, ident = self._newest
 
         def done(machine: Machine | None) -> None:
@@ -103,7 +107,7 @@ class TallyWorkload:
                 return
             assert isinstance(machine, Tally)
             self.counts["reads"] += 1
-            # What comes before it in the log is there too: every state is hashed (witness.py).
+            # Checking the latest command is enough: witness.py verifies the earlier ones.
             seen = machine.idents[place - 1 : place] if place else [ident]
             assert seen == [ident], f"a read on {node.node_id} does not see {ident}"
 
@@ -120,7 +124,7 @@ class TallyWorkload:
         return True
 
     def final(self, machines: dict[str, Machine]) -> None:
-        """Equal states on all nodes, and nothing acknowledged is lost."""
+        """Check that all replicas are equal and contain every acknowledged command."""
         first = next(iter(machines.values()))
         assert isinstance(first, Tally)
         for node, machine in machines.items():

@@ -1,9 +1,9 @@
-"""A rolling upgrade while all else breaks: nodes that support less, one after the other replaced.
+"""Simulates a rolling upgrade while faults are being injected.
 
-A seed has one of three stories: every node is of the old release and stays so; all are of the new
-one from the start; or they are upgraded one by one at moments of the seed's own, the last ones
-when everything is healed. Who replaces a lost node may take the old release once more. Leaders
-raise their groups by the rule that real ones have (engine/levels.py).
+A seed has one of three scenarios: all nodes stay on the old release; all run the new release from
+the start; or nodes are upgraded one at a time at random moments, the last ones after the faults are
+healed. A node whose disk is replaced may come back with the old release. Leaders raise the feature
+level by the same rule as real nodes (engine/levels.py).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ OLD, NEW, ROLLING = "old", "new", "rolling"
 
 
 class Upgrades:
-    """See the module. `story` may be changed before the simulation starts."""
+    """Upgrades nodes and raises feature levels. A test may set `scenario` before the run starts."""
 
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
@@ -34,26 +34,29 @@ class Upgrades:
 
     @property
     def level(self) -> int:
-        """What every group is at when all is over."""
+        """The feature level that every group must have at the end of the run."""
         return BASE_LEVEL if self.story == OLD else FEATURE_LEVEL
 
     def start(self) -> None:
         for node in self._sim.nodes.values():
             node.supports = FEATURE_LEVEL if self.story == NEW else BASE_LEVEL
             if self.story == ROLLING:
-                # A few are upgraded only in the end: the others must wait for them.
+                # Some times fall after the fault phase, so the group must wait for those nodes.
                 at_ms = self._rng.uniform(0.0, 1_250.0 * self._sim.seconds)
                 self._sim.world.after(at_ms, partial(self._upgrade, node))
         self._look()
 
     def end(self) -> None:
-        """The rest of them."""
+        """Upgrade all remaining nodes, unless the scenario stays on the old release."""
         if self.story != OLD:
             for node in self._sim.nodes.values():
                 self._upgrade(node)
 
     def replaced(self, node: SimNode) -> None:
-        """It has an empty disk. With the old release it is let in by a group that is not raised."""
+        """Possibly downgrade a node whose disk was replaced, and schedule its upgrade.
+
+        Until then, only a group that is still at the base level may add the node.
+        """
         if self.story == OLD or not self._sim.chaos.breaking or self._rng.random() < 0.5:
             return
         node.supports = BASE_LEVEL
@@ -61,7 +64,7 @@ class Upgrades:
         self._sim.world.after(at_ms, partial(self._upgrade, node))
 
     def lists(self, node: SimNode) -> bool:
-        """Whether some group has this node, with the disk that it has now."""
+        """Return True if any group's membership includes this node's current incarnation."""
         member = Member(node.node_id, node.incarnation)
         for gid in self._sim.workloads:
             rafts = [raft for each in self._sim.nodes.values() if (raft := each.raft(gid))]
@@ -71,8 +74,11 @@ class Upgrades:
         return False
 
     def stopped(self, node: SimNode) -> None:
-        """A new disk and an old release under a listed id: it was sent a raised log, and ended with
-        78. It comes back when it is upgraded. (A real one gets no log before it is let in.)"""
+        """Stop a node that received a log above its feature level, until the node is upgraded.
+
+        This happens to a downgraded node with a new disk whose id is still in the membership. A
+        real node would exit with 78, but is not sent any log before it is added.
+        """
         self._sim.chaos.counts["stopped_by_a_level"] += 1
         self._stopped[node.node_id] = None
         node.crash(power=False)
@@ -111,7 +117,7 @@ class Upgrades:
         node.guard(lambda: engine.raise_level(gid, level, done))
 
     def _told(self, node: SimNode, member: Member) -> int:
-        """What a member said when its link to `node` was made; 0 when there is none."""
+        """Return the level that `member` announced to `node`, or 0 if they have no link."""
         other = self._sim.nodes[member.node_id]
         linked = other.alive and not self._sim.net.is_cut(node.node_id, other.node_id)
         return other.supports if linked and other.incarnation == member.incarnation else 0

@@ -1,8 +1,8 @@
-"""A replicated machine with a witness: what it was given and what it answered, command by command.
+"""Checks that all replicas of a state machine produce the same results and the same state.
 
-Wraps the real machine on every simulated node. Whoever applies an index first shows it to the
-workload's rules; everybody else must have given the same answers (state machine safety, seen from
-outside).
+Each simulated node's state machine is wrapped in `Observed`, which reports to the group's
+`Witness`. The first replica to apply an entry passes it to the workload's checks. Every other
+replica must then produce identical results (state machine safety).
 """
 
 from __future__ import annotations
@@ -19,11 +19,14 @@ from dss.core.queueing.commands import Delivered
 _encode = msgspec.msgpack.Encoder().encode
 
 STATE_EVERY = 64
-"""Every so many entries the whole state is compared, by the hash of its snapshot."""
+"""The replicas' snapshots are hashed and compared once per this many log entries."""
 
 
 def _without_runs(result: Result) -> Result:
-    """As users see it: a replica that was restored has single messages where others have runs."""
+    """Expand the record batches in a result into single messages, as clients see them.
+
+    A replica restored from a snapshot may hold single messages where others hold record batches.
+    """
     status, body = result
     if isinstance(body, list) and body and isinstance(body[0], Delivered):
         return status, [one for run in body for one in run.singly()]
@@ -31,7 +34,7 @@ def _without_runs(result: Result) -> Result:
 
 
 class Rules(Protocol):
-    """What a workload checks in the order of the log, once per index."""
+    """A workload's checks, which are called once for each log entry, in log order."""
 
     def leader_changed(self, index: int, log_ms: int) -> None: ...
 
@@ -40,11 +43,11 @@ class Rules(Protocol):
     def applied(
         self, index: int, log_ms: int, steps: Sequence[tuple[Any, Result, Sequence[Wake]]]
     ) -> None:
-        """(command, its result, the wakes it caused), in order."""
+        """Check one entry. `steps` has a (command, result, wakes) tuple for each command."""
 
 
 class Witness:
-    """One group's log as far as anybody has applied it."""
+    """Compares the results and states that the replicas of one group produce at each index."""
 
     def __init__(self, rules: Rules) -> None:
         self.rules = rules
@@ -53,7 +56,7 @@ class Witness:
         self._states: dict[int, bytes] = {}
 
     def seen(self, node: str, index: int, answers: bytes) -> bool:
-        """True: nobody has applied `index` before."""
+        """Check a replica's results for `index`. Return True if it is the first to apply it."""
         digest = hashlib.blake2b(answers, digest_size=8).digest()
         earlier = self._answers.setdefault(index, digest)
         assert earlier == digest, f"{node} answers differently at index {index}"
@@ -69,7 +72,7 @@ class Witness:
 
 
 class _Watched(list[Any]):
-    """The commands of an entry; tells when the machine goes on to the next one."""
+    """A list of commands that calls `after` each time the iterating state machine finishes one."""
 
     def __init__(self, commands: Sequence[Any], after: Callable[[], None]) -> None:
         super().__init__(commands)
@@ -82,7 +85,7 @@ class _Watched(list[Any]):
 
 
 class Observed:
-    """Implements core.machine.Machine around another one."""
+    """Wraps a state machine and reports its results to a Witness. Implements `Machine`."""
 
     def __init__(self, node: str, inner: Machine, witness: Witness) -> None:
         self.codec: CommandCodec = inner.codec
@@ -96,7 +99,7 @@ class Observed:
         watched = _Watched(commands, lambda: caused.append(list(self.inner.take_wakes())))
         results = self.inner.apply(index, log_ms, watched)
         assert len(caused) == len(results) == len(commands)
-        caused[-1] += self.inner.take_wakes()  # what came of the entry as a whole
+        caused[-1] += self.inner.take_wakes()  # wakes caused by the entry as a whole
         for wakes in caused:
             self._wakes.extend(wakes)
         results = list(map(_without_runs, results))
@@ -143,7 +146,7 @@ class Observed:
 
 
 class ObservedInPieces(Observed):
-    """Implements core.machine.PiecewiseMachine too, around one that does."""
+    """An `Observed` wrapper for a state machine that implements `PiecewiseMachine`."""
 
     def snapshot_rows(self) -> int:
         assert isinstance(self.inner, PiecewiseMachine)

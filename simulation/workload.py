@@ -1,4 +1,4 @@
-"""What a group is for in the simulation: the machine, who uses it, and what must come of it."""
+"""The interface between the simulator and a workload."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from simulation.witness import Rules
 
 
 class Workload(Protocol):
-    """One group's users and checks.
+    """The state machine, clients and correctness checks of one simulated Raft group.
 
     Attributes:
-        acknowledged: commands that a client was told are done.
-        counts: what happened, for the ledger.
+        acknowledged: the number of commands that were acknowledged to clients.
+        counts: statistics for the ledger, by event name.
     """
 
     acknowledged: int
@@ -23,24 +23,24 @@ class Workload(Protocol):
 
     @property
     def rules(self) -> Rules:
-        """What is checked in the order of the log."""
+        """The checks that run once for each log entry, in log order."""
 
     def new_machine(self) -> Machine: ...
 
     def start(self) -> None:
-        """Begin to use the group."""
+        """Start the clients."""
 
     def stop(self) -> None:
-        """Begin nothing new: everything was healed, and all nodes must become equal."""
+        """Stop issuing new commands, so that the replicas can converge after the faults end."""
 
     def burst(self, node: SimNode) -> None:
-        """Commands to this node at once, whether it leads or only thinks so."""
+        """Send several commands to `node` at once, even if it is a deposed leader."""
 
     def probe(self, node: SimNode) -> None:
-        """One command that must be acknowledged once all is well."""
+        """Send `node` one command that a healthy group must acknowledge."""
 
     def quiet(self) -> bool:
-        """Whether everything that ends by itself has ended."""
+        """Return True if all sessions, leases and other state that expires have expired."""
 
     def final(self, machines: dict[str, Machine]) -> None:
-        """The verdict over the whole run. Raises AssertionError."""
+        """Check the whole run, given each node's final state machine. Raises AssertionError."""

@@ -1,11 +1,11 @@
-"""The simulated world: one heap of (time, seq, action), a faulty net, no asyncio, no real clock.
+"""Simulated time and a faulty network, without asyncio or a real clock.
 
-Everything random comes from one seed, so the same seed gives the same trace hash. Nodes on top of
-it (`raftsim.py`) are the real cores, the real engine and the real WAL over a simulated disk.
+Time is a heap of scheduled actions. All randomness derives from one seed, so the same seed always
+produces the same trace hash.
 
-The fault model of the net: a message is lost, delayed, reordered (by unequal delays), doubled,
-replayed long after, held up by a slow link, or cut off by a one-way, full or partial partition; a
-link that is cut says so to both ends after a while, as TCP would.
+The network can lose, delay, reorder and duplicate a message, or replay it much later. Links can be
+slow, or cut by a one-way, full or partial partition. As with TCP, the two ends may be notified of a
+cut link after a delay (chaos.py).
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from typing import Any, Final
 Action = Callable[[], None]
 
 REPLAYABLE_MAX: Final = 500
-"""Frames kept for a replay; later ones take the places of earlier ones."""
+"""How many old messages the network keeps for replay. Newer ones replace them at random."""
 
 
 class World:
-    """Time and its events. All times are simulated ms (floats, so that order is fine-grained)."""
+    """The simulated clock and event queue. Times are in milliseconds, as floats."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -34,7 +34,10 @@ class World:
         self._trace = hashlib.blake2b(digest_size=16)
 
     def rng(self, name: str) -> random.Random:
-        """A stream of its own per purpose: one more draw here changes nothing there."""
+        """Return an independent random generator for `name`, derived from the seed.
+
+        Adding a draw to one generator does not change the values of any other.
+        """
         digest = hashlib.blake2b(f"{self.seed}/{name}".encode(), digest_size=8).digest()
         return random.Random(int.from_bytes(digest, "big"))
 
@@ -43,7 +46,7 @@ class World:
         heapq.heappush(self._heap, (self.now + max(0.0, delay_ms), self._seq, action))
 
     def run_until(self, end_ms: float) -> None:
-        """Carry out every action due up to `end_ms`."""
+        """Run every action that is due by `end_ms`, and advance the clock to that time."""
         while self._heap and self._heap[0][0] <= end_ms:
             self.now, _, action = heapq.heappop(self._heap)
             self.steps += 1
@@ -51,7 +54,7 @@ class World:
         self.now = end_ms
 
     def trace(self, *what: object) -> None:
-        """Fold an observation into the trace hash."""
+        """Add an observation, with the current time, to the trace hash."""
         self._trace.update(repr((round(self.now, 6), what)).encode())
 
     @property
@@ -60,7 +63,7 @@ class World:
 
 
 class Net:
-    """Datagrams between named nodes, with faults.
+    """A datagram network between named nodes, with fault injection.
 
     Args:
         deliver: called with (sender, receiver, payload) when a datagram arrives.
@@ -99,7 +102,7 @@ class Net:
             self._replay(sender, receiver, payload)
 
     def _replay(self, sender: str, receiver: str, payload: Any) -> None:
-        """Now and then, a frame from long ago arrives once more."""
+        """Occasionally redeliver an old datagram, and remember this one for a later replay."""
         rng, old = self._rng, self._old
         if old and rng.random() < self.faults.replay:
             self.replayed += 1
@@ -111,7 +114,7 @@ class Net:
             old[rng.randrange(REPLAYABLE_MAX)] = (sender, receiver, payload)
 
     def _arrive(self, sender: str, receiver: str, payload: Any) -> None:
-        # Looked at on arrival: what was under way when the cut came is lost too.
+        # Check on arrival, so that a cut also drops the datagrams that are in flight.
         if (sender, receiver) in self._cut:
             self.lost += 1
             return
@@ -119,11 +122,11 @@ class Net:
         self._deliver(sender, receiver, payload)
 
     def cut(self, sender: str, receiver: str) -> None:
-        """One way only; call twice for both."""
+        """Drop all datagrams from `sender` to `receiver`. The other direction is unaffected."""
         self._cut[(sender, receiver)] = None
 
     def slow(self, sender: str, receiver: str, by_ms: float) -> None:
-        """One way only: what is sent from now on arrives later."""
+        """Add `by_ms` of delay to datagrams from `sender` to `receiver`, in that direction only."""
         self._slow[(sender, receiver)] = by_ms
 
     def heal(self) -> None:
@@ -135,7 +138,7 @@ class Net:
 
 
 class NetFaults:
-    """Probabilities per datagram, delays in ms. All zero but a small delay: a good network."""
+    """Fault probabilities per datagram, and delays in ms. The defaults are a healthy network."""
 
     def __init__(
         self,
@@ -158,7 +161,7 @@ class NetFaults:
 
     @classmethod
     def drawn(cls, rng: random.Random) -> NetFaults:
-        """A seed's own mixture: each fault is off in about half of all seeds."""
+        """Draw a random mix of faults. Each kind is disabled in about half of all seeds."""
 
         def maybe(value: float) -> float:
             return value if rng.random() < 0.5 else 0.0

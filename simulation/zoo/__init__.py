@@ -1,7 +1,5 @@
-"""Planted bugs: what the simulation must find, or its green runs mean nothing.
+"""Planted bugs that the simulator must detect, to show that its checks are effective.
 
-Each is a context manager that breaks the real code while it is open.
-
-* `search.py`: all of them, and which seed finds one;
-* `consensus.py`, `levels.py`, `locks.py`, `lock_modes.py`, `queueing.py`, `moving.py`: the bugs.
+Each bug is a context manager that patches the real code while it is active. `search.py` collects
+the bugs from the other modules, and searches for a seed that detects each one.
 """

@@ -1,4 +1,4 @@
-"""`make zoo`: search for every planted bug, or those named. Exit code 1: one stays hidden."""
+"""`make zoo`: search for all planted bugs, or the named ones. Exit with 1 if any is not found."""
 
 from __future__ import annotations
 

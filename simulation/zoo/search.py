@@ -1,6 +1,6 @@
-"""All planted bugs, and whether a seed finds one.
+"""The registry of planted bugs, and the search for a seed that detects each one.
 
-`tests/sim/test_raftsim.py` replays the recorded seed of each; `make zoo` searches anew.
+`tests/sim/test_raftsim.py` replays the recorded seed for each bug. `make zoo` repeats the search.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from simulation.raftsim import Simulation
 from simulation.zoo import consensus, levels, lock_modes, locks, moving, queueing
 
 SECONDS: Final = 20.0
-"""Simulated seconds a seed."""
+"""The simulated duration of each seed."""
 SEEDS: Final = 500
-"""A bug that so many seeds do not find is hidden."""
+"""How many seeds are tried before a bug is reported as not found."""
 
 ZOO: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
     bug.__name__: bug
@@ -36,11 +36,11 @@ SHOWS_IN: Final = {
     **{bug.__name__: "locks" for bug in (*locks.BUGS, *lock_modes.BUGS)},
     **{bug.__name__: "queues" for bug in queueing.BUGS},
 }
-"""The workload without which a seed cannot find a bug."""
+"""For bugs that only one workload can detect, the name of that workload."""
 
 
 def finds(bug: str, seed: int) -> str | None:
-    """Run `seed` with `bug` planted; the violation in words, or None when it went unnoticed."""
+    """Run `seed` with `bug` planted. Return the violation's message, or None if there was none."""
     world = Moving if ZOO[bug] in moving.BUGS else Simulation
     with ZOO[bug]():
         try:
@@ -51,7 +51,7 @@ def finds(bug: str, seed: int) -> str | None:
 
 
 def search(bug: str) -> tuple[int, str] | None:
-    """The first seed that finds `bug`, and what it saw."""
+    """Return the first seed that detects `bug` and the violation's message, or None."""
     for seed in islice(seeds_with(SHOWS_IN.get(bug), 1), SEEDS):
         seen = finds(bug, seed)
         if seen is not None:
@@ -60,6 +60,6 @@ def search(bug: str) -> tuple[int, str] | None:
 
 
 def search_quietly(bug: str) -> tuple[str, tuple[int, str] | None]:
-    """`search` for a process of a pool, which can import it from here: no log, and the name too."""
+    """Run `search` in a pool worker with logging suppressed, and return (bug, result)."""
     logging.getLogger("dss").setLevel(logging.CRITICAL)
     return bug, search(bug)
