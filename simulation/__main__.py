@@ -33,25 +33,29 @@ def outcomes(work: Sequence[Work], jobs: int) -> Iterator[Outcome]:
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m simulation", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=50, help="how many seeds (default 50)")
+    parser.add_argument("--seeds", type=int, default=50, help="number of seeds (default 50)")
     parser.add_argument(
         "--first", "--first-seed", type=int, default=1, help="the first seed (default 1)"
     )
     parser.add_argument("--seed", type=int, help="run only this seed")
-    parser.add_argument("--seconds", type=float, default=60.0, help="simulated seconds a seed")
-    parser.add_argument("--twice", action="store_true", help="same seed, same trace hash?")
+    parser.add_argument("--seconds", type=float, default=60.0, help="simulated seconds per seed")
     parser.add_argument(
-        "--moving", action="store_true", help="partitions that move between queue nodes"
+        "--twice", action="store_true", help="run each seed twice to check determinism"
     )
-    parser.add_argument("--jobs", type=int, default=1, help="processes (default 1)")
-    parser.add_argument("--ledger", type=Path, help="a file with one line for each seed")
-    parser.add_argument("--for-s", type=float, help="begin no new seed after so many seconds")
     parser.add_argument(
-        "--workload", choices=WORKLOADS, help="only seeds that draw it; --seeds counts those"
+        "--moving", action="store_true", help="simulate partitions moving between queue nodes"
+    )
+    parser.add_argument("--jobs", type=int, default=1, help="worker processes (default 1)")
+    parser.add_argument(
+        "--ledger", type=Path, help="record seeds in this file, and skip those in it"
+    )
+    parser.add_argument("--for-s", type=float, help="stop after this many seconds of real time")
+    parser.add_argument(
+        "--workload", choices=WORKLOADS, help="run and count only seeds with this workload"
     )
     options = parser.parse_args()
     if options.workload and (options.seed or options.moving):
-        parser.error("with --seed or --moving the workload is settled: leave --workload out")
+        parser.error("--seed and --moving determine the workload: leave --workload out")
     return options
 
 
@@ -68,7 +72,7 @@ def main() -> int:
     chosen = islice(seeds_with(options.workload, first), max(0, count))
     seeds = [seed for seed in chosen if seed not in known]
     done: list[Outcome] = []
-    started = said = time.perf_counter()
+    started = reported = time.perf_counter()
     work = [Work(seed, options.seconds, options.twice, options.moving) for seed in seeds]
     for outcome in outcomes(work, options.jobs):
         done.append(outcome)
@@ -77,14 +81,14 @@ def main() -> int:
         if outcome.failure:
             print(f"{outcome.failure}seed {outcome.seed} FAILED", file=sys.stderr, flush=True)
             kind = " --moving" if options.moving else ""
-            again = f"{kind} --seed {outcome.seed} --seconds {options.seconds:g}"
-            print(f"  again: python -m simulation{again}", flush=True)
+            rerun = f"{kind} --seed {outcome.seed} --seconds {options.seconds:g}"
+            print(f"  reproduce: python -m simulation{rerun}", flush=True)
         now = time.perf_counter()
-        if now - said > PROGRESS_EVERY_S:
-            said = now
+        if now - reported > PROGRESS_EVERY_S:
+            reported = now
             print(f"{len(done)} of {len(seeds)} seeds, {now - started:.0f} s", flush=True)
         if options.for_s and now - started > options.for_s:
-            print("time is over; the same command goes on from here", flush=True)
+            print("time limit reached; with --ledger, the same command resumes here", flush=True)
             break
     print(ledger.report() if ledger else report(done))
     took_s = time.perf_counter() - started

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from simulation.raftsim import Simulation
 
 CALM_EVERY_MS = 10_000.0
-ROOM_BYTES_MAX = 20_000
+FREE_BYTES_MAX = 20_000
 """The most free space that a disk has left when the `disk_full` fault strikes."""
 
 
@@ -30,7 +30,7 @@ class Chaos:
 
     def __init__(self, sim: Simulation) -> None:
         self.sim = sim
-        self.breaking = True
+        self.active = True
         self.counts: Counter[str] = Counter()
         self.rng = self._rng = sim.world.rng("chaos")
         self.members = MemberChanges(self)
@@ -47,11 +47,11 @@ class Chaos:
 
     def _next(self) -> None:
         self.sim.world.after(
-            self._rng.expovariate(1.0) * self.sim.plan.fault_every_ms, self._break_something
+            self._rng.expovariate(1.0) * self.sim.plan.fault_every_ms, self._inject_fault
         )
 
-    def _break_something(self) -> None:
-        if not self.breaking:
+    def _inject_fault(self) -> None:
+        if not self.active:
             return
         self._next()
         if not self._kinds or self._calm():
@@ -63,9 +63,12 @@ class Chaos:
 
     def _calm(self) -> bool:
         """Return True during a calm period. At the start of one, heal all faults."""
-        calm = self.sim.plan.calms and self.sim.world.now % CALM_EVERY_MS < CALM_EVERY_MS / 3
+        calm = (
+            self.sim.plan.has_calm_periods
+            and self.sim.world.now % CALM_EVERY_MS < CALM_EVERY_MS / 3
+        )
         if calm and not self._was_calm:
-            self._mend()
+            self._heal_all()
         self._was_calm = calm
         return calm
 
@@ -74,7 +77,7 @@ class Chaos:
 
     def _pick(self) -> SimNode:
         leaders = self._leaders()
-        if leaders and self._rng.random() < self.sim.plan.aims_at_leader:
+        if leaders and self._rng.random() < self.sim.plan.leader_target_chance:
             return self._rng.choice(leaders)
         return self._rng.choice(list(self.sim.nodes.values()))
 
@@ -107,7 +110,9 @@ class Chaos:
 
     def damaged(self, node: SimNode) -> None:
         """Handle a node that has detected corruption: it stays down until its disk is replaced."""
-        assert node.node_id in self.members.endangered, f"{node.node_id}: damage that nobody did"
+        assert node.node_id in self.members.endangered, (
+            f"{node.node_id}: corruption without an injected fault"
+        )
         node.lost = True
         self.counts["damage_found"] += 1
         self.died(node)
@@ -126,7 +131,7 @@ class Chaos:
         engine = node.engine
         if not node.alive or node.paused or engine is None:
             return False
-        life = node.life
+        generation = node.generation
         for gid, group in engine.groups.items():
             places = group.waits.here()
             leaders = [each for each in self.sim.leaders(gid) if not each.paused]
@@ -135,12 +140,12 @@ class Chaos:
                 self.counts["withdrawals"] += 1
 
         def hand_over() -> None:
-            if node.life == life and node.engine is not None:
+            if node.generation == generation and node.engine is not None:
                 for gid in node.engine.groups:
                     node.engine.event(gid, fx.Transfer(None))
 
         def end() -> None:
-            if node.life == life and node.engine is not None:
+            if node.generation == generation and node.engine is not None:
                 node.engine.abandon()
                 self.died(node, power=False)
 
@@ -155,13 +160,13 @@ class Chaos:
     def new_leader(self, node: SimNode) -> None:
         """Possibly crash a new leader before it has replicated its log (Raft paper, fig. 8)."""
         plan = self.sim.plan
-        if not self.breaking or self._rng.random() >= plan.kills_new_leaders:
+        if not self.active or self._rng.random() >= plan.new_leader_crash_chance:
             return
-        life = node.life
+        generation = node.generation
         round_trip_ms = 2 * (plan.net.delay_ms_min + plan.net.delay_ms_mean)
 
         def die() -> None:
-            if node.life == life and self.breaking:
+            if node.generation == generation and self.active:
                 self.counts["new_leader_killed"] += 1
                 self.died(node)
 
@@ -172,10 +177,10 @@ class Chaos:
         if not node.alive or node.paused:
             return
         node.pause()
-        life = node.life
+        generation = node.generation
 
         def resume() -> None:
-            if node.life == life:
+            if node.generation == generation:
                 node.resume()
 
         self.sim.world.after(self._rng.uniform(10.0, 5_000.0), resume)
@@ -204,10 +209,10 @@ class Chaos:
         for workload in self.sim.workloads.values():
             if leader.alive and not leader.paused:
                 workload.burst(leader)
-        life = leader.life
+        generation = leader.generation
 
         def end() -> None:
-            if not self.breaking or leader.life != life:
+            if not self.active or leader.generation != generation:
                 return
             net.heal()
             if rng.random() < 0.5:
@@ -243,17 +248,17 @@ class Chaos:
     def _partition(self) -> None:
         rng, net, nodes = self._rng, self.sim.net, self.sim.nodes
         names = list(nodes)
-        shape = rng.choice(["isolate", "split", "one_way", "bridge"])
-        self.counts[f"partition_{shape}"] += 1
-        if shape == "isolate":
+        topology = rng.choice(["isolate", "split", "one_way", "bridge"])
+        self.counts[f"partition_{topology}"] += 1
+        if topology == "isolate":
             victim = self._pick().node_id
             pairs = [(victim, other) for other in names if other != victim]
-        elif shape == "split":
+        elif topology == "split":
             # Replace earlier cuts, so that leadership moves between the sides (Raft fig. 8).
             net.heal()
             side = [name for name in names if rng.random() < 0.5]
             pairs = [(a, b) for a in side for b in names if b not in side]
-        elif shape == "one_way":
+        elif topology == "one_way":
             victim = self._pick().node_id
             for other in names:
                 if other != victim and rng.random() < 0.7:
@@ -278,7 +283,7 @@ class Chaos:
             net.slow(other, victim, by_ms)
 
         def cut() -> None:
-            if self.breaking:
+            if self.active:
                 for other in others:
                     net.cut(victim, other)
 
@@ -307,13 +312,13 @@ class Chaos:
     def _disk_full(self) -> None:
         node = self._pick()
         files = self._rng.choice([node.wal_files, node.snapshot_files])
-        files.capacity_bytes = files.used_bytes() + self._rng.randrange(ROOM_BYTES_MAX)
+        files.capacity_bytes = files.used_bytes() + self._rng.randrange(FREE_BYTES_MAX)
 
-        def room_again() -> None:
+        def restore_capacity() -> None:
             for each in (node.wal_files, node.snapshot_files):
                 each.capacity_bytes = None
 
-        self.sim.world.after(self._rng.uniform(100.0, 3_000.0), room_again)
+        self.sim.world.after(self._rng.uniform(100.0, 3_000.0), restore_capacity)
 
     def _bit_rot(self) -> bool:
         """Flip a stored bit, and kill the process so that it reads the damage on restart.
@@ -369,16 +374,16 @@ class Chaos:
 
     def end(self) -> None:
         """Stop injecting faults permanently, and heal everything."""
-        self.breaking = False
+        self.active = False
         self.sim.net.faults = NetFaults()
         # With one entry per append, a backlog from a partition needs one fsync per entry (in one
         # seed, 3,400 entries took 13 s at 3 ms each). Speed up the disk, so that the convergence
         # deadline does not measure fsync latency.
         piecemeal = self.sim.plan.settings.max_append_bytes == 1
         self.sim.plan.sync_ms = min(self.sim.plan.sync_ms, 0.3 if piecemeal else 3.0)
-        self._mend()
+        self._heal_all()
 
-    def _mend(self) -> None:
+    def _heal_all(self) -> None:
         """Heal the network and the disks, and resume or restart every node that has its data."""
         for node in self.sim.nodes.values():
             node.wal_files.heal()

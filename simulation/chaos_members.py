@@ -20,7 +20,7 @@ from simulation.simnode import SimNode
 if TYPE_CHECKING:
     from simulation.chaos import Chaos
 
-LOOK_EVERY_MS: Final = 200.0
+POLL_INTERVAL_MS: Final = 200.0
 
 
 class MemberChanges:
@@ -41,7 +41,7 @@ class MemberChanges:
         for node in self.sim.nodes.values():
             if node.absent:
                 self.endangered[node.node_id] = None
-        self._look()
+        self._poll()
 
     def may_lose(self, node: SimNode) -> bool:
         """Return True if this node can lose its data while a majority still keeps theirs."""
@@ -58,20 +58,20 @@ class MemberChanges:
         node.keeps_disk = self._rng.random() < 0.5
         return True
 
-    def _look(self) -> None:
-        self.sim.world.after(LOOK_EVERY_MS, self._look)
+    def _poll(self) -> None:
+        self.sim.world.after(POLL_INTERVAL_MS, self._poll)
         for node in self.sim.nodes.values():
             if node.leaving:
-                self._lead_out(node)
-            if not node.absent or node.lost or not self._comes_now(node):
+                self._advance_removal(node)
+            if not node.absent or node.lost or not self._may_join(node):
                 continue
-            steps = [self._let_in(node, gid) for gid in self.sim.workloads]
+            steps = [self._advance_addition(node, gid) for gid in self.sim.workloads]
             if all(steps):
                 node.absent = False
                 self.endangered.pop(node.node_id, None)
                 self.chaos.counts["readmitted"] += 1
 
-    def _lead_out(self, node: SimNode) -> None:
+    def _advance_removal(self, node: SimNode) -> None:
         """Advance the removal of `node`. Once it has left all groups, discard its data."""
         if node.lost or node.absent:
             node.leaving = False  # it lost its disk before the removal finished
@@ -102,9 +102,9 @@ class MemberChanges:
             delay = self.chaos.rng.uniform(1.0, 2_000.0)
             self.sim.world.after(delay, lambda: self.chaos.restart(node))
 
-    def _comes_now(self, node: SimNode) -> bool:
+    def _may_join(self, node: SimNode) -> bool:
         """Return True once the node's join time has come, or fault injection has ended."""
-        return self.sim.world.now >= node.joins_ms or not self.chaos.breaking
+        return self.sim.world.now >= node.joins_ms or not self.chaos.active
 
     def _leader(self, gid: int) -> SimNode | None:
         leaders = [each for each in self.sim.leaders(gid) if not each.paused]
@@ -117,14 +117,14 @@ class MemberChanges:
         def done(code: str) -> None:
             self.chaos.counts[f"change_{code or 'done'}"] += 1
 
-        supports = self.sim.nodes[member.node_id].supports
+        supported_level = self.sim.nodes[member.node_id].supported_level
         leader.guard(
             lambda: engine.change_members(
-                gid, member, remove=remove, done=done, feature_level=supports
+                gid, member, remove=remove, done=done, feature_level=supported_level
             )
         )
 
-    def _let_in(self, node: SimNode, gid: int) -> bool:
+    def _advance_addition(self, node: SimNode, gid: int) -> bool:
         """Advance the addition of `node` to a group. Return True once it is a committed voter."""
         leader = self._leader(gid)
         if leader is None:

@@ -72,11 +72,11 @@ class _Inode:
             self.write(bytes(size - len(self.data)), len(self.data))
 
     def sync(self) -> None:
-        held, size = len(self.durable), len(self.data)
-        if size < held:
+        durable_size, size = len(self.durable), len(self.data)
+        if size < durable_size:
             del self.durable[size:]
-        elif size > held:
-            self.durable.extend(bytes(size - held))
+        elif size > durable_size:
+            self.durable.extend(bytes(size - durable_size))
         for sector in self.dirty:
             start, end = sector * SECTOR_BYTES, min((sector + 1) * SECTOR_BYTES, size)
             if start < end:
@@ -142,7 +142,7 @@ class SimFile:
             part = disk.rng.randrange(len(data) + 1)
             self._inode.write(bytes(data[:part]), offset)
             disk.die()
-        disk.room(offset + len(data) - len(self._inode.data))
+        disk.check_space(offset + len(data) - len(self._inode.data))
         self._inode.write(bytes(data), offset)
 
     def pread(self, size: int, offset: int) -> bytes:
@@ -161,7 +161,7 @@ class SimFile:
         if disk.step("allocate"):
             self._inode.resize(disk.rng.randrange(size + 1))
             disk.die()
-        disk.room(size - len(self._inode.data))
+        disk.check_space(size - len(self._inode.data))
         self._inode.data[:] = bytes(size)
         self._inode.durable[:] = bytes(size)
         self._inode.dirty.clear()
@@ -224,7 +224,7 @@ class SimFiles:
         self._dead = False
         self._names: dict[str, _Inode] = {}
         self._durable_names: dict[str, _Inode] = {}
-        self._undurable: list[tuple[str, str, _Inode | None]] = []
+        self._unsynced_changes: list[tuple[str, str, _Inode | None]] = []
         """Directory changes since the last sync_dir: (removed name or "", new name or "", inode).
         """
 
@@ -264,7 +264,7 @@ class SimFiles:
         dies = self.step("sync_dir")
         if not dies or self.rng.random() < 0.5:
             self._durable_names = dict(self._names)
-            self._undurable.clear()
+            self._unsynced_changes.clear()
         if dies:
             self.die()
 
@@ -289,11 +289,11 @@ class SimFiles:
         after = SimFiles(rng, capacity_bytes=self.capacity_bytes)
         names = dict(self._durable_names)
         keep = rng.choice((0.0, 0.5, 1.0))
-        for gone, made, inode in self._undurable:
-            if rng.random() < keep and (not gone or gone in names):
-                moved = names.pop(gone) if gone else inode
-                if made and moved is not None:
-                    names[made] = moved
+        for removed, created, inode in self._unsynced_changes:
+            if rng.random() < keep and (not removed or removed in names):
+                moved = names.pop(removed) if removed else inode
+                if created and moved is not None:
+                    names[created] = moved
         weights = rng.choice(((1, 0, 0, 0), (0, 1, 0, 0), (4, 1, 1, 1), (1, 4, 1, 1), (1, 1, 1, 1)))
         after._names = {name: inode.crashed(rng, weights) for name, inode in names.items()}
         after._durable_names = dict(after._names)
@@ -317,9 +317,9 @@ class SimFiles:
         after._durable_names = {
             name: copies[id(inode)] for name, inode in self._durable_names.items()
         }
-        after._undurable = [
-            (gone, made, None if inode is None else copies.get(id(inode)))
-            for gone, made, inode in self._undurable
+        after._unsynced_changes = [
+            (removed, created, None if inode is None else copies.get(id(inode)))
+            for removed, created, inode in self._unsynced_changes
         ]
         return after
 
@@ -378,7 +378,7 @@ class SimFiles:
         self._dead = True
         raise SimCrash(f"died in operation {self.ops}")
 
-    def room(self, growth: int) -> None:
+    def check_space(self, growth: int) -> None:
         """Raise ENOSPC if `growth` more bytes would exceed the disk's capacity."""
         if self.capacity_bytes is None or growth <= 0:
             return
@@ -390,13 +390,13 @@ class SimFiles:
         if name not in self._names:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
 
-    def _change(self, op: str, gone: str, made: str, inode: _Inode | None) -> None:
+    def _change(self, op: str, removed: str, created: str, inode: _Inode | None) -> None:
         dies = self.step(op)
         if not dies or self.rng.random() < 0.5:
-            if gone:
-                del self._names[gone]
-            if made and inode is not None:
-                self._names[made] = inode
-            self._undurable.append((gone, made, inode))
+            if removed:
+                del self._names[removed]
+            if created and inode is not None:
+                self._names[created] = inode
+            self._unsynced_changes.append((removed, created, inode))
         if dies:
             self.die()

@@ -15,7 +15,7 @@ from dss.core.raft.membership import level_in
 from dss.core.raft.messages import LEVEL
 from dss.core.raft.raft import Raft
 
-COMPLETENESS_LOOKS_BACK = 200
+COMPLETENESS_WINDOW = 200
 """How many of the latest committed entries are checked in a new leader's log."""
 
 
@@ -37,7 +37,7 @@ class Invariants:
         """The feature level set by each committed LEVEL entry, by index."""
         self.checks = 0
 
-    def founding(self, node: str) -> None:
+    def bootstrapping(self, node: str) -> None:
         assert self._terms.get(node, 0) == 0, f"{node} lost its group in a crash"
 
     def voted(self, node: str, term: int, candidate: str) -> None:
@@ -50,20 +50,20 @@ class Invariants:
     def elected(self, node: str, term: int, raft: Raft) -> None:
         earlier = self._leaders.setdefault(term, node)
         assert earlier == node, f"term {term} has two leaders, {earlier} and {node}"
-        for index in range(max(1, self._top - COMPLETENESS_LOOKS_BACK), self._top + 1):
+        for index in range(max(1, self._top - COMPLETENESS_WINDOW), self._top + 1):
             # Delayed votes can make a node win an election for a term that is already over. Leader
             # completeness covers only entries committed in *earlier* terms.
             if self._committed_in.get(index, term) < term:
-                self._holds(node, raft, index, "the new leader")
+                self._assert_has_entry(node, raft, index, "the new leader")
 
-    def _holds(self, node: str, raft: Raft, index: int, who: str) -> None:
+    def _assert_has_entry(self, node: str, raft: Raft, index: int, description: str) -> None:
         committed = self._committed.get(index)
         if committed is None or index <= raft.log.base_index:
             return
-        assert index <= raft.last_index, f"{who} {node} lacks the committed entry {index}"
+        assert index <= raft.last_index, f"{description} {node} lacks the committed entry {index}"
         term = raft.log.term_at(index)
         assert term == committed, (
-            f"{who} {node} has term {term} at {index}, committed was term {committed}"
+            f"{description} {node} has term {term} at {index}, committed was term {committed}"
         )
 
     def forget(self, node: str, raft: Raft | None = None) -> None:
@@ -101,7 +101,7 @@ class Invariants:
             self._top = max(self._top, index)
         self._seen[node] = max(seen, raft.commit_index)
 
-    def levelled(self, node: str, raft: Raft, applied_index: int, level: int) -> None:
+    def check_level(self, node: str, raft: Raft, applied_index: int, level: int) -> None:
         """Check that the state machine's feature `level` matches the log. Call after `stepped`."""
         if raft.membership.configuration.feature_level not in (BASE_LEVEL, *self._levels.values()):
             log = raft.log

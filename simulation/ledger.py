@@ -63,8 +63,8 @@ class Ledger:
     def _read(self, line: Line) -> None:
         if (line.code, line.seconds) != (self._code, self._seconds):
             raise ValueError(
-                f"{self._path} has seeds of {line.seconds:g} s of the code {line.code}, these "
-                f"would be {self._seconds:g} s of {self._code}: begin a new file"
+                f"{self._path} has {line.seconds:g} s seeds from code {line.code}, but this run "
+                f"has {self._seconds:g} s seeds from {self._code}: start a new file"
             )
         self.outcomes[line.outcome.seed] = line.outcome
 

@@ -42,7 +42,7 @@ KINDS: Final = (
 continuous and are configured separately.
 """
 
-DRIFT_PROMISED: Final = 0.001
+DRIFT_TOLERATED: Final = 0.001
 """The largest relative clock drift between two nodes at which lease durations are guaranteed."""
 
 
@@ -67,17 +67,17 @@ class Plan:
         self.net = NetFaults.drawn(rng)
         # One seed in ten has only network faults. The others have at least two more kinds.
         self.kinds = () if rng.random() < 0.1 else tuple(rng.sample(KINDS, rng.randint(2, 8)))
-        self.drift = rng.choice([0.0, DRIFT_PROMISED, 0.2])
+        self.drift = rng.choice([0.0, DRIFT_TOLERATED, 0.2])
         self.sync_ms = rng.choice([0.0, 0.3, 3.0, 20.0])
         self.segment_bytes = rng.choice([16_384, 65_536])
         self.snapshot_every_entries = rng.choice([20, 100, 100_000])
         self.fault_every_ms = rng.choice([100.0, 500.0, 1_500.0, 4_000.0])
-        self.calms = rng.random() < 0.6
+        self.has_calm_periods = rng.random() < 0.6
         """Whether all faults are healed for a third of the time, so that workloads make progress.
         """
         self.down_ms_max = rng.choice([100.0, 1_000.0, 4_000.0])
-        self.aims_at_leader = rng.choice([0.0, 0.5, 0.9])
-        self.kills_new_leaders = rng.choice([0.0, 0.0, 0.3])
+        self.leader_target_chance = rng.choice([0.0, 0.5, 0.9])
+        self.new_leader_crash_chance = rng.choice([0.0, 0.0, 0.3])
         """The probability that a newly elected leader crashes within a few round trips."""
         self.proposal_every_ms = rng.choice([5.0, 10.0, 50.0])
         self.reads = rng.random() < 0.8
@@ -99,9 +99,9 @@ class Plan:
             self.settings = msgspec.structs.replace(self.settings, apply_align_entries=8)
         dice = rng.random()
         if dice < 0.12:
-            self._duel(rng)
+            self._use_competing_leaders(rng)
         elif dice < 0.18:
-            self._lag()
+            self._use_stale_leaders()
         else:
             self.settings = msgspec.structs.replace(
                 self.settings, quiesce_after=rng.choice([0, 0, 2, 20])
@@ -115,7 +115,7 @@ class Plan:
     def of(cls, seed: int) -> Plan:
         return cls(World(seed).rng("plan"))
 
-    def _duel(self, rng: random.Random) -> None:
+    def _use_competing_leaders(self, rng: random.Random) -> None:
         """Make leaders change faster than entries reach a majority (Raft paper, fig. 8)."""
         self.nodes = 5
         self.workloads = ("tally",)
@@ -129,15 +129,15 @@ class Plan:
         self.net.delay_ms_mean = rng.choice([2.0, 10.0])
         self.joins_ms = 0.0
         self.kinds = ("fight", "crash")
-        self.calms = False
+        self.has_calm_periods = False
         self.sync_ms = 3.0
         self.fault_every_ms = 150.0
         self.down_ms_max = 1_000.0
-        self.aims_at_leader = 0.9
-        self.kills_new_leaders = 0.9
+        self.leader_target_chance = 0.9
+        self.new_leader_crash_chance = 0.9
         self.snapshot_every_entries = 100_000
 
-    def _lag(self) -> None:
+    def _use_stale_leaders(self) -> None:
         """Produce stale leaders, which receive delayed messages while their own are dropped."""
         self.nodes = 3
         self.workloads = ("tally",)
@@ -146,18 +146,18 @@ class Plan:
         )
         self.joins_ms = 0.0
         self.kinds = ("slow_link",)
-        self.calms = False
+        self.has_calm_periods = False
         self.reads = True
         self.sync_ms = 0.3
         self.net.delay_ms_mean = 0.2
         self.proposal_every_ms = 5.0
         self.fault_every_ms = 1_500.0
-        self.aims_at_leader = 0.9
+        self.leader_target_chance = 0.9
 
     @property
-    def lengths_hold(self) -> bool:
+    def lease_durations_hold(self) -> bool:
         """True if this plan's clocks are accurate enough to guarantee lease durations."""
-        return self.drift <= DRIFT_PROMISED and "clock_jump" not in self.kinds
+        return self.drift <= DRIFT_TOLERATED and "clock_jump" not in self.kinds
 
 
 def seeds_with(workload: str | None, first: int) -> Iterator[int]:

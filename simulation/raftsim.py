@@ -70,7 +70,7 @@ class Simulation:
         node.wipe()
         node.joins_ms = self.plan.joins_ms
 
-    def note_end_of(self, engine: Engine) -> None:
+    def add_engine_counters(self, engine: Engine) -> None:
         """Add an engine's snapshot counters to the totals, before the engine is discarded."""
         self.snapshots_taken += engine.snapshotter.taken
         self.snapshots_installed += engine.snapshotter.installed
@@ -102,7 +102,7 @@ class Simulation:
         self._run()
         for node in self.nodes.values():
             if node.engine is not None:
-                self.note_end_of(node.engine)
+                self.add_engine_counters(node.engine)
 
     def _run(self) -> None:
         self.upgrades.start()
@@ -119,9 +119,9 @@ class Simulation:
         healed = self.world.now
         self._converge()
         self.converge_ms = self.world.now - healed
-        self._serves_again()
-        self._becomes_quiet()
-        self._verdict()
+        self._check_liveness()
+        self._wait_until_quiet()
+        self._check_final_state()
 
     def _deliver(self, sender: str, receiver: str, payload: Any) -> None:
         self.nodes[receiver].receive(sender, payload)
@@ -137,7 +137,7 @@ class Simulation:
             f"{[[node.node_id for node in self.leaders(gid)] for gid in self.workloads]}"
         )
 
-    def _serves_again(self) -> None:
+    def _check_liveness(self) -> None:
         """Check that every group acknowledges new commands after the faults are healed."""
         for gid, workload in self.workloads.items():
             before = workload.acknowledged
@@ -148,23 +148,25 @@ class Simulation:
                 self.world.run_until(self.world.now + 200.0)
             assert workload.acknowledged > before, "no command is acknowledged after the heal"
 
-    def _becomes_quiet(self) -> None:
+    def _wait_until_quiet(self) -> None:
         until = self.world.now + QUIET_MS_MAX
         while self.world.now < until and not self._quiet():
             self.world.run_until(self.world.now + 200.0)
-        assert all(each.quiet() for each in self.workloads.values()), "something never ends"
+        assert all(each.quiet() for each in self.workloads.values()), (
+            "a workload never became quiet"
+        )
         inside = self.members()
         outside = [node.node_id for node in self.nodes.values() if node not in inside]
-        assert not outside, f"{outside} are not let in again"
+        assert not outside, f"{outside} did not rejoin their groups"
         self._converge()
 
     def _quiet(self) -> bool:
-        everybody = len(self.members()) == len(self.nodes)
+        all_joined = len(self.members()) == len(self.nodes)
         for gid in self.workloads:
             for node in self.members():
                 if not node.alive or node.machine(gid).level != self.upgrades.level:
                     return False
-        return everybody and all(each.quiet() for each in self.workloads.values())
+        return all_joined and all(each.quiet() for each in self.workloads.values())
 
     def _has_converged(self) -> bool:
         """Return True if every group has one leader, whose whole log all members have applied."""
@@ -180,7 +182,7 @@ class Simulation:
                     return False
         return True
 
-    def _verdict(self) -> None:
+    def _check_final_state(self) -> None:
         """Check that all replicas have the same level and state, then run the workloads' checks."""
         for gid, workload in self.workloads.items():
             machines = {node.node_id: node.machine(gid) for node in self.members()}
@@ -189,5 +191,5 @@ class Simulation:
             states = {name: machine.snapshot() for name, machine in machines.items()}
             first = next(iter(states.values()))
             for name, state in states.items():
-                assert state == first, f"{name} has another state at the end"
+                assert state == first, f"{name} has a different state at the end"
             workload.final(machines)

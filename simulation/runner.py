@@ -47,9 +47,9 @@ def run_seed(work: Work) -> Outcome:
     try:
         simulation.run()
         if work.twice:
-            again = work.simulation()
-            again.run()
-            assert simulation.world.trace_hash == again.world.trace_hash, "not deterministic"
+            rerun = work.simulation()
+            rerun.run()
+            assert simulation.world.trace_hash == rerun.world.trace_hash, "not deterministic"
     except Exception:
         failure = traceback.format_exc()
     totals: Counter[str] = Counter(

@@ -56,7 +56,7 @@ class SimNode:
         self.wipes = 0
         self._incarnation = incarnation_of(node_id, 0)
         self.rng = sim.world.rng(f"node/{node_id}")
-        self._ends = sim.world.rng(f"ends/{node_id}")
+        self._exit_rng = sim.world.rng(f"ends/{node_id}")
         self.drift = 1.0 + self.rng.uniform(-0.5, 0.5) * sim.plan.drift
         self.offset_ms = self.rng.uniform(0.0, 100_000.0)
         self.wal_files = SimFiles(self.rng)
@@ -67,15 +67,15 @@ class SimNode:
         self.absent = False
         self.leaving = False
         self.keeps_disk = False
-        self._giving_up: dict[int, int] | None = None
+        self._groups_to_drop: dict[int, int] | None = None
         self.left: Counter[int] = Counter()
         """How many times this node has dropped the data of each group."""
         self.joins_ms = 0.0
         self.stall_ms = 0.0
-        self.supports = FEATURE_LEVEL
-        self.life = 0
+        self.supported_level = FEATURE_LEVEL
+        self.generation = 0
         self.engine: Engine | None = None
-        self._held: list[Callable[[], None]] = []
+        self._deferred: list[Callable[[], None]] = []
         self._cycle_due = False
         self._tick_at: float | None = None
 
@@ -159,9 +159,9 @@ class SimNode:
 
     def start(self) -> None:
         """Recover from the disk and start running. The first start bootstraps the groups."""
-        self.life += 1
+        self.generation += 1
         self.alive, self.paused = True, False
-        self._held = []
+        self._deferred = []
         self._cycle_due, self._tick_at = False, None
         plan = self.sim.plan
         wal, recovered = Wal.open(self.wal_files, segment_bytes=plan.segment_bytes)
@@ -175,13 +175,13 @@ class SimNode:
             rng=lambda gid: random.Random(self.rng.getrandbits(64)),
             hooks=self,
             snapshot_every_entries=plan.snapshot_every_entries,
-            feature_level=self.supports,
+            feature_level=self.supported_level,
             log_budget_bytes=plan.log_budget_bytes,
         )
         self.engine.snapshotter.chunk_bytes = plan.chunk_bytes
         self.engine.snapshotter.inline_rows = plan.inline_rows
         self.open_groups(self.engine)
-        self.arm()
+        self.schedule_tick()
 
     def open_groups(self, engine: Engine) -> None:
         """Open the groups that are on the disk, and create those that are not."""
@@ -194,7 +194,7 @@ class SimNode:
             if self.wipes:  # a new disk must not bootstrap: wait to be added
                 engine.create_group(gid, Configuration(()), machine)
             else:
-                self.sim.invariants[gid].founding(self.incarnation)
+                self.sim.invariants[gid].bootstrapping(self.incarnation)
                 engine.create_group(gid, self.sim.configuration, machine)
         self.sim.invariants[gid].restarted(self.incarnation, engine.groups[gid].raft)
 
@@ -203,9 +203,9 @@ class SimNode:
         if not self.alive:
             return
         self.alive = False
-        self.life += 1
+        self.generation += 1
         if self.engine is not None:
-            self.sim.note_end_of(self.engine)
+            self.sim.add_engine_counters(self.engine)
         self.engine = None
         if power:
             self.wal_files = self.wal_files.crash(self.rng)
@@ -234,19 +234,19 @@ class SimNode:
         `left_at` maps each group to a log index at which the node is no longer a member. The data
         is dropped at the end of a cycle, so the caller must poll.
         """
-        if self._giving_up is None:
-            self._giving_up = left_at
-        if self._giving_up:
-            self.at_once(self.wake)
+        if self._groups_to_drop is None:
+            self._groups_to_drop = left_at
+        if self._groups_to_drop:
+            self.run_now(self.wake)
             return False
-        self._giving_up = None
+        self._groups_to_drop = None
         return True
 
-    def _give_up(self, engine: Engine) -> None:
-        giving_up = self._giving_up or {}
-        for gid, left_at in list(giving_up.items()):
+    def _drop_groups(self, engine: Engine) -> None:
+        groups_to_drop = self._groups_to_drop or {}
+        for gid, left_at in list(groups_to_drop.items()):
             if engine.reset_group(gid, self.sim.new_machine(gid, self.node_id), left_at):
-                del giving_up[gid]
+                del groups_to_drop[gid]
                 self.has_left(gid)
 
     def times_left(self, peer: str, gid: int) -> int:
@@ -265,30 +265,30 @@ class SimNode:
     def resume(self) -> None:
         """Unfreeze the process: handle the buffered events in order, then restart its timer."""
         self.paused = False
-        held, self._held = self._held, []
-        for action in held:
+        deferred, self._deferred = self._deferred, []
+        for action in deferred:
             self.later(0.0, action)
         self._tick_at = None
-        self.later(0.0, self.arm)
+        self.later(0.0, self.schedule_tick)
 
     def jump(self, by_ms: float) -> None:
         """Move the node's monotonic clock forward, as when a suspended virtual machine resumes."""
         self.offset_ms += by_ms
         if self.engine is not None:
             self._tick_at = None
-            self.arm()
+            self.schedule_tick()
 
     def later(self, delay_ms: float, action: Callable[[], None], *, timer: bool = False) -> None:
         """Schedule `action`. It is dropped if the node crashes, and deferred while it is paused."""
-        life = self.life
+        generation = self.generation
 
         def run() -> None:
-            if self.life != life or not self.alive:
+            if self.generation != generation or not self.alive:
                 return
             if not self.paused:
                 self.guard(action)
             elif not timer:  # `resume` restarts the timer
-                self._held.append(action)
+                self._deferred.append(action)
 
         self.sim.world.after(delay_ms, run)
 
@@ -299,7 +299,7 @@ class SimNode:
         except SimCrash:
             self.sim.chaos.died(self)
         except ConfigProblem:
-            if self.sim.upgrades.lists(self):
+            if self.sim.upgrades.is_member(self):
                 raise  # a member must never be sent a feature level that it does not support
             self.sim.upgrades.stopped(self)
         except CorruptData:
@@ -309,7 +309,7 @@ class SimNode:
             # Usually the machine stays up, so the page cache survives.
             if not {"disk_error", "disk_full"} & set(self.sim.plan.kinds):
                 raise
-            self.sim.chaos.died(self, power=self._ends.random() < 0.3)
+            self.sim.chaos.died(self, power=self._exit_rng.random() < 0.3)
 
     # --- cycles and time ---
 
@@ -337,11 +337,11 @@ class SimNode:
         engine = self.engine
         assert engine is not None
         engine.finish()
-        if self._giving_up:
-            self._give_up(engine)
+        if self._groups_to_drop:
+            self._drop_groups(engine)
         for gid, group in engine.groups.items():
             self.sim.invariants[gid].stepped(self.incarnation, group.raft)
-            self.sim.invariants[gid].levelled(
+            self.sim.invariants[gid].check_level(
                 self.incarnation, group.raft, group.applied_index, group.machine.level
             )
         if self.rng.random() < RECLAIM_CHANCE:
@@ -349,9 +349,9 @@ class SimNode:
             engine.reclaim()
         if engine.pending:
             self.wake()
-        self.arm()
+        self.schedule_tick()
 
-    def arm(self) -> None:
+    def schedule_tick(self) -> None:
         assert self.engine is not None
         at = (self.engine.next_tick_ms() - self.offset_ms) / self.drift
         if self._tick_at is not None and self._tick_at <= at:
@@ -366,7 +366,7 @@ class SimNode:
         assert self.engine is not None
         self.engine.tick()
         if not self.engine.pending:  # otherwise the pending cycle schedules the tick
-            self.arm()
+            self.schedule_tick()
 
     # --- incoming messages and requests ---
 
@@ -386,14 +386,14 @@ class SimNode:
             assert self.engine is not None
             self.engine.receive(sender, incarnation, [message])
 
-        self.at_once(handle)
+        self.run_now(handle)
 
-    def at_once(self, action: Callable[[], None]) -> None:
+    def run_now(self, action: Callable[[], None]) -> None:
         """Run `action` now, or on resume if the node is paused. Drop it if the node is down."""
         if not self.alive:
             return
         if self.paused:
-            self._held.append(action)
+            self._deferred.append(action)
         else:
             self.guard(action)
 
@@ -414,10 +414,10 @@ class SimNode:
         if gid not in engine.groups:
             done(None)
             return
-        life = self.life
+        generation = self.generation
 
         def ready(leader: str | None, ok: bool) -> None:
-            done(self.machine(gid) if ok and self.life == life else None)
+            done(self.machine(gid) if ok and self.generation == generation else None)
 
         engine.read(gid, ready)
 

@@ -84,7 +84,7 @@ class TallyWorkload:
     def _propose(self, node: SimNode) -> None:
         self._proposed += 1
         command = Add(self._proposed, b"x" * self._rng.choice([0, 10, 200, 2_000]))
-        node.at_once(lambda: node.propose(self.gid, command.ident, command, self))
+        node.run_now(lambda: node.propose(self.gid, command.ident, command, self))
 
     def answer(self, request_id: int, status: int, body: Any) -> None:
         """Record the result of a proposal. Implements `engine.ports.Sink`."""
@@ -100,7 +100,7 @@ class TallyWorkload:
 
     def _read(self, node: SimNode) -> None:
         """Start a linearizable read, and check that it sees all commands acknowledged so far."""
-        place, ident = self._newest
+        position, ident = self._newest
 
         def done(machine: Machine | None) -> None:
             if machine is None:
@@ -108,10 +108,10 @@ class TallyWorkload:
             assert isinstance(machine, Tally)
             self.counts["reads"] += 1
             # Checking the latest command is enough: witness.py verifies the earlier ones.
-            seen = machine.idents[place - 1 : place] if place else [ident]
+            seen = machine.idents[position - 1 : position] if position else [ident]
             assert seen == [ident], f"a read on {node.node_id} does not see {ident}"
 
-        node.at_once(lambda: node.read(self.gid, done))
+        node.run_now(lambda: node.read(self.gid, done))
 
     def burst(self, node: SimNode) -> None:
         for _ in range(self._rng.randint(1, 5)):
@@ -131,7 +131,7 @@ class TallyWorkload:
             assert isinstance(machine, Tally)
             machine.check_invariants()
             assert machine.idents == first.idents, f"{node} diverged"
-            assert machine.chain == first.chain, f"{node} has another history"
+            assert machine.chain == first.chain, f"{node} has a different history"
         present = dict.fromkeys(first.idents)
         lost = [ident for ident in self._done if ident not in present]
         assert not lost, f"acknowledged commands are gone: {lost[:5]}"

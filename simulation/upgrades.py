@@ -19,7 +19,7 @@ from simulation.simnode import SimNode
 if TYPE_CHECKING:
     from simulation.raftsim import Simulation
 
-LOOK_EVERY_MS: Final = 100.0
+POLL_INTERVAL_MS: Final = 100.0
 OLD, NEW, ROLLING = "old", "new", "rolling"
 
 
@@ -29,26 +29,26 @@ class Upgrades:
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
         self._rng = sim.world.rng("levels")
-        self.story = self._rng.choice([OLD, NEW, ROLLING, ROLLING])
+        self.scenario = self._rng.choice([OLD, NEW, ROLLING, ROLLING])
         self._stopped: dict[str, None] = {}
 
     @property
     def level(self) -> int:
         """The feature level that every group must have at the end of the run."""
-        return BASE_LEVEL if self.story == OLD else FEATURE_LEVEL
+        return BASE_LEVEL if self.scenario == OLD else FEATURE_LEVEL
 
     def start(self) -> None:
         for node in self._sim.nodes.values():
-            node.supports = FEATURE_LEVEL if self.story == NEW else BASE_LEVEL
-            if self.story == ROLLING:
+            node.supported_level = FEATURE_LEVEL if self.scenario == NEW else BASE_LEVEL
+            if self.scenario == ROLLING:
                 # Some times fall after the fault phase, so the group must wait for those nodes.
                 at_ms = self._rng.uniform(0.0, 1_250.0 * self._sim.seconds)
                 self._sim.world.after(at_ms, partial(self._upgrade, node))
-        self._look()
+        self._poll()
 
     def end(self) -> None:
         """Upgrade all remaining nodes, unless the scenario stays on the old release."""
-        if self.story != OLD:
+        if self.scenario != OLD:
             for node in self._sim.nodes.values():
                 self._upgrade(node)
 
@@ -57,13 +57,13 @@ class Upgrades:
 
         Until then, only a group that is still at the base level may add the node.
         """
-        if self.story == OLD or not self._sim.chaos.breaking or self._rng.random() < 0.5:
+        if self.scenario == OLD or not self._sim.chaos.active or self._rng.random() < 0.5:
             return
-        node.supports = BASE_LEVEL
+        node.supported_level = BASE_LEVEL
         at_ms = self._rng.uniform(1_000.0, 10_000.0)
         self._sim.world.after(at_ms, partial(self._upgrade, node))
 
-    def lists(self, node: SimNode) -> bool:
+    def is_member(self, node: SimNode) -> bool:
         """Return True if any group's membership includes this node's current incarnation."""
         member = Member(node.node_id, node.incarnation)
         for gid in self._sim.workloads:
@@ -84,9 +84,9 @@ class Upgrades:
         node.crash(power=False)
 
     def _upgrade(self, node: SimNode) -> None:
-        if node.supports == FEATURE_LEVEL:
+        if node.supported_level == FEATURE_LEVEL:
             return
-        node.supports = FEATURE_LEVEL
+        node.supported_level = FEATURE_LEVEL
         self._sim.chaos.counts["upgraded"] += 1
         self._sim.world.trace(node.node_id, "upgraded")
         self._sim.chaos.died(node, power=False)
@@ -94,16 +94,18 @@ class Upgrades:
             del self._stopped[node.node_id]
             self._sim.chaos.restart(node)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         sim = self._sim
-        sim.world.after(LOOK_EVERY_MS, self._look)
+        sim.world.after(POLL_INTERVAL_MS, self._poll)
         for node in sim.nodes.values():
             if not node.alive or node.paused or node.engine is None:
                 continue
             for gid, group in node.engine.groups.items():
-                if not node.leads(gid) or group.level == node.supports:
+                if not node.leads(gid) or group.level == node.supported_level:
                     continue
-                level = levels.wanted(group, node.supports, partial(self._told, node))
+                level = levels.wanted(
+                    group, node.supported_level, partial(self._announced_level, node)
+                )
                 if level:
                     self._raise(node, gid, level)
 
@@ -116,8 +118,8 @@ class Upgrades:
 
         node.guard(lambda: engine.raise_level(gid, level, done))
 
-    def _told(self, node: SimNode, member: Member) -> int:
+    def _announced_level(self, node: SimNode, member: Member) -> int:
         """Return the level that `member` announced to `node`, or 0 if they have no link."""
         other = self._sim.nodes[member.node_id]
         linked = other.alive and not self._sim.net.is_cut(node.node_id, other.node_id)
-        return other.supports if linked and other.incarnation == member.incarnation else 0
+        return other.supported_level if linked and other.incarnation == member.incarnation else 0

@@ -22,18 +22,18 @@ STATE_EVERY = 64
 """The replicas' snapshots are hashed and compared once per this many log entries."""
 
 
-def _without_runs(result: Result) -> Result:
+def _expand_batches(result: Result) -> Result:
     """Expand the record batches in a result into single messages, as clients see them.
 
     A replica restored from a snapshot may hold single messages where others hold record batches.
     """
     status, body = result
     if isinstance(body, list) and body and isinstance(body[0], Delivered):
-        return status, [one for run in body for one in run.singly()]
+        return status, [one for batch in body for one in batch.singly()]
     return result
 
 
-class Rules(Protocol):
+class EntryChecks(Protocol):
     """A workload's checks, which are called once for each log entry, in log order."""
 
     def leader_changed(self, index: int, log_ms: int) -> None: ...
@@ -49,17 +49,17 @@ class Rules(Protocol):
 class Witness:
     """Compares the results and states that the replicas of one group produce at each index."""
 
-    def __init__(self, rules: Rules) -> None:
+    def __init__(self, rules: EntryChecks) -> None:
         self.rules = rules
         self.top = 0
-        self._answers: dict[int, bytes] = {}
+        self._results: dict[int, bytes] = {}
         self._states: dict[int, bytes] = {}
 
-    def seen(self, node: str, index: int, answers: bytes) -> bool:
+    def seen(self, node: str, index: int, results: bytes) -> bool:
         """Check a replica's results for `index`. Return True if it is the first to apply it."""
-        digest = hashlib.blake2b(answers, digest_size=8).digest()
-        earlier = self._answers.setdefault(index, digest)
-        assert earlier == digest, f"{node} answers differently at index {index}"
+        digest = hashlib.blake2b(results, digest_size=8).digest()
+        earlier = self._results.setdefault(index, digest)
+        assert earlier == digest, f"{node} produced different results at index {index}"
         if index > self.top:
             self.top = index
             return True
@@ -68,7 +68,7 @@ class Witness:
     def state(self, node: str, index: int, data: bytes) -> None:
         digest = hashlib.blake2b(data, digest_size=8).digest()
         earlier = self._states.setdefault(index, digest)
-        assert earlier == digest, f"{node} has another state at index {index}"
+        assert earlier == digest, f"{node} has a different state at index {index}"
 
 
 class _Watched(list[Any]):
@@ -102,7 +102,7 @@ class Observed:
         caused[-1] += self.inner.take_wakes()  # wakes caused by the entry as a whole
         for wakes in caused:
             self._wakes.extend(wakes)
-        results = list(map(_without_runs, results))
+        results = list(map(_expand_batches, results))
         if self._witness.seen(self._node, index, _encode((log_ms, results, caused))):
             steps = list(zip(commands, results, caused, strict=True))
             self._witness.rules.applied(index, log_ms, steps)

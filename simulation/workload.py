@@ -7,7 +7,7 @@ from typing import Protocol
 
 from dss.core.machine import Machine
 from simulation.simnode import SimNode
-from simulation.witness import Rules
+from simulation.witness import EntryChecks
 
 
 class Workload(Protocol):
@@ -22,7 +22,7 @@ class Workload(Protocol):
     counts: Counter[str]
 
     @property
-    def rules(self) -> Rules:
+    def rules(self) -> EntryChecks:
         """The checks that run once for each log entry, in log order."""
 
     def new_machine(self) -> Machine: ...

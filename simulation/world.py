@@ -53,9 +53,9 @@ class World:
             action()
         self.now = end_ms
 
-    def trace(self, *what: object) -> None:
+    def trace(self, *values: object) -> None:
         """Add an observation, with the current time, to the trace hash."""
-        self._trace.update(repr((round(self.now, 6), what)).encode())
+        self._trace.update(repr((round(self.now, 6), values)).encode())
 
     @property
     def trace_hash(self) -> str:

@@ -120,7 +120,7 @@ class LockWorkload:
     def probe(self, node: SimNode) -> None:
         ident = f"{self.sim.world.seed:08x}{self.next_number():024x}"
         command = SessionCreate(self.sim.plan.ttl_ms, "", ident)
-        node.at_once(lambda: node.propose(self.gid, self.next_number(), command, self))
+        node.run_now(lambda: node.propose(self.gid, self.next_number(), command, self))
 
     def answer(self, request_id: int, status: int, body: Any) -> None:
         """Of `burst` and `probe`: implements engine.ports.Sink."""
@@ -178,7 +178,7 @@ class LockWorkload:
             self.sim.world.after(self._rng.uniform(1.0, 1_000.0), self._replace)
 
     def _replace(self) -> None:
-        if self.sim.chaos.breaking:
+        if self.sim.chaos.active:
             self._new_client()
 
     def pause_one(self) -> None:
@@ -191,7 +191,7 @@ class LockWorkload:
     def withdraw(self, node: SimNode, places: list[tuple[int, int]]) -> None:
         """Of a node that stops: told to one that leads."""
         command = Withdraw(places)
-        node.at_once(lambda: node.propose(self.gid, 0, command, self))
+        node.run_now(lambda: node.propose(self.gid, 0, command, self))
 
     # --- calls ---
 
@@ -222,7 +222,7 @@ class LockWorkload:
             if not node.alive:
                 back((503, {"code": "unreachable"}))
                 return
-            node.at_once(lambda: self._handle(node, command, back))
+            node.run_now(lambda: self._handle(node, command, back))
 
         world.after(self._delay(), arrive)
         world.after(call.timeout_ms, lambda: finish(UNANSWERED))
@@ -293,7 +293,7 @@ class LockWorkload:
 
     def granted(self, lock: str, who: Who, hold: Hold) -> None:
         """Somebody applied a grant, so it was committed: may anybody else still believe?"""
-        if not self.sim.plan.lengths_hold:
+        if not self.sim.plan.lease_durations_hold:
             return
         now = self.sim.world.now
         believers = {

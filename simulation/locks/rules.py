@@ -49,7 +49,7 @@ REPEATS_MAX: Final = 8
 
 
 class LockRules(LockAsking):
-    """Implements witness.Rules."""
+    """Implements witness.EntryChecks."""
 
     def __init__(self, watcher: Watcher) -> None:
         super().__init__(watcher)

@@ -39,10 +39,12 @@ class QueueNode(SimNode):
         self.sim = cast("Moving", sim)
 
     def open_groups(self, engine: Engine) -> None:
-        life = self.life
+        generation = self.generation
 
         def later(delay_ms: float, action: Callable[[], None]) -> None:
-            if self.life == life:  # what is left of a dead process begins nothing in the next one
+            if (
+                self.generation == generation
+            ):  # what is left of a dead process begins nothing in the next one
                 self.later(delay_ms, action)
 
         self.loop = SimLoop(lambda: self.sim.world.now, later)
@@ -66,15 +68,15 @@ class QueueNode(SimNode):
 
     def on_loop(self, action: Callable[[], None]) -> None:
         """Something comes in for the services."""
-        self.at_once(lambda: self.loop.run(action))
+        self.run_now(lambda: self.loop.run(action))
 
     def asked(
         self, peer: Peer, method: str, body: bytes, reply: Callable[[int, bytes], None]
     ) -> None:
-        life = self.life
+        generation = self.generation
 
         def answer(status: int, text: bytes) -> None:
-            if self.life == life and self.alive:
+            if self.generation == generation and self.alive:
                 reply(status, text)
 
         self.on_loop(lambda: answer_call(self.transport.handlers, peer, method, body, answer))
@@ -82,7 +84,7 @@ class QueueNode(SimNode):
     # --- what becomes of its groups ---
 
     def founds(self, group: int, configuration: Configuration) -> None:
-        self.sim.invariants[group].founding(self.incarnation)
+        self.sim.invariants[group].bootstrapping(self.incarnation)
         first = self.sim.founded.setdefault(group, configuration)
         if configuration != first:
             self._violates(f"founds group {group} again")

@@ -107,8 +107,8 @@ class Caller(Protocol):
     """The process whose links these are."""
 
     node_id: str
-    life: int
-    supports: int
+    generation: int
+    supported_level: int
 
     @property
     def incarnation(self) -> str: ...
@@ -169,10 +169,10 @@ class SimTransport:
         if self.peer(node_id) is None:
             future.set_exception(Unavailable(f"{node_id} cannot be reached"))
             return future
-        life = node.life
+        generation = node.generation
 
         def answered(status: int, answer: bytes) -> None:
-            if future.done() or node.life != life:
+            if future.done() or node.generation != generation:
                 return
             if status == 200:
                 future.set_result(answer)
@@ -187,7 +187,7 @@ class SimTransport:
             arrives = partial(node.on_loop, lambda: answered(status, answer))
             sim.travels(node_id, node.node_id, arrives)
 
-        me = Peer(node.node_id, node.incarnation, str(life), node.supports)
+        me = Peer(node.node_id, node.incarnation, str(generation), node.supported_level)
         sim.travels(node.node_id, node_id, lambda: sim.asked(node_id, me, method, body, back))
         node.later(timeout_ms, lambda: node.on_loop(late))
         return future

@@ -47,9 +47,9 @@ def _long_way_back(plan: Plan) -> None:
     plan.net = NetFaults(delay_ms_min=1.0)
     plan.sync_ms = 0.3
     plan.kinds = ("partition",)
-    plan.calms = False
+    plan.has_calm_periods = False
     plan.fault_every_ms = 500.0
-    plan.aims_at_leader = 0.9
+    plan.leader_target_chance = 0.9
 
 
 class Moving(Simulation):
@@ -71,7 +71,7 @@ class Moving(Simulation):
             self.copies = 1
             _long_way_back(plan)
         super().__init__(seed, seconds=seconds, plan=plan)
-        self.upgrades.story = NEW
+        self.upgrades.scenario = NEW
         self.founded: dict[int, Configuration] = {}
         """The members with which each group was founded."""
         self.members_at: dict[int, tuple[int, Configuration]] = {}
@@ -103,7 +103,7 @@ class Moving(Simulation):
         node = self.nodes[other]
         if not node.alive or self.net.is_cut(one, other):
             return None
-        return Peer(other, node.incarnation, str(node.life), node.supports)
+        return Peer(other, node.incarnation, str(node.generation), node.supported_level)
 
     def travels(self, sender: str, receiver: str, action: Callable[[], None]) -> None:
         """A part of a call, unless the link is cut when it would arrive."""
@@ -176,7 +176,7 @@ class Moving(Simulation):
                     return False
         return True
 
-    def _verdict(self) -> None:
+    def _check_final_state(self) -> None:
         for gid, workload in self.workloads.items():
             machines = {node.node_id: node.machine(gid) for node in self.replicas(gid)}
             states = [machine.snapshot() for machine in machines.values()]
@@ -190,7 +190,12 @@ class Operator(MemberChanges):
     def __init__(self, sim: Moving) -> None:
         super().__init__(sim.chaos)
         self._world = sim
-        self.node_id, self.incarnation, self.life, self.supports = "lock-1", "disk", 1, 0
+        self.node_id, self.incarnation, self.generation, self.supported_level = (
+            "lock-1",
+            "disk",
+            1,
+            0,
+        )
         self.sim: Moving = sim
         self.loop = SimLoop(lambda: sim.world.now, sim.world.after)
         consensus = cast(Consensus, sim.lock_nodes)
@@ -232,7 +237,7 @@ class Operator(MemberChanges):
             elif all(map(self.sim.is_settled, self.sim.workloads)):
                 node.absent = False
                 self.endangered.pop(node.node_id, None)
-        if not self.chaos.breaking:
+        if not self.chaos.active:
             return
         carriers = {name for row in self.sim.lock_nodes.meta.table for name in row.nodes}
         idle = [name for name in self.sim.nodes if name not in carriers]

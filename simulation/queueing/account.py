@@ -48,7 +48,7 @@ Settling = Ack | Nack | Fail | Reject | Release | Extend
 
 
 class Account:
-    """Implements witness.Rules. A wrong answer is an AssertionError."""
+    """Implements witness.EntryChecks. A wrong answer is an AssertionError."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()

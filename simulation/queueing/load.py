@@ -188,7 +188,7 @@ class QueueWorkload:
         self._numbers += 1
         number = self._numbers
         self._open[number] = done
-        self._travels(lambda: node.at_once(lambda: node.propose(self.gid, number, command, self)))
+        self._travels(lambda: node.run_now(lambda: node.propose(self.gid, number, command, self)))
         world.after(ANSWER_MS, lambda: self._finish(number, UNANSWERED))
 
     def answer(self, request_id: int, status: int, body: Any) -> None:

@@ -117,15 +117,15 @@ def test_the_same_seed_twice__gives_the_same_trace():
     assert hashes[0] != hashes[2]
 
 
-@pytest.mark.parametrize("story", ["old", "new", "rolling"])
-def test_an_upgrade_in_every_story__ends_at_its_level(story: str):
+@pytest.mark.parametrize("scenario", ["old", "new", "rolling"])
+def test_an_upgrade_in_every_story__ends_at_its_level(scenario: str):
     simulation = Simulation(1013, seconds=SECONDS)
-    simulation.upgrades.story = story
+    simulation.upgrades.scenario = scenario
     simulation.run()
-    if story != "new":  # where replaced nodes may come with the old release
+    if scenario != "new":  # where replaced nodes may come with the old release
         upgraded = simulation.chaos.counts["upgraded"]
-        assert upgraded >= len(simulation.nodes) if story == "rolling" else upgraded == 0
-    assert simulation.upgrades.level == (1 if story == "old" else FEATURE_LEVEL)
+        assert upgraded >= len(simulation.nodes) if scenario == "rolling" else upgraded == 0
+    assert simulation.upgrades.level == (1 if scenario == "old" else FEATURE_LEVEL)
 
 
 @pytest.mark.parametrize("bug", slow_after(6, sorted(RECORDED)))
