@@ -1,4 +1,4 @@
-"""The linearizability checker, checked: by hand, by brute force, by mutated histories."""
+"""Tests the linearizability checker with fixed examples, brute force and mutated histories."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MODES = ["exclusive", "shared", "semaphore"]
 
 
 class Register:
-    """One value: ("write", v) and ("read", v)."""
+    """The specification of a single register, with the operations ("write", v) and ("read", v)."""
 
     def initial(self) -> Hashable:
         return 0
@@ -31,7 +31,7 @@ class Register:
 
 
 def brute_force(specification: Specification, history: Sequence[Operation]) -> bool:
-    """Every order of every set that holds all operations with a known outcome."""
+    """Check linearizability by trying every order, with every subset of the optional operations."""
     sure = [each for each in history if not each.optional]
     maybe = [each for each in history if each.optional]
     for count in range(len(maybe) + 1):
@@ -58,7 +58,7 @@ def _allowed(specification: Specification, order: Sequence[Operation]) -> bool:
 
 
 def lock_history(rng: random.Random, count: int) -> list[Operation]:
-    """What a lock would answer, at moments inside each operation's interval; few know all."""
+    """Generate a linearizable lock history in which a few operations have unknown outcomes."""
     lock = spec.LockSpecification()
     state = lock.initial()
     token = 0
@@ -101,7 +101,7 @@ def lock_history(rng: random.Random, count: int) -> list[Operation]:
 
 
 def mutated(rng: random.Random, history: list[Operation]) -> list[Operation]:
-    """One answer, one token or one moment is another."""
+    """Return a copy of `history` with one operation moved in time, and possibly altered."""
     at = rng.randrange(len(history))
     old = history[at]
     what = old.what
@@ -141,7 +141,7 @@ def test_a_write_of_unknown_outcome__may_have_happened_or_not_but_not_before_its
     assert not is_linearizable(Register(), seen_then_gone)
 
 
-def test_too_long_a_search__gives_no_verdict():
+def test_step_limit_exceeded__raises_unknown():
     history = [Operation(0, 100, ("write", value)) for value in range(12)]
     history.append(Operation(200, 201, ("read", 99)))
     with pytest.raises(Unknown):
@@ -217,14 +217,12 @@ WRONG: dict[str, list[spec.What]] = {
     "an answer that there is not": [acquired("a", 1),
                                     spec.ReleaseOp("a", "a", 1, "unheard_of")],
 }  # fmt: skip
-"""What each shows, one operation after the other; without its last one, each is right."""
+"""Sequential histories by their defect. Each one is valid without its last operation."""
 
 
 @pytest.mark.parametrize("reentrant", [True, False])
 @pytest.mark.parametrize("what", WRONG)
-def test_planted_wrong_histories__are_refused_in_the_simulator_and_for_real_nodes(
-    what: str, reentrant: bool
-):
+def test_invalid_histories__are_rejected_with_and_without_reentrancy(what: str, reentrant: bool):
     lock = spec.LockSpecification(reentrant=reentrant)
     history = [Operation(at, at + 0.5, each) for at, each in enumerate(WRONG[what])]
     assert not is_linearizable(lock, history)

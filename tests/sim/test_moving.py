@@ -1,4 +1,4 @@
-"""Partitions that move between queue nodes, under faults: a few seeds; `make sim` runs more."""
+"""Runs a few seeds of the partition move simulation. `make sim` runs more."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The simulation itself: some seeds, determinism, and the planted bugs it must find."""
+"""Tests the simulator: a sample of seeds, determinism, and detection of the planted bugs."""
 
 from __future__ import annotations
 
@@ -80,8 +80,10 @@ RECORDED = {
     "wiped_voter_votes_again": 8,
     "withdrawn_from_who_works_on_it": 39,
 }
-"""Bug -> the seed on which `make zoo` found it. A change of the code changes what a seed does:
-then the test searches as `make zoo` does, which only takes longer."""
+"""For each planted bug, the seed on which `make zoo` detected it.
+
+A code change can alter what a seed does. The test then searches for another seed, which is slower.
+"""
 
 
 @pytest.mark.parametrize("seed", slow_after(3, range(1001, 1013)))
@@ -92,7 +94,7 @@ def test_a_seed__keeps_every_invariant_and_converges(seed: int):
     assert simulation.acknowledged > 0
 
 
-def test_given_back_after_its_life_and_a_receive_in_that_entry__its_key_goes_on():
+def test_expired_message_released_and_receive_in_one_entry__its_key_is_unblocked():
     machine, account = QueueMachine(0), Account()
     machine.set_level(0, 0, 3)
     account.level_raised(0, 0, 3)
@@ -118,11 +120,11 @@ def test_the_same_seed_twice__gives_the_same_trace():
 
 
 @pytest.mark.parametrize("scenario", ["old", "new", "rolling"])
-def test_an_upgrade_in_every_story__ends_at_its_level(scenario: str):
+def test_each_upgrade_scenario__ends_at_the_expected_level(scenario: str):
     simulation = Simulation(1013, seconds=SECONDS)
     simulation.upgrades.scenario = scenario
     simulation.run()
-    if scenario != "new":  # where replaced nodes may come with the old release
+    if scenario != "new":  # in "new", replaced nodes may start on the old release
         upgraded = simulation.chaos.counts["upgraded"]
         assert upgraded >= len(simulation.nodes) if scenario == "rolling" else upgraded == 0
     assert simulation.upgrades.level == (1 if scenario == "old" else FEATURE_LEVEL)
@@ -139,7 +141,7 @@ def test_the_recorded_seeds__are_clean_without_the_bug(seed: int):
     Simulation(seed, seconds=SECONDS).run()
 
 
-def test_the_zoo__is_recorded():
+def test_every_planted_bug__has_a_recorded_seed():
     assert set(RECORDED) == set(ZOO)
 
 

@@ -1,4 +1,4 @@
-"""Which seeds `python -m simulation` runs."""
+"""Tests how `python -m simulation` selects the seeds to run."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def simulate(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, cwd=Path(__file__).parents[2])
 
 
-def test_one_workload__its_seeds_are_counted_and_a_ledger_goes_on(tmp_path: Path) -> None:
+def test_workload_option__counts_only_its_seeds_and_resumes_from_the_ledger(tmp_path: Path) -> None:
     path = tmp_path / "ledger"
     wanted = [seed for seed in range(1, 50) if "queues" in Simulation(seed).plan.workloads]
     for count in (1, 3):
@@ -28,7 +28,7 @@ def test_one_workload__its_seeds_are_counted_and_a_ledger_goes_on(tmp_path: Path
 
 
 @pytest.mark.parametrize("other", ["--moving", "--seed=3"])
-def test_workload_that_is_settled_otherwise__refused(other: str) -> None:
+def test_workload_with_seed_or_moving__is_rejected(other: str) -> None:
     done = simulate("--workload", "queues", other)
     assert done.returncode == 2
     assert "leave --workload out" in done.stderr

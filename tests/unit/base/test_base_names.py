@@ -1,4 +1,4 @@
-"""The rule of names: the client, the routes and the lock machine refuse the same ones."""
+"""The SDK, the HTTP routes and the lock state machine all reject the same invalid names."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ CHECKS: dict[str, Callable[[str], None]] = {
 }  # fmt: skip
 
 
-def test_names__one_rule_in_bytes_and_segments():
+def test_names__are_checked_for_size_in_bytes_and_dot_segments():
     assert [size_if_too_long(name) for name in GOOD] == [0] * len(GOOD)
     assert [size_if_too_long(name) for name in LONG] == [257, 258, 260]
     assert [name for name in GOOD if has_dot_segment(name)] == []

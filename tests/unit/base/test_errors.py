@@ -24,24 +24,24 @@ VALUES = {
     "str": 'lock "a"', "int": 409, "int | None": 9, "dict[str, Any]": {"code": "c"}, "Any": 0,
     "web.HTTPException": web.HTTPNotFound(),
 }  # fmt: skip
-"""An argument for each annotation."""
+"""A sample argument for each type annotation in the errors' constructors."""
 
 
 def every_error() -> Iterator[type[DssError]]:
-    """DssError and all that comes of it, in all modules."""
+    """Import every module, and yield DssError and all its subclasses."""
     for module in pkgutil.walk_packages(dss.__path__, "dss."):
         if not module.name.endswith("__main__"):
             importlib.import_module(module.name)
     kinds: list[type[DssError]] = [DssError]
     while kinds:
         kind = kinds.pop()
-        if kind.__module__.startswith("dss."):  # not another test's own
+        if kind.__module__.startswith("dss."):  # skip subclasses defined by other tests
             yield kind
         kinds += kind.__subclasses__()
 
 
-def made(kind: type[DssError]) -> DssError:
-    """One that has something in every field."""
+def make_error(kind: type[DssError]) -> DssError:
+    """Return an instance of `kind` with every field set."""
     parameters = inspect.signature(kind).parameters.values()
     arguments = [VALUES[p.annotation] for p in parameters if p.kind is p.POSITIONAL_OR_KEYWORD]
     error = kind(*arguments)
@@ -64,11 +64,11 @@ WAYS: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_every_error__arrives_with_all_its_fields(way: str) -> None:
+def test_every_error__keeps_all_fields_when_copied_or_pickled(way: str) -> None:
     kinds = set(every_error())
     assert len(kinds) > 20, "the modules were not looked through"
     for kind in kinds:
-        error = made(kind)
+        error = make_error(kind)
         arrived = WAYS[way](error)
         assert type(arrived) is kind
         assert (str(arrived), arrived.args) == (str(error), error.args)
@@ -77,7 +77,7 @@ def test_every_error__arrives_with_all_its_fields(way: str) -> None:
 
 
 @pytest.mark.parametrize("module", [dss.client, dss.client.sync])
-def test_what_an_answer_can_raise__is_exported_by_the_sdk(module: Any) -> None:
+def test_errors_that_a_response_can_raise__are_exported_by_the_sdk(module: Any) -> None:
     codes = [kind.code for kind in every_error() if isinstance(kind.code, str)]
     came = [(500, code) for code in codes]
     came += [(409, code) for code in ("lock_timeout", "deadlock", "not_holder")]
@@ -88,7 +88,7 @@ def test_what_an_answer_can_raise__is_exported_by_the_sdk(module: Any) -> None:
         assert kind.__name__ in module.__all__
 
 
-def test_advice_of_a_node__is_what_a_user_of_the_sdk_can_do() -> None:
+def test_node_advice__is_rewritten_for_sdk_users() -> None:
     refusals = [
         answers.session_expired("0" * 32),
         answers.window_full(),

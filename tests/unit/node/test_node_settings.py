@@ -1,4 +1,4 @@
-"""A whole node process, in this one: settings from mounted files, and what a new content does."""
+"""Tests that an in-process node reads settings from mounted files and reloads them on change."""
 
 import asyncio
 import json
@@ -14,7 +14,7 @@ from dss.topology.config import load_node_config
 
 
 def mounted(folder, name, text):
-    """A file as Kubernetes mounts it: a link through `..data` into a folder of this version."""
+    """Write a file as Kubernetes mounts it: a symlink through `..data` into a versioned folder."""
     versions = len(list(folder.glob("..v*")))
     version = folder / f"..v{versions}"
     version.mkdir()
@@ -36,7 +36,10 @@ def peers(*nodes):
 
 @pytest.fixture
 def cache_node(tmp_path, monkeypatch):
-    """Runs `scenario(node, http, etc)` on a lone cache node whose settings are mounted files."""
+    """Return a function that runs `scenario(node, http, etc)` on a single cache node.
+
+    The node's settings are mounted files in the folder `etc`.
+    """
     monkeypatch.setattr(watched_file.WatchedFile.__init__, "__kwdefaults__", {"poll_s": 0.02})
     etc = tmp_path / "etc"
     etc.mkdir()
@@ -74,14 +77,14 @@ def cache_node(tmp_path, monkeypatch):
 
 def test_all_settings_from_mounted_files__the_node_serves(cache_node):
     async def scenario(node, http, etc):
-        async with http.put("/v1/cache/a", data=b"1") as answer:
-            assert answer.status == 201
+        async with http.put("/v1/cache/a", data=b"1") as response:
+            assert response.status == 201
         node._stop.set()
 
     assert cache_node(scenario) == 0
 
 
-def test_url_of_another_main_memory__the_node_ends_to_start_again_with_it(cache_node, caplog):
+def test_url_of_a_different_backing_store__node_exits_to_restart(cache_node, caplog):
     async def scenario(node, http, etc):
         mounted(etc, "url", "no url at all")
         await until(lambda: "MEMORY_URL: expected redis://" in caplog.text)
@@ -92,7 +95,7 @@ def test_url_of_another_main_memory__the_node_ends_to_start_again_with_it(cache_
     assert "hunter2" not in caplog.text
 
 
-def test_new_cluster_secret__taken_up_and_a_bad_one_not(cache_node, caplog):
+def test_new_cluster_secret__is_reloaded_unless_invalid(cache_node, caplog):
     caplog.set_level("INFO")
 
     async def scenario(node, http, etc):

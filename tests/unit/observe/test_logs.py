@@ -1,4 +1,4 @@
-"""observe/logs.py: one line per event, in both formats, without secrets."""
+"""Tests structured logging: the text and JSON formats, and the redaction of secrets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""observe/metrics.py: what a scrape sees."""
+"""Tests the metrics registry through the output of a Prometheus scrape."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_gauge_callbacks__are_read_on_each_scrape() -> None:
     assert ("dss_raft_term", ()) not in seen
 
 
-def test_same_name_in_another_shape__is_refused() -> None:
+def test_same_name_with_another_type_or_labels__is_rejected() -> None:
     registry = Registry()
     registry.counter("dss_x_total", "X.", a="1")
     with pytest.raises(ValueError, match="dss_x_total"):

@@ -1,4 +1,4 @@
-"""Power losses and kills at every point: what was synced is there, in order, nothing void is."""
+"""Crashes the WAL at every point, and checks that recovery keeps exactly the valid synced data."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ def test_random_crashes__in_large_numbers() -> None:
     assert images[0] >= 100_000
 
 
-def story(files: SimFiles) -> Writer:
-    """The same calls every time; they roll, reclaim, recycle and prepare."""
+def run_fixed_sequence(files: SimFiles) -> Writer:
+    """Run a fixed sequence of calls that rolls, reclaims, recycles and preallocates segments."""
     rng = Random(11)
     writer = Writer(files, rng)
     writer_steps(writer)
@@ -52,9 +52,9 @@ def writer_steps(writer: Writer) -> None:
             writer.tidy()
 
 
-def test_death_in_every_operation__recovers() -> None:
+def test_crash_in_every_operation__recovers() -> None:
     files = SimFiles(Random(0))
-    writer = story(files)
+    writer = run_fixed_sequence(files)
     assert writer.wal._number >= 5
     assert writer.freed >= 3
     for operation in range(1, files.ops + 1):
@@ -74,7 +74,7 @@ def test_death_in_every_operation__recovers() -> None:
             reborn = Writer.__new__(Writer)
             reborn.__dict__ = {**writer.__dict__, "rng": Random(seed)}
             reborn.attach(survivor)
-            for late in range(8):  # what recovery showed once must never go again
+            for late in range(8):  # recovered data must survive every later crash
                 _, found = Wal.open(survivor.crash(Random(late)), segment_bytes=SEGMENT_BYTES)
                 assert plain(found) == reborn.history[0]
             for _ in range(10):
@@ -83,9 +83,9 @@ def test_death_in_every_operation__recovers() -> None:
 
 
 def disk_error_in_every_operation() -> None:
-    """Then a power loss, or a restart alone: from there on what recovery showed must stay."""
+    """Fail each disk operation in turn, and check that the recovered state is itself durable."""
     files = SimFiles(Random(0))
-    story(files)
+    run_fixed_sequence(files)
     for operation in range(20, files.ops + 1):
         files = SimFiles(Random(operation))
         writer = Writer(files, Random(11))
@@ -125,7 +125,9 @@ def lying_sync(wal: Wal) -> None:
     wal._unsynced = False
 
 
-def keep_void_entries(replay: _Replay, group: int, entries: list[Entry], number: int) -> None:
+def keep_overwritten_entries(
+    replay: _Replay, group: int, entries: list[Entry], number: int
+) -> None:
     replay.logs[group].append(entries, number)
     replay.entries[group].extend(entries)
 
@@ -142,7 +144,7 @@ def roll_without_directory_sync(spares: SparePool, name: str, number: int, conte
     ("owner", "method", "bug"),
     [
         (Wal, "sync", lying_sync),
-        (_Replay, "_append", keep_void_entries),
+        (_Replay, "_append", keep_overwritten_entries),
         (SparePool, "activate", roll_without_directory_sync),
     ],
 )

@@ -1,4 +1,4 @@
-"""Both kinds of Files behave alike without faults; SimFiles then does what it says with them."""
+"""OsFiles and SimFiles behave the same without faults, and SimFiles follows its fault model."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def test_grown_size__is_durable_only_after_datasync() -> None:
     assert files.crash(Random(1)).contents("a") == b"x" * 10 + b"y" * 10
 
 
-def test_failed_datasync__a_later_one_does_not_mend_it() -> None:
+def test_failed_datasync__is_not_repaired_by_a_later_one() -> None:
     files = SimFiles(Random(1))
     file = synced(files, b"o" * SECTOR_BYTES)
     file.pwrite(b"n" * SECTOR_BYTES, 0)
@@ -150,7 +150,7 @@ def test_failed_datasync__then_a_restart_reads_old_or_new_until_it_is_written_ag
     assert seen == {b"o", b"n"}
 
 
-def test_planned_error_of_a_large_sync__spares_small_ones() -> None:
+def test_scheduled_error_for_a_large_sync__spares_small_ones() -> None:
     files = SimFiles(Random(1))
     files.fail_sync_of = 2
     file = synced(files, b"x")
@@ -162,19 +162,19 @@ def test_planned_error_of_a_large_sync__spares_small_ones() -> None:
 
 
 class Mac:
-    """The system calls of macOS, as far as files.py uses them."""
+    """A fake for the macOS system calls that files.py uses."""
 
     F_FULLFSYNC = 51
 
-    def __init__(self, answer: int) -> None:
-        self.answer = answer
+    def __init__(self, error_number: int) -> None:
+        self.error_number = error_number
         self.calls: list[str] = []
 
     def fcntl(self, fd: int, command: int) -> int:
         assert command == self.F_FULLFSYNC
         self.calls.append("full")
-        if self.answer:
-            raise OSError(self.answer, os.strerror(self.answer))
+        if self.error_number:
+            raise OSError(self.error_number, os.strerror(self.error_number))
         return 0
 
     def fsync(self, fd: int) -> None:
@@ -182,13 +182,13 @@ class Mac:
 
 
 @pytest.mark.parametrize(
-    ("answer", "calls"),
+    ("error_number", "calls"),
     [(0, ["full"]), (errno.ENOTSUP, ["full", "fsync"]), (errno.EIO, ["full"])],
 )
 def test_sync_on_macos__reaches_the_drive_and_hides_no_error(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, answer: int, calls: list[str]
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, error_number: int, calls: list[str]
 ) -> None:
-    mac = Mac(answer)
+    mac = Mac(error_number)
     with monkeypatch.context() as patched:
         patched.setattr(fcntl, "F_FULLFSYNC", mac.F_FULLFSYNC, raising=False)
         patched.setattr(fcntl, "fcntl", mac.fcntl)
@@ -200,7 +200,7 @@ def test_sync_on_macos__reaches_the_drive_and_hides_no_error(
         file = directory.open("a", create=True)
         for sync in (file.datasync, directory.sync_dir, lambda: file.allocate(10)):
             mac.calls.clear()
-            if answer == errno.EIO:
+            if error_number == errno.EIO:
                 with pytest.raises(OSError, match=os.strerror(errno.EIO)):
                     sync()
             else:
@@ -230,7 +230,7 @@ def test_full_disk__refuses_growth_only() -> None:
     assert file.size() == 100
 
 
-def test_planned_death__ends_every_later_operation() -> None:
+def test_scheduled_crash__fails_every_later_operation() -> None:
     files = SimFiles(Random(1))
     file = synced(files, b"x" * 90)
     files.crash_after(2)
@@ -243,7 +243,7 @@ def test_planned_death__ends_every_later_operation() -> None:
     assert files.crash(Random(1)).list() == ["a"]
 
 
-def test_planned_error_and_heal__come_and_go() -> None:
+def test_scheduled_error__fires_unless_healed() -> None:
     files = SimFiles(Random(1))
     file = synced(files, b"x")
     files.fail_after(1)

@@ -1,4 +1,4 @@
-"""The data directory: one owner, one process, one incarnation for its life."""
+"""Tests the data directory's ownership check, its lock and its incarnation."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_new_directory__new_incarnation(tmp_path: Path) -> None:
         ("c1", "lock-2", "belongs to node 'lock-1', but NODE_ID is 'lock-2'"),
     ],
 )
-def test_directory_of_another__is_refused_in_one_line(
+def test_directory_of_another_node_or_cluster__is_refused_in_one_line(
     tmp_path: Path, cluster_id: str, node_id: str, expected: str
 ) -> None:
     DataDir.open(tmp_path, "c1", "lock-1").close()

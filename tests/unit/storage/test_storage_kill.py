@@ -41,9 +41,9 @@ while True:
 """
 
 
-def test_killed_again_and_again__every_printed_entry_is_there(tmp_path: Path) -> None:
+def test_killed_repeatedly__every_acknowledged_entry_is_recovered(tmp_path: Path) -> None:
     acknowledged = 0
-    for life in range(4):
+    for run in range(4):
         with subprocess.Popen(
             [sys.executable, "-c", CHILD, str(tmp_path), str(Path(__file__).parent)],
             stdout=subprocess.PIPE,
@@ -51,7 +51,7 @@ def test_killed_again_and_again__every_printed_entry_is_there(tmp_path: Path) ->
             assert child.stdout is not None
             first = int(child.stdout.readline())
             assert first > acknowledged
-            time.sleep(0.1 + 0.05 * life)
+            time.sleep(0.1 + 0.05 * run)
             child.kill()
             printed = child.stdout.read().split(b"\n")[:-1]
             acknowledged = int(printed[-1]) if printed else first
@@ -84,7 +84,7 @@ def test_prepare_and_sync_in_threads__nothing_is_lost(tmp_path: Path) -> None:
             syncer = threading.Thread(target=wal.sync)
             syncer.start()
             if index % 50 == 0:
-                wal.snapshot(1, index - 5, 1, 1, ABC)  # buffering beside the sync is allowed
+                wal.snapshot(1, index - 5, 1, 1, ABC)  # buffering during a sync is allowed
             syncer.join()
             if index % 50 == 0:
                 wal.reclaim()

@@ -1,4 +1,4 @@
-"""Damage: a torn tail is cut off, anything else is refused, nothing is silently lost or revived."""
+"""WAL recovery truncates a torn tail, refuses other damage, and never loses or revives a record."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def overwrite(files: SimFiles, name: str, offset: int, data: bytes) -> None:
 
 
 def wal_with_unsynced_record() -> tuple[SimFiles, int, int, State, State]:
-    """(files, where the unsynced record starts and ends, state before and after it)."""
+    """Return (files, start and end of an unsynced record, state before it, state after it)."""
     files = SimFiles(Random(1))
     wal, _ = open_wal(files)
     wal.create_group(1, ABC)
@@ -46,10 +46,10 @@ def wal_with_unsynced_record() -> tuple[SimFiles, int, int, State, State]:
 
 
 @pytest.mark.parametrize("rest", [0x00, 0xFF, 0x5A])
-def test_torn_at_every_byte__cut_off_and_written_over(rest: int) -> None:
+def test_torn_at_every_byte__is_truncated_and_overwritten(rest: int) -> None:
     files, start, end, before, after = wal_with_unsynced_record()
     assert before != after
-    # The write begins with the record that vouches for what was synced before it.
+    # The write starts with a SYNCED record.
     clean_ends = (start, start + framed_bytes(bytes(PAYLOAD_BYTES)))
     for cut in range(start, end):
         torn = files.copy()
@@ -112,12 +112,12 @@ def test_random_damage__only_ever_raises_corrupt_data() -> None:
         name = rng.choice(files.list())
         size = len(files.contents(name))
         at = rng.randrange(size)
-        how = rng.choice(("random", "zeros", "moved", "cut"))
-        if how == "random":
+        damage = rng.choice(("random", "zeros", "moved", "cut"))
+        if damage == "random":
             overwrite(damaged, name, at, rng.randbytes(rng.randrange(1, 700)))
-        elif how == "zeros":
+        elif damage == "zeros":
             overwrite(damaged, name, at, bytes(rng.randrange(1, 700)))
-        elif how == "moved":
+        elif damage == "moved":
             source = rng.randrange(size)
             overwrite(damaged, name, at, files.contents(name)[source : source + 512])
         else:
@@ -129,11 +129,11 @@ def test_random_damage__only_ever_raises_corrupt_data() -> None:
         except CorruptData:
             refused += 1
         else:
-            assert found == expected, f"seed {seed}: {how} in {name} at {at}"
+            assert found == expected, f"seed {seed}: {damage} in {name} at {at}"
     assert refused > 100
 
 
-def test_torn_record_before_a_whole_one__the_whole_one_never_comes_back() -> None:
+def test_torn_record_before_an_intact_one__the_intact_one_is_never_revived() -> None:
     files = SimFiles(Random(1))
     wal, _ = open_wal(files)
     wal.create_group(1, ABC)
@@ -150,7 +150,7 @@ def test_torn_record_before_a_whole_one__the_whole_one_never_comes_back() -> Non
     assert found[1][6] == tuple(entries(1, 3))
     assert wal.torn_bytes > 0
     assert not files.contents(FIRST)[torn_at:].strip(b"\0"), "the tail is zeroed"
-    # The same bytes again where the torn record was: what followed it must not come back.
+    # Rewrite the torn record identically: the record after it must not reappear.
     wal.append(1, [entry(4)])
     wal.write()
     wal.sync()
@@ -158,7 +158,7 @@ def test_torn_record_before_a_whole_one__the_whole_one_never_comes_back() -> Non
         assert open_wal(files.crash(Random(seed)))[1][1][6] == tuple(entries(1, 4))
 
 
-def test_damage_below_the_durable_bound__is_refused_with_place_and_remedy() -> None:
+def test_damage_below_the_durable_bound__is_refused_with_location_and_remedy() -> None:
     files, start, _, _, _ = wal_with_unsynced_record()
     overwrite(files, FIRST, start - 3, b"\xff")
     with pytest.raises(CorruptData) as caught:
@@ -277,24 +277,24 @@ def test_side_file_missing_and_tail_clean__everything_is_there() -> None:
     assert len(open_wal(files.crash(Random(1)))[1][1][6]) == 30
 
 
-@pytest.mark.parametrize("how", ["missing", "zeros", "garbage", "cut off"])
-def test_side_file_damaged_and_tail_torn__is_refused(how: str) -> None:
+@pytest.mark.parametrize("damage", ["missing", "zeros", "garbage", "cut off"])
+def test_side_file_damaged_and_tail_torn__is_refused(damage: str) -> None:
     files, start, end, _, _ = wal_with_unsynced_record()
     overwrite(files, FIRST, (start + end) // 2, b"\xff\xff")
     size = len(files.contents(durable_mark.NAME))
-    if how == "missing":
+    if damage == "missing":
         files.remove(durable_mark.NAME)
-    elif how == "cut off":
+    elif damage == "cut off":
         files.open(durable_mark.NAME, create=False).truncate(7)
     else:
-        overwrite(files, durable_mark.NAME, 0, (b"\0" if how == "zeros" else b"?") * size)
+        overwrite(files, durable_mark.NAME, 0, (b"\0" if damage == "zeros" else b"?") * size)
     with pytest.raises(CorruptData, match="side file"):
         open_wal(files)
 
 
 def test_torn_slots_of_the_side_file__the_synced_slot_still_bounds() -> None:
     files, start, end, before, _ = wal_with_unsynced_record()
-    wal, _ = open_wal(files)  # notes `end` in the synced slot
+    wal, _ = open_wal(files)  # writes `end` to the synced slot
     wal.append(1, [entry(7)])
     wal.write()
     wal.sync()
@@ -319,8 +319,10 @@ def test_killed_process__its_written_records_are_durable_once_recovered() -> Non
 
 
 def synced_writes_and_no_side_file(count: int) -> tuple[SimFiles, list[int]]:
-    """`count` writes of an entry each, all synced; the power failed before the side file's newest
-    notes were on the disk. (files, where the log ended after each write)."""
+    """Sync `count` one-entry writes, then lose the side file's updates as in a power loss.
+
+    Return the files, and the end offset of the log after each write.
+    """
     files = SimFiles(Random(1))
     wal, _ = open_wal(files)
     wal.create_group(1, ABC)
@@ -347,7 +349,7 @@ def test_bound_lost_in_a_power_loss__damage_before_the_newest_write_is_refused()
         except CorruptData:
             assert offset < newest + framed_bytes(bytes(PAYLOAD_BYTES))
         else:
-            # What only the newest write could tell: docs/disk-format.md § What it cannot tell.
+            # Damage that only the latest write could reveal is undetectable (docs/disk-format.md).
             assert offset >= newest or found == expected
     sector = files.copy()
     overwrite(sector, FIRST, ends[0], bytes(ends[1] - ends[0] + 20))
@@ -355,7 +357,7 @@ def test_bound_lost_in_a_power_loss__damage_before_the_newest_write_is_refused()
         open_wal(sector)
 
 
-def test_torn_newest_write__is_a_torn_tail_and_no_damage() -> None:
+def test_torn_latest_write__is_truncated_not_refused() -> None:
     files, ends = synced_writes_and_no_side_file(5)
     for cut in range(ends[3], ends[4]):
         torn = files.copy()
@@ -364,7 +366,7 @@ def test_torn_newest_write__is_a_torn_tail_and_no_damage() -> None:
         assert len(found[1][6]) == 4 or cut == ends[4] - 1
 
 
-def test_clients_data_that_looks_like_a_vouching_record__vouches_for_nothing() -> None:
+def test_client_data_that_imitates_a_synced_record__is_ignored() -> None:
     files, _ = three_segments()
     wal, _ = open_wal(files)
     name, start = segment_name(wal._number), wal._offset
@@ -374,11 +376,11 @@ def test_clients_data_that_looks_like_a_vouching_record__vouches_for_nothing() -
     forged = b"".join(synced_records.encode(key, start + 30) for key in keys)
     wal.append(1, [Entry(30, 5, COMMAND, 0, forged)])
     wal.write()
-    overwrite(files, name, start + 2, b"\xff\xff")  # the unsynced write is torn at its begin
+    overwrite(files, name, start + 2, b"\xff\xff")  # tear the start of the unsynced write
     assert open_wal(files)[1] == before
 
 
-def test_segment_of_the_former_version__is_read_and_written_on_as_it_began(
+def test_segment_of_the_previous_format__is_read_and_appended_to_in_that_format(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     files = SimFiles(Random(1))

@@ -1,4 +1,4 @@
-"""Groups that a node has left: begun anew in the WAL, with the term and vote that they had."""
+"""Tests RESET records, which clear a group that the node has left but keep its term and vote."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dss.storage.wal import GroupState, Wal
 from simulation.disk import SimFiles
 
 LEFT_AT = 17
-NOBODY = Configuration((), left_at=LEFT_AT)
+NO_MEMBERS = Configuration((), left_at=LEFT_AT)
 
 
 def open_wal(files: SimFiles) -> tuple[Wal, dict[int, GroupState]]:
@@ -27,7 +27,7 @@ def commit(wal: Wal) -> None:
 
 
 def left(files: SimFiles) -> Wal:
-    """Two groups with a vote, a snapshot and entries over several segments; one is begun anew."""
+    """Write two groups with a vote, a snapshot and several segments of entries, then reset one."""
     wal, _ = open_wal(files)
     for group in (1, 2):
         wal.create_group(group, ABC)
@@ -40,30 +40,30 @@ def left(files: SimFiles) -> Wal:
 
 
 def formats(files: SimFiles) -> list[int]:
-    """By segment, the version in its header: the byte behind the magic."""
+    """Return the format version of each segment: the byte after the magic in its header."""
     names = sorted(name for name in files.list() if name.endswith(".wal"))
     contents = [files.contents(name) for name in names]
     magic = segments.MAGIC.encode()
     return [content[content.index(magic) + len(magic)] for content in contents]
 
 
-def test_reset_group__knows_nobody_and_keeps_term_and_vote() -> None:
+def test_reset_group__has_no_members_and_keeps_term_and_vote() -> None:
     files = SimFiles(Random(1))
     wal = left(files)
     commit(wal)
     wal.close()
     wal, groups = open_wal(files)
-    assert groups[1] == GroupState(1, NOBODY, 3, "b", 0, 0, 0, [])
+    assert groups[1] == GroupState(1, NO_MEMBERS, 3, "b", 0, 0, 0, [])
     assert groups[2] == GroupState(2, ABC, 3, "b", 20, 3, 200, entries(21, 30, term=3, size=300))
     wal.save_state(1, 3, "c")
     with pytest.raises(StorageFailed, match="vote in term 3 changes"):
         wal.write()
 
 
-def test_reset_group_is_let_in_again__what_it_gets_then_is_there_alone() -> None:
+def test_reset_group_rejoins__only_its_new_entries_are_recovered() -> None:
     files = SimFiles(Random(1))
     wal = left(files)
-    wal.append(1, entries(1, 5, term=4))  # in the same write, and over the numbers of before
+    wal.append(1, entries(1, 5, term=4))  # same write, reusing the earlier indexes
     commit(wal)
     wal.append(1, entries(6, 40, term=4, size=300))
     wal.snapshot(1, 10, 4, 100, ABC)
@@ -84,10 +84,10 @@ def test_crash_before_the_reset_is_durable__the_group_is_as_it_was() -> None:
     commit(wal)
     assert wal.durable_snapshot(1) == 0
     _, groups = open_wal(files.crash(Random(2)))
-    assert groups[1].configuration == NOBODY
+    assert groups[1].configuration == NO_MEMBERS
 
 
-def test_quiet_group_is_reset__its_entries_keep_no_segment_any_more() -> None:
+def test_idle_group_is_reset__no_longer_pins_segments() -> None:
     files = SimFiles(Random(1))
     wal, _ = open_wal(files)
     wal.create_group(1, ABC)
@@ -104,7 +104,7 @@ def test_quiet_group_is_reset__its_entries_keep_no_segment_any_more() -> None:
     assert wal.segments == 1
     wal.close()
     _, groups = open_wal(files)
-    assert (groups[1].configuration, groups[1].entries) == (NOBODY, [])
+    assert (groups[1].configuration, groups[1].entries) == (NO_MEMBERS, [])
     assert groups[2].snapshot_index == 60
 
 
@@ -125,7 +125,7 @@ def test_format__stays_at_2_until_the_first_reset_and_at_3_from_then_on() -> Non
     assert set(after[len(before) :]) == {3}
 
 
-def test_release_that_knows_no_resets__says_that_a_newer_one_wrote_it(
+def test_release_without_resets__reports_a_newer_format(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     files = SimFiles(Random(1))

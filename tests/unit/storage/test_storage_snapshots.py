@@ -1,4 +1,4 @@
-"""Snapshots: whole or absent, checked on every read."""
+"""Tests that snapshots are written atomically, and are verified on every read."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_received_in_chunks__is_the_same_snapshot(files: Files, chunk: int) -> N
     assert store.read(2, 50, 5, 99) == store.read(1, 50, 5, 99)
 
 
-def test_chunk_out_of_order__is_not_kept_and_the_wanted_offset_is_told(files: Files) -> None:
+def test_chunk_out_of_order__is_ignored_and_the_expected_offset_is_returned(files: Files) -> None:
     receiver = SnapshotStore(files).begin_receive(1, 50, 3, 777, ABC, 30)
     assert receiver.write_chunk(10, b"x" * 10) == 0
     assert receiver.write_chunk(0, b"a" * 10) == 10
@@ -133,7 +133,7 @@ def test_every_byte_flipped__is_refused() -> None:
         assert "re-admitted" in caught.value.message
 
 
-def test_cut_off_anywhere__is_refused() -> None:
+def test_truncated_anywhere__is_refused() -> None:
     files = SimFiles(Random(1))
     SnapshotStore(files).save(1, 50, 3, 777, configuration("a"), [DATA[:300]])
     (name,) = files.list()
@@ -163,7 +163,7 @@ def test_another_snapshots_file_under_this_name__is_refused(files: Files) -> Non
         store.load(2, 50)
 
 
-def test_saved_again_over_a_damaged_one__is_mended() -> None:
+def test_saved_again_over_a_damaged_one__is_repaired() -> None:
     files = SimFiles(Random(1))
     store = SnapshotStore(files)
     store.save(1, 50, 3, 777, ABC, [b"some data"])
@@ -186,7 +186,7 @@ def test_full_disk__leaves_no_file_behind() -> None:
     assert files.list() == []
 
 
-def test_death_in_every_operation__whole_or_absent() -> None:
+def test_crash_in_every_operation__snapshot_is_complete_or_absent() -> None:
     files = SimFiles(Random(0))
     _save_and_prune(files)
     for operation in range(1, files.ops + 1):

@@ -1,4 +1,4 @@
-"""The WAL without faults: what goes in comes out, segments roll, go, and are used again."""
+"""Tests the WAL's round trips, segment rolling, reclaiming and reuse, and I/O error handling."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_everything_written_and_synced__comes_back(files: Files) -> None:
     assert wal.torn_bytes == 0
 
 
-def test_append_over_stored_entries__voids_them_and_all_behind(files: Files) -> None:
+def test_append_over_stored_entries__replaces_them_and_all_later_ones(files: Files) -> None:
     wal, _ = open_wal(files)
     wal.create_group(1, ABC)
     wal.append(1, entries(1, 9, term=1))
@@ -129,7 +129,7 @@ def test_snapshot__drops_entries_up_to_it_and_keeps_the_rest(files: Files) -> No
     assert groups[1] == expected
 
 
-def test_snapshot_that_the_log_disagrees_with__voids_the_log(files: Files) -> None:
+def test_snapshot_that_conflicts_with_the_log__discards_the_log(files: Files) -> None:
     wal, _ = open_wal(files)
     wal.create_group(1, ABC)
     wal.append(1, entries(1, 9, term=2))
@@ -140,7 +140,7 @@ def test_snapshot_that_the_log_disagrees_with__voids_the_log(files: Files) -> No
     assert groups[1].entries == entries(7, 7, term=3)
 
 
-def test_snapshot_beyond_the_end_of_the_log__continues_behind_it(files: Files) -> None:
+def test_snapshot_beyond_the_end_of_the_log__log_continues_after_it(files: Files) -> None:
     wal, _ = open_wal(files)
     wal.create_group(1, ABC)
     wal.append(1, entries(1, 2))
@@ -151,7 +151,7 @@ def test_snapshot_beyond_the_end_of_the_log__continues_behind_it(files: Files) -
     assert (groups[1].snapshot_index, groups[1].entries) == (50, entries(51, 52, term=4))
 
 
-def test_needless_segments__are_reclaimed_and_used_again(files: Files) -> None:
+def test_obsolete_segments__are_reclaimed_and_reused(files: Files) -> None:
     wal, _ = open_wal(files)
     wal.create_group(1, ABC)
     last = 0
@@ -169,7 +169,7 @@ def test_needless_segments__are_reclaimed_and_used_again(files: Files) -> None:
     assert 1 <= len(spares) <= limits.WAL_SPARES_MAX
 
 
-def test_quiet_group__pins_segments_until_its_snapshot(files: Files) -> None:
+def test_idle_group__pins_segments_until_its_snapshot(files: Files) -> None:
     wal, _ = open_wal(files)
     wal.create_group(1, ABC)
     wal.create_group(2, ABC)
@@ -192,7 +192,7 @@ def test_quiet_group__pins_segments_until_its_snapshot(files: Files) -> None:
     assert (groups[1].snapshot_index, groups[2].snapshot_index) == (60, 1)
 
 
-def test_voided_entries_in_a_reclaimed_segment__are_not_missed(files: Files) -> None:
+def test_overwritten_entries_in_a_reclaimed_segment__are_not_reported_missing(files: Files) -> None:
     wal, _ = open_wal(files)
     wal.create_group(1, ABC)
     wal.append(1, entries(1, 10, term=1, size=350))  # fills the first segment
@@ -281,7 +281,7 @@ def test_disk_error_while_opening__says_where_and_what_to_do(operation: str) -> 
 
 
 @pytest.mark.parametrize(("implementation", "lines"), [("c", 0), ("python", 1)])
-def test_checksums_without_their_c_part__are_said_once(
+def test_checksums_without_the_c_extension__warn_once(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
     implementation: str,
@@ -329,7 +329,7 @@ def test_closed_wal__refuses_calls(files: Files) -> None:
         (lambda wal: wal.snapshot(1, 0, 0, 0, ABC), "goes back"),
     ],
 )
-def test_record_that_cannot_be__stops_before_it_is_written(misuse: object, message: str) -> None:
+def test_inconsistent_record__fails_before_it_is_written(misuse: object, message: str) -> None:
     files = SimFiles(Random(1))
     wal, _ = open_wal(files)
     wal.create_group(1, ABC)
@@ -358,7 +358,7 @@ def test_counters__count() -> None:
     assert wal.last_sync_ns > 0
 
 
-def test_newer_format__is_told_from_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_format__is_distinguished_from_damage(monkeypatch: pytest.MonkeyPatch) -> None:
     files = SimFiles(Random(1))
     monkeypatch.setattr(segments, "FORMAT_VERSION", 4)
     open_wal(files)[0].close()

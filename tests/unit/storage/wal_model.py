@@ -1,7 +1,8 @@
-"""A model of the WAL (plain dicts), a seeded user of both, and the comparison after a crash.
+"""A reference model of the WAL, and a random driver that compares the two after crashes.
 
-After every buffered record the model's state is kept. Whatever a crash does, recovery must give
-exactly the state after some prefix of the records, and that prefix holds all that was synced.
+The model's state is saved after every buffered record. After any crash, recovery must produce
+exactly the state after some prefix of the records, and that prefix must include every synced
+record.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def entries(first: int, last: int, term: int = 1, size: int = 20) -> list[Entry]
 
 
 def plain(states: dict[int, GroupState]) -> State:
-    """Recovered states as comparable values."""
+    """Convert recovered group states to tuples that can be compared with the model."""
     return {
         group: (
             state.configuration,
@@ -50,7 +51,7 @@ def plain(states: dict[int, GroupState]) -> State:
 
 
 class Writer:
-    """Drives a Wal with random but legal records and remembers what each should leave behind."""
+    """Writes random valid records to a Wal, and keeps the expected state after each one."""
 
     def __init__(self, files: SimFiles, rng: Random) -> None:
         self.rng = rng
@@ -61,14 +62,14 @@ class Writer:
         self.attach(files)
 
     def attach(self, files: SimFiles) -> None:
-        """Open (or reopen) on `files`; what recovery finds must fit the history."""
+        """Open the WAL on `files`, and check the recovered state against the history."""
         self.files = files
         self.wal, recovered = Wal.open(files, segment_bytes=SEGMENT_BYTES)
         self.history = [self.check(recovered)]
         self.written = self.synced = 0
 
     def check(self, recovered: dict[int, GroupState]) -> State:
-        """The recovered state, if it is one that the crash may leave; fails otherwise."""
+        """Assert that a crash could have left the recovered state, and return that state."""
         found = plain(recovered)
         assert found in self.history[self.synced :], self.explain(found)
         return found
@@ -81,7 +82,7 @@ class Writer:
         )
 
     def step(self) -> None:
-        """One random call; SimCrash and StorageFailed pass through."""
+        """Make one random WAL call. SimCrash and StorageFailed propagate."""
         kind = self.rng.choices(
             ("record", "write", "sync", "commit", "reclaim", "prepare", "tidy"),
             (24, 6, 6, 12, 2, 2, 1),
@@ -109,7 +110,7 @@ class Writer:
         self.synced = self.written
 
     def tidy(self) -> None:
-        """Snapshot every group at its end, and free what that makes needless."""
+        """Snapshot every group at its last entry, and reclaim the obsolete segments."""
         for group, old in self.history[-1].items():
             if old[6]:
                 last = old[6][-1]
@@ -163,7 +164,7 @@ class Writer:
         if held and self.rng.random() < 0.7:
             at = self.rng.randrange(len(held))
             index, term, kept = held[at].index, held[at].term, held[at + 1 :]
-        else:  # from the leader: beyond the log's end, or over a log that disagrees
+        else:  # a leader's snapshot: past the log's end, or conflicting with the log
             index = old[3] + self.rng.randrange(1, len(held) + 6)
             term, kept = old[1] + 1, ()
         self.wal.snapshot(group, index, term, index * 10, names)
@@ -171,9 +172,9 @@ class Writer:
 
 
 def simulate(seed: int, steps: int, images: list[int]) -> None:
-    """One seed: random calls, crash images along the way, then deaths inside operations.
+    """Run one seed of random WAL calls, with crashes both between and inside disk operations.
 
-    Every crash image that was recovered and compared adds one to `images[0]`.
+    `images[0]` counts the crash images that were recovered and checked.
     """
     rng = Random(seed)
     writer = Writer(SimFiles(rng), rng)
@@ -188,7 +189,7 @@ def simulate(seed: int, steps: int, images: list[int]) -> None:
         except SimCrash:
             pass
         survivor = writer.files.kill() if rng.random() < 0.2 else writer.files.crash(rng)
-        if rng.random() < 0.3:  # and once more while it recovers
+        if rng.random() < 0.3:  # crash again during recovery
             survivor = _die_while_opening(survivor, rng)
         writer.attach(survivor)
         images[0] += 1

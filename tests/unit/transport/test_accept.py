@@ -1,4 +1,4 @@
-"""A listening port that takes connections when there is room."""
+"""Tests the TCP listener that applies backpressure."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ class Echo(asyncio.Protocol):
         self.transport.write(data)
 
 
-def test_closed_while_clients_wait_to_be_taken__they_are_answered() -> None:
+def test_closed_with_clients_in_the_backlog__they_are_served() -> None:
     async def scenario() -> None:
         acceptor = await listen("127.0.0.1", 0, lambda: 0.0, Echo)
         address = acceptor.sockets[0].getsockname()
-        # Nothing else runs meanwhile: they stay in the kernel's queue.
+        # The event loop is blocked meanwhile, so the connections stay in the kernel's backlog.
         clients = [socket.create_connection(address) for _ in range(ACCEPTS_PER_ITERATION + 5)]
         for client in clients:
             client.sendall(b"asked")

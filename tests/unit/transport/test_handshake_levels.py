@@ -1,5 +1,4 @@
-"""What nodes tell in the handshake: their feature level, which releases without levels do not see,
-and their role."""
+"""Tests the feature level and role in the handshake, including with releases that lack them."""
 
 import hmac
 
@@ -14,7 +13,7 @@ SECRET = b"s" * 32
 
 
 class OldHello(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """As a release without levels sends it."""
+    """The Hello message of a release without feature levels."""
 
     magic: str
     cluster_id: str
@@ -39,7 +38,7 @@ encode = msgspec.msgpack.encode
 
 
 def old_check(hello: bytes, data: bytes) -> None:
-    """What such a release's dialer does with a welcome: decode, take the proof out, encode."""
+    """Verify a Welcome as an old release does: decode it, blank the proof and encode it again."""
     welcome = msgspec.msgpack.decode(data, type=OldWelcome)
     unsigned = encode(msgspec.structs.replace(welcome, proof=b""))
     assert hmac.compare_digest(handshake._prove(SECRET, b"accept", hello, unsigned), welcome.proof)
@@ -47,17 +46,17 @@ def old_check(hello: bytes, data: bytes) -> None:
 
 def shake(dialer, acceptor):
     welcome = acceptor.on_hello(dialer.hello())
-    heard, proof = dialer.on_welcome(welcome)
-    return heard, acceptor.on_proof(proof)
+    received, proof = dialer.on_welcome(welcome)
+    return received, acceptor.on_proof(proof)
 
 
-def test_both_tell_levels__each_knows_the_others():
+def test_both_announce_levels__each_learns_the_others():
     dialer = Dialer(identity("b", level=2), "a")
     welcome, hello = shake(dialer, Acceptor(identity("a", level=5), frozenset(("b",))))
     assert (welcome.feature_level, hello.feature_level) == (5, 2)
 
 
-def test_dialer_without_levels__is_let_in_and_can_check_the_welcome():
+def test_dialer_without_levels__is_accepted_and_can_verify_the_welcome():
     acceptor = Acceptor(identity("a", level=5), frozenset(("b",)))
     secret_id = handshake._secret_id(SECRET)
     hello = encode(OldHello("dss-peer/1", "test", "b", "a", "i", "boot", b"n" * 32, secret_id))
@@ -69,8 +68,8 @@ def test_dialer_without_levels__is_let_in_and_can_check_the_welcome():
 
 def test_acceptor_without_levels__supports_the_base_level():
     dialer = Dialer(identity("b", level=2), "a")
-    heard = msgspec.msgpack.decode(dialer.hello(), type=OldHello)
-    assert heard.secret_id == handshake._secret_id(SECRET), "it reads the longer hello"
+    received = msgspec.msgpack.decode(dialer.hello(), type=OldHello)
+    assert received.secret_id == handshake._secret_id(SECRET), "it reads the longer hello"
     unsigned = OldWelcome("dss-peer/1", "a", "i", "boot", b"n" * 32, b"")
     proof = handshake._prove(SECRET, b"accept", dialer.hello(), encode(unsigned))
     welcome, _ = dialer.on_welcome(encode(msgspec.structs.replace(unsigned, proof=proof)))
@@ -78,13 +77,13 @@ def test_acceptor_without_levels__supports_the_base_level():
 
 
 @pytest.mark.parametrize("side", ["hello", "welcome"])
-def test_level_changed_on_the_way__is_refused(side):
+def test_level_altered_in_transit__is_refused(side):
     dialer = Dialer(identity("b", level=1), "a")
     acceptor = Acceptor(identity("a", level=1), frozenset(("b",)))
     hello = dialer.hello()
     if side == "hello":
         fields = msgspec.msgpack.decode(hello)
-        fields[1 + Hello.__struct_fields__.index("feature_level")] = 9  # behind the tag
+        fields[1 + Hello.__struct_fields__.index("feature_level")] = 9  # index 0 is the tag
         hello = encode(fields)
     welcome = acceptor.on_hello(hello)
     if side == "welcome":
@@ -95,7 +94,7 @@ def test_level_changed_on_the_way__is_refused(side):
         dialer.on_welcome(welcome)
 
 
-def test_node_in_no_peer_list__is_let_in_when_it_says_what_it_is():
+def test_node_in_no_peer_list__is_accepted_if_it_announces_a_role():
     acceptor = Acceptor(identity("a", role="lock"), frozenset())
     welcome, hello = shake(Dialer(identity("b", role="queue"), "a"), acceptor)
     assert (welcome.role, hello.role) == ("lock", "queue")
@@ -104,6 +103,6 @@ def test_node_in_no_peer_list__is_let_in_when_it_says_what_it_is():
 
 
 @pytest.mark.parametrize("data", [b"\x92\x04\xa2\xff\xfe", b"\x91" * 3_000])
-def test_bytes_that_no_peer_sends__are_refused_as_such(data):
+def test_malformed_handshake__is_refused(data):
     with pytest.raises(HandshakeRefused, match="not a DSS peer"):
         handshake.decode(data)

@@ -1,4 +1,4 @@
-"""Peer links over TCP: who is let in, what calls end with, what a lost link means."""
+"""Tests peer links over TCP: authentication, call outcomes and connection loss."""
 
 import asyncio
 import logging
@@ -23,12 +23,12 @@ from dss.transport.links import Links
 from dss.transport.wire import Cast
 
 LOOPS = pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
-"""What a node runs on, and what others may: they differ in what a closed transport does."""
+"""The event loops to test. uvloop and asyncio treat writes to a closed transport differently."""
 
 
-async def pair(**who_b):
+async def pair(**b_options):
     nodes = specs("a", "b")
-    a, b = make_links("a", nodes), make_links("b", nodes, **who_b)
+    a, b = make_links("a", nodes), make_links("b", nodes, **b_options)
     await a.start()
     await b.start()
     return a, b
@@ -47,16 +47,16 @@ async def connected():
 
 
 @pytest.mark.parametrize(
-    ("who", "said"),
+    ("credentials", "expected"),
     [
         ({"secret": b"x" * 32}, "CLUSTER_SECRET"),
         ({"cluster": "other"}, "this is cluster 'test'"),
     ],
 )
-def test_stranger_dials__refused_with_the_reason_and_no_link(who, said):
+def test_dialer_with_wrong_credentials__is_refused_with_the_reason(credentials, expected):
     async def scenario():
-        a, b = await pair(**who)
-        await until(lambda: said in b.links()["a"]["reason"])
+        a, b = await pair(**credentials)
+        await until(lambda: expected in b.links()["a"]["reason"])
         assert a.peer("b") is None
         assert b.peer("a") is None
         await stop(a, b)
@@ -65,8 +65,8 @@ def test_stranger_dials__refused_with_the_reason_and_no_link(who, said):
 
 
 @pytest.mark.parametrize("first", [0, 1])
-def test_new_secret_at_one_node_after_the_other__links_stay_and_new_ones_are_made(first):
-    """Whichever of the two learns it first; the dialer is b."""
+def test_rolling_secret_rotation__links_stay_up_and_new_ones_connect(first):
+    """The rotation works whichever node reloads the secret first. Node b is the dialer."""
 
     async def scenario():
         new = b"n" * 32
@@ -160,7 +160,7 @@ async def _rest(reader):
         return b""
 
 
-def test_call_is_answered__result_or_the_handlers_own_error():
+def test_call__returns_the_result_or_the_handlers_error():
     async def scenario():
         a, b = await connected()
 
@@ -189,7 +189,7 @@ def test_call_is_answered__result_or_the_handlers_own_error():
     run(scenario())
 
 
-def test_call_without_an_answer__indeterminate_after_its_time():
+def test_call_without_a_response__indeterminate_after_its_timeout():
     async def scenario():
         a, b = await connected()
         a.on_call("silent", lambda peer, body, reply: None)
@@ -225,7 +225,7 @@ def test_call_without_a_link__unavailable_at_once():
     run(scenario())
 
 
-def test_late_reply_after_the_asker_restarted__not_given_to_its_new_life():
+def test_late_reply_after_the_caller_restarted__is_not_sent_to_the_new_process():
     async def scenario():
         nodes = specs("a", "b")
         a, b = make_links("a", nodes), make_links("b", nodes)
@@ -253,7 +253,7 @@ def test_late_reply_after_the_asker_restarted__not_given_to_its_new_life():
     run(scenario())
 
 
-def test_peer_that_does_not_read__the_link_is_given_up_and_calls_fail(monkeypatch):
+def test_peer_that_does_not_read__link_is_closed_and_calls_fail(monkeypatch):
     async def scenario():
         a, b = await connected()
         monkeypatch.setattr(limits, "PEER_OUTBOX_BYTES_MAX", 1_000_000)
@@ -282,7 +282,7 @@ def test_undecodable_frame__the_link_ends():
     run(scenario())
 
 
-def test_bad_host_name__the_dialer_goes_on_trying():
+def test_bad_host_name__dialer_keeps_retrying():
     async def scenario():
         nodes = [NodeSpec("a", "x" * 70 + ".", 1, free_port()), specs("b")[0]]
         b = make_links("b", nodes)
@@ -294,7 +294,7 @@ def test_bad_host_name__the_dialer_goes_on_trying():
     run(scenario())
 
 
-def test_batch_beyond_the_frame_limit__cut_into_frames(monkeypatch):
+def test_batch_above_the_frame_limit__is_split_into_frames(monkeypatch):
     monkeypatch.setattr(limits, "FRAME_BYTES_MAX", 1_000)
     casts = [Cast("m", bytes(300)) for _ in range(10)]
     data = link_module.encode_frames(casts)
@@ -308,12 +308,12 @@ def test_batch_beyond_the_frame_limit__cut_into_frames(monkeypatch):
 
 
 def test_names_that_fail_hang_and_then_resolve__dialed_each_time_and_quietly(monkeypatch, caplog):
-    """A pod's name is unknown before it runs, and DNS may be slow: retries, not problems."""
+    """A pod's name does not resolve until it runs, and DNS may be slow. Neither is an error."""
 
     async def scenario():
         loop = asyncio.get_running_loop()
-        real, asked = loop.getaddrinfo, []
-        answers = [
+        real, lookups = loop.getaddrinfo, []
+        outcomes = [
             socket.gaierror(socket.EAI_NONAME, "Name or service not known"),
             socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution"),
             asyncio.Event(),  # never set: a resolver that does not answer
@@ -322,17 +322,17 @@ def test_names_that_fail_hang_and_then_resolve__dialed_each_time_and_quietly(mon
         async def getaddrinfo(host, *args, **kwargs):
             if host != "a.nodes.ns.svc":
                 return await real(host, *args, **kwargs)
-            asked.append(time.monotonic())
-            answer = answers[len(asked) - 1] if len(asked) <= len(answers) else None
-            if isinstance(answer, OSError):
-                raise answer
-            if answer is not None:
-                await answer.wait()
+            lookups.append(time.monotonic())
+            outcome = outcomes[len(lookups) - 1] if len(lookups) <= len(outcomes) else None
+            if isinstance(outcome, OSError):
+                raise outcome
+            if outcome is not None:
+                await outcome.wait()
             return await real("127.0.0.1", *args, **kwargs)
 
         monkeypatch.setattr(loop, "getaddrinfo", getaddrinfo)
         monkeypatch.setattr(dialer, "RESOLVE_TIMEOUT_S", 0.3)
-        monkeypatch.setattr(links_module, "FALLBACK_DIAL_AFTER_S", 60.0)  # a waits to be dialed
+        monkeypatch.setattr(links_module, "FALLBACK_DIAL_AFTER_S", 60.0)  # keep a from dialing
         nodes = specs("a", "b")
         a = make_links("a", nodes)
         named = [NodeSpec("a", "a.nodes.ns.svc", nodes[0].port, nodes[0].peer_port), nodes[1]]
@@ -341,10 +341,10 @@ def test_names_that_fail_hang_and_then_resolve__dialed_each_time_and_quietly(mon
         await b.start()
         await until(lambda: "not known" in b.links()["a"]["reason"])
         await until(lambda: a.peer("b") and b.peer("a"))
-        assert len(asked) == 4
-        assert asked[3] - asked[2] >= 0.3
+        assert len(lookups) == 4
+        assert lookups[3] - lookups[2] >= 0.3
         b._up["a"].close("the pod was replaced")
-        await until(lambda: len(asked) == 5)
+        await until(lambda: len(lookups) == 5)
         await until(lambda: b.peer("a"))
         await stop(a, b)
 
@@ -353,8 +353,8 @@ def test_names_that_fail_hang_and_then_resolve__dialed_each_time_and_quietly(mon
     assert {record.levelname for record in caplog.records} == {"INFO"}
 
 
-def test_address_that_does_not_answer__given_up_and_the_next_one_is_tried(monkeypatch):
-    """A dead pod's address neither takes nor refuses; a name may have two."""
+def test_unresponsive_address__times_out_and_the_next_one_is_tried(monkeypatch):
+    """A dead pod's address neither accepts nor refuses connections, and a name may have two."""
 
     async def scenario():
         loop = asyncio.get_running_loop()
@@ -388,10 +388,10 @@ def test_address_that_does_not_answer__given_up_and_the_next_one_is_tried(monkey
 
 
 @LOOPS
-def test_loop_stands_still_while_a_link_is_made__the_dials_limit_does_not_strike_it(
+def test_event_loop_stalls_while_connecting__dial_timeout_does_not_close_the_link(
     monkeypatch, loop
 ):
-    """A node that starts with much data is busy for longer than a dial may take."""
+    """A node that starts with a lot of data can block its loop for longer than the dial timeout."""
 
     async def scenario():
         monkeypatch.setattr(dialer, "DIAL_TIMEOUT_S", 0.05)
@@ -413,10 +413,10 @@ def test_loop_stands_still_while_a_link_is_made__the_dials_limit_does_not_strike
 
 
 @LOOPS
-def test_connection_given_up_without_a_word__the_link_ends_and_its_sender_goes_on(
+def test_transport_closed_without_notification__link_closes_and_send_does_not_raise(
     monkeypatch, loop
 ):
-    """uvloop's create_connection, cancelled once the link was made, says nothing to either."""
+    """When cancelled late, uvloop's create_connection closes the transport with no callback."""
 
     async def scenario():
         a, b = await connected()
@@ -448,7 +448,7 @@ def test_connection_given_up_without_a_word__the_link_ends_and_its_sender_goes_o
 
 
 @LOOPS
-def test_peer_resets_the_connection_under_a_pending_write__the_sender_goes_on(loop):
+def test_peer_resets_the_connection_during_a_write__send_does_not_raise(loop):
     async def scenario():
         a, b = await connected()
         link = b._up["a"]

@@ -1,4 +1,4 @@
-"""Nodes that greater ones do not dial: these believe them to be elsewhere, or do not know them."""
+"""Tests the fallback dial, for a node whose higher-id peer has a stale address or none for it."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ async def stop(*every):
 
 
 def moved():
-    """(the nodes as they are, as `b` believes them to be: it dials `a` where nobody listens)."""
+    """Return (the real node list, b's stale list in which `a` has a port that is closed)."""
     nodes = specs("a", "b")
     stale = [
         msgspec.structs.replace(node, peer_port=free_port()) if node.id == "a" else node
@@ -33,13 +33,13 @@ def test_peer_that_dials_the_old_address__is_dialed_and_the_link_stays():
         a, b = make_links("a", nodes), make_links("b", stale)
         await b.start()
         await a.start()
-        heard = []
-        b.on_cast("word", lambda peer, body: heard.append((peer.node_id, body)))
+        received = []
+        b.on_cast("word", lambda peer, body: received.append((peer.node_id, body)))
         await until(lambda: a.peer("b") and b.peer("a"))
         link = b._up["a"]
         a.send("b", Cast("word", b"here"))
-        await until(lambda: heard == [("a", b"here")])
-        await asyncio.sleep(1)  # b goes on dialing the old address in vain
+        await until(lambda: received == [("a", b"here")])
+        await asyncio.sleep(1)  # b keeps dialing the stale address
         assert b._up["a"] is link
         assert b.links()["a"]["up"]
         await stop(a, b)
@@ -80,7 +80,7 @@ def test_peer_that_knows_the_address__is_left_to_dial():
     run(scenario(), 20)
 
 
-def test_node_that_was_learned_and_has_gone__is_dialed_no_more(monkeypatch):
+def test_learned_node_is_forgotten__is_no_longer_dialed(monkeypatch):
     monkeypatch.setattr(links_module, "FALLBACK_DIAL_AFTER_S", 0.02)
 
     async def scenario():
@@ -113,9 +113,9 @@ def test_both_dial_at_the_same_moment__one_connection_and_no_call_is_lost(monkey
             await first.start()
             await second.start()
             await until(lambda: a.peer("b") or b.peer("a"))  # noqa: B023
-            asked = [a.call("b", "echo", b"1", 5_000)] if a.peer("b") else []
-            asked += [b.call("a", "echo", b"1", 5_000)] if b.peer("a") else []
-            assert await asyncio.gather(*asked) == [b"1"] * len(asked)
+            calls = [a.call("b", "echo", b"1", 5_000)] if a.peer("b") else []
+            calls += [b.call("a", "echo", b"1", 5_000)] if b.peer("a") else []
+            assert await asyncio.gather(*calls) == [b"1"] * len(calls)
             await until(lambda: a.peer("b") and b.peer("a"))  # noqa: B023
             await asyncio.sleep(0.01)
             assert lost == []

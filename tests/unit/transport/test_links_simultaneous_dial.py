@@ -1,4 +1,4 @@
-"""Two nodes dial each other at once: in whatever order their bytes arrive, there is one link."""
+"""When two nodes dial each other at once, exactly one link results in every interleaving."""
 
 import asyncio
 from itertools import combinations
@@ -11,16 +11,16 @@ from dss.transport import link as link_module
 from dss.transport.link import Link
 
 STEPS = 4
-"""Of one connection: it is made, then hello, welcome and proof arrive."""
+"""The steps of one connection: connect, then the delivery of Hello, Welcome and Proof."""
 ORDERS = [
     "".join("b" if step in places else "a" for step in range(2 * STEPS))
     for places in combinations(range(2 * STEPS), STEPS)
 ]
-"""Whose connection takes the next step."""
+"""Every interleaving of the two connections' steps. A letter names the dialer that goes next."""
 
 
 class Wire:
-    """A connection whose bytes arrive when the test says so."""
+    """An in-memory connection that delivers one write each time the test calls `step`."""
 
     def __init__(self, dialer, acceptor):
         self.near, self.far = Link(dialer, acceptor.identity.node_id), acceptor._new_incoming_link()
@@ -74,27 +74,27 @@ async def deliver(wires, done):
 
 
 @pytest.fixture(autouse=True)
-def _a_turn_of_the_loop_is_a_turn(monkeypatch):
+def _poll_every_loop_iteration(monkeypatch):
     monkeypatch.setattr(link_module, "TIE_BREAK_POLL_S", 0)
 
 
-@pytest.mark.parametrize("turns", [0, 25], ids=["quick", "slow"])
+@pytest.mark.parametrize("iterations", [0, 25], ids=["quick", "slow"])
 @pytest.mark.parametrize("order", ORDERS)
-def test_both_dial__one_connection_and_no_link_is_replaced(order, turns):
+def test_both_dial__one_connection_and_no_link_is_replaced(order, iterations):
     async def scenario():
         a, b = two_nodes()
-        told = []
+        events = []
         for links in (a, b):
-            links.on_link(lambda node_id, up, reason: told.append((node_id, up)))
+            links.on_link(lambda node_id, up, reason: events.append((node_id, up)))
         wires = {"a": Wire(a, b), "b": Wire(b, a)}
         for dialer in order:
             wires[dialer].step()
-            for _ in range(turns):
+            for _ in range(iterations):
                 await asyncio.sleep(0)
         await deliver(
             wires.values(), lambda: all(w.near.established.done() for w in wires.values())
         )
-        assert sorted(told) == [("a", True), ("b", True)]
+        assert sorted(events) == [("a", True), ("b", True)]
         assert {a._up["b"], b._up["a"]} in [{wire.near, wire.far} for wire in wires.values()]
         await asyncio.sleep(0)
         assert len(a.connections) == len(b.connections) == 1
@@ -103,13 +103,13 @@ def test_both_dial__one_connection_and_no_link_is_replaced(order, turns):
 
 
 @pytest.mark.parametrize("lesser", [True, False])
-def test_stranger_says_the_peers_name_and_no_more__the_link_is_made_all_the_same(lesser):
+def test_impostor_claims_the_peers_id_and_stalls__link_is_still_established(lesser):
     async def scenario():
         me, other = two_nodes() if lesser else reversed(two_nodes())
         name = other.identity.node_id
-        stranger = Wire(make_links(name, specs("a", "b"), secret=b"x" * 32), me)
-        stranger.step()
-        stranger.step()
+        impostor = Wire(make_links(name, specs("a", "b"), secret=b"x" * 32), me)
+        impostor.step()
+        impostor.step()
         assert me.awaits_proof(name)
         await deliver([Wire(me, other)], lambda: me.peer(name))
         await until(lambda: other.peer(me.identity.node_id))
@@ -119,8 +119,8 @@ def test_stranger_says_the_peers_name_and_no_more__the_link_is_made_all_the_same
 
 
 @pytest.mark.parametrize("restarted", [True, False])
-def test_peer_has_given_the_link_up_unheard__its_new_one_replaces_it(restarted):
-    """Where it has restarted, or had spoken on the old one: no proof is on its way then."""
+def test_peer_dropped_the_link_unnoticed__its_new_connection_replaces_it(restarted):
+    """If the peer restarted or has sent a frame on the old link, no Proof can be in flight."""
 
     async def scenario():
         a, b = two_nodes()

@@ -1,4 +1,4 @@
-"""A whole node process, in this one: how it ends, with which exit code, and who hears of it."""
+"""Tests the shutdown of an in-process node: its exit code, and what waiting clients receive."""
 
 import asyncio
 
@@ -13,7 +13,7 @@ from dss.topology.nodes import NodeConfig
 
 
 def run_with_node(folder, scenario):
-    """`scenario(node, http)` against a lone lock node; the node's exit code."""
+    """Run `scenario(node, host, http)` against a single lock node, and return its exit code."""
 
     async def within():
         me = specs("lock-1")[0]
@@ -46,14 +46,14 @@ def run_with_node(folder, scenario):
 
 
 async def _acquire(http, wait_ms):
-    async with http.post("/v1/sessions", json={"ttl_ms": 10_000}) as answer:
-        session = (await answer.json())["session"]
+    async with http.post("/v1/sessions", json={"ttl_ms": 10_000}) as response:
+        session = (await response.json())["session"]
     body = {"session": session, "wait_ms": wait_ms}
-    async with http.post("/v1/locks/a/acquire", json=body) as answer:
-        return answer.status
+    async with http.post("/v1/locks/a/acquire", json=body) as response:
+        return response.status
 
 
-def test_stop_while_a_client_waits__it_is_told_to_ask_elsewhere_and_the_exit_is_0(tmp_path):
+def test_shutdown_while_a_client_waits__client_is_told_to_retry_and_exit_code_is_0(tmp_path):
     async def scenario(node, host, http):
         assert await _acquire(http, 0) == 200
         waiting = asyncio.ensure_future(_acquire(http, 20_000))
@@ -74,7 +74,7 @@ def test_broken_invariant__exit_1_and_the_client_is_not_left_waiting(tmp_path, w
             asyncio.get_running_loop().call_soon(broken)
             return
         host.machine(LOCK_GROUP).apply = broken
-        async with http.post("/v1/sessions", json={"ttl_ms": 10_000}) as answer:
-            assert answer.status in (500, 503, 504)
+        async with http.post("/v1/sessions", json={"ttl_ms": 10_000}) as response:
+            assert response.status in (500, 503, 504)
 
     assert run_with_node(tmp_path, scenario) == 1
