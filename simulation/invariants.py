@@ -67,7 +67,7 @@ class Invariants:
         )
 
     def forget(self, node: str, raft: Raft | None = None) -> None:
-        """Forget a node's term and progress. Only the planted bug that reuses an id needs this."""
+        """Forget a node's term and progress, for the planted bug that reuses an incarnation."""
         self._terms.pop(node, None)
         self._seen[node] = 0
 

@@ -2,7 +2,7 @@
 
 Recovery uses this position to tell corruption of synced data from a torn write at the tail.
 
-The file has three 40-byte slots, each in its own sector. Slot 0 is written and synced when a
+The file has three 36-byte slots, each in its own sector. Slot 0 is written and synced when a
 segment starts. Slots 1 and 2 are written alternately after each fsync of the WAL, and are not
 synced. If a power loss tears them, slot 0 still holds an older but valid position. Every slot with
 a valid checksum is a lower bound on the durable position, so recovery uses the largest.

@@ -247,7 +247,7 @@ def test_segment_under_another_name__is_refused() -> None:
     files.rename(segment_name(1), "kept")
     files.rename(segment_name(2), segment_name(1))
     files.rename("kept", segment_name(2))
-    with pytest.raises(CorruptData, match="that of segment 1"):
+    with pytest.raises(CorruptData, match="belongs to segment 1"):
         open_wal(files)
 
 

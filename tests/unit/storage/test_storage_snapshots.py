@@ -159,7 +159,7 @@ def test_another_snapshots_file_under_this_name__is_refused(files: Files) -> Non
     store = SnapshotStore(files)
     store.save(1, 50, 3, 777, ABC, [b"one"])
     files.rename(files.list()[0], "0000000002-0000000000000050.snap")
-    with pytest.raises(CorruptData, match="another snapshot"):
+    with pytest.raises(CorruptData, match="a different snapshot"):
         store.load(2, 50)
 
 

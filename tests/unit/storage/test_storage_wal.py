@@ -324,9 +324,9 @@ def test_closed_wal__refuses_calls(files: Files) -> None:
         (lambda wal: wal.append(1, [entry(3), entry(5)]), "cannot cover"),
         (lambda wal: wal.append(9, [entry(1)]), "unknown group 9"),
         (lambda wal: wal.create_group(1, ABC), "exists already"),
-        (lambda wal: wal.save_state(1, 4, "a"), "goes back"),
+        (lambda wal: wal.save_state(1, 4, "a"), "decreases"),
         (lambda wal: wal.save_state(1, 5, "b"), "vote in term 5 changes"),
-        (lambda wal: wal.snapshot(1, 0, 0, 0, ABC), "goes back"),
+        (lambda wal: wal.snapshot(1, 0, 0, 0, ABC), "decreases"),
     ],
 )
 def test_inconsistent_record__fails_before_it_is_written(misuse: object, message: str) -> None:

@@ -225,8 +225,8 @@ def test_prometheus_files__promtool_accepts_them(tmp_path: Path) -> None:
 def test_limits_page__each_row_has_its_value_and_reason_out_of_limits_py() -> None:
     page = render_limits_page()
     assert (
-        "| a lock's, queue's or cache key's name | 256 bytes | Lock, queue and cache names: long "
-        "enough for a path-like key, short enough to hold millions. |\n"
+        "| a lock's, queue's or cache key's name | 256 bytes | A lock name, queue name or cache "
+        "key is long enough for a path, yet short enough for a node to hold millions in memory. |\n"
     ) in page
     assert "| `wait_ms` | 30 s |" in page
     rows = [line for line in page.splitlines() if line.startswith("| ") and "| what |" not in line]
