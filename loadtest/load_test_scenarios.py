@@ -3,20 +3,20 @@
     make install
     .venv/bin/locust -f loadtest/load_test_scenarios.py        # UI on http://localhost:8089
 
-`--host http://localhost` (the default) spreads the users over the nodes of DSS_ENDPOINTS, or else
-over the published ports of a local cluster: 8001… lock, 8011… queue, 8021… cache nodes. Any other
-host is one base URL in front of all roles (an ingress).
+With `--host http://localhost` (the default), users are spread over the nodes in DSS_ENDPOINTS. If
+that is unset, they use the ports of a local cluster: 8001… for lock, 8011… for queue and 8021… for
+cache nodes. Any other host is treated as a single ingress in front of all roles.
 
-| environment | what |
+| environment variable | meaning |
 |---|---|
-| `DSS_ENDPOINTS` | URLs of nodes or of an ingress, with commas between them, as for `dss` |
-| `DSS_BASE_PORT` | local base port when it is not 8000; wins over DSS_ENDPOINTS |
-| `DSS_LOCK_NODES`, `DSS_QUEUE_NODES`, `DSS_CACHE_NODES` | local counts (3, 3, 2) |
-| `DSS_HOST_HEADER` | sent as Host, for an ingress that is reached by its address |
-| `DSS_TOKEN` | sent as bearer token |
+| `DSS_ENDPOINTS` | comma-separated URLs of nodes or an ingress, as for the `dss` command |
+| `DSS_BASE_PORT` | the local cluster's base port (8000); takes precedence over DSS_ENDPOINTS |
+| `DSS_LOCK_NODES`, `DSS_QUEUE_NODES`, `DSS_CACHE_NODES` | local node counts (3, 3, 2) |
+| `DSS_HOST_HEADER` | the Host header, for an ingress that is reached by IP address |
+| `DSS_TOKEN` | the bearer token |
 
-What counts as failure: every answer that breaks a promise. A contended lock that is not granted in
-time (409 `lock_timeout`) is a good answer and is listed under a name of its own; 503 is a failure.
+Any unexpected status (including 503) or violated guarantee counts as a failure. A timeout on a
+contended lock (409 `lock_timeout`) is expected, and is reported under its own name.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from dss.base.bearer import authorization
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 ROLE_OFFSET = {"lock": 0, "queue": 10, "cache": 20}
 ROLE_PATH = {"lock": "/v1/locks?limit=1", "queue": "/v1/queues", "cache": "/v1/cache:stats"}
-"""What nodes of other roles answer with 421."""
+"""A path for probing each role. Nodes with a different role respond to it with 421."""
 CONTENDED_LOCKS = 5
 SHARED_KEYS = 20
 QUEUES = 3
@@ -44,7 +44,7 @@ SESSION_TTL_MS = 30_000
 
 
 def base_urls(host: str, role: str, environ: dict[str, str] | None = None) -> list[str]:
-    """The URLs of `role`: one for each node, or the one base URL of an ingress."""
+    """Return the base URLs for `role`: one per node, or the single URL of an ingress."""
     env = dict(os.environ) if environ is None else environ
     parts = urlsplit(host)
     if parts.hostname not in LOCAL_HOSTS or parts.port is not None:
@@ -55,13 +55,13 @@ def base_urls(host: str, role: str, environ: dict[str, str] | None = None) -> li
     first = int(env.get("DSS_BASE_PORT", "8000")) + ROLE_OFFSET[role] + 1
     default = "2" if role == "cache" else "3"
     count = int(env.get(f"DSS_{role.upper()}_NODES", default))
-    # The address, not the name: nodes listen on IPv4, and localhost may mean ::1 first.
+    # Use the IP address: nodes listen on IPv4, and localhost may resolve to ::1 first.
     return [f"http://127.0.0.1:{port}" for port in range(first, first + count)]
 
 
 @functools.cache
 def serving(endpoints: str, role: str) -> list[str]:
-    """Those of the endpoints that serve `role`, or else those that the cluster lists for it."""
+    """Return the endpoints that serve `role`. If none does, ask the cluster for its node URLs."""
     urls = [url.strip().rstrip("/") for url in endpoints.split(",") if url.strip()]
     found = [url for url in urls if look(url + ROLE_PATH[role])[0] not in (0, 421)]
     listed = [
@@ -74,8 +74,8 @@ def serving(endpoints: str, role: str) -> list[str]:
 
 
 def look(url: str) -> tuple[int, dict[str, Any]]:
-    """Status and body of one GET, outside of the statistics; status 0 when nobody answers."""
-    import requests  # after Locust, which patches ssl
+    """GET `url` outside Locust's statistics. Return (status, body), or (0, {}) on failure."""
+    import requests  # must be imported after Locust, which patches ssl
 
     try:
         answer = requests.get(url, headers=own_headers(), timeout=10)
@@ -85,7 +85,7 @@ def look(url: str) -> tuple[int, dict[str, Any]]:
 
 
 def own_headers() -> dict[str, bytes]:
-    """What every request carries, as UTF-8."""
+    """Return the headers to send with every request, encoded as UTF-8."""
     headers = authorization()
     if host := os.environ.get("DSS_HOST_HEADER"):
         headers["Host"] = host
@@ -93,7 +93,7 @@ def own_headers() -> dict[str, bytes]:
 
 
 def said(answer: Any) -> str:
-    """A failure in one line: what the node said, or why nobody answered."""
+    """Describe a failed request in one line: the error response, or the connection error."""
     if not answer.status_code:
         where = urlsplit(getattr(answer.request, "url", None) or "")
         return f"no answer from {where.scheme}://{where.netloc}: {type(answer.error).__name__}"
@@ -101,7 +101,7 @@ def said(answer: Any) -> str:
 
 
 class DssUser(HttpUser):
-    """One client. Each user talks to one node at a time, chosen at its start."""
+    """Base class of the simulated users. Each one picks a random node when it starts."""
 
     abstract = True
     host = "http://localhost"
@@ -116,12 +116,12 @@ class DssUser(HttpUser):
         self.begin()
 
     def begin(self) -> None:
-        """What a user does once."""
+        """Prepare the user before its first task. Subclasses override this."""
 
     def ask(
         self, method: str, path: str, name: str, *, accept: tuple[int, ...] = (200,), **options: Any
     ) -> Any:
-        """One request, listed as `name`; a status outside `accept` is a failure."""
+        """Send a request, reported under `name`. A status not in `accept` counts as a failure."""
         url = options.pop("base", self.base) + path
         with self.client.request(method, url, name=name, catch_response=True, **options) as answer:
             if answer.status_code in accept:
@@ -132,7 +132,7 @@ class DssUser(HttpUser):
 
 
 class LockUser(DssUser):
-    """A session that takes private and contended locks and keeps itself alive."""
+    """Acquires private and contended locks within one session, which it keeps alive."""
 
     role = "lock"
     weight = 3
@@ -142,7 +142,7 @@ class LockUser(DssUser):
         self._open()
 
     def _open(self) -> bool:
-        """A session, tried again by the next task when it could not be had."""
+        """Open a session and return True on success. After a failure, the next task tries again."""
         answer = self.ask(
             "POST", "/v1/sessions", "session: open", accept=(201,), json={"ttl_ms": SESSION_TTL_MS}
         )
@@ -195,7 +195,7 @@ class LockUser(DssUser):
 
 
 class QueueUser(DssUser):
-    """Sends, receives and acknowledges; all users share a few queues."""
+    """Sends, receives and acknowledges messages on a few queues that all users share."""
 
     role = "queue"
     weight = 3
@@ -236,7 +236,7 @@ class QueueUser(DssUser):
 
 
 class CacheUser(DssUser):
-    """Reads and writes; a read after an own write, on whichever node, must return it."""
+    """Reads and writes cache keys, and checks read-your-writes consistency across nodes."""
 
     role = "cache"
     weight = 2

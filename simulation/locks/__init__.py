@@ -1,13 +1,13 @@
-"""The workload of locks: its users, and three accounts of what they must be told.
+"""The simulation's lock workload: simulated clients, and checks of the results they receive.
 
-* `load.py`: the users, what they may believe, and whether it was true
-* `client.py`: one user: a process with sessions, that pauses, dies, repeats
-* `uses.py`: what it does with locks
-* `calls.py`: what it asks and knows
-* `rules.py`: the promises, checked in the order of the log
-* `acquires.py`: of acquiring: waits, grants, deadlocks
-* `account.py`: who holds and who waits, kept naively
-* `once.py`: the one true answer of each command that is carried out once
-* `history.py`: what was asked and heard, lock by lock
-* `spec.py`: one lock as a sequential object, for `linearize.py`
+* `load.py`: runs the clients and checks mutual exclusion in real time
+* `client.py`: one client process, which opens sessions, retries, pauses and crashes
+* `scenarios.py`: the ways in which a client uses locks
+* `calls.py`: a client's requests and its view of a session
+* `rules.py`: checks the lock guarantees against every log entry
+* `acquires.py`: the part of those checks that covers waits, grants and deadlocks
+* `model.py`: a naive reference model of holders and waiters
+* `deduplication.py`: a reference model of exactly-once execution
+* `history.py`: records the operations on each lock for the linearizability check
+* `spec.py`: the sequential specification of one lock, for `linearize.py`
 """

@@ -1,7 +1,7 @@
-"""Who holds and who waits, kept as naively as possible: lists, everything scanned.
+"""A deliberately naive reference model of lock holders and waiters, used by rules.py.
 
-The rules of docs/locks.md once more, for rules.py: what fits beside what, whose turn it is, who
-is stuck. Shares no code with the machine.
+It reimplements the rules of docs/locks.md (mode compatibility, queue order and deadlocks) with
+plain lists and full scans. It shares no code with the real state machine.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from typing import Final
 import msgspec
 
 Who = tuple[str, str]
-"""(session, owner)."""
+"""Identifies a holder or waiter: (session id, owner)."""
 
 PRIORITY_LEVEL_MS: Final = 1_000
-"""A level of priority counts as having come so much earlier (docs/locks.md § Waiting)."""
+"""Each priority level counts as arriving this much earlier (docs/locks.md § Waiting)."""
 
 Node = int | Who
-"""Of the wait-for graph: a wait by its number, or whoever waits."""
+"""A node of the wait-for graph: a wait's ticket number, or the (session, owner) that waits."""
 
 
 class Hold(msgspec.Struct, eq=False):
-    """`confirm_by_ms` not 0: the grant passes on then, unless it was confirmed."""
+    """A granted lock. If `confirm_by_ms` is nonzero, it is revoked then unless confirmed."""
 
     token: int
     mode: str
@@ -33,7 +33,11 @@ class Hold(msgspec.Struct, eq=False):
 
 
 class Wait(msgspec.Struct, eq=False):
-    """`number`: the order in which waits began; `at`: (index, position) of its last question."""
+    """A request in a wait queue.
+
+    `number` is its ticket, which orders waits by their start. `at` is the (log index, position in
+    the entry) of its latest request.
+    """
 
     number: int
     names: tuple[str, ...]
@@ -51,18 +55,18 @@ class Wait(msgspec.Struct, eq=False):
     seq: int = 0
     key: str = ""
     also: list[tuple[int, int]] = []
-    """Earlier questions of the same name that wait with it."""
+    """The (log index, position) of earlier requests with the same `seq` or key, still waiting."""
 
     @property
     def place(self) -> tuple[int, int, int]:
-        """Upgrades first, then by age and priority, then by number."""
+        """The wait's sort key: upgrades first, then by arrival and priority, then by ticket."""
         upgrade = self.kind == "upgrade"
         early_ms = 0 if upgrade else self.since_ms - PRIORITY_LEVEL_MS * self.priority
         return (not upgrade, early_ms, self.number)
 
 
 class Lock(msgspec.Struct, eq=False):
-    """One lock: its holders, and those who wait for it in no order."""
+    """One lock's holders and waits. `waits` is unsorted; `queue` has them in service order."""
 
     holders: dict[Who, Hold] = {}
     waits: list[Wait] = []
@@ -81,7 +85,10 @@ def _place(wait: Wait) -> tuple[int, int, int]:
 
 
 def conflicts(holders: dict[Who, Hold], who: Who, hold: Hold) -> list[Who]:
-    """Whose holds `hold` cannot stand beside. For a semaphore: all of them, if it is too much."""
+    """Return the other holders whose holds are incompatible with `hold`.
+
+    If `hold` would exceed a semaphore's limit, that is all of them.
+    """
     others = {each: held for each, held in holders.items() if each != who}
     if hold.mode == "exclusive":
         return list(others)
@@ -97,12 +104,12 @@ def conflicts(holders: dict[Who, Hold], who: Who, hold: Hold) -> list[Who]:
 
 
 def wanted(wait: Wait, token: int = 0, confirm_by_ms: int = 0) -> Hold:
-    """The hold that it waits for."""
+    """Return the hold that `wait` would become if it were granted."""
     return Hold(token, wait.mode, wait.permits, wait.limit, confirm_by_ms)
 
 
 class Account:
-    """All locks that anybody holds or waits for."""
+    """The holders and waiters of all locks."""
 
     def __init__(self) -> None:
         self.locks: dict[str, Lock] = {}
@@ -129,20 +136,20 @@ class Account:
             self.locks[name].waits.remove(wait)
 
     def move(self, wait: Wait, at: tuple[int, int]) -> None:
-        """A newer question takes it over."""
+        """Reassign the wait to the newer request at log location `at`."""
         del self.waits[wait.at]
         wait.at = at
         self.waits[at] = wait
 
     def joined_at(self, at: tuple[int, int]) -> Wait | None:
-        """The wait that this question joined, or began."""
+        """Return the wait that the request at log location `at` started or joined, if any."""
         found = self.waits.get(at)
         if found is not None:
             return found
         return next((wait for wait in self.waits.values() if at in wait.also), None)
 
     def waits_of(self, who: Who, names: Iterable[str]) -> list[Wait]:
-        """In the order of the names, each once."""
+        """Return the owner's waits for any of `names`, in that order and without duplicates."""
         found = {
             id(wait): wait
             for name in names
@@ -153,7 +160,7 @@ class Account:
         return list(found.values())
 
     def ahead(self, wait: Wait) -> list[Wait]:
-        """Those before it, in all of its lines."""
+        """Return the waits that are ahead of `wait` in any of its queues."""
         return [
             each
             for name in wait.names
@@ -163,7 +170,7 @@ class Account:
         ]
 
     def ready(self, wait: Wait) -> bool:
-        """Whether it could have what it waits for."""
+        """Return True if `wait` could be granted now."""
         for name in wait.names:
             lock = self.locks[name]
             own = lock.holders.get(wait.who)
@@ -176,8 +183,11 @@ class Account:
     # --- deadlocks ---
 
     def blockers(self, wait: Wait) -> tuple[list[Node], list[Hold], int]:
-        """What must move before it can: all of these nodes; and of a semaphore's holders, any
-        that give so many permits back (the holders' nodes stand at the end, in their order)."""
+        """Return (blocking nodes, semaphore holds, missing permits) for `wait`.
+
+        The holders of the semaphore holds come last in the node list, in the same order. Only
+        enough of them to free the missing permits must proceed. All the other nodes must proceed.
+        """
         nodes: list[Node] = []
         shares: dict[Who, Hold] = {}
         missing = 0
@@ -212,7 +222,7 @@ class Account:
         return [*nodes, *shares], list(shares.values()), missing
 
     def stuck(self) -> list[Wait]:
-        """The waits on cycles: everything less what can move, until nothing more can."""
+        """Return the deadlocked waits: those still on a cycle after reducing the wait-for graph."""
         edges: dict[Node, list[Node]] = {}
         shares: dict[Node, tuple[list[Hold], int]] = {}
         for wait in self.waits.values():
@@ -246,7 +256,7 @@ def _moves(
 
 
 def _reaches(start: Node, edges: dict[Node, list[Node]], left: dict[Node, None]) -> bool:
-    """Whether it is on a cycle of what is left."""
+    """Return True if `start` is on a cycle among the nodes in `remaining`."""
     seen: dict[Node, None] = {}
     todo = [start]
     while todo:

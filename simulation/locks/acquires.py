@@ -1,4 +1,4 @@
-"""Asking for locks, in the order of the log: waits, grants, deadlocks; for rules.py."""
+"""Checks of acquires, waits, grants and deadlocks, in log order. rules.py builds on them."""
 
 from __future__ import annotations
 
@@ -25,18 +25,19 @@ from simulation.locks.account import Account, Hold, Wait, Who, conflicts, wanted
 from simulation.locks.once import OnceAccount, names_of
 
 AGES_MAX: Final = 64
-"""Places of deadlock victims that are kept for one session."""
+"""The maximum number of reserved wait queue positions per session."""
 PLACE_MS: Final = 30_000
-"""For so long, from level 2 on."""
+"""How long a wait queue position stays reserved, from feature level 2."""
 CYCLE_SHOWN_MAX: Final = 10
-"""Longer cycles may be cut in an answer."""
+"""A `deadlock` result may truncate a cycle that is longer than this."""
 
 
 class Effect(NamedTuple):
-    """What a command did to one lock. Equal for requests that do the same, such as a repeat.
+    """The effect of a command on one lock. Equivalent requests, such as retries, compare equal.
 
-    `token`: of the hold it was about, 0 for an acquire. `name_of`: what the command was called
-    (once.py), so that a repeat of it counts once; () when it has no name.
+    Attributes:
+        token: the token of the hold that the command referred to, or 0 for an acquire.
+        dedup_ids: the command's deduplication ids, if any, so that its retries count only once.
     """
 
     kind: str
@@ -51,18 +52,18 @@ class Effect(NamedTuple):
 
 
 class Watcher(Protocol):
-    """Who is told what the log did (load.py)."""
+    """Receives the lock events that the checker finds in the log. Implemented in load.py."""
 
     def granted(self, lock: str, who: Who, hold: Hold) -> None:
-        """A new holder, or a holder under a new token."""
+        """Report a new holder, or an existing holder with a new token after an upgrade."""
 
     def ended(self, session: str, *, expired: bool) -> None: ...
 
     def done(self, effect: Effect, token: int) -> None:
-        """Something was carried out; `token` is the hold's after it."""
+        """Report that a command took effect. `token` is the hold's token afterwards."""
 
     def lost(self, lock: str, who: Who, token: int, *, broken: bool) -> None:
-        """Taken away: by an administrator, or because nobody confirmed it."""
+        """Report a hold that was revoked, by an administrator or for lack of confirmation."""
 
 
 class LockSession(msgspec.Struct):
@@ -70,14 +71,14 @@ class LockSession(msgspec.Struct):
     deadline_ms: int
     renewals: int = 0
     ages: dict[tuple[str, tuple[str, ...]], tuple[int, int, float]] = {}
-    """(owner, names) -> (number, since_ms, until_ms)"""
+    """Reserved queue positions: (owner, lock names) -> (ticket number, since_ms, until_ms)."""
 
 
 Asks = Acquire | AcquireMany | Upgrade
 
 
 class LockAsking:
-    """See the module. What begins with `_` belongs to the entry being applied."""
+    """Checks the results of acquires against the reference model, and updates the model."""
 
     def __init__(self, watcher: Watcher) -> None:
         self._watcher = watcher
@@ -91,14 +92,17 @@ class LockAsking:
         self._log_ms = 0
         self._key = ""
         self._dying: dict[str, None] = {}
-        """Sessions that end in this command: one after the other, so their holds may go first."""
+        """The sessions that the current command ends.
+
+        They end one at a time, so their locks can be granted to others before the command is done.
+        """
         self._touched: dict[str, None] = {}
         self._moved = False
         self._level = 1
         self._owed: dict[tuple[int, int], Result] = {}
-        """Questions that wait with one that has its answer: theirs must be the same."""
+        """The results that duplicate requests must get, because their wait has just ended."""
 
-    # --- late answers ---
+    # --- deferred results ---
 
     def _late_answers(
         self,
@@ -109,7 +113,7 @@ class LockAsking:
         result: Result,
         wakes: Sequence[Wake],
     ) -> None:
-        """In the order in which they came about, the command's own grant or wait among them."""
+        """Check a command's deferred results, and its own grant or wait, in causal order."""
         todo = asked is not None
         for wake in wakes:
             code = wake.body.get("code", "") if wake.status != 200 else ""
@@ -142,7 +146,7 @@ class LockAsking:
             self._own(at, asked, result)
 
     def _node_stops(self, place: tuple[int, int], inner: Any) -> bool:
-        """Whether one of several questions of a wait is told so, and the wait goes on."""
+        """Check a `stopping` result. Return True if the wait continues for another duplicate."""
         assert isinstance(inner, Withdraw), "no node stops"
         wait = self.account.joined_at(place)
         assert wait is not None, f"nobody waits at {place}"
@@ -158,7 +162,7 @@ class LockAsking:
         return True
 
     def _goes_on(self, wait: Wait, asked: Asks, result: Result) -> bool:
-        """Whether a newer question of the same owner takes this wait over."""
+        """Return True if `request`, from the same owner, takes over `wait` instead of ending it."""
         if result[0] or not asked.wait_ms:
             return False
         new = self._wait_of(asked, wait.at)
@@ -238,7 +242,7 @@ class LockAsking:
         assert not ahead, f"{wait} overtook {ahead}"
 
     def _check_deadlock(self, victim: Wait, cycle: Sequence[dict[str, Any]]) -> None:
-        """The error names a real cycle, the victim first, who came last of all in it."""
+        """Check that the reported cycle is real and starts with the victim, its youngest wait."""
         stuck = self.account.stuck()
         assert any(each is victim for each in stuck), f"{victim} was in no deadlock"
         if len(cycle) >= CYCLE_SHOWN_MAX:
@@ -262,7 +266,7 @@ class LockAsking:
         until_ms = self._log_ms + PLACE_MS if self._level >= 2 else math.inf
         ages[wait.who[1], wait.names] = (wait.number, wait.since_ms, until_ms)
 
-    # --- asking for locks ---
+    # --- acquire requests ---
 
     def _asked(self, command: Asks, result: Result) -> None:
         self._answered(command.session, result)
@@ -270,7 +274,7 @@ class LockAsking:
         self._touched.update(dict.fromkeys(_names(command)))
 
     def _wait_of(self, command: Asks, at: tuple[int, int]) -> Wait:
-        """The wait that it is, if it waits; a deadlock's victim has its old place."""
+        """Build the wait that `command` would start, at its reserved queue position if any."""
         names = _names(command)
         who = _who(command)
         kind = {Acquire: "one", AcquireMany: "many", Upgrade: "upgrade"}[type(command)]
@@ -289,7 +293,7 @@ class LockAsking:
         )  # fmt: skip
 
     def _own(self, at: tuple[int, int], command: Asks, result: Result) -> None:
-        """Its immediate grant, or the wait that begins with it."""
+        """Check an acquire's immediate result: a grant, a rejection or the start of a wait."""
         status, body = result
         if command.session not in self._sessions:
             return
@@ -324,11 +328,11 @@ class LockAsking:
             self._check_holder(command, held=False)
 
     def _has(self, command: Asks) -> bool:
-        """Whether it asks once more for what it has."""
+        """Return True if the owner already holds every lock that `command` requests."""
         return all(self.account.hold(name, _who(command)) is not None for name in _names(command))
 
     def _grant(self, wait: Wait, body: Any) -> None:
-        """What a command or a wait is answered 200 for: all of its locks."""
+        """Check that a 200 result grants all of the requested locks, and record the grants."""
         tokens = {each["name"]: each["token"] for each in body.get("locks", ())}
         if not tokens:
             tokens = {wait.names[0]: body["token"]}
@@ -366,7 +370,7 @@ class LockAsking:
         assert token > self._last_token, f"token {token} after {self._last_token}"
         self._last_token = token
         for other in conflicts(lock.holders, who, hold):
-            # Sessions that end in the same command end one after the other.
+            # The holder's session ended earlier in this same command.
             if other[0] in self._dying:
                 del lock.holders[other]
         left = conflicts(lock.holders, who, hold)
@@ -377,7 +381,7 @@ class LockAsking:
         self._watcher.done(done, token)
         self._watcher.granted(name, who, hold)
 
-    # --- shared ---
+    # --- helpers shared with rules.py ---
 
     def _check_holder(
         self, command: Release | Upgrade | Downgrade | Confirm, *, held: bool
@@ -389,7 +393,7 @@ class LockAsking:
         return hold or Hold(0, "")
 
     def _answered(self, session: str, result: Result) -> bool:
-        """Whether the command was carried out; a refusal must be for the right reason."""
+        """Check that exactly the ended sessions get `session_expired`. Return True for a 200."""
         status, body = result
         known = session in self._sessions
         expired = status == 409 and body["code"] == "session_expired"
@@ -398,7 +402,7 @@ class LockAsking:
         return bool(status == 200)
 
     def _bury(self) -> None:
-        """Those that end in this command are gone, and all that they held."""
+        """Remove the sessions that the current command ends, with all of their holds."""
         raise NotImplementedError
 
 
@@ -411,6 +415,6 @@ def _names(command: Asks) -> tuple[str, ...]:
 
 
 def _top(body: Any) -> int:
-    """The newest token in an answer."""
+    """Return the largest fencing token in a grant result."""
     tokens = [each["token"] for each in body.get("locks", ())]
     return int(max(tokens, default=body.get("token", 0)))

@@ -1,4 +1,4 @@
-"""What a simulated client of the locks asks and knows: calls and sessions."""
+"""The requests of a simulated lock client, and its view of a session."""
 
 from __future__ import annotations
 
@@ -8,15 +8,21 @@ from typing import Any, Final
 import msgspec
 
 SAFE_PART: Final = 1 - 0.001
-"""How much of a TTL a client may count on (clocks drift by 1,000 ppm)."""
+"""The fraction of a TTL that a client may rely on, given clock drift of up to 1,000 ppm."""
 UNANSWERED: Final = (504, {"code": "indeterminate"})
 
 Answer = tuple[int, Any]
 
 
 class Call(msgspec.Struct):
-    """`command` may be a read. `sent` is when, by the client's clock, it last left; `node` is
-    whom to ask, "": the client's contact; `key`: it goes with this Idempotency-Key."""
+    """One request from a simulated client.
+
+    Attributes:
+        command: a write or a read.
+        node: the node to send it to, or "" for the client's current node.
+        sent: the time of the latest attempt, on the client's clock.
+        key: the Idempotency-Key, or "" for none.
+    """
 
     command: Any
     timeout_ms: float = 1_000.0
@@ -26,7 +32,7 @@ class Call(msgspec.Struct):
 
     @property
     def name_of(self) -> tuple[str, int | str] | None:
-        """By what a repeat of it is known (once.py)."""
+        """The id by which retries of this call are deduplicated, or None if they are not."""
         if self.key:
             return ("", self.key)
         seq = getattr(self.command, "seq", 0)
@@ -34,15 +40,18 @@ class Call(msgspec.Struct):
 
 
 Part = Generator[float | Call, Answer, None]
-"""A part of a client. Helpers that it delegates to return values of their own."""
+"""A generator that acts as one task of a client. It yields a sleep time in ms, or a `Call`."""
 
 
 class ClientSession:
-    """What the client knows of one session.
+    """A client's view of one session.
 
     Attributes:
-        safe_until: by the client's clock: until then nobody else can have what it holds.
-        over: it ended it, or was told that it has ended, or gave it up.
+        safe_until: the time, on the client's clock, until which its locks are guaranteed to be
+            held.
+        closed: True once the client has ended or abandoned the session, or learned that it expired.
+        will_expire: True if the client will stop sending keepalives and let the session expire.
+        sequenced: True if commands are deduplicated by `seq`, False if by Idempotency-Key.
     """
 
     def __init__(self, ident: str, ttl_ms: int, sent: float, rate: float) -> None:
@@ -59,16 +68,16 @@ class ClientSession:
 
     @property
     def safe_until_world(self) -> float:
-        """The same in simulated time."""
+        """`safe_until`, converted from the client's clock to simulated time."""
         return self.safe_until / self.rate
 
     def number(self) -> int:
-        """For its next numbered command."""
+        """Allocate the sequence number for the session's next command."""
         self._newest += 1
         return self._newest
 
     def answered(self, number: int) -> None:
-        """Its answer is in hand; `ack` follows when those before it have theirs."""
+        """Record that command `number` has its response, and advance `ack` as far as possible."""
         self._answered[number] = None
         while self.ack + 1 in self._answered:
             self.ack += 1

@@ -1,7 +1,6 @@
-"""One simulated client of the locks: a process with sessions, that holds, pauses, dies, repeats.
+"""A simulated lock client: a process that opens sessions, holds locks, pauses and crashes.
 
-Its parts are generators: they yield how long to sleep, or a `Call` to make, and are sent the
-answer.
+Its tasks are generators. They yield a time to sleep or a `Call` to make, and are sent the response.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ REPEATS_MAX: Final = 8
 
 
 class LockClient:
-    """See the module. `crash` ends it for good; the workload makes another."""
+    """One simulated client process. `crash` ends it permanently, and the workload replaces it."""
 
     def __init__(self, load: LockWorkload, name: str) -> None:
         self.load = load
@@ -41,10 +40,10 @@ class LockClient:
         self._owners = 0
 
     def now(self) -> float:
-        """Its own clock, in ms."""
+        """Return the time on this client's own drifting clock, in ms."""
         return self.load.sim.world.now * self.rate
 
-    # --- running its parts ---
+    # --- task scheduling ---
 
     def spawn(self, part: Part) -> None:
         self._later(0.0, lambda: self._advance(part, None))
@@ -75,7 +74,7 @@ class LockClient:
         self._advance(part, answer)
 
     def crash(self) -> None:
-        """Gone, and with it all that it believed. Its sessions lapse."""
+        """Stop the client permanently. It no longer relies on its sessions, which will expire."""
         self.alive = False
         for session in self._own:
             self.load.gives_up(session)
@@ -89,10 +88,10 @@ class LockClient:
         for action in held:
             self._later(0.0, action)
 
-    # --- what it does ---
+    # --- behaviour ---
 
     def life(self) -> Part:
-        """One session after the other."""
+        """Run the client's main task, which opens and uses one session after another."""
         while True:
             yield self.rng.expovariate(1.0) * self.load.sim.plan.think_ms
             session = yield from self._open()
@@ -126,7 +125,7 @@ class LockClient:
         return session
 
     def ask(self, call: Call) -> Generator[float | Call, Answer, Answer]:
-        """Repeat while the answer says that nothing was done; other nodes are asked then."""
+        """Send `call`, retrying on another node after each 503, and return the last response."""
         answer: Answer = UNANSWERED
         for _ in range(REPEATS_MAX):
             answer = yield call
@@ -141,7 +140,7 @@ class LockClient:
         return answer
 
     def _keep(self, session: ClientSession) -> Part:
-        """Keepalives, until it is over; or, when the session lapses, only for a while."""
+        """Send keepalives until the session is closed, or stop early if it is meant to expire."""
         until = self.now() + (self.rng.uniform(0.0, 3.0) * session.ttl_ms)
         while not session.over:
             yield session.ttl_ms / 3 * self.rng.uniform(0.5, 1.0)
@@ -157,8 +156,11 @@ class LockClient:
                 self.contact = body.get("leader") or self.rng.choice(list(self.load.sim.nodes))
 
     def _work(self, session: ClientSession, *, default_owner: bool) -> Part:
-        """Lock after lock, as long as the session lasts. One part alone may be the session
-        itself as an owner, the others make an owner for every use."""
+        """Run one lock scenario after another for as long as the session lasts.
+
+        Only the task with `default_owner` may use the session's default owner. Otherwise each
+        scenario gets a new owner.
+        """
         while not session.over:
             yield self.rng.expovariate(1.0) * self.load.sim.plan.think_ms
             if self.now() > session.safe_until:
@@ -171,14 +173,14 @@ class LockClient:
             yield from uses.use(self, session, "" if itself else f"o{self._owners}")
 
     def _look(self, session: ClientSession) -> Part:
-        """Ask anybody who holds what: most know that they cannot tell, and nobody may be wrong."""
+        """Read random locks from random nodes. A node may refuse, but never return stale data."""
         while not session.over:
             yield self.rng.expovariate(1.0) * self.load.sim.plan.think_ms
             node = self.rng.choice(list(self.load.sim.nodes))
             yield Call(GetLock(self.load.a_name(self.rng)), timeout_ms=5_000.0, node=node)
 
     def _administer(self, session: ClientSession) -> Part:
-        """Now and then a lock is taken from whoever holds it."""
+        """Occasionally force-release a random lock, as an administrator would."""
         while not session.over:
             yield self.rng.expovariate(1.0) * 5_000.0
             key = f"b{self.load.next_number()}" if self.rng.random() < 0.5 else ""

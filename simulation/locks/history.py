@@ -1,8 +1,8 @@
-"""What clients asked and heard, lock by lock, completed from the log, for linearize.py.
+"""Records the clients' operations on each lock, as input for linearize.py.
 
-What became of a request whose answer was lost is looked up in the log: each such request would
-else double the search. A named command (once.py) is one operation however often it was
-repeated, from its first call to the first time that anybody heard its answer.
+If a response was lost, the request's outcome is taken from the log, because each unknown outcome
+would otherwise double the search space. A deduplicated command is one operation, however often it
+was retried. It lasts from the first attempt to the first response that the client received.
 """
 
 from __future__ import annotations
@@ -26,15 +26,17 @@ from simulation.locks.acquires import Effect
 from simulation.locks.once import Name
 
 MOMENT_MS: Final = 1e-4
-"""What the log does at one moment lasts so long here: any answer takes longer."""
+"""The duration given to an operation taken from the log. It is shorter than any round trip."""
 APART_MS: Final = 1e-9
-"""Ends of sessions at one moment follow each other in the log's order: were they twenty instants of
-the same time, the search would try them in every order."""
+"""The spacing between sessions that end at the same instant.
+
+It keeps them in log order. With equal timestamps, the search would try every permutation.
+"""
 REFUSALS = (spec.BUSY, spec.NOT_HOLDER, spec.EXPIRED)
 
 
 class _Named(msgspec.Struct):
-    """`answer` is None until somebody heard it."""
+    """A deduplicated command across all of its retries. `response` is None until one arrives."""
 
     effects: list[Effect]
     called: float
@@ -43,7 +45,7 @@ class _Named(msgspec.Struct):
 
 
 class History:
-    """Operations by lock."""
+    """The operations on each lock, with the times at which they were invoked and returned."""
 
     def __init__(self, *, lines: bool) -> None:
         self.locks: dict[str, list[Operation]] = {}
@@ -51,12 +53,12 @@ class History:
         self._used: dict[str, dict[str, None]] = {}  # session -> locks
         self._ends: dict[str, float] = {}
         self._last_end = 0.0
-        self._done: dict[Effect, list[tuple[float, int]]] = {}  # (when first seen, token)
-        self._heard: dict[Effect, list[tuple[float, float, int]]] = {}  # asked, answered, token
-        self._unheard: dict[Effect, None] = {}  # of requests whose answer was lost
+        self._done: dict[Effect, list[tuple[float, int]]] = {}  # (time first applied, token)
+        self._heard: dict[Effect, list[tuple[float, float, int]]] = {}  # (called, returned, token)
+        self._unheard: dict[Effect, None] = {}  # requests whose response was lost
         self._named: dict[Name, _Named] = {}
 
-    # --- what the log did ---
+    # --- events from the log ---
 
     def done(self, now: float, effect: Effect, token: int) -> None:
         self._done.setdefault(effect, []).append((now, token))
@@ -68,17 +70,17 @@ class History:
     def lost(self, now: float, lock: str, what: spec.LossOp) -> None:
         self._note(lock, now, now + MOMENT_MS, what)
 
-    # --- what clients asked ---
+    # --- events from clients ---
 
     def asked(self, command: Any) -> None:
-        """Before anything can come of it."""
+        """Record which locks the command's session uses. Call this before sending the command."""
         for effect in effects_of(command, None):
             self._used.setdefault(effect.session, {})[effect.lock] = None
 
     def heard(
         self, command: Any, name: Name | None, called: float, returned: float, answer: Any
     ) -> None:
-        """An answer, or 504: it never came."""
+        """Record the response to a command. Status 504 means that no response arrived."""
         status, body = answer
         if isinstance(command, GetLock | VerifyToken):
             if status == 200:
@@ -105,9 +107,11 @@ class History:
             self._refused(effects, called, returned, code)
 
     def complete(self) -> None:
-        """The ends of sessions, and requests without an answer: each at the moment at which a
-        node first carried it out. If the nodes are right, these moments are in the log's order,
-        and lie between anybody's question and its answer."""
+        """Add the operations that only the log knows of: session ends and lost responses.
+
+        Each is placed at the time a node first applied it. In a correct system those times are in
+        log order, and fall between a request and its response.
+        """
         for session, now in self._ends.items():
             for lock in self._used.get(session, {}):
                 self._note(lock, now, now, spec.EndOp(session))
@@ -116,7 +120,7 @@ class History:
         for effect in self._unheard:
             left = list(self._done.get(effect, []))
             for called, returned, token in self._heard.get(effect, []):
-                # Those that do the same follow each other, so this is the one that was answered.
+                # Identical requests run one at a time, so this finds the one that returned.
                 alike = [each for each in left if called <= each[0] <= returned]
                 left.remove(next((each for each in alike if each[1] == token), alike[0]))
             for when, token in left:
@@ -144,7 +148,7 @@ class History:
         self.locks.setdefault(lock, []).append(Operation(called, returned, what))
 
     def _operation(self, effect: Effect, token: int) -> spec.What:
-        """It was done; `token` is 0 when nobody heard of it."""
+        """Build the operation for a successful effect. `token` is 0 if it is unknown."""
         _, _, session, owner, mode, permits, limit, named, _ = effect
         if effect.kind == "acquire":
             return spec.AcquireOp(session, owner, mode, spec.GRANTED, token, permits, limit)
@@ -156,7 +160,7 @@ class History:
 
     def _refused(self, effects: list[Effect], called: float, returned: float, code: str) -> None:
         if code == spec.BUSY and len(effects) > 1:
-            return  # one of them was busy, and only the log knows which
+            return  # the response does not prove that each lock was busy
         for effect in effects:
             what = self._refusal(effect, code)
             self._note(effect.lock, called, returned, what)
@@ -173,7 +177,7 @@ class History:
 
 
 def effects_of(command: Any, name: Name | None) -> list[Effect]:
-    """What it does to which lock, if it is carried out."""
+    """Return the effect that `command` has on each of its locks if it succeeds."""
     if not isinstance(command, Acquire | AcquireMany | Release | Upgrade | Downgrade):
         return []
     who = (command.session, command.owner or command.session)
@@ -188,7 +192,7 @@ def effects_of(command: Any, name: Name | None) -> list[Effect]:
 
 
 def _token(effect: Effect, body: Any) -> int:
-    """The hold's token by this answer."""
+    """Return the token that the response `body` gives for the effect's lock, or 0."""
     for each in body.get("locks", ()):
         if each["name"] == effect.lock:
             return int(each["token"])

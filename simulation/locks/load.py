@@ -1,14 +1,14 @@
-"""The workload of locks: simulated clients, what they may believe, and whether it was true.
+"""The lock workload: runs the simulated clients and checks what they observe.
 
-Four checks beside the rules in the order of the log (rules.py):
+There are four checks, in addition to the log-order checks in rules.py:
 
-* Belief: while a client may believe that it holds a lock (until it lets go, hears of the loss, or
-  its `safe_until` passes), nobody is granted what excludes it. This is about real time, so it is
-  checked only while clocks differ by no more than promised.
-* Once: an answer to a numbered or keyed command is the one true answer, whoever gives it and
-  however often it is asked for.
-* Linearizability of all answers, lock by lock (history.py, linearize.py, spec.py).
-* After the end every session ends and every lock becomes free by itself.
+* Mutual exclusion in real time: no conflicting grant is made while a client may believe that it
+  holds a lock, which is until it releases the lock, learns of the loss, or passes `safe_until`.
+  This is checked only in runs whose clock drift is within the documented bound.
+* Exactly-once: every response to a deduplicated command matches the result in the log, whichever
+  node sends it and however often the command is retried.
+* Linearizability of each lock's operations (history.py, linearize.py, spec.py).
+* Liveness: once the clients stop, every session expires and every lock becomes free.
 """
 
 from __future__ import annotations
@@ -46,17 +46,19 @@ if TYPE_CHECKING:
     from simulation.raftsim import Simulation
 
 SLACK_MS: Final = 2.0
-"""Nodes read their clocks in whole ms: each end of a lease may be one early."""
+"""The tolerance for rounding: nodes read clocks in whole ms, so each end of a lease may be 1 ms
+off.
+"""
 ANSWER_LOST: Final = 0.02
-"""How often a connection breaks between a request and its answer, when the net is bad."""
+"""The probability that a request or a response is lost while the network is lossy."""
 NOT_THE_LAST_WORD: Final = ("superseded", "session_expired", "sequence_too_old")
-"""Answers to one of several askers, or to one who comes after all is over."""
+"""Error codes that a retry may get instead of the command's stored result."""
 
 _item = msgspec.msgpack.Decoder(tuple[int, str, msgspec.Raw])
 
 
 class Belief(msgspec.Struct, eq=False):
-    """A client believes that it holds a lock."""
+    """A client's belief that it holds a lock."""
 
     session: ClientSession
     who: Who
@@ -65,7 +67,7 @@ class Belief(msgspec.Struct, eq=False):
 
 
 class _Reply:
-    """Where a node's answer to one call goes. Implements engine.ports.Sink."""
+    """Passes a node's response to one call to a callback. Implements `engine.ports.Sink`."""
 
     def __init__(self, answered: Callable[[Answer], None]) -> None:
         self._answered = answered
@@ -74,11 +76,11 @@ class _Reply:
         self._answered((status, body))
 
     def flush(self) -> None:
-        """Nothing is buffered."""
+        """Do nothing, because responses are not buffered."""
 
 
 class LockWorkload:
-    """Implements workload.Workload and lockrules.Watcher."""
+    """Runs and checks the lock clients. Implements `workload.Workload` and `acquires.Watcher`."""
 
     def __init__(self, sim: Simulation, gid: int) -> None:
         self.sim = sim
@@ -92,7 +94,7 @@ class LockWorkload:
         self._numbers = 0
         self._beliefs: dict[str, dict[Belief, None]] = {}
         self._lost: dict[int, None] = {}
-        self._open: dict[int, tuple[Call, float]] = {}  # calls without an answer yet
+        self._open: dict[int, tuple[Call, float]] = {}  # calls awaiting a response
 
     # --- workload.Workload ---
 
@@ -108,7 +110,7 @@ class LockWorkload:
             self._new_client()
 
     def stop(self) -> None:
-        """They all die at once: what they left must end by itself."""
+        """Crash all clients at once. Their sessions and locks must then expire without help."""
         for client in self._clients:
             client.crash()
         self._clients = []
@@ -123,14 +125,14 @@ class LockWorkload:
         node.run_now(lambda: node.propose(self.gid, self.next_number(), command, self))
 
     def answer(self, request_id: int, status: int, body: Any) -> None:
-        """Of `burst` and `probe`: implements engine.ports.Sink."""
+        """Count the sessions that `burst` and `probe` create. Implements `engine.ports.Sink`."""
         self.acknowledged += status == 201
 
     def flush(self) -> None:
-        """Nothing is buffered."""
+        """Do nothing, because responses are not buffered."""
 
     def quiet(self) -> bool:
-        """Every session has ended, and so has what they held."""
+        """Return True once every session has ended, and with it every hold."""
         return not self._rules.sessions
 
     def final(self, machines: dict[str, Machine]) -> None:
@@ -171,7 +173,7 @@ class LockWorkload:
         client.spawn(client.life())
 
     def crash_one(self) -> None:
-        """A client is gone, with all it believed; another one comes."""
+        """Crash a random client, and schedule a replacement."""
         if self._clients:
             client = self._clients.pop(self._rng.randrange(len(self._clients)))
             client.crash()
@@ -182,21 +184,21 @@ class LockWorkload:
             self._new_client()
 
     def pause_one(self) -> None:
-        """It stands still, perhaps beyond its TTL, and goes on as if nothing had happened."""
+        """Pause a random client, possibly beyond its TTL. It resumes unaware of the pause."""
         if self._clients:
             client = self._rng.choice(self._clients)
             client.pause()
             self.sim.world.after(self._rng.uniform(0.1, 3.0) * self.sim.plan.ttl_ms, client.unpause)
 
     def withdraw(self, node: SimNode, places: list[tuple[int, int]]) -> None:
-        """Of a node that stops: told to one that leads."""
+        """Propose, on the leader `node`, to withdraw the waits of a node that is shutting down."""
         command = Withdraw(places)
         node.run_now(lambda: node.propose(self.gid, 0, command, self))
 
     # --- calls ---
 
     def call(self, client: LockClient, call: Call, done: Callable[[Answer], None]) -> None:
-        """Carry a call to the client's contact and one answer back, or none in time."""
+        """Send `call` over the network, and pass the response (504 on timeout) to `done`."""
         sim, world = self.sim, self.sim.world
         command, number = call.command, self.next_number()
         self._open[number] = (call, world.now)
@@ -268,31 +270,31 @@ class LockWorkload:
     # --- beliefs ---
 
     def holds(self, session: ClientSession, who: Who, name: str, hold: Hold) -> Belief:
-        """The client heard of its grant."""
+        """Record that a client has received a grant and now believes that it holds the lock."""
         held = Belief(session, who, name, hold)
         if session.over or hold.token in self._lost:
-            return held  # it gave up meanwhile, or an administrator was faster than the answer
+            return held  # the session was abandoned, or the lock revoked before the response
         self._beliefs.setdefault(name, {})[held] = None
         return held
 
     def believes(self, held: Belief) -> bool:
-        """It has not lost it, whether it has heard of that or not."""
+        """Return True if the hold has not been released, abandoned or revoked."""
         return held in self._beliefs.get(held.name, {})
 
     def lets_go(self, held: Belief) -> None:
         self._beliefs.get(held.name, {}).pop(held, None)
 
     def gives_up(self, session: ClientSession) -> None:
-        """It does not count on this session any more."""
+        """Mark the session as closed, and drop the client's beliefs about its locks."""
         session.over = True
         for believers in self._beliefs.values():
             for held in [each for each in believers if each.session is session]:
                 del believers[held]
 
-    # --- lockrules.Watcher ---
+    # --- acquires.Watcher ---
 
     def granted(self, lock: str, who: Who, hold: Hold) -> None:
-        """Somebody applied a grant, so it was committed: may anybody else still believe?"""
+        """Check that no client may still believe it holds a lock that conflicts with this grant."""
         if not self.sim.plan.lease_durations_hold:
             return
         now = self.sim.world.now
@@ -319,7 +321,7 @@ class LockWorkload:
         self._history.lost(self.sim.world.now, lock, spec.LossOp(*who, token))
         believers = self._beliefs.get(lock, {})
         for held in [each for each in believers if each.hold.token == token]:
-            # Nobody promises anything against an administrator.
+            # The guarantees do not apply to an administrator's break.
             assert broken or not held.hold.confirm_by_ms, "a confirmed grant passed on"
             del believers[held]
 
@@ -328,7 +330,7 @@ class LockWorkload:
 
 
 def keyed(command: msgspec.Struct, key: str) -> Keyed:
-    """As a request with an Idempotency-Key reaches the log."""
+    """Wrap `command` as it appears in the log when it is sent with an Idempotency-Key."""
     _, op, args = _item.decode(KEYED_CODEC.encode_item(0, command))
     digest = hashlib.blake2b(bytes(args), digest_size=16).digest()
     return Keyed(key, digest, op, args)

@@ -1,7 +1,7 @@
-"""The one true answer of every numbered and keyed command, as the log gives it.
+"""A reference model of exactly-once execution for commands with a `seq` or an Idempotency-Key.
 
-An own account of docs/locks.md § Once: what is carried out, what only answered again, and what an
-answer must be. Shares no code with the machine.
+It follows the log to decide whether a command must be executed or is a retry, and which result
+every retry must get (docs/locks.md). It shares no code with the real state machine.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from dss.core.machine import Result
 from simulation.locks.account import Wait
 
 KEY_MS: Final = 600_000
-"""A key is kept for 10 minutes of log time."""
+"""How long an idempotency key is kept: 10 minutes of log time."""
 WINDOW: Final = 1_024
 TRY_LATER: Final = (429, 503)
-"""Nothing was done; such an answer is not kept."""
+"""Statuses meaning that nothing was done. These results are not stored."""
 
 Name = tuple[str, int | str]
-"""(session, number), or ("", key)."""
+"""Identifies a command across retries: (session id, sequence number) or ("", idempotency key)."""
 
 
 class _Key(msgspec.Struct):
@@ -29,11 +29,11 @@ class _Key(msgspec.Struct):
 
 
 class OnceAccount:
-    """See the module.
+    """Tracks deduplicated commands and the result that each one must return.
 
     Attributes:
-        final: the answer of every command that has one, for ever.
-        replays: how many were answered again instead of carried out.
+        final: the result of each completed command, kept even after the client acknowledges it.
+        replays: the number of retries that were deduplicated instead of executed.
     """
 
     def __init__(self) -> None:
@@ -45,8 +45,11 @@ class OnceAccount:
         self._known: dict[str, dict[int, None]] = {}
 
     def begin(self, name: Name, digest: bytes, ack: int, now_ms: int) -> Result | Wait | None:
-        """What a command that names itself so must come to: this answer, or this wait, which it
-        joins. None: it is carried out now."""
+        """Predict how the command with this id is handled.
+
+        Returns:
+            The result that it must get, the wait that it must join, or None if it must be executed.
+        """
         refused = self._key(name[1], digest, now_ms) if not name[0] else self._number(name, ack)
         if refused is not None:
             return refused
@@ -84,7 +87,7 @@ class OnceAccount:
         return None
 
     def answered(self, name: Name, result: Result) -> None:
-        """It was carried out at once, with this answer."""
+        """Record the command's result, and check that it matches any earlier one."""
         if result[0] in TRY_LATER:
             self.forget(name)
         else:
@@ -95,13 +98,13 @@ class OnceAccount:
         self._waiting[name] = wait
 
     def woken(self, wait: Wait, result: Result) -> None:
-        """A wait is over, or goes on under another name; whoever named it has its answer."""
+        """Record `result` for the wait's current request, which has ended or been superseded."""
         for name in names_of(wait):
             if self._waiting.pop(name, None) is not None:
                 self.answered(name, result)
 
     def forget(self, name: Name) -> None:
-        """It may come again, and is then carried out."""
+        """Forget a command that had no effect, so that a retry is expected to execute."""
         self._waiting.pop(name, None)
         if not name[0]:
             self._keys.pop(str(name[1]), None)
@@ -109,13 +112,13 @@ class OnceAccount:
             self._known.get(name[0], {}).pop(name[1], None)
 
     def ended(self, session: str) -> None:
-        """The session is gone; its answers stay what they were."""
+        """Drop the sequence number state of an ended session. Its results stay in `final`."""
         self._floors.pop(session, None)
         self._known.pop(session, None)
 
 
 def names_of(wait: Wait) -> list[Name]:
-    """By what its last question may be repeated."""
+    """Return the deduplication ids of the wait's latest request."""
     names: list[Name] = []
     if wait.seq:
         names.append((wait.who[0], wait.seq))

@@ -1,18 +1,19 @@
-"""The lock group's promises, checked in the order of its log: an own, naive account of everything.
+"""Checks the lock group's guarantees against every log entry, using a naive reference model.
 
-* Tokens strictly increase, per lock and in the group, for ever; a token names one holder.
-* Never two holders that exclude each other, never more permits than there are, at any index; a
-  grant of several locks is a grant of all of them, in one entry.
-* A grant goes to a live session only; a session ends by request, or after its time (a new leader
-  gives it a full TTL), never otherwise; whoever is told `session_expired` has lost it.
-* By age, priority and then first come: nobody is overtaken, so nobody starves; nobody waits for
-  what it could have.
-* A wait ends by grant, by its timeout (not before it), by a cancel, with its session, or as the
-  youngest of a real deadlock; no deadlock outlives the entry that closed it.
-* A numbered or keyed command is carried out once and has one answer (once.py).
-* An unconfirmed grant passes on after its time, not before, and a confirmed one does not.
+* Fencing tokens strictly increase across the whole group, and each identifies one holder.
+* Conflicting holders never coexist, and a semaphore never exceeds its limit. A multi-lock request
+  is granted all of its locks in one entry.
+* Only live sessions get grants. A session ends only on request or after its TTL, which a new leader
+  restarts. Only an ended session gets `session_expired`.
+* Waiters are served in order of arrival, adjusted for priority, so none starves. No request waits
+  for a lock that it could be granted.
+* A wait ends by a grant, its timeout (never early), a cancel, the end of its session, or as the
+  youngest wait in a real deadlock. No deadlock survives the entry that created it.
+* A command with a `seq` or an idempotency key is executed once and has one result
+  (deduplication.py).
+* An unconfirmed grant is revoked at its deadline and not before. A confirmed grant is not.
 
-Shares no code with the machine but the command structs.
+The checker shares only the command structs with the real state machine.
 """
 
 from __future__ import annotations
@@ -45,11 +46,11 @@ from simulation.locks.acquires import PLACE_MS, Asks, Effect, LockAsking, LockSe
 from simulation.locks.once import Name
 
 REPEATS_MAX: Final = 8
-"""Questions of one name that are answered together."""
+"""The maximum number of duplicates of one request that can wait together."""
 
 
 class LockRules(LockAsking):
-    """Implements witness.EntryChecks."""
+    """Checks each applied command of the lock group. Implements `witness.EntryChecks`."""
 
     def __init__(self, watcher: Watcher) -> None:
         super().__init__(watcher)
@@ -131,7 +132,10 @@ class LockRules(LockAsking):
             self._check_line(each)
 
     def _join(self, wait: Wait, at: tuple[int, int], wakes: Sequence[Wake]) -> None:
-        """Both questions wait on; below level 2, and of too many, the oldest is superseded."""
+        """Check that a duplicate request joins `wait`.
+
+        The oldest request must be superseded if there are too many, or below feature level 2.
+        """
         if self._level >= 2:
             wait.also.append(wait.at)
         oldest = [] if self._level >= 2 else [wait.at]
@@ -144,7 +148,12 @@ class LockRules(LockAsking):
         self.account.move(wait, at)
 
     def _named(self, command: Any, result: Result) -> tuple[Any, Name | None, Any]:
-        """(the command itself, what it is called, what it comes to without being carried out)."""
+        """Unwrap a command and look it up in the deduplication model.
+
+        Returns:
+            The inner command, its deduplication id, and the prediction of
+            `DeduplicationModel.begin`.
+        """
         digest: bytes = b""
         name: Name
         if isinstance(command, Keyed):
@@ -163,7 +172,7 @@ class LockRules(LockAsking):
     # --- holding ---
 
     def _held(self, command: Release | Downgrade | Confirm, result: Result) -> Hold | None:
-        """What it names; None: it was refused, and rightly."""
+        """Return the hold that `command` refers to, or None if it was (correctly) rejected."""
         if self._answered(command.session, result):
             return self._check_holder(command, held=True)
         if result[1]["code"] == "not_holder":
@@ -225,7 +234,7 @@ class LockRules(LockAsking):
             self._watcher.lost(command.name, who, hold.token, broken=True)
 
     def _expire_waits(self, command: ExpireWaits, result: Result) -> None:
-        """Their answers tell; of kept places nobody is told."""
+        """Drop expired reservations. Timed-out waits are checked through their deferred results."""
         for session in self._sessions.values():
             for key, (number, _, until_ms) in list(session.ages.items()):
                 if number in command.tickets and until_ms <= self._log_ms:
@@ -287,7 +296,7 @@ class LockRules(LockAsking):
                 self._dying[name] = None
 
     def _bury(self) -> None:
-        """Those that end in this command are gone, and all that they held."""
+        """Remove the sessions that the current command ends, with all of their holds."""
         dying, self._dying = self._dying, {}
         for session in dying:
             for name, lock in self.account.locks.items():

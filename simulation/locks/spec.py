@@ -1,9 +1,10 @@
-"""One lock as a sequential object, for linearize.py: what its clients' answers may be.
+"""The sequential specification of one lock, for the linearizability checker in linearize.py.
 
-The end of a session is an operation of every lock that it used; a request for several locks is one
-operation of each. A holder whose token nobody heard (its acquire's outcome is unknown) has the
-token 0 here, which matches any. Every grant's token is larger than all that were heard of before.
-Both the simulator and the tests of real nodes under faults (tests/processes) judge by it.
+The end of a session is an operation on every lock that it used, and a multi-lock request is one
+operation on each lock. A holder whose acquire had an unknown outcome has token 0, which matches any
+token. Every grant's token must be larger than all tokens observed before it.
+
+Both the simulator and the fault tests of real nodes (tests/processes) use this specification.
 """
 
 from __future__ import annotations
@@ -13,13 +14,14 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 Mine = tuple[str, str, int, int, int]
-"""(session, owner, token, count, permits)."""
+"""One holder of the lock: (session, owner, token, re-entrancy count, permits)."""
 
 
 class State(NamedTuple):
-    """`holders` in order; `ended`: sessions; `newest`: the largest token that was heard of.
+    """The state of one lock in the specification.
 
-    Without a holder, `mode` is "" and `limit` 0.
+    `holders` is sorted, `ended` holds the ids of ended sessions, and `newest` is the largest token
+    observed. While there is no holder, `mode` is "" and `limit` is 0.
     """
 
     mode: str
@@ -37,9 +39,10 @@ EXPIRED: Final = "session_expired"
 
 
 class AcquireOp(msgspec.Struct, frozen=True):
-    """`answer` is GRANTED, BUSY or EXPIRED; `token` is 0 when nobody heard it.
+    """An acquire. `outcome` is GRANTED, BUSY or EXPIRED, and `token` is 0 if it is unknown.
 
-    `lines`: a request for several locks may have stood before it, so that BUSY says nothing.
+    `may_queue` means that a multi-lock request may have been ahead in the wait queue, so BUSY is
+    valid even if the lock is free.
     """
 
     session: str
@@ -53,7 +56,7 @@ class AcquireOp(msgspec.Struct, frozen=True):
 
 
 class ReleaseOp(msgspec.Struct, frozen=True):
-    """`answer` is DONE, NOT_HOLDER or EXPIRED."""
+    """A release. `outcome` is DONE, NOT_HOLDER or EXPIRED."""
 
     session: str
     owner: str
@@ -62,7 +65,7 @@ class ReleaseOp(msgspec.Struct, frozen=True):
 
 
 class UpgradeOp(msgspec.Struct, frozen=True):
-    """`answer` is DONE (with the token after it), NOT_HOLDER, BUSY or EXPIRED."""
+    """An upgrade. `outcome` is DONE (`after` is the new token), NOT_HOLDER, BUSY or EXPIRED."""
 
     session: str
     owner: str
@@ -72,7 +75,7 @@ class UpgradeOp(msgspec.Struct, frozen=True):
 
 
 class DowngradeOp(msgspec.Struct, frozen=True):
-    """`answer` is DONE, NOT_HOLDER or EXPIRED."""
+    """A downgrade. `outcome` is DONE, NOT_HOLDER or EXPIRED."""
 
     session: str
     owner: str
@@ -81,17 +84,19 @@ class DowngradeOp(msgspec.Struct, frozen=True):
 
 
 class ReadOp(msgspec.Struct, frozen=True):
-    """Somebody looked: who holds it, in any order."""
+    """A read that returned the lock's mode and its holders, in any order."""
 
     mode: str
     holders: tuple[Mine, ...]
 
 
 class VerifyOp(msgspec.Struct, frozen=True):
-    """Somebody asked whether a token is good.
+    """A check of whether a fencing token is currently valid.
 
-    `own`: it was granted to who asks, so that a holder of unknown token is another one.
-    `newest`: the lock's largest token, by this answer.
+    Attributes:
+        own: the token was granted to the caller, so it cannot belong to a holder whose token is
+            unknown.
+        newest: the lock's largest token, according to the response.
     """
 
     token: int
@@ -101,7 +106,7 @@ class VerifyOp(msgspec.Struct, frozen=True):
 
 
 class LossOp(msgspec.Struct, frozen=True):
-    """It was taken away: by an administrator, or unconfirmed."""
+    """A hold was revoked, by an administrator or for lack of confirmation."""
 
     session: str
     owner: str
@@ -119,10 +124,10 @@ What = Named | ReadOp | VerifyOp | LossOp | EndOp
 
 
 class LockSpecification:
-    """Implements linearize.Specification.
+    """Decides which operations are legal in a lock's state. Implements `linearize.Specification`.
 
     Args:
-        reentrant: a holder may be granted the lock once more, under its token.
+        reentrant: whether a holder may acquire the lock again and get the same token.
     """
 
     def __init__(self, *, reentrant: bool = True) -> None:
@@ -150,7 +155,7 @@ class LockSpecification:
         if isinstance(what, AcquireOp):
             return self._acquire(state, what, mine)
         if what.answer == NOT_HOLDER:
-            # A hold of unknown token may be another one's than the one that was named.
+            # A hold whose token is unknown may have a different token than the request.
             return state if mine is None or mine[2] != what.token else None
         if mine is None or not _same(mine[2], what.token):
             return None
@@ -227,14 +232,14 @@ class LockSpecification:
 
 
 def read_op(body: dict[str, Any]) -> ReadOp:
-    """By the answer to GetLock."""
+    """Build a `ReadOp` from the body of a `GetLock` response."""
     holders = ((h["session"], h["owner"], h["token"], h["count"], h["permits"])
                for h in body["holders"])  # fmt: skip
     return ReadOp(body.get("mode") or "", tuple(sorted(holders)))
 
 
 def _held(state: State, holders: tuple[Mine, ...]) -> State:
-    """By these, whose tokens are heard of by now."""
+    """Return `state` with these holders, raising `newest` to their largest token."""
     if not holders:
         return State("", 0, (), state.ended, state.newest)
     newest = max(state.newest, *(hold[2] for hold in holders))

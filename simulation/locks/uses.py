@@ -1,6 +1,6 @@
-"""What a simulated client does with locks: one use after the other, each a generator (lockclient).
+"""The scenarios in which a simulated client uses locks. Each is a generator run by client.py.
 
-Every use ends with nothing held, or gives its session up when it cannot know.
+Every scenario ends with nothing held. A client that cannot be sure of that abandons its session.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ if TYPE_CHECKING:
 
 REPEATS_MAX: Final = 8
 LIMIT: Final = 3
-"""Of every semaphore."""
+"""The permit limit of every semaphore in the simulation."""
 USES: Final = ("semaphore", "upgrade", "many", "nested", "cancel", "confirm", "priority", "break")
-"""Beside plain ones, which are always there."""
+"""The optional lock features that a run may enable. Plain acquires are always enabled."""
 
 Asked = Generator[float | Call, Answer, Answer]
 
 
 def use(client: LockClient, session: ClientSession, owner: str) -> Part:
-    """One of them, as the plan has them. A client without an owner of its own does plain ones."""
+    """Run one random scenario from the plan. The default owner runs only the plain scenario."""
     plan, rng = client.load.sim.plan, client.rng
     kinds = [kind for kind in plan.lock_uses if kind in _SPECIAL]
     if owner and kinds and rng.random() < 0.6:
@@ -47,14 +47,14 @@ def use(client: LockClient, session: ClientSession, owner: str) -> Part:
         yield from _plain(client, session, owner)
 
 
-# --- asking -------------------------------------------------------------------------------
+# --- requests -----------------------------------------------------------------------------
 
 
 def _call(client: LockClient, session: ClientSession, command: Any, *, once: bool) -> Call:
-    """`once`: it is numbered or gets a key, so that a repeat does nothing new."""
+    """Build a call. With `once`, give it a `seq` or an idempotency key to make retries safe."""
     key = ""
     if once and session.numbered:
-        # Sometimes the client does not say yet that it has answers.
+        # Sometimes withhold the ack, so that stored results accumulate.
         ack = session.ack if client.rng.random() < 0.5 else 0
         command = msgspec.structs.replace(command, seq=session.number(), ack=ack)
     elif once:
@@ -64,7 +64,10 @@ def _call(client: LockClient, session: ClientSession, command: Any, *, once: boo
 
 
 def _certain(client: LockClient, session: ClientSession, command: Any) -> Asked:
-    """The one true answer, however often it takes; 504 when the session was given up for it."""
+    """Send a deduplicated command, retrying until its result is definite.
+
+    Return 504 if the session was closed meanwhile, or had to be abandoned after too many retries.
+    """
     call = _call(client, session, command, once=True)
     answer: Answer = UNANSWERED
     for _ in range(REPEATS_MAX):
@@ -75,7 +78,7 @@ def _certain(client: LockClient, session: ClientSession, command: Any) -> Asked:
         if status not in (429, 503, 504) and body.get("code") != "superseded":
             _heard(client, session, call, answer)
             if client.rng.random() < 0.05:
-                yield from client.ask(call)  # a repeat that came late
+                yield from client.ask(call)  # a delayed duplicate
             return answer
     client.load.gives_up(session)
     return UNANSWERED
@@ -97,7 +100,7 @@ def _believe(client: LockClient, session: ClientSession, asked: Acquire, token: 
 
 
 def _release(client: LockClient, session: ClientSession, held: Belief) -> Part:
-    """Once, and it is gone."""
+    """Release a hold exactly once, unless the session is already closed."""
     if session.over:
         return
     client.load.lets_go(held)
@@ -134,7 +137,7 @@ def _acquire(client: LockClient, session: ClientSession, owner: str, name: str =
 
 
 def _plain(client: LockClient, session: ClientSession, owner: str) -> Part:
-    """Acquire, hold, perhaps once more, release; what came of it may be unknown."""
+    """Acquire, hold, sometimes re-acquire, and release, all without deduplication."""
     call = _call(client, session, _acquire(client, session, owner), once=False)
     repeats, (status, body) = yield from _try(client, session, call)
     if status != 200 or session.over:
@@ -160,10 +163,12 @@ def _plain(client: LockClient, session: ClientSession, owner: str) -> Part:
 def _try(
     client: LockClient, session: ClientSession, call: Call
 ) -> Generator[float | Call, Answer, tuple[int, Answer]]:
-    """A repeat after an unknown outcome joins its own wait, or is re-entrant.
+    """Send an acquire, and retry while its outcome is unknown.
+
+    A retry takes over the earlier wait, or acquires re-entrantly if the lock was already granted.
 
     Returns:
-        How often it was repeated, and the last answer.
+        The number of retries, and the last response.
     """
     answer: Answer = UNANSWERED
     for repeats in range(REPEATS_MAX):
@@ -179,7 +184,7 @@ def _try(
 def _release_all(
     client: LockClient, session: ClientSession, acquired: Acquire, token: int, *, certain: bool
 ) -> Part:
-    """Until nothing of it is left: unless `certain`, its count may be larger than known."""
+    """Release a hold completely. Unless `certain`, retries may have raised its count."""
     command = Release(session.id, acquired.name, token, acquired.owner)
     for _ in range(2 * REPEATS_MAX):
         status, body = yield from client.ask(Call(command))
@@ -192,11 +197,11 @@ def _release_all(
     client.load.gives_up(session)
 
 
-# --- special ------------------------------------------------------------------------------
+# --- optional scenarios -------------------------------------------------------------------
 
 
 def _semaphore(client: LockClient, session: ClientSession, owner: str) -> Part:
-    """A share, by the one true answer."""
+    """Acquire some permits of a semaphore, hold them, and release them."""
     name = client.load.a_name(client.rng)
     permits = client.rng.choice([1, 1, 2, LIMIT])
     wait_ms = client.rng.choice([0, 500, 3_000])
@@ -209,7 +214,7 @@ def _semaphore(client: LockClient, session: ClientSession, owner: str) -> Part:
 
 
 def _upgrade(client: LockClient, session: ClientSession, owner: str) -> Part:
-    """Read, then write, then perhaps read on: a deadlock of two that upgrade ends one of them."""
+    """Acquire shared, upgrade, and sometimes downgrade. Two concurrent upgrades deadlock."""
     rng = client.rng
     name = client.load.a_name(rng)
     asked = Acquire(session.id, name, "shared", rng.choice([0, 500, 3_000]), owner)
@@ -220,10 +225,10 @@ def _upgrade(client: LockClient, session: ClientSession, owner: str) -> Part:
     yield from _linger(client, session)
     if not session.over:
         up = Upgrade(session.id, name, held.hold.token, rng.choice([0, 500, 3_000]), owner)
-        client.load.lets_go(held)  # its token changes at a moment that it cannot know
+        client.load.lets_go(held)  # the token changes at a time unknown to the client
         status, body = yield from _certain(client, session, up)
         if status == 409 and body["code"] == "not_holder":
-            return  # an administrator took it
+            return  # an administrator broke the lock
         token = body["token"] if status == 200 else held.hold.token
         mode = "exclusive" if status == 200 else "shared"
         if not session.over:
@@ -238,7 +243,7 @@ def _upgrade(client: LockClient, session: ClientSession, owner: str) -> Part:
 
 
 def _many(client: LockClient, session: ClientSession, owner: str) -> Part:
-    """All or none of several."""
+    """Acquire several locks atomically, hold them, and release them one by one."""
     rng = client.rng
     names = [f"lock-{number}" for number in range(client.load.sim.plan.lock_names)]
     some = rng.sample(names, rng.randint(1, min(3, len(names))))
@@ -257,7 +262,7 @@ def _many(client: LockClient, session: ClientSession, owner: str) -> Part:
 
 
 def _nested(client: LockClient, session: ClientSession, owner: str) -> Part:
-    """One lock inside another, in any order: the victim of a deadlock gives way, or insists."""
+    """Take two locks in random order. A deadlock victim retries, sometimes releasing first."""
     rng = client.rng
     names = [f"lock-{number}" for number in range(client.load.sim.plan.lock_names)]
     held: list[Belief] = []
@@ -281,7 +286,7 @@ def _nested(client: LockClient, session: ClientSession, owner: str) -> Part:
 
 
 def _cancel(client: LockClient, session: ClientSession, owner: str) -> Part:
-    """Wait, and think better of it; it may have been granted meanwhile."""
+    """Start a wait and then cancel it. If the grant wins the race, release the lock."""
     rng = client.rng
     asked = _acquire(client, session, owner)
     asked = msgspec.structs.replace(asked, wait_ms=3_000)
@@ -302,7 +307,7 @@ def _cancel(client: LockClient, session: ClientSession, owner: str) -> Part:
 
 
 def _confirm(client: LockClient, session: ClientSession, owner: str) -> Part:
-    """A grant that counts only once it is confirmed; sometimes the client is too late."""
+    """Acquire with `confirm_ms` and confirm the grant, sometimes too late."""
     rng = client.rng
     confirm_ms = rng.choice([50, 300, 1_000])
     asked = msgspec.structs.replace(_acquire(client, session, owner), confirm_ms=confirm_ms)

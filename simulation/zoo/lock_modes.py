@@ -1,4 +1,4 @@
-"""Planted bugs of the modes, waits and exactly-once commands of locks."""
+"""Planted bugs in lock modes, wait queues and deduplication."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from dss.core.machine import Result, Wake
 
 @contextlib.contextmanager
 def semaphore_off_by_one() -> Iterator[None]:
-    """A semaphore has one permit more than its limit says."""
+    """A semaphore grants one permit more than its limit."""
 
     def broken(lock: Lock, mode: str, permits: int, limit: int) -> bool:
         return joins(lock, mode, permits - 1 if mode == "semaphore" else permits, limit)
@@ -38,7 +38,7 @@ def semaphore_off_by_one() -> Iterator[None]:
 
 @contextlib.contextmanager
 def upgrade_beside_another_reader() -> Iterator[None]:
-    """An upgrade at the front of its line is granted although others still read."""
+    """An upgrade at the head of the wait queue is granted while other readers hold the lock."""
     original = LockState._ready
 
     def broken(self: LockState, waiter: Waiter) -> bool:
@@ -50,7 +50,7 @@ def upgrade_beside_another_reader() -> Iterator[None]:
 
 @contextlib.contextmanager
 def upgrade_keeps_its_token() -> Iterator[None]:
-    """An upgraded hold goes on under its old token: a reader that came later has a larger one."""
+    """An upgraded hold keeps its old token, although a later reader has a larger one."""
 
     def broken(self: LockLines, lock: Lock, hold: Hold, session: Session) -> Result:
         self._confirmed(hold)
@@ -63,7 +63,7 @@ def upgrade_keeps_its_token() -> Iterator[None]:
 
 @contextlib.contextmanager
 def many_takes_a_part() -> Iterator[None]:
-    """A request for several locks takes what is free at once, and waits for the rest."""
+    """A multi-lock request takes the free locks immediately and waits for the rest."""
     original = LockAcquires._acquire_all
 
     def broken(self: LockAcquires, command: AcquireMany, session: Session, at: int) -> Result:
@@ -81,7 +81,7 @@ def many_takes_a_part() -> Iterator[None]:
 
 @contextlib.contextmanager
 def priority_without_ageing() -> Iterator[None]:
-    """Whoever is more urgent passes everybody, however long they have waited."""
+    """A higher-priority request overtakes all other waiters, however long they have waited."""
 
     def broken(since_ms: int, priority: int) -> int:
         return since_ms - priority * 10**12
@@ -95,7 +95,7 @@ def priority_without_ageing() -> Iterator[None]:
 
 @contextlib.contextmanager
 def readers_pass_a_waiting_writer() -> Iterator[None]:
-    """Who fits beside the holders is let in, whoever waits."""
+    """A new reader joins the current readers even though a writer is waiting."""
     original = LockLines._outranks
 
     def broken(self: LockLines, lock: Lock, place: tuple[int, int]) -> bool:
@@ -107,7 +107,7 @@ def readers_pass_a_waiting_writer() -> Iterator[None]:
 
 @contextlib.contextmanager
 def unconfirmed_never_passes_on() -> Iterator[None]:
-    """A grant that nobody confirms stays with who does not know of it."""
+    """An unconfirmed grant is never revoked."""
 
     def broken(self: LockEndings, command: ExpireGrants, position: int) -> Result:
         return OK
@@ -118,7 +118,7 @@ def unconfirmed_never_passes_on() -> Iterator[None]:
 
 @contextlib.contextmanager
 def confirmation_lost_in_a_snapshot() -> Iterator[None]:
-    """A replica that was restored takes every grant for a confirmed one."""
+    """A replica restored from a snapshot treats every grant as confirmed."""
     original = snapshots._fill_lock
 
     def broken(state: LockState, lock: Lock, holds: list[Hold]) -> None:
@@ -132,7 +132,7 @@ def confirmation_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def window_drops_an_answer() -> Iterator[None]:
-    """A numbered command's answer is forgotten before its client has acknowledged it."""
+    """The result of a sequenced command is dropped before the client has acknowledged it."""
     original = LockOnce._once
 
     def broken(self: LockOnce, session: Session, command: Any, *args: Any) -> Result:
@@ -148,7 +148,7 @@ def window_drops_an_answer() -> Iterator[None]:
 
 @contextlib.contextmanager
 def answers_lost_in_a_snapshot() -> Iterator[None]:
-    """The answers of numbered commands do not survive a snapshot."""
+    """Snapshots omit the stored results of sequenced commands."""
     original = snapshots._session_row
 
     def broken(levelled: bool, session: Session) -> Any:
@@ -161,7 +161,7 @@ def answers_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def key_is_not_looked_up() -> Iterator[None]:
-    """A request that is repeated under its Idempotency-Key is carried out once more."""
+    """A request that is retried with the same Idempotency-Key is executed again."""
 
     def broken(self: Keys, key: str, now_ms: int) -> KeyEntry | None:
         entry = original(self, key, now_ms)
@@ -174,7 +174,7 @@ def key_is_not_looked_up() -> Iterator[None]:
 
 @contextlib.contextmanager
 def deadlock_is_not_found() -> Iterator[None]:
-    """Nobody looks whether a wait closes a cycle."""
+    """Deadlock detection never runs."""
 
     def broken(self: LockLines) -> None:
         self._suspects.clear()
@@ -185,7 +185,7 @@ def deadlock_is_not_found() -> Iterator[None]:
 
 @contextlib.contextmanager
 def oldest_is_the_victim() -> Iterator[None]:
-    """Of a deadlock the wait that came first is ended: two can starve each other for ever."""
+    """The oldest wait in a deadlock is chosen as the victim, which allows starvation."""
 
     def broken(self: LockLines) -> None:
         with mock.patch("dss.core.locks.lines.max", min, create=True):
@@ -213,7 +213,7 @@ def one_release_is_enough() -> Iterator[None]:
 
 @contextlib.contextmanager
 def broken_lock_passes_to_nobody() -> Iterator[None]:
-    """An administrator's break tells the holder, and keeps the lock."""
+    """An administrator's break reports success but leaves the lock with its holder."""
 
     def broken(self: LockEndings, hold: Hold, how: str) -> Lock:
         return self._locks[hold.name]
@@ -224,7 +224,7 @@ def broken_lock_passes_to_nobody() -> Iterator[None]:
 
 @contextlib.contextmanager
 def repeat_takes_the_answer_alone() -> Iterator[None]:
-    """Of several questions of one request that wait, only the newest is answered."""
+    """When duplicates of a request wait together, only the newest one gets the result."""
 
     def broken(self: LockLines, waiter: Waiter, result: Result) -> None:
         self._wakes.append(Wake(waiter.index, waiter.position, *result))

@@ -1,4 +1,4 @@
-"""Planted bugs of the lock group and of what it needs from its leader."""
+"""Planted bugs in lock sessions, fencing tokens and the leader behaviour that they rely on."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dss.engine.ports import Sink
 
 
 class _Haunted(dict[str, Session]):
-    """Sessions that have ended are not in it any more, but can still be looked up."""
+    """A session table in which ended sessions are not members but can still be indexed."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -28,7 +28,7 @@ class _Haunted(dict[str, Session]):
 
 @contextlib.contextmanager
 def grant_after_the_session_ended() -> Iterator[None]:
-    """The end of a session leaves its waiters in the line."""
+    """Ending a session leaves its waiters in the wait queues."""
     original = LockMachine._end_session
 
     def broken(self: LockMachine, session: Session, *args: Any) -> None:
@@ -76,7 +76,7 @@ def expiry_is_unconditional() -> Iterator[None]:
 
 @contextlib.contextmanager
 def new_leader_gives_no_full_ttl() -> Iterator[None]:
-    """Time in which there was no leader counts against the sessions."""
+    """A new leader does not restart session TTLs, so leaderless time counts against them."""
     original = LockMachine.leader_changed
 
     def broken(self: LockMachine, index: int, log_ms: int) -> None:
@@ -90,7 +90,7 @@ def new_leader_gives_no_full_ttl() -> Iterator[None]:
 
 @contextlib.contextmanager
 def lease_by_a_local_clock() -> Iterator[None]:
-    """Log time is the leader's own clock: it jumps with every change of the leader."""
+    """Log time is the leader's local clock, so it jumps whenever the leader changes."""
 
     def broken(self: Leadership, now_ms: int) -> int:
         return max(now_ms, self._log.last_log_ms)
@@ -101,7 +101,7 @@ def lease_by_a_local_clock() -> Iterator[None]:
 
 @contextlib.contextmanager
 def token_lost_in_a_snapshot() -> Iterator[None]:
-    """After a snapshot tokens go on from those that are held, not from the last one granted."""
+    """After a restore, tokens continue from the largest one held instead of the last one issued."""
     original = LockMachine.restore
 
     def broken(self: LockMachine, data: bytes) -> None:
@@ -114,7 +114,7 @@ def token_lost_in_a_snapshot() -> Iterator[None]:
 
 
 class _Deaf:
-    """Where the second answer to a keepalive goes."""
+    """A sink that discards the real response to a keepalive that was already acknowledged."""
 
     def answer(self, request_id: int, status: int, body: Any) -> None: ...
 
@@ -123,7 +123,7 @@ class _Deaf:
 
 @contextlib.contextmanager
 def keepalive_acknowledged_at_once() -> Iterator[None]:
-    """Whoever believes that it leads acknowledges keepalives without asking a quorum."""
+    """A node that believes it is the leader acknowledges keepalives without a quorum."""
     original = Engine.propose
 
     def broken(

@@ -1,4 +1,4 @@
-"""Stand-ins for the ports of the lock service: consensus that applies at once, calls in memory."""
+"""Fakes for the lock service's dependencies: consensus, the node transport and a client stream."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dss.engine.ports import Sink
 
 
 class FakeConsensus:
-    """One node's view of a lock group that commits at once. Time stands until `now_ms` moves."""
+    """A fake lock group that commits every proposal immediately. Tests set its time in `now_ms`."""
 
     def __init__(self, machine: LockMachine | None = None, leader: str | None = "lock-1") -> None:
         self.lock_machine = machine or LockMachine()
@@ -42,7 +42,7 @@ class FakeConsensus:
         assert group == LOCK_GROUP
         self.submitted.append(items)
         payload = join_items(len(request_ids), [items])
-        # What the log holds must be what the leader was handed decoded, ids included.
+        # The encoded payload must match the decoded commands and their request ids.
         assert [item[0] for item in LOG_CODEC.split(payload)] == list(request_ids)
         assert LOG_CODEC.decode(payload) == list(commands)
 
@@ -131,7 +131,7 @@ class _Future:
 
 
 class FakeTransport:
-    """`on_call` here is what `call` of another node's FakeTransport reaches."""
+    """An in-memory transport. `call` invokes the handler registered on a transport in `nodes`."""
 
     def __init__(self) -> None:
         self.handlers: dict[str, Any] = {}
@@ -165,7 +165,7 @@ class FakeTransport:
 
 
 class ListSink:
-    """A stream connection without a socket."""
+    """A fake client stream that records the responses and push notifications sent to it."""
 
     def __init__(self, room: int = 4_096) -> None:
         self.room = room

@@ -1,4 +1,4 @@
-"""Real PostgreSQL and MariaDB for tests: in temporary folders, reached by a Unix socket there."""
+"""Real PostgreSQL and MariaDB servers for tests, each on a Unix socket in a temporary folder."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ from controlled_clock import external_server
 
 
 def _program(name: str, package: str) -> str:
-    """Debian keeps PostgreSQL's programs off PATH. Skips the test, saying so, without one."""
+    """Return the path of a server program, or skip the test if it is not installed.
+
+    Debian does not put PostgreSQL's programs on PATH, so its directories are searched too.
+    """
     places = Path("/usr/lib/postgresql").glob(f"*/bin/{name}")
     found = shutil.which(name) or next(map(str, places), None)
     if found is None:
@@ -31,9 +34,9 @@ def _program(name: str, package: str) -> str:
 
 @contextmanager
 def _folder() -> Iterator[tuple[str, str | None]]:
-    """A new folder, and the user whose it is: neither server likes to be root's."""
-    # In memory where there is room for it: a disk makes tables slowly. (pytest's own folders are
-    # closed to other users.)
+    """Yield a temporary folder and the user to run the server as, since neither accepts root."""
+    # Prefer a RAM disk, where creating tables is faster. pytest's tmp_path cannot be used, because
+    # other users cannot access it.
     memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
     folder = tempfile.mkdtemp(prefix="dss-sql-", dir=memory)
     user = "nobody" if os.geteuid() == 0 else None
@@ -49,7 +52,7 @@ def _folder() -> Iterator[tuple[str, str | None]]:
 def _running(
     command: list[str], folder: str, user: str | None, reach: Callable[[], Any]
 ) -> Iterator[None]:
-    """Until the block's end; begins once `reach` raises no OSError or driver's error."""
+    """Run a server for the duration of the block, which starts once `probe` succeeds."""
     log = Path(folder, "log")
     with log.open("wb") as out:
         process = subprocess.Popen(command, user=user, cwd=folder, stdout=out, stderr=out)
@@ -63,13 +66,13 @@ def _running(
         with external_server():
             yield
     finally:
-        process.send_signal(signal.SIGQUIT)  # at once: nobody needs its data
+        process.send_signal(signal.SIGQUIT)  # immediate shutdown: the data is disposable
         process.wait(60)
 
 
 @contextmanager
 def postgres_server() -> Iterator[str]:
-    """Yields its DSN."""
+    """Run a PostgreSQL server and yield its DSN."""
     initdb, postgres = (_program(name, "postgresql") for name in ("initdb", "postgres"))
     with _folder() as (folder, user):
         data = f"{folder}/data"
@@ -83,14 +86,14 @@ def postgres_server() -> Iterator[str]:
 
 @contextmanager
 def mariadb_server() -> Iterator[dict[str, Any]]:
-    """Yields what PyMySQL's `connect` wants."""
+    """Run a MariaDB server and yield the keyword arguments for `pymysql.connect`."""
     mariadbd = _program("mariadbd", "mariadb-server-core")
     with _folder() as (folder, user):
         run = [
             mariadbd, "--no-defaults", f"--datadir={folder}", f"--socket={folder}/socket",
             "--skip-networking", "--skip-grant-tables", "--innodb-flush-method=nosync",
         ]  # fmt: skip
-        # Else each connection reads all of the machine's certificates.
+        # Without ssl_disabled, every connection loads all of the system's CA certificates.
         where = {"unix_socket": f"{folder}/socket", "user": "root", "ssl_disabled": True}
         with _running(run, folder, user, lambda: os.stat(where["unix_socket"])):
             with pymysql.connect(**where) as connection, connection.cursor() as cursor:

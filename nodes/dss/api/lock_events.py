@@ -1,9 +1,10 @@
-"""`GET /v1/locks:events`: server-sent events of this node's locks, resumable by index.
+"""`GET /v1/locks:events`: a resumable stream of lock events, as server-sent events.
 
-An event's id is its number; a client that comes back says the last one it has seen, as `since` or
-as `Last-Event-ID` (browsers do), on any node. A node that knows no leader may be the last to hear
-of anything: it opens no stream and ends a quiet one, so that clients go to another. Source: WHATWG
-HTML § Server-sent events.
+An event's id is its number. To resume on any node, a client passes the last id that it saw as
+`since` or as `Last-Event-ID` (which browsers send automatically). A node that knows no leader may
+be missing events, so it rejects new streams and closes idle ones, and clients move to another node.
+
+Source: WHATWG HTML § Server-sent events.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ async def _stream(
     response = web.StreamResponse(headers=_HEADERS)
     await response.prepare(request)
     number = events.newest if since is None else since
-    # The id tells a client that has seen no event yet where to come back to.
+    # Send an id immediately, so that a client can resume even before its first event.
     await response.write(f"retry: {RETRY_MS}\nid: {number}\n: connected\n\n".encode())
     async with aclosing(events.follow(number, prefix, EVENTS_COMMENT_S)) as batches:
         async for number, found in batches:

@@ -1,4 +1,4 @@
-"""Bodies of the lock routes: what a request may hold, what an answer looks like."""
+"""The request and response schemas of the lock routes."""
 
 from __future__ import annotations
 
@@ -35,9 +35,10 @@ _DESCRIPTIONS: Final = {
 def _body(
     name: str, command: type[msgspec.Struct], fields: str, text: str | None = None
 ) -> type[msgspec.Struct]:
-    """A body with these fields of a command: their types, bounds and defaults are the command's.
+    """Build a request schema from the named fields of `command`, with their types and defaults.
 
-    What is not named here cannot be set over HTTP: the path says it, or only nodes may.
+    `fields` is space-separated. The command's other fields cannot be set in the body, either
+    because they come from the path or because only nodes may set them.
     """
     own = {field.name: field for field in msgspec.structs.fields(command)}
     for key in own.keys() & _DESCRIPTIONS.keys():
@@ -72,15 +73,15 @@ REQUESTS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {
     Cancel: _body("CancelRequest", Cancel, "session owner"),
     VerifyToken: _body("VerifyRequest", VerifyToken, "token"),
 }
-"""By command: the body of its route."""
+"""The request body schema for each command type."""
 
 
 async def read_command(request: web.Request, kind: type[Command]) -> Command:
-    """The command that a request asks for: its body, and the lock's name out of the path.
+    """Build a command of type `kind` from the request body and the lock name in the path.
 
     Raises:
-        Invalid: see `problem.path_name`, `problem.read_json`, and the command's own rules.
-        TooLarge: the body is.
+        Invalid: the path or body is malformed, or the command's own validation fails.
+        TooLarge: the body exceeds the size limit.
     """
     name = path_name(request) if "name" in request.match_info else None
     fields = msgspec.structs.asdict(await read_json(request, REQUESTS[kind]))
@@ -88,7 +89,7 @@ async def read_command(request: web.Request, kind: type[Command]) -> Command:
         fields["name"] = name
     try:
         return kind(**fields)
-    except ValueError as error:  # of fields that do not go together
+    except ValueError as error:  # an invalid combination of fields
         raise wrong_field(str(error)) from error
 
 
@@ -101,9 +102,9 @@ class AcquireAnswer(msgspec.Struct):
     token: int
     mode: str
     expires_in_ms: int
-    """What was left of the session's TTL at the grant."""
+    """The session's remaining TTL at the time of the grant."""
     confirm_in_ms: int | None = None
-    """Only with `confirm_ms`: it counts once confirmed."""
+    """The time left to confirm the grant. Present only if the request set `confirm_ms`."""
 
 
 class LockToken(msgspec.Struct):
@@ -118,14 +119,15 @@ class AcquireManyAnswer(msgspec.Struct):
 
 class CancelAnswer(msgspec.Struct):
     cancelled: bool
-    """False: it did not wait (any longer)."""
+    """False if the owner was not waiting for the lock, for example because it was already granted.
+    """
 
 
 class VerifyAnswer(msgspec.Struct):
     valid: bool
-    """Somebody holds the lock with this token now."""
+    """True if the lock is currently held with this fencing token."""
     newest: int | None
-    """The largest token of the lock that is remembered."""
+    """The largest known fencing token of the lock, or null if it has no holder and no history."""
 
 
 class SessionDetail(msgspec.Struct):
@@ -137,14 +139,13 @@ class SessionDetail(msgspec.Struct):
     waiting: int
     locks: list[dict[str, Any]]
     kept: list[dict[str, Any]]
-    """Places in lines that the next request for the same locks has again: `{names, owner,
-    lapses_in_ms}`."""
+    """Wait queue positions reserved for a retry, each as `{names, owner, lapses_in_ms}`."""
 
 
 class LockDetail(msgspec.Struct):
     name: str
     state: str
-    """`held` or `free`."""
+    """Either `held` or `free`."""
     holders: list[dict[str, Any]]
     waiters: list[dict[str, Any]]
     waiting: int
@@ -156,7 +157,7 @@ class LockDetail(msgspec.Struct):
 
 class LockExplanation(LockDetail):
     summary: list[str] = []
-    """Lines for a person."""
+    """A human-readable explanation, one line per holder or waiter."""
 
 
 class PastHold(msgspec.Struct):
@@ -167,24 +168,24 @@ class PastHold(msgspec.Struct):
     held_ms: int
     ended_ago_ms: int | None
     ended: str | None
-    """How: `released`, `session_expired`, `broken by …`, …; null: it is held."""
+    """The reason the hold ended, such as `released` or `session_expired`. Null while it is held."""
 
 
 class LockHistoryAnswer(msgspec.Struct):
     name: str
     items: list[PastHold]
-    """Newest first."""
+    """The lock's current and past holds, newest first."""
 
 
 class BreakAnswer(msgspec.Struct):
     broken: list[dict[str, Any]]
-    """Whom it was taken from: `{holder, token, held_ms}`."""
+    """The holds that were revoked, each as `{holder, token, held_ms}`."""
 
 
 class LockPage(msgspec.Struct):
     items: list[dict[str, Any]]
     next: str | None
-    """The next page's `cursor`; null: this is the last."""
+    """The `cursor` to pass for the next page, or null if this is the last page."""
 
 
 class Empty(msgspec.Struct):

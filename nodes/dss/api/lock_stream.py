@@ -1,4 +1,4 @@
-"""One client's `locks:stream`: its requests, the waits that end with it, pushes to it."""
+"""The server side of one client's `locks:stream` WebSocket."""
 
 from __future__ import annotations
 
@@ -12,7 +12,11 @@ from dss.services.locks.session_masks import shown
 
 
 class LockStream:
-    """An api.stream.StreamSession, and the sink that its requests are answered to."""
+    """One client's lock stream: passes requests to the service, and sends responses and pushes.
+
+    It tracks the requests that are waiting for a lock, so that they can be cancelled on disconnect.
+    Implements `api.stream.StreamSession` and `services.locks.service.LockSink`.
+    """
 
     __slots__ = ("_connection", "_ended", "_service", "_waits")
 
@@ -23,24 +27,24 @@ class LockStream:
         self._ended = False
 
     def submit(self, payload: bytes) -> None:
-        """See api.stream.StreamSession."""
+        """Pass one message from the client to the lock service."""
         self._service.submit_stream(self, payload)
 
     def end(self) -> None:
-        """The client has gone: its waits end soon, unless it comes back to them."""
+        """Handle the disconnect. Pending waits are cancelled unless the client resumes them."""
         self._ended = True
         self._service.stream_ended(self, self._waits)
 
     def take(self, request_ids: Sequence[int]) -> int:
-        """See engine.ports.StreamSink."""
+        """Admit requests up to the stream's in-flight limit, and return how many were admitted."""
         return self._connection.take(request_ids)
 
     def note_wait(self, request_id: int, command: Waiting) -> None:
-        """See services.locks.service.LockSink."""
+        """Register a request that may wait, so that it is cancelled if the client disconnects."""
         self._waits[request_id] = command
 
     def answer(self, request_id: int, status: int, body: Any) -> None:
-        """See engine.ports.Sink."""
+        """Queue a response. A grant that arrives after a disconnect is reported as undelivered."""
         if self._waits:
             wait = self._waits.pop(request_id, None)
             if self._ended and wait is not None and status == 200:
@@ -51,13 +55,13 @@ class LockStream:
 
     @property
     def unread_bytes(self) -> int:
-        """See services.locks.subscriptions.Subscriber."""
+        """The number of bytes buffered for the client that it has not read yet."""
         return self._connection.unread_bytes
 
     def push(self, body: Any) -> None:
-        """See services.locks.events.Watcher."""
+        """Queue a push notification for the client."""
         self._connection.push(body)
 
     def flush(self) -> None:
-        """See engine.ports.Sink."""
+        """Send the queued responses and push notifications."""
         self._connection.flush()

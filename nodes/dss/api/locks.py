@@ -1,7 +1,8 @@
-"""HTTP routes of sessions and locks: parse, call the service, render.
+"""The HTTP routes for sessions and locks.
 
-Names in paths are percent-encoded. A client that hangs up while it waits gives up its place after a
-while.
+Each handler parses the request, calls the service and renders the result. Names in paths are
+percent-encoded. A client that disconnects while waiting loses its position in the wait queue after
+a grace period.
 """
 
 from __future__ import annotations
@@ -52,17 +53,17 @@ KEY_HEADERS: Final = {
     KEY_HEADER: "the same request under the same key gets the one true answer (for 10 minutes)"
 }
 _WRITE: Final = (429, 503, 504)
-"""No room; no quorum; nobody knows."""
+"""The error statuses of any write: overloaded, no quorum, and outcome unknown."""
 _OWN_WRITE: Final = (409, *_WRITE)
-"""Of a session: it has ended, does not hold the lock, …"""
+"""The error statuses of a write within a session. 409 covers an expired session, a timeout, etc."""
 HANG_UP_LOOK_S: Final = 1.0
-"""How often a waiting handler looks whether its client is still there."""
+"""How often a handler that waits for a lock checks whether its client is still connected."""
 
 _log = logging.getLogger("dss.locks")
 
 
 def idempotency_key(request: web.Request) -> str:
-    """The header's value, or "". Raises Invalid."""
+    """Return the Idempotency-Key header, or "" if absent. Raise Invalid if it is malformed."""
     key = request.headers.get(KEY_HEADER, "")
     if key and (len(key) > LABEL_CHARS_MAX or not key.isascii() or not key.isprintable()):
         raise Invalid(f"{KEY_HEADER} has at most {LABEL_CHARS_MAX} printable ASCII characters")
@@ -70,7 +71,7 @@ def idempotency_key(request: web.Request) -> str:
 
 
 def _key_of(request: web.Request, command: Write) -> str:
-    """As `idempotency_key`, for a command that may be sequenced instead."""
+    """Return the request's Idempotency-Key, or "". Raise Invalid if it also has a `seq`."""
     key = idempotency_key(request)
     sequenced: int = getattr(command, "seq", 0)
     if key and sequenced:
@@ -79,7 +80,7 @@ def _key_of(request: web.Request, command: Write) -> str:
 
 
 class _Handlers:
-    """One method per route; each parses, calls and renders."""
+    """The request handlers of the lock API, one method per route."""
 
     def __init__(self, service: LockService) -> None:
         self._service = service
@@ -87,16 +88,19 @@ class _Handlers:
     async def _write(
         self, request: web.Request, command: Write, *, valid: bool = True
     ) -> web.Response:
-        """
+        """Propose a command and render its result.
+
         Args:
-            valid: `read_command` gave it.
+            valid: True if `read_command` has already validated the command.
         """
         key = _key_of(request, command)
         return result_response(*await self._service.write(command, key, valid=valid))
 
     async def _wait(self, request: web.Request, command: Waiting) -> Any:
-        """As `_write`, for what may wait long: when its client has gone, its wait ends, and what
-        it was granted goes back."""
+        """Propose a command that may wait for a lock, and render its result.
+
+        If the client disconnects first, its wait is cancelled and any grant is released.
+        """
         key = _key_of(request, command)
         answer = asyncio.ensure_future(self._service.write(command, key, valid=True))
         noticed = False
@@ -151,7 +155,7 @@ class _Handlers:
         return await self._write(request, await read_command(request, Cancel))
 
     async def break_lock(self, request: web.Request) -> web.Response:
-        """For administrators. Whoever asks stands in the log line and in the history."""
+        """Force-release a lock (administrators only). The log and the history record the caller."""
         name = path_name(request)
         by = str(request.get(CALLER) or request.remote or "unknown")[:LABEL_CHARS_MAX]
         reason = request.query.get("reason", "")
@@ -171,7 +175,7 @@ class _Handlers:
         return result_response(*await self._service.read(query))
 
     async def _read_lock(self, request: web.Request, query: GetLock) -> web.Response:
-        """With whole session ids for an administrator's token only."""
+        """Read one lock. Session ids are redacted unless the caller is an administrator."""
         whole = bool(request.get(IS_ADMIN))
         return result_response(*await self._service.read(query, whole=whole))
 
@@ -203,7 +207,7 @@ LIST_QUERY: Final = {
 
 
 def routes(service: LockService) -> list[Route]:
-    """The routes of a lock node, the stream included."""
+    """Return all routes of the lock service, including its WebSocket stream and event stream."""
     handlers = _Handlers(service)
     return [
         *_session_routes(handlers),

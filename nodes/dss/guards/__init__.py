@@ -1,13 +1,14 @@
-"""Ready-made guards for what a lock protects: a token smaller than one seen before is refused.
+"""Fencing token checks for the resources that locks protect.
 
-A lock alone cannot stop a holder that was paused past its lease; the resource can. Nothing here
-talks to DSS: a guard needs only the token that its caller sends.
+A lock alone cannot stop a holder that was paused past its session's TTL and then resumes writing.
+The resource can, by rejecting any token smaller than one it has already seen. Guards never contact
+DSS: they need only the token that the caller sends.
 
-* `tokens.py`: what a stale token is, and the newest ones in memory
-* `http.py`: a service refuses requests with stale tokens
-* `redis.py`: a script compares the token and carries the command out
-* `sql.py`: the newest token in a table, in the transaction that writes
-* `databases.py`: where databases and their drivers differ
+* `tokens.py`: the fencing rules, and an in-memory guard
+* `http.py`: middleware that rejects HTTP requests with stale tokens
+* `redis.py`: checks the token and runs a Redis command atomically
+* `sql.py`: checks the token in the caller's SQL transaction
+* `databases.py`: differences between SQL databases and their drivers
 """
 
 from dss.guards.http import TOKEN_HEADER, AsgiGuard, aiohttp_guard

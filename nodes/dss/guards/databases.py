@@ -1,6 +1,7 @@
-"""Where databases and their drivers differ, as far as a guard in SQL minds.
+"""The differences between SQL databases and drivers that `SqlGuard` has to handle.
 
-A cursor may be wrapped (Django, tracing): then its `connection` tells.
+Django and tracing libraries wrap cursors. For a wrapped cursor, the driver is identified from its
+`connection`.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Any, Final, Protocol
 
 
 class Cursor(Protocol):
-    """What is used of a DB-API cursor."""
+    """The subset of the DB-API cursor interface that the guard uses."""
 
     @property
     def rowcount(self) -> int: ...
@@ -22,11 +23,11 @@ class Cursor(Protocol):
 
 
 class Database(Enum):
-    """What a cursor talks to."""
+    """The kind of database that a cursor is connected to."""
 
     POSTGRES = 1
     MYSQL = 2
-    """MariaDB, too."""
+    """MySQL or MariaDB."""
     SQLITE = 3
     OTHER = 4
 
@@ -42,11 +43,11 @@ _OF_DRIVER: Final = {
     "sqlite3": Database.SQLITE,
 }
 _NO_SAVEPOINT: Final = 1305
-"""MySQL's ER_SP_DOES_NOT_EXIST."""
+"""The MySQL error code for a savepoint that does not exist (ER_SP_DOES_NOT_EXIST)."""
 
 
 def database_of(cursor: Cursor) -> Database:
-    """By the module that its class, or that of its connection, comes from."""
+    """Identify the database from the driver module that defines the cursor or its connection."""
     found = _made_by_driver(cursor)
     return found or _made_by_driver(getattr(cursor, "connection", None)) or Database.OTHER
 
@@ -57,16 +58,16 @@ def _made_by_driver(thing: object) -> Database | None:
 
 
 def in_transaction(cursor: Cursor) -> bool | None:
-    """Whether what it has just written waits for a commit. None: the driver cannot tell."""
+    """Return True if the cursor's last write is in an open transaction, or None if unknown."""
     database = database_of(cursor)
     if database is Database.SQLITE:
         return bool(cursor.connection.in_transaction)  # type: ignore[attr-defined]
     if database is Database.MYSQL:
         return _in_mysql_transaction(cursor)
     if type(cursor).__module__.startswith("pg8000"):
-        return None  # it warns about being asked for the connection
+        return None  # pg8000 warns when `cursor.connection` is accessed
     info = getattr(getattr(cursor, "connection", None), "info", None)
-    status = getattr(info, "transaction_status", None)  # psycopg's; 0 is libpq's PQTRANS_IDLE
+    status = getattr(info, "transaction_status", None)  # psycopg; 0 is libpq's PQTRANS_IDLE
     return None if status is None else int(status) != 0
 
 
@@ -74,11 +75,12 @@ def _in_mysql_transaction(cursor: Cursor) -> bool:
     autocommit = getattr(getattr(cursor, "connection", None), "get_autocommit", None)
     if autocommit is not None and not autocommit():
         return True
-    # There may have been a BEGIN. Without, a savepoint ends with the statement that makes it.
+    # Autocommit may be on with an explicit BEGIN. Probe with a savepoint: outside a transaction, it
+    # disappears as soon as its statement ends.
     cursor.execute("SAVEPOINT dss_guard")
     try:
         cursor.execute("RELEASE SAVEPOINT dss_guard")
-    except Exception as error:  # of the driver, which is not known here
+    except Exception as error:  # the driver's exception classes are not imported here
         if _NO_SAVEPOINT not in (*error.args, getattr(error, "errno", None)):
             raise
         return False

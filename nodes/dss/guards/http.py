@@ -1,8 +1,8 @@
-"""Guards for HTTP services: a request that would change something must carry a good token.
+"""Guards for HTTP services: a request that modifies a resource must have a valid fencing token.
 
-The service says which lock protects a path; the client sends only its token. The check comes before
-the handler: a handler that awaits may still be at work for an older holder when a newer one's
-request comes, so what must not interleave is checked again where it is written (SqlGuard).
+The service decides which lock protects each path, and the client sends only its token. The check
+runs before the handler, so a handler may still be working for an old holder when a new holder's
+request arrives. Writes that must not interleave need a second check in the data store (SqlGuard).
 """
 
 from __future__ import annotations
@@ -20,14 +20,17 @@ if TYPE_CHECKING:
 
 TOKEN_HEADER: Final = "DSS-Lock-Token"  # noqa: S105 (a header's name)
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
-"""They change nothing and need no token, unless readers are guarded as well."""
+"""The read-only HTTP methods. They need no token, except GET and HEAD with `readers=True`."""
 READS: Final = frozenset({"GET", "HEAD"})
 
 Check = Callable[..., Awaitable[None] | None]
-"""`check(name, token)` remembers a token or raises StaleToken: `MemoryFences().check`, or one's
-own, also async. Where readers are guarded as well: `check(name, token, mode)`."""
+"""A function `check(name, token)` that records the token or raises StaleToken.
+
+It may be async. `MemoryFences().check` is an example. With `readers=True` it is called as
+`check(name, token, mode)`.
+"""
 NameOf = Callable[[str], str | None]
-"""The lock that protects a path; None: none does."""
+"""A function that returns the name of the lock protecting a path, or None if it is unprotected."""
 Message = MutableMapping[str, Any]
 Scope = MutableMapping[str, Any]
 AsgiApp = Callable[
@@ -39,7 +42,7 @@ AsgiApp = Callable[
 async def _refusal(
     check: Check, lock: str | NameOf, readers: bool, method: str, path: str, header: str | None
 ) -> tuple[int, str, str] | None:
-    """(status, code, detail) of the answer to a request that must not pass."""
+    """Check a request's token. Return (status, code, detail) to reject it, or None to allow it."""
     name = lock if isinstance(lock, str) else lock(path)
     if name is None or (method in SAFE_METHODS and not (readers and method in READS)):
         return None
@@ -62,14 +65,16 @@ def _problem(status: int, code: str, detail: str) -> bytes:
 
 
 def aiohttp_guard(check: Check, lock: str | NameOf, *, readers: bool = False) -> Middleware:
-    """A middleware for `aiohttp.web.Application(middlewares=[…])`.
+    """Return an aiohttp middleware that rejects requests without a valid fencing token.
 
-    Answers 428 without a token, 412 `stale_token` when a newer holder has been here.
+    It responds with 428 if the token is missing, and with 412 `stale_token` if a newer token has
+    been seen.
 
     Args:
-        lock: the lock's name, or what gives it for a path.
-        readers: GET and HEAD need a token as well, of a shared hold or an exclusive one; all else
-            needs one of an exclusive hold.
+        check: records a token or raises StaleToken, like `MemoryFences().check`.
+        lock: the lock's name, or a function that maps a request path to a lock name.
+        readers: if True, GET and HEAD also need a token, from a shared or exclusive hold. Methods
+            that modify the resource need a token from an exclusive hold.
 
     Example:
         app = web.Application(middlewares=[aiohttp_guard(MemoryFences().check, "orders")])
@@ -91,9 +96,9 @@ def aiohttp_guard(check: Check, lock: str | NameOf, *, readers: bool = False) ->
 
 
 class AsgiGuard:
-    """The same for ASGI: `app = AsgiGuard(app, MemoryFences().check, "orders")`.
+    """ASGI middleware that rejects HTTP requests without a valid fencing token.
 
-    Only requests are guarded; WebSockets pass.
+    The arguments and responses are those of `aiohttp_guard`. WebSocket connections are not checked.
 
     Example:
         app = AsgiGuard(asgi_app, MemoryFences().check, "orders")

@@ -1,6 +1,6 @@
-"""A guard in Redis: one Lua script compares the token and carries the command out.
+"""A guard for Redis: one Lua script checks the fencing token and runs the command atomically.
 
-Works with the clients of redis-py, blocking and asyncio; imports neither.
+It works with the blocking and asyncio clients of redis-py, without importing either.
 """
 
 from __future__ import annotations
@@ -24,26 +24,31 @@ for i = 2, #KEYS do command[#command + 1] = KEYS[i] end
 for i = 4, #ARGV do command[#command + 1] = ARGV[i] end
 return {1, redis.call(unpack(command))}
 """
-"""A fence is the largest token seen; once readers have been here, `largest:largest exclusive`."""
+"""The Lua script that checks the token, updates the lock's fence key and runs the command.
+
+The fence key holds the largest token seen. If that token came from a reader, the value is `<largest
+token>:<largest exclusive token>`.
+"""
 PREFIX: Final = "dss:fence:"
 
 
 class Client(Protocol):
-    """What is used of a Redis client."""
+    """The subset of the Redis client interface that the guard uses."""
 
     def eval(self, script: str, numkeys: int, /, *keys_and_args: Any) -> Any: ...
 
 
 class RedisGuard:
-    """Carries a Redis command out unless its token is stale, atomically.
+    """Atomically checks a fencing token and runs a Redis command.
 
     Args:
-        prefix: the newest tokens of lock `a` are kept at `{prefix}a`, for ever. In a Redis cluster
-            it must be in the slot of the keys: name the lock with their {hash tag}.
+        prefix: the newest tokens of lock `a` are stored at the key `{prefix}a`, which never
+            expires. In Redis Cluster that key must be in the same slot as the data, so include the
+            data's {hash tag} in the lock name.
 
-    A Redis that forgets these keys lets stale tokens pass again. So it must not evict
-    (`maxmemory-policy noeviction`) and must keep what it has answered over a restart (`appendonly
-    yes`, `appendfsync always`). A failover to a replica may lose the last writes, tokens included.
+    If Redis loses these keys, stale tokens are accepted again. Disable eviction (`maxmemory-policy
+    noeviction`) and make acknowledged writes durable (`appendonly yes`, `appendfsync always`). A
+    failover to a replica may still lose the latest writes, including tokens.
 
     Example:
         RedisGuard(redis).run("orders/42", 7, "SET", "order", "packed")
@@ -56,7 +61,7 @@ class RedisGuard:
     def run(
         self, name: str, token: int, command: str, key: str, *args: Any, mode: str = "exclusive"
     ) -> Any:
-        """`command key args…`; its result. Raises StaleToken when it was not carried out."""
+        """Run `command key *args` and return its reply, or raise StaleToken without running it."""
         return _result(name, token, self._send(name, token, mode, command, key, args))
 
     def _send(
@@ -68,7 +73,7 @@ class RedisGuard:
 
 
 class AsyncRedisGuard(RedisGuard):
-    """The same for `redis.asyncio`: `await guard.run(…)`.
+    """A `RedisGuard` for `redis.asyncio` clients.
 
     Example:
         await AsyncRedisGuard(async_redis).run("orders/42", 7, "SET", "order", "packed")
@@ -77,7 +82,7 @@ class AsyncRedisGuard(RedisGuard):
     async def run(
         self, name: str, token: int, command: str, key: str, *args: Any, mode: str = "exclusive"
     ) -> Any:
-        """`command key args…`; its result. Raises StaleToken when it was not carried out."""
+        """Run `command key *args` and return its reply, or raise StaleToken without running it."""
         answer: Awaitable[Any] = self._send(name, token, mode, command, key, args)
         return _result(name, token, await answer)
 

@@ -1,6 +1,6 @@
-"""A guard in an SQL database: the newest token in a table, in the transaction that writes.
+"""A guard for SQL databases: checks the fencing token in the same transaction as the writes.
 
-Works with any DB-API 2.0 driver; needs none.
+It works with any DB-API 2.0 driver, without importing one.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ _UNLESS_THERE: Final = {
     Database.POSTGRES: " ON CONFLICT DO NOTHING",
     Database.MYSQL: " ON DUPLICATE KEY UPDATE uses = uses",
 }
-"""Two holders may use a lock for the first time together. (SQLite has one writer at a time.)"""
+"""The clause that makes an INSERT skip an existing row, since two holders may race to add it.
+
+SQLite needs none, because it allows only one writer at a time.
+"""
 _NO_TRANSACTION: Final = (
     "no transaction is open: the connection commits each statement by itself, so an older holder "
     "could write between this check and your writes. Put both into one transaction: turn "
@@ -27,18 +30,18 @@ _NO_TRANSACTION: Final = (
 
 
 class SqlGuard:
-    """Refuses stale tokens in the caller's own transaction.
+    """Rejects stale fencing tokens inside the caller's own transaction.
 
-    The row of a lock stays locked by the database until that transaction ends, so a newer holder's
-    check waits for an older one's writes, and no older one comes after it.
+    The check locks the token's row until the transaction ends. A newer holder's check therefore
+    waits for an older holder's writes to finish, and no older holder can write afterwards.
 
     Args:
-        table: where the tokens are; `create` makes it. Default: `dss_fences`, with `shared`
-            `dss_shared_fences`.
-        paramstyle: of the driver module: `qmark` (sqlite3), `format` or `pyformat` (psycopg,
-            PyMySQL).
-        shared: these locks have readers, too, who check with `mode="shared"`. All who guard the
-            same lock must agree on it. Readers of one lock wait for each other's transactions.
+        table: the table that stores the tokens; `create` creates it. The default is `dss_fences`,
+            or `dss_shared_fences` with `shared`.
+        paramstyle: the driver's parameter style: `qmark` (sqlite3), `format` or `pyformat`
+            (psycopg, PyMySQL).
+        shared: True to support readers, which check with `mode="shared"`. All guards of one lock
+            must use the same setting. Readers of one lock wait for each other's transactions.
 
     Example:
         database = sqlite3.connect(":memory:")
@@ -61,8 +64,8 @@ class SqlGuard:
             f"CREATE TABLE IF NOT EXISTS {table} (name {{text}}(256) PRIMARY KEY, "
             f"token BIGINT NOT NULL, {alone}uses BIGINT NOT NULL)"
         )
-        # The table's name is an identifier (above), all else a constant: noqa S608.
-        # `uses` changes each time: some databases count only rows that really changed.
+        # S608 does not apply: the table name was validated above, and the rest is constant.
+        # `uses` is incremented every time, because some databases count only changed rows.
         too = f", alone = {mark}" if shared else ""
         self._raise = (
             f"UPDATE {table} SET token = {mark}{too}, uses = uses + 1 "  # noqa: S608
@@ -77,24 +80,24 @@ class SqlGuard:
         self._insert = f"INSERT INTO {table} (name, {seen}, uses) VALUES ({mark}, {zeros}, 0)"  # noqa: S608
 
     def create(self, cursor: Cursor) -> None:
-        """Make the table unless it is there. Any number of workers may do so at once."""
+        """Create the token table if it does not exist. Concurrent calls are safe."""
         database = database_of(cursor)
-        # MySQL's usual text takes `orders/a` and `orders/A` for the same name.
+        # MySQL's default collation would treat `orders/a` and `orders/A` as the same name.
         sql = self._create.format(text="VARBINARY" if database is Database.MYSQL else "VARCHAR")
-        if database is Database.POSTGRES:  # IF NOT EXISTS does not see what others are making
+        if database is Database.POSTGRES:  # IF NOT EXISTS does not see a concurrent CREATE
             others = "duplicate_object OR duplicate_table OR unique_violation"
             sql = f"DO $$ BEGIN {sql}; EXCEPTION WHEN {others} THEN NULL; END $$"
         cursor.execute(sql)
 
     def check(self, cursor: Cursor, name: str, token: int, mode: str = "exclusive") -> None:
-        """Remember `token` in the transaction of `cursor`, before its other statements.
+        """Check and record `token`. Call this in the transaction, before its other statements.
 
         Args:
-            mode: what the holder does: `exclusive`, or `shared` (reads; a guard for `shared`).
+            mode: `exclusive` for a writer, or `shared` for a reader (requires `shared=True`).
 
         Raises:
-            StaleToken: roll back.
-            ValueError: no transaction is open, where the driver can tell.
+            StaleToken: a newer token has been seen. The caller must roll back.
+            ValueError: no transaction is open. Not every driver can detect this.
         """
         reads = check_mode(mode)
         if reads and not self._shared:
@@ -103,8 +106,8 @@ class SqlGuard:
         values = (token, token, name, token) if self._shared else (token, name, token)
         add = self._insert + _UNLESS_THERE.get(database_of(cursor), "")
         if database_of(cursor) is Database.MYSQL:
-            # An update that finds no row locks the gap there, which others may do as well: then all
-            # wait for each other before they can insert it.
+            # Insert first. An UPDATE that matches no row takes a gap lock, and transactions that
+            # hold the same gap lock deadlock when they try to insert.
             cursor.execute(add, (name,))
         while True:
             cursor.execute(use, values)
@@ -116,6 +119,6 @@ class SqlGuard:
                 cursor.execute(add, (name,))
             elif row[1 if reads else 0] > token:
                 raise StaleToken(name, token, int(row[1 if reads else 0]))
-            # Else somebody has added the row since the update looked for it.
+            # Otherwise another transaction inserted the row after the UPDATE ran, so retry.
         if in_transaction(cursor) is False:
             raise ValueError(_NO_TRANSACTION)

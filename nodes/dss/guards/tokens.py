@@ -1,10 +1,11 @@
-"""What a stale token is, and the newest tokens in one process's memory.
+"""The fencing rules that all guards share, and an in-memory guard.
 
-Every guard has the same rule. An *exclusive* use is refused when any larger token of the lock has
-been seen. A *shared* use is refused when a larger token of an exclusive use has been seen: readers
-come and go beside each other, each with its own token, and only a writer that came later makes
-them stale. A *semaphore's* tokens cannot be fenced: the one whose permit was lost may have any
-place among those that are good, and only the cluster knows (`POST /v1/locks/{name}/verify`).
+An *exclusive* access is rejected if any larger token of the lock has been seen. A *shared* access
+is rejected only if a larger token has been seen in an exclusive access: concurrent readers each
+have their own token, and only a later writer makes them stale.
+
+A *semaphore's* tokens cannot be fenced, because a lost permit's token may be larger or smaller than
+the valid ones. Only the cluster can check them (`POST /v1/locks/{name}/verify`).
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from dss.base.errors import Conflict
 
 
 class StaleToken(Conflict):
-    """A newer holder has been here: this one's lock is lost. Nothing was done.
+    """The guard has seen a newer fencing token, so the caller has lost its lock. Nothing was done.
 
     Attributes:
-        token: what the caller sent.
-        newest: the largest seen that makes it stale, where it is known.
+        token: the token that the caller sent.
+        newest: the newer token that made it stale, if known.
 
     Example:
         fences = MemoryFences()
@@ -42,7 +43,7 @@ class StaleToken(Conflict):
 
 
 def check_mode(mode: str) -> bool:
-    """Whether it is a shared use. Raises ValueError for one that no guard can tell."""
+    """Return True for mode `shared` and False for `exclusive`. Raise ValueError for any other."""
     if mode == "semaphore":
         raise ValueError(
             "a semaphore's tokens cannot be fenced: its holders come and go in any order, so a "
@@ -56,27 +57,28 @@ def check_mode(mode: str) -> bool:
 
 
 class MemoryFences:
-    """The newest tokens of each lock, in this process: for a resource that lives in it, too.
+    """A thread-safe, in-memory guard for a resource that lives in the same process.
 
-    It forgets with the process and grows by an entry for each name; where either matters, keep the
-    tokens beside the data (SqlGuard, RedisGuard). Safe to use from threads.
+    It keeps one entry per lock name indefinitely, and loses them all when the process exits. If
+    either is a problem, store the tokens next to the data with SqlGuard or RedisGuard.
 
     Example:
         fences = MemoryFences()
-        fences.check("orders/42", 7)  # before each use of what the lock protects
-        fences.check("catalogue", 8, "shared")  # by a reader
+        fences.check("orders/42", 7)  # before each access to the protected resource
+        fences.check("catalogue", 8, "shared")  # as a reader
     """
 
     def __init__(self) -> None:
         self._seen: dict[str, tuple[int, int]] = {}
-        """(the largest, the largest of an exclusive use)"""
+        """By lock name: (largest token seen, largest token seen in an exclusive access)."""
         self._mutex = threading.Lock()
 
     def check(self, name: str, token: int, mode: str = "exclusive") -> None:
-        """Remember `token`. Raises StaleToken when a larger one has been seen that excludes it.
+        """Record `token` for the lock `name`, or raise StaleToken if a newer token has fenced it
+        off.
 
         Args:
-            mode: what the holder does: `exclusive`, or `shared` (reads).
+            mode: `exclusive` for a writer, or `shared` for a reader.
         """
         shared = check_mode(mode)
         with self._mutex:

@@ -68,7 +68,7 @@ def scenario(test):
 
 
 async def handshake(http, receive_bytes=None):
-    """A WebSocket by hand, for what a well-behaved client does not do."""
+    """Open a WebSocket on a raw socket, so that a test can act as a misbehaving client."""
     plug = socket.socket()
     if receive_bytes is not None:
         plug.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
@@ -125,7 +125,7 @@ class Events:
         self._lines = response.content
 
     async def next(self):
-        """(id, event, data) of the next event; comments and bare ids are skipped."""
+        """Return (id, event, data) of the next event, skipping comments and bare ids."""
         while True:
             block = {}
             while (line := (await self._lines.readline()).decode()) != "\n":
@@ -145,7 +145,10 @@ async def events_of(http, query="", **headers):
 
 
 async def five_events(consensus, http):
-    """granted a, granted b, waiting a, released a, granted a; the first one's token."""
+    """Produce five events and return the first grant's token.
+
+    The events are: granted a, granted b, waiting a, released a, granted a.
+    """
     one, two = await session_of(http, "one"), await session_of(http, "two")
     _, held = await post(http, "/v1/locks/a/acquire", {"session": one})
     await post(http, "/v1/locks/b/acquire", {"session": one})

@@ -1,19 +1,24 @@
-"""The lock group's state machine.
+"""The replicated state machine of the lock group.
 
-* `machine.py`: from command to answer
-* `commands.py`: the commands, validated while they are decoded
-* `state.py`: sessions, locks and what must always be true of them
-* `acquires.py`: one lock, several, an upgrade
-* `lines.py`: who is granted next: the rules of the lines
-* `places.py`: waiters and their places in line
-* `wait_graph.py`: who waits for whom: deadlocks
-* `endings.py`: what ends holds and waits without their owner's word
-* `once.py`: commands that are carried out once
-* `idempotency_keys.py`: those under an `Idempotency-Key`
-* `sizes.py`: how much room kept answers take
-* `answers.py`: refusals, in words for people
-* `views.py`: reads
-* `journal.py`: what happened lately: events and pushes
-* `history.py`: who held what, with which token
-* `snapshots.py`: the state as bytes, by version
+`LockMachine` is built as a chain of subclasses, one per file. From the base class up:
+
+* `state.py`: sessions, locks, the expiry heap and the invariants
+* `wait_queues.py`: granting locks, waiting for them and resolving deadlocks
+* `deduplication.py`: exactly-once execution by sequence number or idempotency key
+* `acquires.py`: the acquire, acquire-many and upgrade commands
+* `revocations.py`: ending waits and holds by cancellation, shutdown, break or timeout
+* `machine.py`: command dispatch, sessions, release and expiry proposals
+
+Supporting modules:
+
+* `commands.py`: the commands, which are validated as they are decoded
+* `rejections.py`: error results and their messages
+* `waiters.py`: waiters, their order in a wait queue, and reserved positions
+* `wait_graph.py`: deadlock detection on the wait-for graph
+* `idempotency_keys.py`: the stored results of requests with an `Idempotency-Key`
+* `sizes.py`: deterministic size estimates for the memory limits
+* `history.py`: holds, and the recent history of each lock
+* `journal.py`: recent events, for event streams and push notifications
+* `views.py`: read-only queries
+* `snapshots.py`: the snapshot format
 """

@@ -1,4 +1,8 @@
-"""Acquiring: one lock, several, an upgrade; at once, in line, or instead of an older request."""
+"""The acquire, acquire-many and upgrade commands.
+
+A request is granted immediately, rejected, or added to the wait queue. If the same owner is already
+waiting for the lock, the new request supersedes the old one.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from dss.core.machine import Result
 
 
 class LockAcquires(LockOnce):
-    """See the module."""
+    """The part of `LockMachine` that handles `Acquire`, `AcquireMany` and `Upgrade`."""
 
     def _acquire(self, command: Acquire, position: int) -> Result:
         session = self._sessions.get(command.session)
@@ -58,9 +62,9 @@ class LockAcquires(LockOnce):
             if not lock.holders:
                 self._open(lock, mode, command.limit)
             if lock.waiters:
-                # A writer waits behind a reader, and holds another lock. Who waits for that one
-                # comes as a second reader, and by its priority goes past the writer: now each waits
-                # for the other.
+                # Overtaking the queue can create a deadlock. Suppose a writer waits behind a reader
+                # of lock A while holding lock B. An owner that waits for B now joins A as a second
+                # reader, passing the writer by priority. Each then waits for the other.
                 self._suspects.append(lock.waiters[0])
             self._forget_place(session, owner, (name,))
             return self._grant(lock, session, owner, command.permits, command.confirm_ms)
@@ -79,7 +83,7 @@ class LockAcquires(LockOnce):
         command: Acquire | AcquireMany | Upgrade,
         position: int,
     ) -> Waiter:
-        """Without a ticket yet."""
+        """Build a waiter for `command`. `_start_wait` assigns its ticket later."""
         plain = command if isinstance(command, Acquire) else None
         return Waiter(
             0,
@@ -115,7 +119,11 @@ class LockAcquires(LockOnce):
     def _acquire_instead(
         self, older: Waiter, session: Session, command: Acquire, position: int
     ) -> Result:
-        """The owner's newer request takes the wait over, with its place, or ends it."""
+        """Handle an acquire from an owner that is already waiting for the lock.
+
+        An equivalent request takes over the existing wait and keeps its position. Any other request
+        ends that wait and is then handled as new.
+        """
         same = (
             older.kind == "one"
             and (older.mode, older.permits, older.limit, older.priority)
@@ -123,7 +131,7 @@ class LockAcquires(LockOnce):
         )  # fmt: skip
         if same and command.wait_ms:
             return self._prolong(older, session, command, position)
-        # Not waiting any longer, or for something else: the place in the line is given up.
+        # The new request does not wait, or has other parameters, so the position is forfeited.
         self._give_up(older, answers.superseded(older.names))
         return self._acquire_one(command, session, position)
 
@@ -134,9 +142,9 @@ class LockAcquires(LockOnce):
         command: Acquire | AcquireMany | Upgrade,
         position: int,
     ) -> Result:
-        """The same wait for a newer question, with its time limit, under its numbers."""
+        """Transfer an existing wait to a newer request, adopting its deadline, `seq` and key."""
         if waiter.seq != command.seq or waiter.key != self._key:
-            # Whoever repeats the older one by its number is told that it was superseded.
+            # A retry of the older request must get `superseded`, so store that as its result.
             self._remember(waiter, session, answers.superseded(waiter.names))
             waiter.seq = command.seq
             waiter.key = self._key

@@ -1,4 +1,9 @@
-"""The lock group's refusals: code, and a line that tells a person what happened and what next."""
+"""Error results of the lock group: a status, an error code and a human-readable message.
+
+The results of deduplicated commands are stored in the replicated state, and their text counts
+toward its size limits. Rewording a message that can be stored would therefore make the replicas of
+different releases diverge. Results with status 429 or 503 are never stored.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,10 @@ OK: Final[Result] = (200, {})
 
 
 def lock_timeout(state: LockState, lock: Lock, waiter: Waiter | None, now_ms: int) -> Result:
-    """What a person needs to know: who has it, since when, where one stood in the line."""
+    """Build a `lock_timeout` result that names the holder and the caller's queue position.
+
+    `waiter` is None if the caller asked not to wait.
+    """
     place = place_in_line(lock, waiter) if waiter else 0
     total = len(lock.waiters or ())
     body: dict[str, Any] = {"code": "lock_timeout", "name": lock.name}
@@ -59,7 +67,7 @@ def lock_timeout(state: LockState, lock: Lock, waiter: Waiter | None, now_ms: in
 
 
 def place_in_line(lock: Lock, waiter: Waiter) -> int:
-    """1 for the first in the line; 0 when it is further back than WAITERS_SHOWN_MAX."""
+    """Return the waiter's 1-based position in the queue, or 0 if it is beyond WAITERS_SHOWN_MAX."""
     for place, each in enumerate(islice(lock.waiters or (), WAITERS_SHOWN_MAX), start=1):
         if each is waiter:
             return place
@@ -83,7 +91,7 @@ def ordinal(place: int) -> str:
 
 
 def problem(status: int, code: str, message: str, **more: Any) -> Result:
-    """`more`: other members, such as `retry_after_ms`."""
+    """Build an error result. `extra` adds fields to the body, such as `retry_after_ms`."""
     return status, {"code": code, "message": message} | more
 
 
@@ -189,7 +197,7 @@ def self_deadlock(lock: Lock, hold: Hold) -> Result:
 
 
 def deadlock(state: LockState, cycle: Sequence[Waiter]) -> Result:
-    """The error of the wait that came last, first in `cycle`."""
+    """Build the `deadlock` result for the victim, which is the first waiter in `cycle`."""
     steps = [
         f"{state.label(each.session, each.owner)} waits for {locks_named(each.names)}"
         for each in cycle[:WAITERS_SHOWN_MAX]

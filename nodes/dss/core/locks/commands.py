@@ -1,11 +1,13 @@
-"""What the lock group understands: one struct per op, validated while it is decoded.
+"""The commands of the lock group: one struct per op, validated as it is decoded.
 
-The same bytes are a stream client's request and the log's payload. Some ops are not a client's to
-ask for on a stream: expiry is proposed by the leader; `break` is an administrator's; `keyed`
-carries an HTTP request with its Idempotency-Key.
+A stream client's request and the log entry's payload use the same encoding. Stream clients cannot
+send the internal ops: the leader proposes expiries, a node that is shutting down proposes
+`withdraw`, `break` is for administrators, and `keyed` wraps an HTTP request that has an
+Idempotency-Key.
 
-`seq` and `ack` (exactly once): a session's sequence number of this command, and the highest one up
-to which the client has all answers. 0: not sequenced.
+The fields `seq` and `ack` provide exactly-once execution. `seq` is the command's sequence number
+within its session; 0 turns deduplication off. `ack` is the highest sequence number up to which the
+client has received every result.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from dss.core.machine import CommandCodec
 
 SessionId = Annotated[str, Meta(min_length=1, max_length=LABEL_CHARS_MAX)]
 NewSessionId = Annotated[str, Meta(pattern="^[0-9a-f]{32}$")]
-"""128 random bits in hex. Whoever knows it may act for the session, so it must not be guessable."""
+"""128 random bits in hex. The id is the session's only credential, so it must not be guessable."""
 Label = Annotated[str, Meta(max_length=LABEL_CHARS_MAX)]
 LockName = Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 LockNames = Annotated[list[LockName], Meta(min_length=1, max_length=LOCKS_PER_ACQUIRE_MAX)]
@@ -52,9 +54,11 @@ Mode = Literal["exclusive", "shared", "semaphore"]
 
 
 def check_name(name: str) -> None:
-    """The part of the name rule that a length bound cannot say. Raises ValueError.
+    """Raise ValueError unless `name` is a valid lock name.
 
-    1..256 bytes of UTF-8; none of its `/`-separated segments is empty, `.` or `..`.
+    A name is at most 256 bytes of UTF-8, and none of its `/`-separated segments is empty, `.` or
+    `..`. The `LockName` type cannot express these rules, because it only bounds the number of
+    characters.
     """
     if size := size_if_too_long(name):
         raise ValueError(f"a name has at most {NAME_BYTES_MAX} bytes, this one {size}")
@@ -63,7 +67,10 @@ def check_name(name: str) -> None:
 
 
 def check_semaphore(mode: str, permits: int, limit: int) -> None:
-    """`permits` and `limit` belong to semaphores, which need a limit. Raises ValueError."""
+    """Raise ValueError unless `permits` and `limit` are valid for `mode`.
+
+    A semaphore requires 1 <= permits <= limit. Other modes must leave both at their defaults.
+    """
     if mode == "semaphore":
         if not 1 <= permits <= limit:
             raise ValueError(
@@ -74,7 +81,7 @@ def check_semaphore(mode: str, permits: int, limit: int) -> None:
 
 
 def check_names(names: list[str]) -> None:
-    """Names of one request for several locks. Raises ValueError."""
+    """Raise ValueError if any of the lock names is invalid or appears twice."""
     for name in names:
         check_name(name)
     if len(set(names)) != len(names):
@@ -84,15 +91,22 @@ def check_names(names: list[str]) -> None:
 class _Command(
     msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True, gc=False
 ):
-    """An unknown field is refused: a misspelt `wait` must not silently mean "do not wait"."""
+    """Base class of all commands.
+
+    Unknown fields are rejected, so that a misspelled `wait_ms` cannot silently mean "do not wait".
+    """
 
 
 class SessionCreate(_Command, frozen=True):
     ttl_ms: TtlMs = SESSION_TTL_MS_DEFAULT
     name: Label = ""
-    """What people see in messages: `worker-7`."""
+    """A human-readable name that appears in messages, such as `worker-7`."""
     session: NewSessionId | None = None
-    """Always set in the log: the service fills it in, so that applying stays deterministic."""
+    """The new session's id.
+
+    If the client omits it, the service generates one before proposing the command, so that applying
+    the log stays deterministic.
+    """
 
 
 class SessionKeepalive(_Command, frozen=True):
@@ -104,7 +118,10 @@ class SessionEnd(_Command, frozen=True):
 
 
 class Acquire(_Command, frozen=True):
-    """`owner` defaults to the session: two owners of one session exclude each other."""
+    """Acquire one lock, waiting for up to `wait_ms`.
+
+    `owner` defaults to the session id. Two owners within one session exclude each other.
+    """
 
     session: SessionId
     name: LockName
@@ -112,12 +129,12 @@ class Acquire(_Command, frozen=True):
     wait_ms: WaitMs = 0
     owner: Label = ""
     permits: Permits = 1
-    """Of a semaphore: how many of its `limit` this holder takes."""
+    """Semaphores only: the number of permits to acquire."""
     limit: Limit = 0
-    """Of a semaphore: the same for all its holders."""
+    """Semaphores only: the total number of permits. All holders must give the same value."""
     priority: Priority = 0
     confirm_ms: ConfirmMs = 0
-    """Not 0: the grant passes on unless `confirm` comes within this time."""
+    """If nonzero, the grant is revoked unless the client sends `confirm` within this time."""
     seq: Count = 0
     ack: Count = 0
 
@@ -128,7 +145,7 @@ class Acquire(_Command, frozen=True):
 
 
 class AcquireMany(_Command, frozen=True):
-    """All of `locks`, exclusive, at once or not at all."""
+    """Acquire all of `locks` in exclusive mode, atomically: either all are granted or none."""
 
     session: SessionId
     locks: LockNames
@@ -152,11 +169,11 @@ class _OnHold(_Command, frozen=True):
 
 
 class Release(_OnHold, frozen=True):
-    """The hold ends once it was released as often as it was acquired."""
+    """Release a lock. A re-entrant hold ends after one release for each acquire."""
 
 
 class Upgrade(_Command, frozen=True):
-    """A shared hold becomes exclusive, once no other holder is left."""
+    """Convert a shared hold to an exclusive one, as soon as no other holder remains."""
 
     session: SessionId
     name: LockName
@@ -168,11 +185,11 @@ class Upgrade(_Command, frozen=True):
 
 
 class Downgrade(_OnHold, frozen=True):
-    """An exclusive hold becomes shared."""
+    """Convert an exclusive hold to a shared one."""
 
 
 class Confirm(_Command, frozen=True):
-    """The client knows of its grant (`confirm_ms`): now it counts."""
+    """Confirm a grant that was requested with `confirm_ms`, so that it is not revoked."""
 
     session: SessionId
     name: LockName
@@ -181,10 +198,11 @@ class Confirm(_Command, frozen=True):
 
 
 class Cancel(_Command, frozen=True):
-    """End the owner's wait for `name`.
+    """Cancel the owner's wait for the lock `name`.
 
-    `before_ms` not 0: only if its last request came by this log time; a client that came back
-    to its place meanwhile keeps it.
+    If `before_ms` is nonzero, the wait is cancelled only if its latest request arrived at or before
+    that log time. A node sets it when a client disconnects, so that a client that has since
+    reconnected keeps its position.
     """
 
     session: SessionId
@@ -194,7 +212,7 @@ class Cancel(_Command, frozen=True):
 
 
 class Break(_Command, frozen=True):
-    """Take a lock from whoever holds it. `by` and `reason` go into its history."""
+    """Force-release a lock from all of its holders. The history records `by` and `reason`."""
 
     name: LockName
     by: Label = ""
@@ -202,7 +220,10 @@ class Break(_Command, frozen=True):
 
 
 class Keyed(_Command, frozen=True):
-    """The command `[op, args]`, carried out once per key; `digest` tells bodies apart."""
+    """Execute the command `[op, args]` at most once per idempotency key.
+
+    `digest` is a hash of the request. It detects a key that is reused for a different request.
+    """
 
     key: Annotated[str, Meta(min_length=1, max_length=LABEL_CHARS_MAX)]
     digest: Annotated[bytes, Meta(max_length=32)]
@@ -211,28 +232,34 @@ class Keyed(_Command, frozen=True):
 
 
 class ExpireSessions(_Command, frozen=True):
-    """End each (session, renewals) that was not renewed since and whose time is over."""
+    """End sessions whose TTL has run out.
+
+    Each item is (session id, renewal count). A session whose renewal count has changed since the
+    proposal is left alone.
+    """
 
     sessions: list[tuple[str, int]]
 
 
 class ExpireWaits(_Command, frozen=True):
-    """End the waits with these tickets whose time is over."""
+    """Time out the waiters and reservations with these tickets, if their deadlines have passed."""
 
     tickets: list[int]
 
 
 class ExpireGrants(_Command, frozen=True):
-    """Take back the grants with these tokens that nobody confirmed in time."""
+    """Revoke the grants with these fencing tokens, if they were not confirmed in time."""
 
     tokens: list[int]
 
 
 class Withdraw(_Command, frozen=True):
-    """A node stops: end the waits that its clients stand in, named by (entry index, position).
+    """Withdraw the waiting requests of a node that is shutting down.
 
-    Nothing was done, and whoever asks again has its old place. By where the question stands in the
-    log, not by its name: a wait that was taken over from another node goes on.
+    Each request gets 503 `stopping`, and its position in the wait queue is reserved for the
+    client's retry. `places` identifies the requests by (log index, position in the entry), not by
+    owner and lock, so a wait that the client has already resumed through another node is
+    unaffected.
     """
 
     places: list[tuple[int, int]]
@@ -262,7 +289,7 @@ class VerifyToken(_Command, frozen=True):
 
 
 class ListLocks(_Command, frozen=True):
-    """Held locks in the order of their names, after `cursor` (the previous page's `next`)."""
+    """List held locks in name order, starting after `cursor` (the previous page's `next`)."""
 
     prefix: Prefix = ""
     limit: Annotated[int, Meta(ge=1, le=LIST_ITEMS_MAX)] = LIST_ITEMS_DEFAULT
@@ -274,22 +301,22 @@ class GetSession(_Command, frozen=True):
 
 
 class WatchSession(_Command, frozen=True):
-    """On a stream: push what happens to the session, its late grants too."""
+    """Streams only: ask for push notifications about a session, including its grants."""
 
     session: SessionId
 
 
 class FollowEvents(_Command, frozen=True):
-    """On a stream: push what happens to locks whose names begin so."""
+    """Streams only: subscribe to the events of locks whose names start with `prefix`."""
 
     prefix: Prefix = ""
     since: Count | None = None
-    """The last event seen, by its number; None: from now on."""
+    """The number of the last event that the client has seen, or None for new events only."""
 
 
 class UnfollowEvents(_Command, frozen=True):
     subscription: int
-    """The request id of the FollowEvents."""
+    """The request id of the `FollowEvents` request that opened the subscription."""
 
 
 Sequenced = Acquire | AcquireMany | Release | Upgrade | Downgrade
@@ -333,13 +360,13 @@ _INTERNAL: Final[dict[str, type[msgspec.Struct]]] = {
 }
 
 CLIENT_CODEC: Final = CommandCodec(_WRITES | _READS | _LOCAL)
-"""What a client may send on a stream; only writes reach the log."""
+"""The ops that a client may send on a stream. Only the writes are appended to the log."""
 KEYED_CODEC: Final = CommandCodec(_WRITES | {"break": Break})
-"""What an HTTP request with an Idempotency-Key may carry."""
+"""The ops that a `Keyed` command may wrap."""
 
 
 class LogCodec(CommandCodec):
-    """A keyed command needs the level of what it carries."""
+    """A codec in which a `Keyed` command also requires the feature level of the wrapped command."""
 
     def level_of(self, command: msgspec.Struct) -> int:
         own = super().level_of(command)
@@ -349,8 +376,8 @@ class LogCodec(CommandCodec):
 
 
 LOG_CODEC: Final = LogCodec(_WRITES | _INTERNAL)
-"""What may stand in the log."""
+"""The ops that may appear in a log entry."""
 READ_OPS: Final = frozenset(_READS)
-"""Answered by the leader's machine after a ReadIndex round."""
+"""The ops that the leader serves from its state machine after a ReadIndex round."""
 LOCAL_OPS: Final = frozenset(_LOCAL)
-"""Answered by the client's node, out of what it has applied."""
+"""The ops that the client's own node serves from its local replica."""

@@ -1,4 +1,8 @@
-"""What ends waits and holds without their owner's word: time, administrators, stops."""
+"""Commands that end a wait without a grant, or a hold without a release.
+
+They cover cancellation, node shutdown, an administrator's break, wait timeouts, and the expiry of
+reservations and unconfirmed grants. Session expiry is in machine.py.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from dss.core.machine import Result, Wake
 
 
 class LockEndings(LockAcquires):
-    """See the module."""
+    """The part of `LockMachine` that cancels waits and revokes holds."""
 
     def _cancel(self, command: Cancel, position: int) -> Result:
         session = self._sessions.get(command.session)
@@ -24,12 +28,12 @@ class LockEndings(LockAcquires):
         waiter = session.waits.get(owner, {}).get(command.name)
         if waiter is None:
             self._forget_place(session, owner, (command.name,))
-        # A client loses its connection to node 1 and asks again over node 2: it has its place. Only
-        # then node 1 notices that it has gone, and cancels what it knows of: the older request.
+        # A client may lose its connection to node 1 and resume the wait through node 2 before node
+        # 1 notices. Node 1's late cancel refers to the older request and must be ignored.
         if waiter is None or (command.before_ms and waiter.joined_ms > command.before_ms):
             return 200, {"cancelled": False}
         if command.before_ms and self.level >= 2:
-            # A node says this, of a client that has gone from there; it may be back elsewhere.
+            # A node sent this for a disconnected client, which may have reconnected elsewhere.
             if waiter.also:
                 return 200, {"cancelled": False}
             if waiter.seq or waiter.key:
@@ -49,7 +53,7 @@ class LockEndings(LockAcquires):
         found.sort(key=lambda each: each.ticket)
         for waiter in found:
             if self._waiters.get(waiter.ticket) is not waiter:
-                continue  # granted, when another one left
+                continue  # granted when an earlier waiter was withdrawn
             questions = waiter.questions
             left = [each for each in questions if each not in withdrawn]
             answer = answers.stopping(waiter.names)
@@ -79,7 +83,7 @@ class LockEndings(LockAcquires):
         return 200, {"broken": broken}
 
     def _lose(self, hold: Hold, how: str) -> Lock:
-        """Against its owner's will: whoever listens for the session is told."""
+        """Take a hold away from its owner, and record the loss so that the client is notified."""
         self.journal.lost((hold.session, hold.name, hold.token, hold.owner, how))
         return self._take_back(hold, self._sessions[hold.session], how)
 
@@ -88,7 +92,7 @@ class LockEndings(LockAcquires):
             waiter = self._waiters.get(ticket)
             if waiter is None and (place := self._places.get(ticket)) is not None:
                 self._lapse(place)
-            # Between this proposal and now the same owner may have asked again, for longer.
+            # The owner may have extended the wait since this expiry was proposed.
             if waiter is None or waiter.deadline_ms > self._now_ms:
                 continue
             lock = self._held_up_at(waiter)
@@ -97,7 +101,7 @@ class LockEndings(LockAcquires):
         return OK
 
     def _lapse(self, place: Place) -> None:
-        """Nobody has asked for it again in time."""
+        """Drop a reserved queue position if the client has not retried by its deadline."""
         if place.until_ms > self._now_ms:
             return
         session = self._sessions[place.session]
@@ -112,7 +116,7 @@ class LockEndings(LockAcquires):
             )  # fmt: skip
 
     def _held_up_at(self, waiter: Waiter) -> Lock:
-        """The lock that it would name: the first of its names that it could not have."""
+        """Return the first of the waiter's locks that is blocking it, for the timeout message."""
         me = (waiter.session, waiter.owner)
         locks = [self._locks[name] for name in waiter.names]
         for lock in locks:

@@ -1,6 +1,6 @@
-"""Who held which lock, when, with which token: the last of each lock, bounded per lock and in all.
+"""Holds, and the history of ended holds, which is bounded per lock and in total.
 
-It is part of the replicated state, so it is thinned out at the same entry on every node.
+The history is replicated state, so every node must compact it at the same log entry.
 """
 
 from __future__ import annotations
@@ -19,14 +19,15 @@ ENDED: Final = "session_ended"
 UNCONFIRMED: Final = "unconfirmed"
 UPGRADED: Final = "upgraded"
 BROKEN: Final = "broken"
-"""`broken by <who>: <why>`."""
+"""The prefix of the end reason `broken by <administrator>: <reason>`."""
 
 
 class Hold(msgspec.Struct, array_like=True, eq=False, gc=False):
-    """One holder of one lock; once it has ended, a line of its history.
+    """One owner's possession of one lock. After it ends, the same object is the history record.
 
-    Also a row of the snapshot, by position: a new field goes last, with a default. What identifies
-    it never changes, since events refer to it: an upgrade makes a new one.
+    Snapshots encode the fields by position, so a new field must go last and have a default. The
+    identifying fields never change, because journal events refer to the object. An upgrade
+    therefore creates a new `Hold`.
     """
 
     name: str
@@ -34,30 +35,34 @@ class Hold(msgspec.Struct, array_like=True, eq=False, gc=False):
     session_name: str
     owner: str
     mode: str
-    """In which it was granted."""
+    """The mode in which the lock was granted. A downgrade does not change this field."""
     token: int
     since_ms: int
     count: int = 1
-    """As many releases are needed."""
+    """The re-entrancy count: the number of releases needed to end the hold."""
     permits: int = 1
     confirm_by_ms: int = 0
-    """Not 0: nobody has confirmed this grant yet; then it passes on."""
+    """The log time at which the grant is revoked unless confirmed, or 0 if it needs no
+    confirmation.
+    """
     until_ms: int = 0
     how: str = ""
-    """How it ended; empty while it is held."""
+    """The reason the hold ended, or "" while the lock is still held."""
 
 
 class History:
-    """Ended holds, oldest first. A busy lock does not push the others out: when the list is
-    thinned, of each lock the last HISTORY_PER_LOCK_MAX stay.
+    """Ended holds, oldest first.
+
+    Compaction keeps at most HISTORY_PER_LOCK_MAX holds per lock, so a busy lock cannot evict the
+    history of the others.
 
     Attributes:
-        note: `note(hold)` appends; the list's own method, since it runs for every release.
+        record: appends a hold. It is the list's bound `append`, because every release calls it.
     """
 
     def __init__(self) -> None:
         self._ended: list[Hold] = []
-        # By name, of the first `_indexed` ones: for readers, so made when one comes.
+        # The first `_indexed` holds by lock name. Only reads need it, so it is built lazily.
         self._index: dict[str, list[Hold]] = {}
         self._indexed = 0
         self.note: Callable[[Hold], None] = self._ended.append
@@ -67,7 +72,7 @@ class History:
         return len(self._ended)
 
     def thin(self) -> None:
-        """After each entry: at twice HISTORY_MAX keep the newest, few of each lock."""
+        """Drop old holds once there are twice HISTORY_MAX. Call this after each log entry."""
         ended = self._ended
         if len(ended) < 2 * HISTORY_MAX:
             return
@@ -85,7 +90,7 @@ class History:
         self._forget_index()
 
     def of(self, name: str) -> Sequence[Hold]:
-        """Oldest first."""
+        """Return the most recent ended holds of the lock `name`, oldest first."""
         index = self._index
         for hold in islice(self._ended, self._indexed, None):
             index.setdefault(hold.name, []).append(hold)
@@ -97,7 +102,7 @@ class History:
         self._indexed = 0
 
     def rows(self) -> list[Hold]:
-        """For a snapshot."""
+        """Return all ended holds, for encoding in a snapshot."""
         return self._ended
 
     def restore(self, rows: Iterable[Hold]) -> None:

@@ -1,4 +1,7 @@
-"""What `Idempotency-Key`s have been answered: kept for their time of the log, never less."""
+"""The stored results of requests that have an `Idempotency-Key`.
+
+A key is kept for IDEMPOTENCY_KEEP_MS of log time, and is never evicted early.
+"""
 
 from __future__ import annotations
 
@@ -16,24 +19,27 @@ from dss.base.limits import (
 )
 
 KeyRow = tuple[str, bytes, int, int, Any]
-"""(key, digest, until_ms, status, body); status 0, and the waiter's ticket, while it waits."""
+"""A snapshot row: (key, digest, until_ms, status, body).
+
+While the request is waiting for a lock, the status is 0 and the body is the waiter's ticket.
+"""
 
 
 class KeyEntry(msgspec.Struct, eq=False):
-    """What a key stands for."""
+    """The request digest, expiry time and result stored for one idempotency key."""
 
     digest: bytes
     until_ms: int
     answer: tuple[int, Any]
     size: int
-    """Of its answer, or set aside for it, as sizes.py counts: derived."""
+    """The estimated size of the entry in bytes, including space reserved for a pending result."""
 
 
 class Keys:
-    """In the order in which they came, which is the order in which they run out.
+    """The idempotency keys in insertion order, which is also their expiry order.
 
     Attributes:
-        bytes: of all keys and their answers, as sizes.py counts: derived.
+        bytes: the estimated size of all keys and their results.
     """
 
     def __init__(self) -> None:
@@ -44,7 +50,7 @@ class Keys:
         return len(self._entries)
 
     def find(self, key: str, now_ms: int) -> KeyEntry | None:
-        """Its entry; those whose time is over are forgotten first."""
+        """Remove all expired keys, then return the entry for `key`, or None."""
         entries = self._entries
         while entries:
             first = next(iter(entries))
@@ -60,19 +66,19 @@ class Keys:
         )
 
     def keep(self, key: str, digest: bytes, now_ms: int, answer: tuple[int, Any]) -> None:
-        """Until `keep_answer` its answer counts as an ordinary one."""
+        """Add a key with a provisional result, which has the default size until `set_result`."""
         size = _size(key, digest, RESULT_BYTES)
         self._entries[key] = KeyEntry(digest, now_ms + IDEMPOTENCY_KEEP_MS, answer, size)
         self.bytes += size
 
     def forget(self, key: str) -> None:
-        """Nothing was done: the same request may come again."""
+        """Remove a key whose request had no effect, so that a retry is executed again."""
         entry = self._entries.pop(key, None)
         if entry is not None:
             self.bytes -= entry.size
 
     def keep_answer(self, key: str, answer: tuple[int, Any], answer_bytes: int) -> None:
-        """The late answer. The wait may have outlived its key."""
+        """Store the result for `key`. Do nothing if the key expired during the wait."""
         entry = self._entries.get(key)
         if entry is not None:
             entry.answer = answer
@@ -81,11 +87,15 @@ class Keys:
             self.bytes += entry.size
 
     def items(self) -> Collection[tuple[str, KeyEntry]]:
-        """For a snapshot."""
+        """Return all (key, entry) pairs, for encoding in a snapshot."""
         return self._entries.items()
 
     def restore(self, rows: Iterable[KeyRow], size_of: Callable[[tuple[int, Any]], int]) -> None:
-        """`size_of`: an answer, or (0, the ticket of a wait)."""
+        """Replace the contents with snapshot rows.
+
+        Args:
+            size_of: returns the size of a stored result, or of a pending one: (0, waiter's ticket).
+        """
         self._entries = OrderedDict()
         for key, digest, until_ms, status, body in rows:
             answer = (status, body)

@@ -1,7 +1,8 @@
-"""What happened to locks lately: the source of events and pushes on every node.
+"""A buffer of recent lock events, which feeds event streams and push notifications on every node.
 
-Events are numbered: the same number is the same event on every node, for ever. A node remembers
-those that it applied since it started, or since it took over a snapshot, up to EVENTS_MAX.
+Events are numbered consecutively, and a number identifies the same event on every node. A node
+retains at least the last EVENTS_MAX events that it has applied since it started or last installed a
+snapshot.
 """
 
 from __future__ import annotations
@@ -15,22 +16,28 @@ from dss.core.locks.history import Hold
 
 WAITING: Final = "waiting"
 GAVE_UP: Final = "gave_up"
-"""A wait ended without a grant."""
+"""Event type: a wait ended without a grant."""
 LAPSED: Final = "lapsed"
-"""A place in line that was kept is given up."""
+"""Event type: a reserved wait queue position expired."""
 NOT_ASKED_AGAIN: Final = "not_asked_again"
 
 WaitEvent = tuple[str, str, str, str, str, str, int]
-"""(WAITING, GAVE_UP or LAPSED, lock name, session id, session name, owner, mode or code, log_ms)"""
+"""An event about a waiter: (type, lock name, session id, session name, owner, detail, log_ms).
+
+The type is WAITING, GAVE_UP or LAPSED. The detail is the mode for WAITING, otherwise the reason.
+"""
 Happening = Hold | tuple[Hold] | WaitEvent
-"""A hold: its grant. A hold in a tuple: its end."""
+"""A journal entry. A bare `Hold` records its grant, and a `Hold` in a 1-tuple records its end."""
 Loss = tuple[str, str, int, str, str]
-"""(session id, lock name, token, owner, why); without a name, the session itself."""
+"""A lost lock: (session id, lock name, token, owner, reason). An empty name means a lost session.
+"""
 
 
 class Journal:
-    """Attributes:
-    note: `note(happening)` appends; the list's own method, since it runs for every grant.
+    """Recent events, and the lost locks and sessions that have yet to be reported to clients.
+
+    Attributes:
+        record: appends an event. It is the list's bound `append`, because every grant calls it.
     """
 
     def __init__(self) -> None:
@@ -39,43 +46,44 @@ class Journal:
         self._losses: deque[Loss] = deque(maxlen=EVENTS_MAX)
         self.note: Callable[[Happening], None] = self._events.append
         self.jumps = 0
-        """How often the state was replaced: what was lost meanwhile nobody can list."""
+        """The number of times that a snapshot has replaced the state. Each may have skipped losses.
+        """
 
     @property
     def newest(self) -> int:
-        """The number of the last event; 0: none yet."""
+        """The number of the latest event, or 0 if there has been none."""
         return self._before + len(self._events)
 
     @property
     def oldest(self) -> int:
-        """The number of the first event that is remembered here."""
+        """The number of the oldest event that this node still retains."""
         return self._before + 1
 
     def since(self, number: int, count: int) -> Sequence[Happening]:
-        """Up to `count` events after `number`, which must be `oldest - 1` or later."""
+        """Return up to `count` events after event `number`, which must be at least `oldest - 1`."""
         start = number - self._before
         assert start >= 0, (number, self._before)
         return self._events[start : start + count]
 
     def trim(self) -> None:
-        """Forget the oldest; cheap because it is rare."""
+        """Drop the oldest events once there are twice EVENTS_MAX, which amortizes the cost."""
         surplus = len(self._events) - EVENTS_MAX
         if surplus > EVENTS_MAX:
             del self._events[:surplus]
             self._before += surplus
 
     def lost(self, loss: Loss) -> None:
-        """A session ended, or a hold ended without its owner's release."""
+        """Record that a session ended, or that a hold was taken from its owner."""
         self._losses.append(loss)
 
     def take_losses(self) -> list[Loss]:
-        """Oldest first; empties the list."""
+        """Return and clear the recorded losses, oldest first."""
         losses = list(self._losses)
         self._losses.clear()
         return losses
 
     def jump(self, newest: int) -> None:
-        """The state was replaced: nothing is known here of events up to `newest`."""
+        """Empty the journal when the state is replaced, and number new events after `newest`."""
         self._events.clear()
         self._losses.clear()
         self._before = newest

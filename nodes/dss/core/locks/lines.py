@@ -1,10 +1,11 @@
-"""Grants, waits and how they end: the rules of the lines. machine.py has the commands.
+"""Wait queues: granting locks, starting and ending waits, and resolving deadlocks.
 
-A line is sorted by rank and served from its first place: while that one cannot have what it waits
-for, nobody behind it gets anything. So nobody starves: not a writer behind readers, not a big
-share of a semaphore behind small ones, not a request for several locks. A waiter for several
-locks stands in all of their lines with one rank, and is granted all of them in the entry that
-brings it to the front of the last one: while it waits it holds nothing
+A lock's wait queue is sorted by rank and served strictly from the head: while the head cannot be
+granted, no waiter behind it is. This prevents starvation of writers by readers, of large semaphore
+requests by small ones, and of multi-lock requests.
+
+A multi-lock waiter is in the queue of each of its locks, with the same rank in all of them. It
+holds nothing while it waits, and is granted all of the locks in a single log entry
 (docs/decisions/0007-several-locks-by-atomic-grant.md).
 """
 
@@ -34,11 +35,16 @@ from dss.core.machine import PENDING, Result, Wake
 
 NO_KEY: Final = ""
 TRY_LATER: Final = (429, 503)
-"""Answers that say "nothing was done, come again" are not kept: coming again must help."""
+"""Statuses meaning "nothing was done, retry". They are not stored, so that a retry can succeed."""
 
 
 class LockLines(LockState):
-    """See the module. `_index`, `_now_ms`, `_key` belong to the command being applied."""
+    """The part of `LockMachine` that grants locks and manages their wait queues.
+
+    `_index`, `_now_ms` and `_key` are the log index, log time and idempotency key of the command
+    being applied. `_suspects` lists the waiters to check for deadlock after that command, and
+    `_edges_left` is the remaining budget of deadlock detection for the log entry.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -60,7 +66,10 @@ class LockLines(LockState):
     def _grant(
         self, lock: Lock, session: Session, owner: str, permits: int = 1, confirm_ms: int = 0
     ) -> Result:
-        """To a holder that `lock` has room for; its mode is set already."""
+        """Add a holder to `lock` with a new fencing token, and return the grant result.
+
+        The caller must have set the lock's mode and checked that the new holder is compatible.
+        """
         token = self._token + 1
         assert token <= TOKEN_MAX, "the grant counter is exhausted"
         self._token = token
@@ -93,7 +102,7 @@ class LockLines(LockState):
         return 200, body
 
     def _grant_all(self, session: Session, owner: str, names: Iterable[str]) -> Result:
-        """All of them exclusive: each is free, or this owner's already."""
+        """Grant the named locks exclusively. Each must be free or already held by this owner."""
         found = []
         for name in names:
             lock = self._locks[name]
@@ -109,7 +118,11 @@ class LockLines(LockState):
         return 200, {"locks": found, "expires_in_ms": left_ms}
 
     def _upgrade_now(self, lock: Lock, hold: Hold, session: Session) -> Result:
-        """Exclusive under a new token: a reader that came later may have shown a larger one."""
+        """Replace a shared hold with an exclusive one that has a new fencing token.
+
+        The old token cannot be reused: a later reader may have presented a larger one to the
+        resource.
+        """
         self._confirmed(hold)
         del session.holds[hold.token]
         del lock.holders[session.id, hold.owner]
@@ -121,7 +134,7 @@ class LockLines(LockState):
         return result
 
     def _take_back(self, hold: Hold, session: Session, how: str) -> Lock:
-        """The end of a hold, however it came; its line is the caller's to serve."""
+        """Remove a hold, record `reason`, and return its lock. The caller must serve the queue."""
         lock = self._locks[hold.name]
         del session.holds[hold.token]
         del lock.holders[session.id, hold.owner]
@@ -133,14 +146,17 @@ class LockLines(LockState):
             self._confirmed(hold)
         self._note_end(hold, how)
         if session.waits:
-            # One task of its owner waits to upgrade this hold, another one has released it.
+            # One of the owner's tasks may be waiting to upgrade the hold that just ended.
             upgrade = session.waits.get(hold.owner, {}).get(hold.name)
             if upgrade is not None and upgrade.kind == "upgrade":
                 self._end_wait(upgrade, session, answers.not_holder(lock.name, hold.token))
         return lock
 
     def _confirmed(self, hold: Hold) -> None:
-        """Its client knows of it (whoever upgrades or releases does), or it is over."""
+        """Cancel the hold's confirmation deadline, if it has one.
+
+        Call this when the hold ends, or when the client confirms or upgrades it.
+        """
         if hold.confirm_by_ms:
             hold.confirm_by_ms = 0
             del self._unconfirmed[hold.token]
@@ -152,14 +168,17 @@ class LockLines(LockState):
         self.journal.note((hold,))
 
     def _serve_line(self, lock: Lock) -> None:
-        """After a change: grant from the front of the line as far as it goes."""
+        """Grant the lock to waiters from the head of its queue until one must keep waiting.
+
+        Delete the lock if it is left with no holder or waiter.
+        """
         while lock.waiters:
             waiter = lock.waiters[0]
             if not self._ready(waiter):
                 if lock.mode != "exclusive" and lock.name in self._moved_up:
-                    # It may wait for holders now whom nobody looked at while it stood further
-                    # back. (One that stood first before waits for less than it did: a holder that
-                    # goes takes its own permits out of what is missing.)
+                    # A new head now waits for the holders directly. Deadlock detection ignored
+                    # those edges while it was further back, so check it. An unchanged head needs no
+                    # check: a departing holder only reduces what it waits for.
                     self._suspects.append(waiter)
                 return
             session = self._sessions[waiter.session]
@@ -169,7 +188,7 @@ class LockLines(LockState):
             del self._locks[lock.name]
 
     def _hand_over(self, waiter: Waiter, session: Session) -> Result:
-        """What a waiter waited for."""
+        """Grant a dequeued waiter the lock, locks or upgrade that it requested."""
         if waiter.kind == "many":
             return self._grant_all(session, waiter.owner, waiter.names)
         lock = self._locks[waiter.names[0]]
@@ -182,7 +201,7 @@ class LockLines(LockState):
 
     @staticmethod
     def _open(lock: Lock, mode: str, limit: int) -> None:
-        """Its first holder decides what a lock is."""
+        """Set the mode and semaphore limit of a lock that is about to get its first holder."""
         lock.mode = mode
         lock.limit = limit
         lock.used = 0
@@ -190,7 +209,7 @@ class LockLines(LockState):
     # --- waits --------------------------------------------------------------------------
 
     def _no_room(self, session: Session, names: tuple[str, ...]) -> Result | None:
-        """Why no further waiter can stand in these lines; None: it can."""
+        """Return a 429 result if another waiter for these locks would exceed a limit, else None."""
         for name in names:
             lock = self._locks.get(name)
             here = len(lock.waiters or ()) if lock is not None else 0
@@ -208,7 +227,7 @@ class LockLines(LockState):
         return None
 
     def _wait(self, waiter: Waiter, session: Session) -> Result:
-        """Stand in line; the place that was kept for it is its own again."""
+        """Enqueue the waiter, at its reserved position if it has one, and return PENDING."""
         place = self._forget_place(session, waiter.owner, waiter.names)
         if place is None:
             self._ticket += 1
@@ -223,7 +242,7 @@ class LockLines(LockState):
             self._edges_left -= cost_of_asking(session)
             if is_waited_for(self, waiter):
                 self._suspects.append(waiter)
-                # Whoever it passed waits for it from now on.
+                # Any waiter that it overtook now waits for it too.
                 self._suspects += self._behind(waiter)
         for name in waiter.names:
             self.journal.note(
@@ -235,7 +254,7 @@ class LockLines(LockState):
         return PENDING
 
     def _end_wait(self, waiter: Waiter, session: Session, result: Result) -> None:
-        """Without a grant. Its lines are the caller's to serve."""
+        """End a wait with the error `result`. The caller must serve the affected queues."""
         if waiter.mode != "exclusive":
             self._suspects += self._behind(waiter)
         self._leave(waiter, session)
@@ -247,7 +266,7 @@ class LockLines(LockState):
             )
 
     def _give_up(self, waiter: Waiter, result: Result) -> None:
-        """End a wait and let those behind it move up."""
+        """End a wait with the error `result`, then serve the queues that it was in."""
         self._end_wait(waiter, self._sessions[waiter.session], result)
         for name in waiter.names:
             lock = self._locks.get(name)
@@ -255,24 +274,27 @@ class LockLines(LockState):
                 self._serve_line(lock)
 
     def _behind(self, waiter: Waiter) -> list[Waiter]:
-        """The next one in each of its lines."""
+        """Return the waiter directly behind this one in each of its queues."""
         lines = [self._locks[name].waiters or [] for name in waiter.names]
         return [line[place_in(line, waiter) + 1] for line in lines if line[-1] is not waiter]
 
     def _answer(self, waiter: Waiter, session: Session, result: Result) -> None:
-        """To whoever asked; and kept for whoever repeats the question."""
+        """Deliver the final result of a wait, and store it for retries if it is deduplicated."""
         if waiter.seq or waiter.key:
             self._remember(waiter, session, result)
         self._tell(waiter, result)
 
     def _tell(self, waiter: Waiter, result: Result) -> None:
-        """Everybody who waits for its answer."""
+        """Deliver `result` to every request that is attached to the waiter."""
         self._wakes.append(Wake(waiter.index, waiter.position, *result))
         if waiter.also:
             self._wakes += [Wake(*question, *result) for question in waiter.also]
 
     def _remember(self, waiter: Waiter, session: Session, result: Result) -> None:
-        """The late answer, for a sequenced or keyed command that is repeated."""
+        """Store the final result of a wait under its sequence number or idempotency key.
+
+        A retryable result removes the entry instead, so that a retry is executed again.
+        """
         kept = session.answers
         if waiter.seq and kept is not None and waiter.seq in kept:
             more = -size_of(kept[waiter.seq])
@@ -291,14 +313,16 @@ class LockLines(LockState):
     def _place(
         self, session: Session, owner: str, names: tuple[str, ...], priority: int
     ) -> tuple[int, int]:
-        """Where a newcomer would stand: where it stood, if that place is kept."""
+        """Return the sort key that a new request would have in a queue, using its reservation if
+        any.
+        """
         place = session.places.get((owner, names)) if session.places else None
         if place is not None:
             return rank(place.since_ms, priority), place.ticket
         return rank(self._now_ms, priority), self._ticket + 1
 
     def _outranks(self, lock: Lock, place: tuple[int, int]) -> bool:
-        """Whether a newcomer would be first in line."""
+        """Return True if a request with this sort key would be at the head of the lock's queue."""
         return not lock.waiters or place < place_of(lock.waiters[0])
 
     def _has_room(self, lock: Lock, mode: str, permits: int, limit: int) -> bool:
@@ -307,7 +331,7 @@ class LockLines(LockState):
     # --- deadlocks ----------------------------------------------------------------------
 
     def _resolve(self) -> None:
-        """As long as some suspect is in a deadlock: its wait that came last gets the error."""
+        """Resolve every deadlock that involves a suspect, by failing its youngest wait."""
         suspects: dict[int, Waiter] = {}
         while True:
             suspects |= {waiter.ticket: waiter for waiter in self._suspects}
@@ -327,7 +351,7 @@ class LockLines(LockState):
                     deadlocks.append(found)
             if not deadlocks:
                 return
-            # One victim may not be enough for all that are in a cycle with it.
+            # A waiter can be on several cycles, so check all of them again after this victim.
             involved = {ticket: each for each in deadlocks for ticket in each.tickets}
             suspects |= {ticket: self._waiters[ticket] for ticket in involved}
             ticket = max(involved)
@@ -336,12 +360,12 @@ class LockLines(LockState):
             result = answers.deadlock(self, [self._waiters[each] for each in cycle])
             self.deadlocks += 1
             self._give_up(victim, result)
-            # It lets go of what it holds and asks for all of it again. At the end of the line it
-            # would be the one that came last the next time, too, and so for ever.
+            # The victim will release its locks and retry. At the back of the queue it would be the
+            # youngest wait again, and could be chosen as the victim forever.
             self._keep_place(victim)
 
     def _keep_place(self, waiter: Waiter) -> None:
-        """Of a wait that has just ended."""
+        """Reserve the queue position of a wait that has just ended, for the client's retry."""
         session = self._sessions[waiter.session]
         if session.places and len(session.places) >= SAVED_POSITIONS_MAX:
             self._forget_place(session, *next(iter(session.places)))

@@ -1,21 +1,22 @@
-"""The lock group's state machine: sessions, locks, waiters, fencing tokens.
+"""The lock group's state machine: sessions, locks, wait queues and fencing tokens.
 
-What each command does is a deterministic function of the log: nothing that differs between nodes
-may have a say. Acquiring is in acquires.py, what ends waits and holds in endings.py.
+The effect of each command is a deterministic function of the log. It must not depend on anything
+that differs between nodes. This file dispatches commands and handles sessions and releases; the
+package docstring lists the other parts.
 
 The rules (docs/locks.md, docs/guarantees.md):
 
-* A holder is `(session, owner)`; owners of one session exclude each other. The same holder
-  acquiring again in the same mode gets the same token and needs one more release. In another
-  mode it would wait for itself for ever: 409 `deadlock`.
-* Shared holders exclude exclusive ones; holders of a semaphore share its limit.
-* Waiting is first come, first served among equal priorities.
-* Tokens come from one counter of the group that only grows: per lock they strictly increase,
-  also after the lock was deleted (a lock that nobody holds or waits for has no state).
-* A session ends by `session.end` or by an expiry that is conditional on its renewal count and
-  on its deadline; its waits end first, then its locks are released.
-* A new leader gives every session its full TTL again: `_floor_ms` stands for all of them.
-* A sequenced or keyed command is carried out once; repeating it gives the same answer.
+* A holder is a `(session, owner)` pair. Different owners in one session exclude each other.
+* Locks are re-entrant. A holder that acquires again in the same mode gets the same token and must
+  release once more. In another mode it would wait for itself, so it gets 409 `deadlock`.
+* Shared holders exclude exclusive ones. The holders of a semaphore share its limit.
+* Waiters of equal priority are served in FIFO order.
+* Fencing tokens come from one group-wide counter. A lock's tokens therefore strictly increase, even
+  though its state is deleted whenever it has no holder or waiter.
+* A session ends by `session.end`, or by an expiry that is conditional on its renewal count and
+  deadline. Its waits end first, then its locks are released.
+* A new leader restarts the TTL of every session. `_floor_ms` records this once for all sessions.
+* A command with a sequence number or idempotency key is executed once. Retries get the same result.
 
 Source: Gray & Reuter 1992 ch. 7-8 (lock queues); Burrows 2006 (Chubby: sessions, sequencers);
 Ongaro 2014 §6.3 (exactly once).
@@ -62,15 +63,16 @@ from dss.core.locks.state import Due, Session
 from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
 
 HOLDS_PER_EXPIRY: Final = 4
-"""A session's end releases its locks: so many count as one of EXPIRY_BATCH_MAX."""
+"""Weights a session's expiry by its size: this many holds or waits cost one EXPIRY_BATCH_MAX slot.
+"""
 
 
 class LockMachine(LockEndings):
-    """See the module. Implements core.machine.Machine.
+    """The lock group's state machine. Implements `core.machine.Machine`.
 
-    Attributes (plain ints, for metrics): `grants`, `releases`, `timeouts`, `expirations`,
-    `deadlocks`, `lapses` (of kept places) count what this process applied since it started;
-    `held`, `waiting`, `sessions`, `locks` are now's.
+    For metrics, `grants`, `releases`, `timeouts`, `expirations`, `deadlocks` and
+    `expired_reservations` count what this process has applied since it started. `held`, `waiting`,
+    `sessions` and `locks` are current values.
     """
 
     def __init__(self) -> None:
@@ -97,10 +99,10 @@ class LockMachine(LockEndings):
             Withdraw: self._withdraw,
         }
 
-    # --- the contract -------------------------------------------------------------------
+    # --- the Machine protocol -----------------------------------------------------------
 
     def apply(self, index: int, log_ms: int, commands: Sequence[Any]) -> list[Result]:
-        """See core.machine.Machine.apply."""
+        """Apply the commands of one log entry in order, and return one result for each."""
         self._index = index
         self._now_ms = log_ms
         handlers = self._handlers
@@ -118,19 +120,20 @@ class LockMachine(LockEndings):
         return results
 
     def take_wakes(self) -> list[Wake]:
-        """See core.machine.Machine.take_wakes."""
+        """Return and clear the deferred results of commands that were waiting."""
         wakes = self._wakes
         if not wakes:
-            return []  # never the list itself: it goes on
+            return []  # not `wakes`: the machine keeps appending to that list
         self._wakes = []
         return wakes
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """Every session has its full TTL from here, whatever their number."""
+        """Restart the TTL of every session from `log_ms`, without visiting the sessions."""
         self._index = index
         self._now_ms = log_ms
         self._floor_ms = log_ms
-        # A deposed leader's log time may have run ahead: what it put off by it is due as it was.
+        # `due` postpones the expiries that it proposes, based on the leader's log time. A deposed
+        # leader's log time may have run ahead, so restore the real deadlines.
         for what in self._put_off.values():
             when = self._when(what)
             if when is not None:
@@ -138,7 +141,7 @@ class LockMachine(LockEndings):
         self._put_off.clear()
 
     def set_level(self, index: int, log_ms: int, level: int) -> None:
-        """See core.machine.Machine.set_level."""
+        """Raise the feature level, and set an expiry on the reservations that have none."""
         self._index = index
         self._now_ms = log_ms
         self.level = level
@@ -150,24 +153,24 @@ class LockMachine(LockEndings):
                     self._schedule(place.until_ms, place)
 
     def snapshot(self) -> bytes:
-        """See core.machine.Machine.snapshot. Equal states give equal bytes."""
+        """Encode the whole state. Equal states produce equal bytes."""
         return snapshots.encode(self)
 
     def snapshot_rows(self) -> int:
-        """See core.machine.PiecewiseMachine."""
+        """Return the approximate number of rows that a snapshot would contain."""
         kept = self.past.size + len(self.keys)
         return len(self._sessions) + len(self._locks) + len(self._waiters) + kept
 
     def snapshot_pieces(self) -> Iterator[bytes]:
-        """See core.machine.PiecewiseMachine."""
+        """Encode the snapshot incrementally, with a bounded amount of work per piece."""
         return snapshots.pieces(self)
 
     def restore(self, data: SnapshotData) -> None:
-        """See core.machine.Machine.restore. Raises CorruptData for anything else's bytes."""
+        """Replace the state with a snapshot. Raise CorruptData if `data` is not a lock snapshot."""
         self.prepare(data)()
 
     def prepare(self, data: SnapshotData) -> Callable[[], None]:
-        """See core.machine.PreparedMachine."""
+        """Decode a snapshot without changing the state, and return a function that installs it."""
         fresh = snapshots.decode(data)
 
         def replace() -> None:
@@ -179,17 +182,18 @@ class LockMachine(LockEndings):
 
     @property
     def counter_max(self) -> int:
-        """The largest number that clients were given: a token, or an event's."""
+        """The largest fencing token or event number issued so far."""
         return max(self._token, self.journal.newest)
 
     def begin_anew(self, log_ms: int, floor: int) -> None:
-        """As a restored cluster's: only the history stays, and numbers go on above `floor`.
+        """Reset the state for a cluster restored from backup, keeping only the lock history.
 
-        A hold must not come back: the old cluster may have granted its lock to another since.
+        Fencing tokens and event numbers continue above `floor`. Holds are not restored, because the
+        old cluster may have granted their locks to other clients after the backup was taken.
         """
         assert self.counter_max < floor, (self.counter_max, floor)
         self._now_ms = log_ms
-        for _, waiter in sorted(self._waiters.items(), reverse=True):  # first: nobody is granted
+        for _, waiter in sorted(self._waiters.items(), reverse=True):  # first, to prevent grants
             self._leave(waiter, self._sessions[waiter.session])
         for _, session in sorted(self._sessions.items()):
             self._end_session(session, EXPIRED)
@@ -220,7 +224,7 @@ class LockMachine(LockEndings):
         if session is None:
             return session_expired(command.session)
         session.renewals += 1
-        # The entry in `_due` stays where it is; `due` moves it when its old time comes.
+        # Leave the heap entry alone. `due` reschedules it when the old deadline arrives.
         session.deadline_ms = self._now_ms + session.ttl_ms
         return 200, {"session": session.id, "ttl_ms": session.ttl_ms}
 
@@ -234,8 +238,8 @@ class LockMachine(LockEndings):
     def _expire_sessions(self, command: ExpireSessions, position: int) -> Result:
         for session_id, renewals in command.sessions:
             session = self._sessions.get(session_id)
-            # The leader saw its time run out and proposed this; a keepalive came into the log
-            # before it. Its client was told that the session lives, so it does.
+            # A keepalive may have entered the log just before this expiry. The client was then told
+            # that its session is alive, so the expiry must have no effect.
             if (
                 session is not None
                 and session.renewals == renewals
@@ -246,12 +250,13 @@ class LockMachine(LockEndings):
         return OK
 
     def _end_session(self, session: Session, how: str) -> None:
-        """Its waits end first, so that none is granted by its own releases.
+        """End a session: fail its waits, then release its locks.
 
-        Order is by ticket and by token, so that it survives a snapshot.
+        Waits are processed in ticket order and holds in token order, so that a replica restored
+        from a snapshot behaves identically.
         """
-        # Owner 1 of it holds a lock, owner 2 of it waits for that: given back first, the lock would
-        # be granted to a session that ends with this very command.
+        # The waits must end first. If one owner holds a lock that another owner in the session
+        # waits for, releasing it first would grant it to the session that is ending.
         touched: dict[str, None] = {}
         waits = {each.ticket: each for mine in session.waits.values() for each in mine.values()}
         for ticket in sorted(waits):
@@ -272,7 +277,7 @@ class LockMachine(LockEndings):
         if lock is not None:
             self._serve_line(lock)
 
-    # --- holding ------------------------------------------------------------------------
+    # --- release, downgrade and confirm -------------------------------------------------
 
     def _release(self, command: Release, position: int) -> Result:
         session = self._sessions.get(command.session)
@@ -314,7 +319,7 @@ class LockMachine(LockEndings):
         lock.mode = "shared"
         self._serve_line(lock)
         if lock.waiters:
-            # One that wants several locks, this one among them, would now wait for itself.
+            # A multi-lock request by this owner that includes this lock now waits for itself.
             self._suspects.append(lock.waiters[0])
         return self._granted(hold, lock, session)
 
@@ -328,19 +333,24 @@ class LockMachine(LockEndings):
         self._confirmed(hold)
         return self._granted(hold, self._locks[hold.name], session)
 
-    # --- time ---------------------------------------------------------------------------
+    # --- expiry -------------------------------------------------------------------------
 
     def next_due_ms(self) -> int | None:
-        """The head of the heap: it may be early (a renewed session), never late."""
+        """Return the log time at which `due` should next be called, or None if nothing is
+        scheduled.
+
+        The time may be too early, for example after a session was renewed, but is never too late.
+        """
         heap = self._due
         while heap and self._when(heap[0][2]) is None:
             heappop(heap)
         return heap[0][0] if heap else None
 
     def due(self, log_ms: int) -> list[Any]:
-        """At most one ExpireSessions, one ExpireWaits and one ExpireGrants.
+        """Return the expiry commands that the leader should propose at `log_ms`.
 
-        What is proposed stays in the heap a little later, in case the proposal gets lost.
+        There is at most one each of ExpireSessions, ExpireWaits and ExpireGrants. Every proposed
+        item is rescheduled EXPIRY_RETRY_MS later, in case the proposal is lost.
         """
         heap = self._due
         sessions: list[tuple[str, int]] = []
@@ -356,7 +366,7 @@ class LockMachine(LockEndings):
             if when > log_ms:
                 if isinstance(what, Session):
                     self._push_due(when, what)
-                # A waiter whose deadline moved has a second entry, from when it moved.
+                # A waiter whose deadline was extended already has a second heap entry.
                 continue
             room -= 1
             if isinstance(what, Session):
@@ -366,8 +376,8 @@ class LockMachine(LockEndings):
                 tickets.append(what.ticket)
             else:
                 tokens.append(what.token)
-            # This leader may be deposed before its proposal is committed, and lead again later:
-            # what it had taken off the heap for good would never end.
+            # This leader may be deposed before the proposal commits, and be re-elected later. An
+            # item that it had removed from the heap permanently would then never expire.
             again.append((log_ms + EXPIRY_RETRY_MS, what))
         for at_ms, what in again:
             self._push_due(at_ms, what)
@@ -390,25 +400,25 @@ class LockMachine(LockEndings):
     # --- reads --------------------------------------------------------------------------
 
     def describe(self, name: str, log_ms: int) -> dict[str, Any]:
-        """One lock: see views.describe."""
+        """Return a lock's holders and waiters. See `views.describe`."""
         return views.describe(self, name, log_ms)
 
     def list(self, prefix: str, limit: int, cursor: str, log_ms: int) -> dict[str, Any]:
-        """Held locks by name: see views.list_held."""
+        """Return one page of held locks, in name order. See `views.list_held`."""
         return views.list_held(self, prefix, limit, cursor, log_ms)
 
     def describe_session(self, session_id: str, log_ms: int) -> dict[str, Any] | None:
-        """One session, None when there is none: see views.describe_session."""
+        """Describe a session, or return None if it does not exist. See `views.describe_session`."""
         return views.describe_session(self, session_id, log_ms)
 
     def explain(self, name: str, log_ms: int) -> dict[str, Any]:
-        """One lock, and why nobody gets it: see views.explain."""
+        """Describe a lock and what blocks each of its waiters. See `views.explain`."""
         return views.explain(self, name, log_ms)
 
     def history(self, name: str, log_ms: int) -> dict[str, Any]:
-        """Who held one lock: see views.history."""
+        """Return a lock's current and past holders. See `views.history`."""
         return views.history(self, name, log_ms)
 
     def verify(self, name: str, token: int) -> dict[str, Any]:
-        """Whether a token is good: see views.verify."""
+        """Report whether the lock is currently held with this fencing token. See `views.verify`."""
         return views.verify(self, name, token)

@@ -1,4 +1,8 @@
-"""Commands that are carried out once: sequenced by a session, or under an Idempotency-Key.
+"""Exactly-once execution of commands that have a sequence number or an Idempotency-Key.
+
+The first execution stores its result in the replicated state, and a retry gets the stored result. A
+retry of a request that is still waiting for a lock joins that wait. Results with status 429 or 503
+are not stored, so a retry executes the command again.
 
 Source: Ongaro 2014 §6.3.
 """
@@ -36,7 +40,7 @@ Once = TypeVar("Once", Acquire, AcquireMany, Release, Upgrade, Downgrade)
 
 
 class LockOnce(LockLines):
-    """See the module."""
+    """The part of `LockMachine` that detects retried commands and returns their stored results."""
 
     _handlers: dict[type, Callable[[Any, int], Result]]
 
@@ -47,9 +51,10 @@ class LockOnce(LockLines):
         position: int,
         handler: Callable[[Once, Session, int], Result],
     ) -> Result:
-        """A sequenced command: carried out once, then answered from memory.
+        """Run `handler` for a new sequence number, or return the stored result for a duplicate.
 
-        No answer is dropped early: while there is no room, new commands are refused.
+        A result is kept until the client acknowledges it. When storage is full, new commands are
+        rejected rather than old results evicted.
         """
         kept = session.answers
         if kept is None:
@@ -66,8 +71,8 @@ class LockOnce(LockLines):
         earlier = kept.get(seq)
         if earlier is not None:
             return earlier if earlier[0] else self._rejoin(session, command, position)
-        # A copy of an acquire was held up in the network. Its client has had the answer, said so,
-        # and released the lock since: carried out now, it would take the lock for nobody.
+        # This may be a delayed duplicate of an acquire whose client has already acknowledged the
+        # result and released the lock. Executing it would take the lock without the client knowing.
         if seq <= session.floor:
             return answers.too_old(seq, session.floor)
         if seq > session.floor + SEQUENCE_WINDOW:
@@ -77,8 +82,8 @@ class LockOnce(LockLines):
         if self.answers_bytes >= RESULTS_BYTES_MAX:
             return answers.answers_full()
         result = handler(command, session, position)
-        # "Too many waiters, come again" was true for a moment. Kept under its number, it would be
-        # the answer to every repeat, also when there is room.
+        # Overload is temporary. If such a rejection were stored, every retry would get it, even
+        # after capacity became available.
         if result[0] not in TRY_LATER:
             if result[0]:
                 size = size_of(result)
@@ -91,7 +96,7 @@ class LockOnce(LockLines):
         return result
 
     def _rejoin(self, session: Session, command: Once, position: int) -> Result:
-        """It still waits: the repeat waits with it."""
+        """Attach a retried command to the wait that its first attempt started."""
         owner = command.owner or command.session
         name = command.locks[0] if isinstance(command, AcquireMany) else command.name
         waiter = session.waits.get(owner, {}).get(name)
@@ -100,8 +105,12 @@ class LockOnce(LockLines):
         return self._join(waiter, position)
 
     def _join(self, waiter: Waiter, position: int) -> Result:
-        """The same request once more: which of the two has a client that still listens nobody
-        knows (a node that was stopped may send one on late), so both get the one answer."""
+        """Attach a duplicate request to `waiter`, so that all duplicates get the same result.
+
+        The newest duplicate is not necessarily the one whose client is still connected, because a
+        stalled node may forward an old request late. Below feature level 2, the newest duplicate
+        supersedes the others instead.
+        """
         if self.level < 2:
             return self._take_over(waiter, position)
         questions = waiter.questions
@@ -111,7 +120,7 @@ class LockOnce(LockLines):
         return self._wait_on(waiter, position)
 
     def _take_over(self, waiter: Waiter, position: int) -> Result:
-        """The older question is answered; the wait goes on for the newer one."""
+        """Fail the waiter's earlier requests with `superseded`, and attach the current one."""
         self._tell(waiter, answers.superseded(waiter.names))
         waiter.also = None
         return self._wait_on(waiter, position)
@@ -121,11 +130,11 @@ class LockOnce(LockLines):
         waiter.position = position
         waiter.joined_ms = self._now_ms
         self._asked = waiter
-        self._suspects.append(waiter)  # see DEADLOCK_EDGES_ENTRY_MAX
+        self._suspects.append(waiter)  # detection may have been cut short the last time
         return PENDING
 
     def _keyed(self, command: Keyed, position: int) -> Result:
-        """An HTTP request with its Idempotency-Key."""
+        """Execute the wrapped command once per Idempotency-Key. Retries get the stored result."""
         entry = self.keys.find(command.key, self._now_ms)
         if entry is not None:
             if entry.digest != command.digest:

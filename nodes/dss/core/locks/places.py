@@ -1,4 +1,4 @@
-"""Waiters, their places in lines, and places that are kept for those who must ask again."""
+"""Waiters, their order in a wait queue, and queue positions reserved for retries."""
 
 from __future__ import annotations
 
@@ -10,20 +10,25 @@ import msgspec
 from dss.base.limits import PRIORITY_STEP_MS
 
 UPGRADE_RANK: Final = -(1 << 60)
-"""An upgrade goes first: whoever stands before it waits for its holder anyway."""
+"""The rank of an upgrade. It goes first, since every other waiter is blocked by its hold anyway."""
 
 
 class Waiter(msgspec.Struct, eq=False, gc=False):
-    """One wait. `index` and `position` name the command that will get the answer."""
+    """A request that is waiting for one or more locks.
+
+    `index` and `position` locate the command that will receive the result: its log index, and its
+    position within that entry.
+    """
 
     ticket: int
-    """In the order in which waits began: the largest of a cycle is its victim."""
+    """A serial number that orders waits by their start. A deadlock's victim has the highest ticket.
+    """
     names: tuple[str, ...]
-    """It stands in each one's line."""
+    """The names of the requested locks. The waiter is in the wait queue of each."""
     session: str
     owner: str
     kind: str
-    """`one`, `many` (all its names or none), `upgrade`."""
+    """`one` (a single lock), `many` (all of `names` atomically) or `upgrade`."""
     mode: str
     permits: int
     limit: int
@@ -31,21 +36,24 @@ class Waiter(msgspec.Struct, eq=False, gc=False):
     since_ms: int
     deadline_ms: int
     joined_ms: int
-    """When its latest request came."""
+    """The log time of the most recent request for this wait."""
     confirm_ms: int
     index: int
     position: int
     seq: int = 0
     key: str = ""
     also: list[tuple[int, int]] | None = None
-    """(index, position) of earlier questions of the same number or key: all get one answer."""
+    """The (log index, position) of earlier requests with the same `seq` or idempotency key.
+
+    They all receive the same result.
+    """
     rank: int = 0
     size: int = 0
-    """As sizes.size_of_place counts: derived."""
+    """The estimated memory use in bytes. It is derived, so snapshots omit it."""
 
     @property
     def questions(self) -> list[tuple[int, int]]:
-        """(index, position) of all that wait for its answer, the newest last."""
+        """The (log index, position) of every request that awaits this result, oldest first."""
         newest = (self.index, self.position)
         return [*self.also, newest] if self.also else [newest]
 
@@ -54,16 +62,16 @@ class Waiter(msgspec.Struct, eq=False, gc=False):
 
 
 def rank(since_ms: int, priority: int) -> int:
-    """Places in a line: the smaller goes first, equal ones by ticket.
+    """Return a waiter's rank. Lower ranks are served first, and tickets break ties.
 
-    A level of priority counts as having come PRIORITY_STEP_MS earlier. That is ageing (priority
-    plus waiting time) written so that two waiters never change places.
+    Each priority level counts as arriving PRIORITY_STEP_MS earlier. This is priority aging, in a
+    form that never reorders two waiters that are already queued.
     """
     return since_ms - priority * PRIORITY_STEP_MS
 
 
 class Place(msgspec.Struct, eq=False, gc=False):
-    """A place in line, kept for a while: its wait ended without its client's will."""
+    """A wait queue position held for a client's retry after a deadlock or a node shutdown."""
 
     ticket: int
     session: str
@@ -71,16 +79,16 @@ class Place(msgspec.Struct, eq=False, gc=False):
     names: tuple[str, ...]
     since_ms: int
     until_ms: int = 0
-    """It lapses then; 0: with its session (kept below level 2)."""
+    """The log time at which it expires. 0 (below feature level 2) means when its session ends."""
 
 
 def place_of(waiter: Waiter) -> tuple[int, int]:
-    """What a line is sorted by."""
+    """Return the key by which wait queues are sorted."""
     return waiter.rank, waiter.ticket
 
 
 def place_in(line: list[Waiter], waiter: Waiter) -> int:
-    """Its index in a line that it stands in."""
+    """Return the waiter's index in `queue`, which must contain it."""
     index = bisect_left(line, place_of(waiter), key=place_of)
     assert line[index] is waiter, f"stands in no line: {waiter}"
     return index

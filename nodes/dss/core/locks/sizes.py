@@ -1,7 +1,7 @@
-"""How much room an answer takes while it is kept for a repeat, and a wait: estimates, the same on
-every node.
+"""Size estimates for stored results and waiters, used to enforce the memory limits.
 
-Cheap (nothing is encoded) and never far below what a snapshot holds.
+The estimates decide whether a command is rejected, so they must be the same on every node. They are
+cheap to compute (nothing is encoded) and never far below the size in a snapshot.
 """
 
 from __future__ import annotations
@@ -14,22 +14,25 @@ from dss.core.machine import Result
 
 
 def size_of(answer: Result) -> int:
-    """Of an answer; of a wait, whose body is what was set aside for its answer."""
+    """Return the estimated size of a stored result, in bytes.
+
+    For a pending result (status 0), the body is the number of bytes reserved for the final result.
+    """
     status, body = answer
     if status == 200 and "locks" not in body and "broken" not in body:
-        return RESULT_BYTES  # one lock's token, a release: only numbers and words
+        return RESULT_BYTES  # a single grant or release has no variable-length text
     if not status:
         return body if isinstance(body, int) else RESULT_BYTES
     return RESULT_BYTES + sum(map(_size, body.values()))
 
 
 def size_of_wait(names: Iterable[str]) -> int:
-    """What the grant of a wait for these locks will take."""
+    """Return the number of bytes to reserve for the result of a wait for these locks."""
     return RESULT_BYTES + sum(RESULT_ITEM_BYTES + _text(name) for name in names)
 
 
 def size_of_place(names: tuple[str, ...], owner: str) -> int:
-    """Of a waiter, or of its kept place, in memory."""
+    """Return the estimated memory use of a waiter or its reserved queue position, in bytes."""
     size = WAITER_BYTES + _text(owner)
     for name in names:
         size += WAITER_ITEM_BYTES + _text(name)
@@ -43,7 +46,7 @@ def _size(value: Any) -> int:
         return RESULT_ITEM_BYTES + sum(map(_size, value.values()))
     if isinstance(value, list):
         return sum(map(_size, value))
-    return 0  # a number: counted with its item
+    return 0  # numbers are included in the per-item overhead
 
 
 def _text(text: str) -> int:

@@ -1,9 +1,11 @@
-"""The lock group's snapshot: its format, by version, and back.
+"""Encoding and decoding of the lock group's snapshots.
 
-msgpack arrays, by position. Version 1 (before semaphores, several locks at once, history, and
-exactly-once) is still read. Version 2 has no level: it is what a group at BASE_LEVEL writes, since
-nodes of a release without levels must read it. Version 3 is the same with `level` and what later
-levels add behind it.
+A snapshot consists of msgpack arrays, with fields identified by position. There are three versions:
+
+* Version 1 predates semaphores, multi-lock requests, history and deduplication. It is only read.
+* Version 2 is written at BASE_LEVEL, because releases without feature levels must be able to read
+  it.
+* Version 3 appends `level`, and the fields that later levels added.
 """
 
 from __future__ import annotations
@@ -52,7 +54,7 @@ class _PlaceRow(msgspec.Struct, array_like=True, frozen=True):
     ticket: int
     since_ms: int
     until_ms: int = 0
-    """Not in version 2."""
+    """Absent in snapshot version 2."""
 
 
 _SessionRow = tuple[str, str, int, int, int, int, list[_AnswerRow], list[_PlaceRow]]
@@ -78,11 +80,14 @@ class _WaiterRow(msgspec.Struct, array_like=True, frozen=True):
     seq: int
     key: str
     also: list[tuple[int, int]] | None = None
-    """Not in version 2."""
+    """Absent in snapshot version 2."""
 
 
 class _State(msgspec.Struct, array_like=True, frozen=True):
-    """Version 3; version 2 ends before `level`. A new field goes last, with a default."""
+    """The layout of snapshot version 3. Version 2 ends before `level`.
+
+    A new field must go last and have a default.
+    """
 
     version: int
     token: int
@@ -113,22 +118,22 @@ _REPLACED: Final = (
     "level", "_token", "_ticket", "_floor_ms", "_sessions", "_locks", "_waiters", "_unconfirmed",
     "_places", "_due", "_due_ticket", "held", "answers_bytes", "waits_bytes", "past", "keys",
 )  # fmt: skip
-"""All that a snapshot says; what is not here counts since this process began."""
+"""The attributes that installing a snapshot replaces. The metric counters are left alone."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _Section = tuple[Collection[Any], Callable[[Any], Any]]
 
 
 def encode(state: LockState) -> bytes:
-    """Equal states give equal bytes."""
+    """Encode `state` as a snapshot. Equal states produce equal bytes."""
     return b"".join(pieces(state))
 
 
 def pieces(state: LockState) -> Iterator[bytes]:
-    """A `_State`, at most SNAPSHOT_PIECE_ROWS rows at a time.
+    """Encode `state` incrementally, with at most SNAPSHOT_PIECE_ROWS rows per piece.
 
-    The state must not change before the last one, but may be replaced as a whole (`take_over`):
-    then what comes is worthless, and does no harm.
+    The state must not be modified until the last piece has been produced. Replacing it entirely
+    with `install` is safe, but the caller must then discard the output.
     """
     levelled = state.level > BASE_LEVEL
     version = SNAPSHOT_VERSION if levelled else _VERSION_WITHOUT_LEVEL
@@ -190,7 +195,7 @@ def _lock_row(lock: Lock) -> _LockRow:
 
 
 def decode(data: SnapshotData) -> LockState:
-    """A state of its own, for `take_over`. Raises CorruptData for anything else's bytes."""
+    """Decode a snapshot into a new state. Raise CorruptData if `data` is not a lock snapshot."""
     try:
         (version, *_) = msgspec.msgpack.decode(data, type=list[msgspec.Raw])
         number = msgspec.msgpack.decode(version, type=int)
@@ -211,13 +216,13 @@ def decode(data: SnapshotData) -> LockState:
 
 
 def take_over(state: LockState, fresh: LockState) -> None:
-    """Replace `state` by what `decode` gave."""
+    """Replace the contents of `state` with those of `fresh`, which `decode` returned."""
     swap_state(state, fresh, _REPLACED)
     state.journal.jump(fresh.journal.newest)
 
 
 def _decoded(data: SnapshotData) -> _State:
-    """A bounded number of rows at a time: a thread that decodes a million must let others run."""
+    """Decode a version 2 or 3 snapshot in chunks, so that a large one does not hog the GIL."""
     parts = msgspec.msgpack.decode(data, type=list[msgspec.Raw])
     fields = dict(zip(_State.__struct_fields__, parts, strict=False))
     if "events" not in fields:
@@ -274,7 +279,7 @@ def _upgraded(old: _State1) -> _State:
 
 
 def _fill(state: LockState, found: _State) -> None:
-    """`state` is new."""
+    """Populate the empty `state` from a decoded snapshot, rebuilding its indexes."""
     state.level = found.level
     state._token = found.token
     state._ticket = found.ticket
@@ -317,7 +322,7 @@ def _fill_lock(state: LockState, lock: Lock, holds: list[Hold]) -> None:
             lock.holders[session.me] = hold
         else:
             lock.holders[session.id, hold.owner] = hold
-        # One string for all: a restored lock takes no more memory than one that was granted here.
+        # Share the strings, so that a restored lock uses no more memory than one granted here.
         hold.name, hold.session, hold.session_name = lock.name, session.id, session.name
         hold.mode = lock.mode if lock.mode == hold.mode else intern(hold.mode)
         lock.used += hold.permits if lock.mode == "semaphore" else 0

@@ -1,4 +1,4 @@
-"""What the lock group remembers, when each of it ends, and what must always be true of it."""
+"""The lock group's state: sessions, locks, wait queues, the expiry heap and their invariants."""
 
 from __future__ import annotations
 
@@ -19,22 +19,27 @@ from dss.core.locks.sizes import size_of_place
 
 
 class Lock(msgspec.Struct, eq=False, gc=False):
-    """Exists while somebody holds it or waits for it.
+    """The state of one lock. It exists only while the lock has a holder or a waiter.
 
-    `mode`, `limit` and `used` (permits) describe its holders; without one they mean nothing.
+    `mode`, `limit` and `used` (the permits in use) describe the current holders, and are
+    meaningless while there are none.
     """
 
     name: str
     mode: str
     holders: dict[tuple[str, str], Hold]
     waiters: list[Waiter] | None = None
-    """By (rank, ticket)."""
+    """The wait queue, sorted by (rank, ticket). None if it is empty."""
     limit: int = 0
     used: int = 0
 
 
 class Session(msgspec.Struct, eq=False, gc=False):
-    """`holds` by token, `waits` by owner and lock name (one waiter may stand at several)."""
+    """A client session, with the locks that it holds and waits for.
+
+    `holds` is keyed by fencing token. `waits` is keyed by owner and then by lock name, so a waiter
+    for several locks appears once under each name.
+    """
 
     id: str
     name: str
@@ -45,15 +50,19 @@ class Session(msgspec.Struct, eq=False, gc=False):
     waits: dict[str, dict[str, Waiter]]
     wait_count: int = 0
     floor: int = 0
-    """The client has the answers of all its sequenced commands up to here."""
+    """The client has acknowledged the results of all commands up to this sequence number."""
     answers: dict[int, tuple[int, Any]] | None = None
-    """By sequence number, above `floor`; while its waiter waits (0, what its answer may take)."""
+    """The stored results of unacknowledged commands, by sequence number.
+
+    A command that is still waiting has the entry (0, bytes reserved for its result).
+    """
     places: dict[tuple[str, tuple[str, ...]], Place] | None = None
-    """By (owner, names): the next try has its old place again."""
+    """Reserved wait queue positions by (owner, lock names), for requests that will be retried."""
     answers_bytes: int = 0
-    """Of `answers`, as sizes.size_of counts: derived."""
+    """The estimated size of `results`. It is derived, so snapshots omit it."""
     me: tuple[str, str] = ("", "")
-    """(session, owner) of its default owner: one for all that it holds."""
+    """The (session id, owner) key of the default owner. Its holds share this tuple to save memory.
+    """
 
     def __post_init__(self) -> None:
         self.me = (self.id, self.id)
@@ -63,10 +72,11 @@ Due = Session | Waiter | Hold | Place
 
 
 class LockState:
-    """All sessions, locks and waits, and when each ends.
+    """All sessions, locks and waiters, and a heap of their deadlines.
 
-    `held` and `waiting` count holders and waiters of all locks together. `level` is the feature
-    level: whatever changed with one asks `self.level` (base/levels.py).
+    Attributes:
+        held: the number of holds across all locks.
+        level: the feature level (base/levels.py). Behaviour that differs between levels checks it.
     """
 
     def __init__(self) -> None:
@@ -75,18 +85,18 @@ class LockState:
         self._locks: dict[str, Lock] = {}
         self._waiters: dict[int, Waiter] = {}
         self._unconfirmed: dict[int, Hold] = {}
-        self._places: dict[int, Place] = {}  # those that lapse, by ticket
+        self._places: dict[int, Place] = {}  # by ticket; only those with an expiry
         self._token = 0
         self._ticket = 0
         self._floor_ms = 0
-        # (when, ticket, what): derived from the state, cleaned lazily.
+        # The expiry heap of (deadline, tie-breaker, item). Stale entries are removed lazily.
         self._due: list[tuple[int, int, Due]] = []
         self._due_ticket = 0
-        # Locks whose first in line has left in the command being applied, others behind it.
+        # The locks whose wait queue lost its head during the command being applied.
         self._moved_up: dict[str, None] = {}
         self.held = 0
-        self.answers_bytes = 0  # of all sessions
-        self.waits_bytes = 0  # of all waiters and kept places, as sizes.py counts: derived
+        self.answers_bytes = 0  # total over all sessions
+        self.waits_bytes = 0  # estimated size of all waiters and reservations
         self.past = History()
         self.keys = Keys()
         self.journal = Journal()
@@ -104,11 +114,11 @@ class LockState:
         return len(self._locks)
 
     def find_lock(self, name: str) -> Lock | None:
-        """The lock, for reading; None: nobody holds it or waits for it."""
+        """Return the lock, or None if it has no holder or waiter. Callers must not modify it."""
         return self._locks.get(name)
 
     def find_session(self, session_id: str) -> Session | None:
-        """The session, for reading."""
+        """Return the session, or None if it does not exist. Callers must not modify it."""
         return self._sessions.get(session_id)
 
     def is_held(self, name: str) -> bool:
@@ -116,23 +126,30 @@ class LockState:
         return lock is not None and bool(lock.holders)
 
     def lock_names(self) -> Iterable[str]:
-        """Names of all locks, in no useful order."""
+        """Return the names of all locks, unsorted."""
         return self._locks.keys()
 
     def session_deadline_ms(self, session: Session) -> int:
-        """When it may end: a new leader gives every session its full TTL again."""
+        """Return the earliest log time at which the session may expire.
+
+        A new leader restarts every session's TTL, so the deadline is never less than one TTL after
+        the last leader change (`_floor_ms`).
+        """
         floor = self._floor_ms + session.ttl_ms
         return floor if floor > session.deadline_ms else session.deadline_ms
 
     def label(self, session_id: str, owner: str) -> str:
-        """A name for people. Never a whole session id: who knows it can end the session."""
+        """Return a display name for a holder or waiter.
+
+        The name never contains the full session id, because the id is a credential.
+        """
         session = self._sessions.get(session_id)
         return label_of(session_id, session.name if session else "", owner)
 
-    # --- lines --------------------------------------------------------------------------
+    # --- wait queues --------------------------------------------------------------------
 
     def _enter(self, waiter: Waiter, session: Session) -> None:
-        """Into the line of each of its names (whose locks exist), and the indexes."""
+        """Add the waiter to the indexes and to the queue of each of its locks, which must exist."""
         for name in waiter.names:
             lock = self._locks[name]
             line = lock.waiters
@@ -150,7 +167,7 @@ class LockState:
         self.waits_bytes += waiter.size
 
     def _leave(self, waiter: Waiter, session: Session) -> None:
-        """The inverse of `_enter`; the locks stay, and their lines are the caller's to serve."""
+        """Remove the waiter from its queues and the indexes. The caller must serve those queues."""
         for name in waiter.names:
             lock = self._locks[name]
             line = lock.waiters
@@ -173,7 +190,7 @@ class LockState:
         self.waits_bytes -= waiter.size
 
     def _keep(self, place: Place, session: Session) -> None:
-        """Remember it, and schedule its end if it has one."""
+        """Store a reserved queue position, and schedule its expiry if it has one."""
         if session.places is None:
             session.places = {}
         session.places[place.owner, place.names] = place
@@ -183,14 +200,14 @@ class LockState:
             self._schedule(place.until_ms, place)
 
     def _forget_place(self, session: Session, owner: str, names: tuple[str, ...]) -> Place | None:
-        """The inverse of `_keep`; None: none is kept."""
+        """Remove and return the owner's reservation for `names`, or None if there is none."""
         place = session.places.pop((owner, names), None) if session.places else None
         if place is not None:
             self._places.pop(place.ticket, None)
             self.waits_bytes -= size_of_place(names, owner)
         return place
 
-    # --- when things end ----------------------------------------------------------------
+    # --- expiry heap --------------------------------------------------------------------
 
     def _push_due(self, at_ms: int, what: Due) -> None:
         self._due_ticket += 1
@@ -198,7 +215,7 @@ class LockState:
 
     def _schedule(self, at_ms: int, what: Due) -> None:
         self._push_due(at_ms, what)
-        # Ended sessions and granted waits leave entries behind: rebuild when most are dead.
+        # Ended sessions and granted waits leave stale entries. Rebuild once most are stale.
         alive = len(self._sessions) + len(self._waiters) + len(self._unconfirmed)
         alive += len(self._places)
         if len(self._due) > 1_024 + 2 * alive:
@@ -219,7 +236,7 @@ class LockState:
         self._due = entries
 
     def _when(self, what: Due) -> int | None:
-        """When `what` is really due; None when it is gone."""
+        """Return the item's current deadline, or None if the item no longer exists."""
         if isinstance(what, Session):
             alive = self._sessions.get(what.id) is what
             return self.session_deadline_ms(what) if alive else None
@@ -229,10 +246,10 @@ class LockState:
             return what.until_ms if self._places.get(what.ticket) is what else None
         return what.confirm_by_ms if self._unconfirmed.get(what.token) is what else None
 
-    # --- what must be true --------------------------------------------------------------
+    # --- invariants ---------------------------------------------------------------------
 
     def check_invariants(self) -> None:
-        """See core.machine.Machine.check_invariants."""
+        """Raise AssertionError if the state is inconsistent."""
         tokens: dict[int, str] = {}
         standing = 0
         for name, lock in self._locks.items():
@@ -302,7 +319,7 @@ class LockState:
         return len(line)
 
     def _ready(self, waiter: Waiter) -> bool:
-        """Whether this waiter, first in a line, can have what it waits for now."""
+        """Return True if this waiter, the head of a wait queue, can be granted its request now."""
         if waiter.kind == "upgrade":
             return len(self._locks[waiter.names[0]].holders) == 1
         if waiter.kind == "one":
@@ -318,7 +335,7 @@ class LockState:
 
 
 def joins(lock: Lock, mode: str, permits: int, limit: int) -> bool:
-    """Whether another holder fits beside those that a held lock has."""
+    """Return True if a request with these parameters can share `lock` with its current holders."""
     if mode == "shared":
         return lock.mode == "shared"
     return (
@@ -330,6 +347,6 @@ def joins(lock: Lock, mode: str, permits: int, limit: int) -> bool:
 
 
 def label_of(session_id: str, session_name: str, owner: str) -> str:
-    """`worker-7`, `worker-7/task 3`, `session 0123abcd…`."""
+    """Format a display name, such as `worker-7`, `worker-7/task 3` or `session 0123abcd…`."""
     name = session_name or f"session {short_id(session_id)}…"
     return name if owner == session_id else f"{name}/{owner}"

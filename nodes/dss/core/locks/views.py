@@ -1,6 +1,7 @@
-"""Reads of the lock group's state: plain values for JSON and msgpack, every list bounded.
+"""Read-only queries of the lock group's state.
 
-Nothing here changes the state: reads are not in the log.
+Results are plain values that encode as JSON or msgpack, and every list in them is bounded. Reads
+are not in the log, so nothing here may modify the replicated state.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from dss.core.locks.wait_graph import blockers
 
 
 def describe(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
-    """One lock: `{name, state, mode?, token?, holders, waiters, waiting}`; ages in ms.
+    """Describe one lock as `{name, state, mode?, token?, holders, waiters, waiting}`.
 
-    A lock that nobody holds is `free`, whatever its name.
+    Durations are in milliseconds. Any name without a holder is reported as `free`.
     """
     lock = state.find_lock(name)
     if lock is None:
@@ -68,7 +69,7 @@ def describe(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
 def list_held(
     state: LockState, prefix: str, limit: int, cursor: str, log_ms: int
 ) -> dict[str, Any]:
-    """Held locks by name: `{items: [{name, mode, token, holders, waiting, …}], next}`."""
+    """Return one page of held locks in name order, as `{items: [{name, mode, token, …}], next}`."""
     pages = list_in_steps(state, prefix, limit, cursor, log_ms)
     return next(page for page in pages if page is not None)
 
@@ -76,9 +77,10 @@ def list_held(
 def list_in_steps(
     state: LockState, prefix: str, limit: int, cursor: str, log_ms: int
 ) -> Iterator[dict[str, Any] | None]:
-    """As `list_held`, a bounded amount of work at a time: None until the page is there.
+    """Compute the same page as `list_held` incrementally, yielding None until the page is ready.
 
-    The state may change in between. A lock that is held all the while is not missed.
+    Each step does a bounded amount of work, and the state may change between steps. A lock that is
+    held throughout the scan is never missed.
     """
     everything = list(state.lock_names())
     yield None
@@ -106,7 +108,7 @@ def list_in_steps(
             yield None
         lock = state.find_lock(name)
         if lock is None or not lock.holders:
-            continue  # given back since
+            continue  # released during the scan
         hold = next(iter(lock.holders.values()))
         items.append(
             {
@@ -123,7 +125,7 @@ def list_in_steps(
 
 
 def describe_session(state: LockState, session_id: str, log_ms: int) -> dict[str, Any] | None:
-    """One session, or None: its ids and times, what it holds, its kept places in lines."""
+    """Describe a session's TTL, holds and reservations. Return None if it does not exist."""
     session = state.find_session(session_id)
     if session is None:
         return None
@@ -151,10 +153,10 @@ def describe_session(state: LockState, session_id: str, log_ms: int) -> dict[str
 
 
 def verify(state: LockState, name: str, token: int) -> dict[str, Any]:
-    """`{valid, newest}`: whether somebody holds the lock with this token now.
+    """Check whether the lock is currently held with this fencing token. Return `{valid, newest}`.
 
-    `newest` is the largest token of the lock that is known: of its holders, else of its history;
-    None when neither remembers one.
+    `newest` is the largest token among the lock's holders and its history, or None if both are
+    empty.
     """
     lock = state.find_lock(name)
     past = [hold.token for hold in state.past.of(name)]
@@ -165,12 +167,12 @@ def verify(state: LockState, name: str, token: int) -> dict[str, Any]:
 
 
 def _newest(lock: Lock) -> int:
-    """The largest token of a held lock: holders stand in the order of their grants."""
+    """Return the largest token of a held lock. `holders` is in grant order, so it is the last."""
     return next(reversed(lock.holders.values())).token
 
 
 def history(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
-    """Who holds the lock and who held it, newest first: `{name, items}`; ages in ms."""
+    """Return the lock's current and past holds as `{name, items}`, newest first."""
     lock = state.find_lock(name)
     holders = reversed(lock.holders.values()) if lock is not None else ()
     items = [
@@ -189,9 +191,9 @@ def history(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
 
 
 def explain(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
-    """As `describe`, and why: who each waiter waits for, what the holders wait for themselves.
+    """Describe a lock like `describe`, and add what blocks each waiter and holder.
 
-    Adds `blocked_by` to waiters, `waits_for` to holders, and `summary`, lines for a person.
+    Waiters get `blocked_by`, holders get `waits_for`, and `summary` has human-readable lines.
     """
     found = describe(state, name, log_ms)
     lock = state.find_lock(name)
@@ -224,7 +226,7 @@ def explain(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
 
 
 def _blocked_by(state: LockState, lock: Lock, waiter: Waiter) -> list[str]:
-    """Labels of those that the first in line waits for; of the one before, for all others."""
+    """Return the labels of the blockers: the holders for a queue's head, else the waiter ahead."""
     assert lock.waiters is not None
     if lock.waiters[0] is not waiter:
         before = lock.waiters[place_in(lock.waiters, waiter) - 1]

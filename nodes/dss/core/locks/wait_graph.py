@@ -1,16 +1,19 @@
-"""The wait-for graph: who is stuck because of whom, looked up in the state, never stored.
+"""Deadlock detection on the wait-for graph, which is derived from the state on demand.
 
-Nodes are waits (tickets) and agents (session, owner); an edge leads to what must move first.
+A node is either a wait (identified by its ticket) or an agent (a session and owner). An edge from A
+to B means that A cannot proceed until B does:
 
-* An agent that waits is stuck with each of its waits.
-* The first in a line waits for the agents that hold the lock, unless it fits beside them. For
-  another share of a semaphore it takes only enough of them to give their permits back.
-* Everybody else in a line waits for the one before: for its grant and, unless both fit together,
-  for its agent.
+* An agent has an edge to each of its waits.
+* The head of a wait queue has an edge to each agent that holds the lock, unless it is compatible
+  with them. A semaphore request needs only enough holders to release their permits.
+* Every other waiter has an edge to the wait directly ahead of it. If the two cannot hold the lock
+  together, it also has an edge to that wait's agent.
 
-So a deadlock is a cycle, but a semaphore's waiter is stuck only when all holders that could help
-are. Only edges into the line's first place are looked at from there: whoever is further back is
-looked at again when it gets there. Source: Holt 1972 (general resource systems), Knapp 1987.
+A deadlock is a cycle, except that a semaphore waiter is stuck only if the holders that can still
+proceed have too few permits between them. Only the head of a queue has edges to the holders, so a
+waiter is checked again when it becomes the head.
+
+Source: Holt 1972 (general resource systems), Knapp 1987.
 """
 
 from __future__ import annotations
@@ -25,19 +28,20 @@ from dss.core.locks.places import Waiter, place_in
 from dss.core.locks.state import Lock, LockState, Session, joins
 
 HOLDS_PER_EDGE: Final = 8
-"""So many holds are looked through in the time of one edge."""
+"""Scanning this many holds costs about as much as visiting one edge of the graph."""
 
 Agent = tuple[str, str]
 Node = int | Agent
-"""A wait's ticket, or an agent."""
+"""A node of the wait-for graph: a wait's ticket, or an agent's (session id, owner)."""
 
 
 class Blockers:
-    """What one wait waits for.
+    """The outgoing edges of one wait in the wait-for graph.
 
     Attributes:
-        nodes: each of them must move.
-        holders, missing: of a semaphore: these holders must give back `missing` permits.
+        nodes: the waits and agents that must all proceed first.
+        holders: for a semaphore request, the current holders.
+        missing: the number of permits that those holders must release.
     """
 
     __slots__ = ("holders", "missing", "nodes")
@@ -49,7 +53,7 @@ class Blockers:
 
 
 def blockers(state: LockState, waiter: Waiter) -> Blockers:
-    """The edges out of one wait."""
+    """Return the waits and lock holders that block `waiter`."""
     found = Blockers()
     for name in waiter.names:
         lock = state._locks[name]
@@ -79,14 +83,14 @@ def _of_holders(lock: Lock, waiter: Waiter, found: Blockers) -> None:
 
 
 def _together(one: Waiter, other: Waiter) -> bool:
-    """Whether the two modes can be held at once, permits allowing."""
+    """Return True if the two waiters could hold the lock at the same time, given enough permits."""
     return one.mode == other.mode and (
         one.mode == "shared" or (one.mode == "semaphore" and one.limit == other.limit)
     )
 
 
 class Deadlock:
-    """The stuck part of the graph around one wait."""
+    """A set of deadlocked nodes: those on the cycles that pass through one wait."""
 
     def __init__(self, edges: dict[Node, list[Node]], members: dict[Node, None]) -> None:
         self._edges = edges
@@ -94,11 +98,11 @@ class Deadlock:
 
     @property
     def tickets(self) -> Iterable[int]:
-        """The waits on its cycles."""
+        """The tickets of the waits that are part of the deadlock."""
         return (node for node in self._members if isinstance(node, int))
 
     def cycle(self, ticket: int) -> list[int]:
-        """The waits of a shortest cycle through one of them, it first."""
+        """Return the tickets on a shortest cycle through `ticket`, starting with `ticket`."""
         came_from: dict[Node, Node] = {}
         queue: deque[Node] = deque([ticket])
         while queue:
@@ -117,10 +121,11 @@ class Deadlock:
 
 
 def find_deadlock(state: LockState, waiter: Waiter, budget: int) -> tuple[Deadlock | None, int]:
-    """What this wait is stuck in, if anything, and how many edges were looked at.
+    """Return the deadlock that `waiter` is part of (or None), and the number of edges visited.
 
     Args:
-        budget: look at so many edges, DEADLOCK_EDGES_MAX at most; beyond, it counts as not stuck.
+        budget: the maximum number of edges to visit, capped at DEADLOCK_EDGES_MAX. A search that
+            exceeds it reports no deadlock.
     """
     looked = cost_of_asking(state._sessions[waiter.session])
     if not is_waited_for(state, waiter):
@@ -153,18 +158,21 @@ def find_deadlock(state: LockState, waiter: Waiter, budget: int) -> tuple[Deadlo
 
 
 def cost_of_asking(session: Session) -> int:
-    """What `is_waited_for` costs, in edges looked at."""
+    """Return the cost of calling `is_waited_for` for this session, measured in edges."""
     return 1 + len(session.holds) // HOLDS_PER_EDGE
 
 
 def holders_before(state: LockState, waiter: Waiter) -> int:
-    """How many edges lead from it to holders: counted before they are listed."""
+    """Count the edges from `waiter` to lock holders, without building them."""
     locks = [state._locks[name] for name in waiter.names]
     return sum(len(lock.holders) for lock in locks if lock.waiters and lock.waiters[0] is waiter)
 
 
 def is_waited_for(state: LockState, waiter: Waiter) -> bool:
-    """Whether any edge leads to this wait or its agent: without one it is in no cycle."""
+    """Return True if another waiter may be blocked by this wait or its agent.
+
+    If none is, the wait cannot be on a cycle, and the full search is unnecessary.
+    """
     session = state._sessions[waiter.session]
     for name, mine in session.waits[waiter.owner].items():
         line = state._locks[name].waiters
@@ -188,7 +196,7 @@ def _edges_of(state: LockState, node: Node, choices: dict[Node, Blockers]) -> li
 
 
 def _stuck(edges: dict[Node, list[Node]], choices: dict[Node, Blockers]) -> set[Node]:
-    """Everything, less what can move: each edge is looked at once."""
+    """Return the nodes that can never proceed, by graph reduction. Each edge is visited once."""
     into: dict[Node, list[Node]] = {}
     for node, ways in edges.items():
         for after in ways:
@@ -213,7 +221,7 @@ def _stuck(edges: dict[Node, list[Node]], choices: dict[Node, Blockers]) -> set[
 
 
 def _around(start: Node, edges: dict[Node, list[Node]], stuck: set[Node]) -> dict[Node, None]:
-    """The nodes on cycles through `start`: reached from it, and reaching it. Empty: none."""
+    """Return the stuck nodes on cycles through `start`, or an empty dict if there are none."""
     forward: set[Node] = set()
     into: dict[Node, list[Node]] = {}
     todo = [start]

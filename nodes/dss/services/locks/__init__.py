@@ -1,10 +1,10 @@
-"""The lock service: clients on one side, the lock group on the other.
+"""The lock service, which connects clients to the replicated lock group.
 
-* `service.py`: commands of streams and HTTP, into the lock group
-* `reads.py`: linearizable reads, from any lock node
-* `cursors.py`: where a list's next page begins
-* `session_masks.py`: what others may see of a session
-* `gone_clients.py`: clients that left before they had an answer
-* `events.py`: who hears what happens to locks
-* `subscriptions.py`: the same for a client's stream
+* `service.py`: proposes the commands that arrive over streams and HTTP
+* `reads.py`: linearizable reads from any lock node
+* `cursors.py`: pagination cursors for lock listings
+* `redaction.py`: hides session ids from other clients
+* `disconnects.py`: cleans up after clients that disconnect while waiting
+* `events.py`: push notifications and the lock event feed
+* `subscriptions.py`: event subscriptions on a client's stream
 """

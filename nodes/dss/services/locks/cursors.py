@@ -1,6 +1,7 @@
-"""A list's `next`: where the next page begins, in a form that nobody takes for something else.
+"""Opaque pagination cursors for lock listings.
 
-It has a checksum, so that a cursor which is none is refused; read as a name, it would end the list.
+A cursor is a lock name with a checksum, so an invalid cursor can be rejected. Treated as a plain
+name, it could silently end the listing early.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ _CHECK_BYTES = 4
 
 
 def cursor_after(name: str) -> str:
-    """For the page that begins after `name`; safe in a URL as it is."""
+    """Return the URL-safe cursor of the page that starts after the lock `name`."""
     data = name.encode()
     return base64.urlsafe_b64encode(crc32(data).to_bytes(_CHECK_BYTES) + data).decode().rstrip("=")
 
 
 def name_before(cursor: str) -> str | None:
-    """What `cursor_after` was given; None: `cursor` does not come from there."""
+    """Return the lock name in `cursor`, or None if `encode_cursor` did not produce it."""
     try:
         data = base64.b64decode(cursor + "=" * (-len(cursor) % 4), b"-_", validate=True)
         check, name = data[:_CHECK_BYTES], data[_CHECK_BYTES:]

@@ -1,6 +1,7 @@
-"""Who hears what happens to locks on this node: streams that watch sessions, event streams.
+"""Delivery of lock events to this node's clients: session push notifications and event streams.
 
-Every node applies the whole log, so each tells its own clients, without asking anybody.
+Every node applies the whole log, so it serves its own clients from its local journal without
+contacting other nodes.
 """
 
 from __future__ import annotations
@@ -21,15 +22,15 @@ from dss.engine.ports import Consensus
 from dss.services.locks.reads import lock_machine
 
 BATCH: Final = 500
-"""Events looked at together: a client far behind must not hold the loop up."""
+"""The maximum number of events scanned at once, so a lagging client cannot block the event loop."""
 RETRY_MS: Final = 1_000
-"""How long a client waits before it comes back, to any node."""
+"""How long a client is told to wait before it reconnects to an event stream."""
 UNKNOWN: Final = "unknown"
-"""Why a session is gone that ended inside a snapshot."""
+"""The reason reported for a lost session when a snapshot skipped the entry that ended it."""
 
 
 class Watcher(Protocol):
-    """A client's connection that is told about its sessions."""
+    """A client connection that receives push notifications about its sessions."""
 
     def push(self, body: dict[str, Any]) -> None: ...
 
@@ -37,7 +38,7 @@ class Watcher(Protocol):
 
 
 class LockEvents:
-    """Call `applied` after entries of the lock group were applied."""
+    """Publishes the lock machine's journal to session watchers and event streams."""
 
     def __init__(self, consensus: Consensus) -> None:
         self._consensus = consensus
@@ -45,7 +46,7 @@ class LockEvents:
         self._watched: dict[Watcher, dict[str, None]] = {}
         self._grant_watches = 0
         self._pushed = 0
-        """The last event whose grant was pushed."""
+        """The number of the last event that was checked for grants to push."""
         self._jumps = 0
         self._streams = 0
         self._change: asyncio.Future[None] | None = None
@@ -55,14 +56,17 @@ class LockEvents:
         self._consensus.on_applied(LOCK_GROUP, self.applied)
 
     def stop(self) -> None:
-        """End the event streams."""
+        """End all event streams."""
         self.stopped = True
         self._wake()
 
-    # --- sessions of streams ------------------------------------------------------------
+    # --- session watchers ---------------------------------------------------------------
 
     def watch(self, watcher: Watcher, session: str, grants: bool = False) -> None:
-        """Tell it of losses of this session (and of its late grants)."""
+        """Notify `watcher` when the session ends or loses a lock, and optionally of its grants.
+
+        A connection can watch STREAM_WATCHES_MAX sessions. Further sessions are ignored.
+        """
         mine = self._watched.setdefault(watcher, {})
         if session not in mine:
             if len(mine) >= STREAM_WATCHES_MAX:
@@ -77,7 +81,7 @@ class LockEvents:
         others[watcher] = grants or others.get(watcher, False)
 
     def unwatch(self, watcher: Watcher) -> None:
-        """Its connection is over."""
+        """Remove all watches of a connection that has closed."""
         for session in self._watched.pop(watcher, {}):
             self._drop(session, watcher)
 
@@ -89,7 +93,7 @@ class LockEvents:
             del self._watchers[session]
 
     def applied(self) -> None:
-        """Push what concerns watched sessions; wake the event streams."""
+        """Send push notifications and wake the event streams. Runs after entries are applied."""
         machine = lock_machine(self._consensus)
         if machine is None:
             return
@@ -147,11 +151,11 @@ class LockEvents:
     # --- event streams ------------------------------------------------------------------
 
     def open_stream(self) -> None:
-        """One more event stream; `close_stream` gives its room back.
+        """Reserve a slot for an event stream. The caller must free it with `close_stream`.
 
         Raises:
             NoQuorum: this node knows no leader.
-            Overloaded: there are EVENT_STREAMS_MAX.
+            Overloaded: EVENT_STREAMS_MAX streams are already open.
         """
         if not self.current:
             raise self.not_current()
@@ -167,11 +171,11 @@ class LockEvents:
 
     @property
     def current(self) -> bool:
-        """Whether a leader is known: else what happens may be decided without this node."""
+        """True if this node knows a leader. Without one, it may be missing new events."""
         return self._consensus.leader_of(LOCK_GROUP) is not None
 
     def not_current(self) -> NoQuorum:
-        """Why there is no event stream here."""
+        """Build the error that rejects or ends an event stream while no leader is known."""
         return NoQuorum(
             "this node knows no leader, so it hears of nothing new: use another node",
             retry_after_ms=RETRY_MS,
@@ -179,16 +183,17 @@ class LockEvents:
 
     @property
     def newest(self) -> int:
-        """The number of the last event that this node has applied."""
+        """The number of the latest event that this node has applied."""
         machine = lock_machine(self._consensus)
         return machine.journal.newest if machine is not None else 0
 
     def since(self, number: int, prefix: str) -> tuple[int, list[dict[str, Any]]]:
-        """A batch of events after `number`.
+        """Return the next batch of events after event `number`.
 
         Returns:
-            (number of the last one looked at, those whose name begins so). An event `gap` stands
-            for what this node does not remember: read the locks anew.
+            The number of the last event scanned, and the events whose lock name starts with
+            `prefix`. A `gap` event replaces events that this node no longer retains; the client
+            must then re-read the locks.
         """
         machine = lock_machine(self._consensus)
         if machine is None:
@@ -212,9 +217,10 @@ class LockEvents:
     async def follow(
         self, number: int, prefix: str, quiet_s: float
     ) -> AsyncGenerator[tuple[int, list[dict[str, Any]]], None]:
-        """Batches after `number`, as of `since`; an empty one after each `quiet_s` without any.
+        """Yield batches of events after event `number` as they occur, in the format of `since`.
 
-        Ends when this node stops, or has been quiet and knows no leader.
+        After `quiet_s` seconds without a matching event, yield an empty batch as a heartbeat. The
+        iteration ends when this node stops, or when a heartbeat is due and no leader is known.
         """
         loop = asyncio.get_running_loop()
         quiet_until = loop.time() + quiet_s
@@ -227,7 +233,7 @@ class LockEvents:
             elif loop.time() >= quiet_until:
                 if not self.current:
                     return
-                # The number moves on even when no name began so: less to skip next time.
+                # Report progress even without a match, so a resuming client has less to skip.
                 yield number, found
                 quiet_until = loop.time() + quiet_s
             if number == before:
@@ -236,7 +242,7 @@ class LockEvents:
                 await asyncio.sleep(0)
 
     async def next_change(self, timeout_s: float) -> None:
-        """Return after the next change, or this time."""
+        """Wait until more log entries are applied or the service stops, for at most `timeout_s`."""
         if self._change is None:
             self._change = asyncio.get_running_loop().create_future()
         await asyncio.wait((self._change,), timeout=timeout_s)

@@ -1,7 +1,9 @@
-"""Clients that left before they had an answer: their waits end, what they were granted goes back.
+"""Cleanup after clients that disconnect before they receive the result of an acquire.
 
-A client that comes back within RECONNECT_GRACE_MS, over any node, keeps its place. A request that can
-be repeated (it has an Idempotency-Key, or a `seq`) keeps its grant: the repeat gets it.
+After a grace period of RECONNECT_GRACE_MS, the client's waits are cancelled and its undelivered grants
+are released. A client that reconnects to any node within that time keeps its position in the wait
+queue. A grant is not released if the request has an Idempotency-Key or a `seq`, because a retry
+will receive it.
 """
 
 from __future__ import annotations
@@ -19,18 +21,18 @@ from dss.core.machine import Result
 from dss.engine.ports import Consensus
 
 Waiting = Acquire | AcquireMany | Upgrade
-"""What may wait in line."""
+"""The commands that may wait for a lock."""
 
 GIVE_BACK_PAUSES_S: Final = (0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
-"""Before each try to give a grant back: longer than any election."""
+"""The delay before each attempt to release an undelivered grant. The total outlasts an election."""
 
 
 class GoneClients:
-    """See the module.
+    """Cancels the waits of disconnected clients and releases their undelivered grants.
 
     Args:
-        write: LockService.write.
-        spawn: runs work as a task that ends with the service.
+        write: `LockService.write`.
+        spawn: runs a coroutine as a background task that is cancelled when the service stops.
     """
 
     def __init__(
@@ -45,20 +47,26 @@ class GoneClients:
         self.stopped = False
 
     def left(self, command: Waiting, answer: asyncio.Future[Result], repeatable: bool) -> None:
-        """Whoever asked has gone.
+        """Schedule cleanup for an HTTP request whose client has disconnected.
 
         Args:
-            answer: may come still, or have come and reached nobody.
-            repeatable: it has an Idempotency-Key.
+            result: the request's result, which is either pending or was never delivered.
+            has_key: True if the request has an Idempotency-Key.
         """
         self._later(lambda before_ms: self._after(command, answer, repeatable, before_ms))
 
     def left_stream(self, waits: Mapping[int, Waiting]) -> None:
-        """As `left`, of a stream; `waits` have no answer yet, while they stand there."""
+        """Schedule cancellation of a closed stream's waits.
+
+        Args:
+            waits: a live view of the stream's waiting requests. Completed ones disappear from it.
+        """
         self._later(lambda before_ms: self._cancel_all(waits, before_ms))
 
     def undelivered(self, command: Waiting, body: Any) -> None:
-        """A wait of a stream that is gone was granted."""
+        """Schedule the release of a grant that arrived after its stream closed, unless it has a
+        `seq`.
+        """
         if not command.seq:
             self._later(lambda before_ms: self._give_back(command, body))
 
@@ -78,7 +86,7 @@ class GoneClients:
             await self._cancel(command, before_ms)
         await asyncio.wait((answer,))
         if answer.cancelled() or answer.exception() is not None:
-            return  # it never came to be asked
+            return  # no result, so there is no known grant to release
         status, body = answer.result()
         if status == 200 and not repeatable and not command.seq:
             await self._give_back(command, body)
@@ -88,7 +96,7 @@ class GoneClients:
             await self._cancel(wait, before_ms)
 
     async def _cancel(self, wait: Waiting, before_ms: int) -> None:
-        """One that fails is no loss: the wait has its own time limit."""
+        """Try to cancel a wait. Errors are ignored, because the wait times out eventually."""
         name = wait.locks[0] if isinstance(wait, AcquireMany) else wait.name
         cancel = Cancel(wait.session, name, wait.owner, before_ms)
         try:
@@ -110,11 +118,14 @@ class GoneClients:
 
 
 def undoing(command: Waiting, body: Any) -> list[Release]:
-    """What takes a grant back. The same holder may have asked again meanwhile: that one stays.
+    """Return the releases that undo the grant in `body`.
 
-    Nothing takes back a grant that has to be confirmed (it passes on by itself, and its client may
-    have confirmed it on another connection), or an upgrade: who came back may rely on it by now,
-    which no count of the hold would tell.
+    Each release undoes a single acquire, so a re-entrant acquire made in the meantime stays in
+    effect. Two kinds of grant are never undone:
+
+    * A grant with `confirm_ms` expires by itself, and the client may have confirmed it over another
+      connection.
+    * A reconnected client may already rely on an upgrade, and the hold count would not show that.
     """
     session, owner = command.session, command.owner
     if isinstance(command, AcquireMany):

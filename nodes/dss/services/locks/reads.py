@@ -1,8 +1,8 @@
-"""Linearizable reads of the lock group, from any of its nodes, without holding the loop up.
+"""Linearizable reads of the lock group, from any of its nodes.
 
-They happen on the leader after a ReadIndex round; another node asks it with the call `locks.read`.
-What takes long is looked at in steps, and others have their turn in between: a page of a list is
-then not one moment's, but each lock in it was so at one after the read was asked for.
+The leader executes reads after a ReadIndex round. Other nodes forward them with the `locks.read`
+call. Long reads yield to the event loop periodically. A page of a listing is therefore not an
+atomic snapshot, but each item in it was accurate at some moment after the read began.
 """
 
 from __future__ import annotations
@@ -39,17 +39,20 @@ from dss.transport.ports import Peer, Transport
 
 READ_METHOD: Final = "locks.read"
 TURN_S: Final = 0.002
-"""After so long with reads, others have their turn."""
+"""How long reads may run before they yield to the event loop."""
 
 CHECKED_CURSORS_LEVEL: Final = 3
-"""Below, a node of the release before may be asked for the next page: it takes a lock's name."""
+"""The feature level from which cursors are checksummed.
+
+Below it, a cursor is a plain lock name, because a node of an older release may serve the next page.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 _results = msgspec.msgpack.Decoder(list[tuple[int, Any]])
 
 
 def lock_machine(consensus: Consensus) -> LockMachine | None:
-    """This node's copy of the lock group's state; None: the group is not founded yet."""
+    """Return this node's replica of the lock state, or None before the group is bootstrapped."""
     try:
         machine: LockMachine = consensus.machine(LOCK_GROUP)
     except KeyError:
@@ -58,11 +61,11 @@ def lock_machine(consensus: Consensus) -> LockMachine | None:
 
 
 class LockReads:
-    """See the module.
+    """Executes reads on the leader, and forwards them to the leader on other nodes.
 
     Args:
-        spawn: runs work as a task that ends with the service.
-        timeout_ms: a read that finds no leader within this time is 503 `no_quorum`.
+        spawn: runs a coroutine as a background task that is cancelled when the service stops.
+        timeout_ms: how long a read tries to reach a leader before failing with 503 `no_quorum`.
     """
 
     def __init__(
@@ -79,14 +82,14 @@ class LockReads:
         self._long = asyncio.Lock()
 
     def start(self) -> None:
-        """Answer other nodes' reads."""
+        """Start serving the reads that other nodes forward to this one."""
         self._transport.on_call(READ_METHOD, self._on_read)
 
     async def read(self, reads: Sequence[Read], *, whole: bool = False) -> list[Result]:
-        """Linearizable; tried again while the leader changes. Raises DssError.
+        """Execute linearizable reads, retrying across leader changes. Raise DssError on failure.
 
         Args:
-            whole: with other clients' session ids, for an administrator.
+            unredacted: show full session ids. Only administrators may see them.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._timeout_ms / 1_000
@@ -95,7 +98,7 @@ class LockReads:
                 results = await self._read_once(reads, deadline - loop.time())
                 break
             except (NoQuorum, Unavailable, Indeterminate) as error:
-                # Reading twice harms nobody, so an unknown outcome is no obstacle.
+                # Reads are idempotent, so they can be retried even after an unknown outcome.
                 if loop.time() + FORWARDED_READ_RETRY_MS / 1_000 >= deadline:
                     if isinstance(error, NoQuorum):
                         raise
@@ -119,7 +122,7 @@ class LockReads:
         try:
             answer = await self._transport.call(leader, READ_METHOD, body, timeout_ms)
         except DssError as error:
-            # A RemoteError with this code: the node asked does not lead any longer.
+            # A RemoteError with this code means that the other node is no longer the leader.
             if error.code == NoQuorum.code:
                 raise self._no_quorum() from error
             raise
@@ -148,7 +151,7 @@ class LockReads:
     async def _list(self, machine: LockMachine, read: ListLocks, log_ms: int) -> dict[str, Any]:
         clock = asyncio.get_running_loop().time
         after = _after(machine, read.cursor)
-        async with self._long:  # twenty at once would each have their turn before all others
+        async with self._long:  # concurrent scans would each take a slice per loop pass
             steps = list_in_steps(machine, read.prefix, read.limit, after, log_ms)
             turn_ends = clock() + TURN_S
             while True:
@@ -207,7 +210,11 @@ def _answer(machine: LockMachine, read: Read, log_ms: int) -> Result:
 
 
 def _after(machine: LockMachine, cursor: str) -> str:
-    """The name that `cursor` means: a page's `next`, or a lock that there is."""
+    """Return the lock name after which the requested page starts.
+
+    Raises:
+        Invalid: `cursor` is neither a page's `next` nor the name of an existing lock.
+    """
     if not cursor or machine.level < CHECKED_CURSORS_LEVEL:
         return cursor
     name = name_before(cursor)

@@ -1,6 +1,6 @@
-"""The lock service of one node: streams and HTTP in, the lock group's commands and reads out.
+"""One node's lock service: turns stream and HTTP requests into lock group commands and reads.
 
-Writes go to consensus, which finds the leader.
+Writes are handed to the consensus layer, which forwards them to the leader.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from dss.services.locks.subscriptions import Subscriber, Subscriptions
 from dss.transport.ports import Transport
 
 END_WAITS_LOOK_S: Final = 0.01
-"""Between two looks at the waits of a node that stops: their answers come with the log."""
+"""How often a node that is shutting down checks whether its clients' waits have ended."""
 
 _NOT_LOGGED: Final = READ_OPS | LOCAL_OPS
 _WAITING: Final = frozenset(get_args(Waiting))
@@ -53,23 +53,23 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def _with_id(command: SessionCreate) -> SessionCreate:
-    """The id is made here, so that applying the command stays deterministic."""
+    """Add a random session id. Generating it before the proposal keeps the log deterministic."""
     return SessionCreate(command.ttl_ms, command.name, secrets.token_hex(16))
 
 
 class LockSink(StreamSink, Watcher, Subscriber, Protocol):
-    """A client's stream of the lock service (api/lock_stream.py)."""
+    """A client's stream, as the lock service uses it. Implemented in api/lock_stream.py."""
 
     def note_wait(self, request_id: int, command: Waiting) -> None:
-        """Until this is answered, the client's end ends this wait."""
+        """Register a request that may wait, so that it is cancelled if the client disconnects."""
 
 
 class LockService:
-    """See the module.
+    """Serves the session and lock requests of one lock node.
 
     Args:
-        read_timeout_ms: a read that finds no leader within this time is 503 `no_quorum`; about
-            one election timeout.
+        read_timeout_ms: how long a read tries to reach a leader before failing with 503
+            `no_quorum`. It should be about one election timeout.
     """
 
     def __init__(
@@ -84,12 +84,12 @@ class LockService:
         self._reads = LockReads(consensus, transport, self._spawn, read_timeout_ms)
 
     async def start(self) -> None:
-        """Answer other nodes' reads. The lock group itself is opened by the composition root."""
+        """Start serving forwarded reads and publishing events. `node.py` opens the lock group."""
         self._reads.start()
         self.events.start()
 
     async def stop(self) -> None:
-        """Cancel reads under way; writes end with consensus."""
+        """End event streams and background tasks. Pending writes end when consensus stops."""
         self.gone.stopped = True
         self.events.stop()
         tasks = list(self._tasks)
@@ -100,10 +100,11 @@ class LockService:
                 await task
 
     async def end_waits(self) -> None:
-        """Before a planned stop, after leadership went: whoever waits here must ask elsewhere.
+        """Withdraw the waits of this node's clients, so that they retry on another node.
 
-        Their waits end by a log entry, so that the answer (503 `stopping`, or the grant that came
-        before) is final. Without a quorum they end with consensus: 504.
+        Call this during graceful shutdown, after leadership has been transferred. The waits end
+        through a log entry, so each client gets a definite result: 503 `stopping`, or a grant that
+        committed first. Without a quorum, they fail with 504 when consensus stops.
         """
         loop = asyncio.get_running_loop()
         until = loop.time() + self._read_timeout_ms / 1_000
@@ -117,13 +118,16 @@ class LockService:
             await asyncio.sleep(END_WAITS_LOOK_S)
 
     def readiness(self) -> str | None:
-        """None: this node has the lock group. It never depends on a leader (decisions/0004)."""
+        """Return None if this node has opened the lock group, otherwise the reason it is not ready.
+
+        Readiness does not require a leader (docs/decisions/0004-readiness-without-leaders.md).
+        """
         if lock_machine(self._consensus) is None:
             return "the lock group is not founded yet: it waits for all lock nodes to answer"
         return None
 
     def status(self) -> dict[str, Any]:
-        """Figures of this node's copy of the state, and what it applied since it started."""
+        """Return the size of the local replica, and counts of what it has applied since startup."""
         machine = lock_machine(self._consensus)
         if machine is None:
             return {"leader": None}
@@ -144,12 +148,13 @@ class LockService:
     # --- streams ------------------------------------------------------------------------
 
     def submit_stream(self, sink: LockSink, payload: bytes) -> None:
-        """One message of a stream: a msgpack array of `[request_id, op, args]`.
+        """Process one stream message, which is a msgpack array of `[request_id, op, args]`.
 
-        When all of it are writes, the client's own bytes become the log's.
+        If every request is a valid write, the client's bytes are proposed without re-encoding.
 
         Raises:
-            Invalid: not such a message, or ids that cannot be answered: the stream must end.
+            Invalid: the message is malformed or has unusable request ids. The caller must close the
+                stream.
         """
         triples = CLIENT_CODEC.split(payload)
         admitted = sink.take([triple[0] for triple in triples])
@@ -200,14 +205,18 @@ class LockService:
             self._spawn(self._answer_reads(sink, reads))
 
     def stream_ended(self, sink: LockSink, waits: Mapping[int, Waiting]) -> None:
-        """Nobody listens to it any more; `waits` have no answer yet, while they stand there."""
+        """Clean up after a closed stream: its watches, subscriptions and pending waits.
+
+        Args:
+            waits: a live view of the stream's waiting requests. Completed ones disappear from it.
+        """
         self.events.unwatch(sink)
         self._subscriptions.end(sink)
         if waits:
             self.gone.left_stream(waits)
 
     async def _answer_reads(self, sink: Sink, reads: Sequence[tuple[int, Read]]) -> None:
-        """One ReadIndex round, or one call to the leader, for all reads of a message."""
+        """Serve all reads of one message with a single ReadIndex round or call to the leader."""
         results: Sequence[Result]
         try:
             results = await self._reads.read([read for _, read in reads])
@@ -227,12 +236,13 @@ class LockService:
     def write(
         self, command: Write | Break, key: str = "", *, valid: bool = False
     ) -> Awaitable[Result]:
-        """One write, its errors as answers.
+        """Propose one command. Errors from the state machine are returned as results, not raised.
 
         Args:
-            key: an `Idempotency-Key`: the same command under the same key is carried out once.
-            valid: its fields were decoded by the command's own types. Else they are checked here:
-                the log must never hold what a follower cannot decode.
+            key: an `Idempotency-Key`. A retry with the same key is not executed again.
+            valid: True if the fields have already been validated by decoding. Otherwise they are
+                validated here, because the log must never contain a command that a follower cannot
+                decode.
         """
         if not valid:
             command = _checked(command)
@@ -241,12 +251,15 @@ class LockService:
         return self._consensus.call(LOCK_GROUP, _keyed(command, key) if key else command)
 
     async def read(self, query: Read, *, whole: bool = False) -> Result:
-        """One linearizable read; `whole`: with other clients' session ids."""
+        """Perform one linearizable read. With `unredacted`, the result shows full session ids."""
         return (await self._reads.read([_checked(query)], whole=whole))[0]
 
 
 def _keyed(command: Write | Break, key: str) -> Keyed:
-    """What the client asked for, not what was filled in here, tells two requests apart."""
+    """Wrap `command` with its idempotency key and a digest of the request.
+
+    The digest omits a generated session id, which would differ on every retry.
+    """
     item = asked = KEYED_CODEC.encode_item(0, command)
     if isinstance(command, SessionCreate):
         asked = KEYED_CODEC.encode_item(0, SessionCreate(command.ttl_ms, command.name))
@@ -267,7 +280,7 @@ def _answer_overload(sink: Sink, triples: Sequence[tuple[int, str, msgspec.Raw]]
 
 
 def _checked(command: Any) -> Any:
-    """Validate what code built."""
+    """Validate a command that was built in code by encoding and decoding it. May raise Invalid."""
     try:
         return msgspec.msgpack.decode(_encode(command), type=type(command))
     except (msgspec.ValidationError, UnicodeEncodeError) as error:
@@ -275,7 +288,7 @@ def _checked(command: Any) -> Any:
 
 
 def register_metrics(registry: Registry, service: LockService) -> None:
-    """`dss_lock_*`: read from plain ints on scrape. Counters restart with the process."""
+    """Register the `dss_lock_*` metrics, which are read from the service at scrape time."""
 
     def figure(name: str) -> Callable[[], int | None]:
         return lambda: service.status().get(name)

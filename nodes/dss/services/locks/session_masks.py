@@ -1,8 +1,8 @@
-"""What clients are shown in place of others' session ids.
+"""Redaction of session ids in responses to clients.
 
-A session's id is the only proof of being its client: whoever knows it may release what it holds and
-end it. So it is told to the client that created it, to nodes and to administrators; everybody else
-sees its short id. Whoever has the id recognises itself by it.
+A session id is a credential: any client that knows it can release the session's locks and end it.
+Only the session's creator, the nodes and administrators see the full id. Other clients see a short
+prefix, which is still enough for a client to recognize its own session.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from dss.core.machine import Result
 
 
 def hide_sessions(lock: dict[str, Any]) -> None:
-    """In a description of a lock, in place."""
+    """Shorten the session ids of the holders and waiters in a lock description, in place."""
     for each in (*lock["holders"], *lock["waiters"]):
         _hide(each)
 
 
 def shown(result: Result) -> Result:
-    """An answer as a client may see it: a deadlock's names other sessions."""
+    """Return `result` with the session ids in a deadlock's `cycle` shortened."""
     status, body = result
     if status != 409 or "cycle" not in body:
         return result
     cycle = [dict(step) for step in body["cycle"]]
     for step in cycle:
         _hide(step)
-    return status, {**body, "cycle": cycle}  # a copy: the machine keeps its own
+    return status, {**body, "cycle": cycle}  # a copy: the machine may have stored the original
 
 
 def _hide(row: dict[str, Any]) -> None:

@@ -1,7 +1,7 @@
-"""Events of locks on a client's stream: the ops `events` and `events.stop`.
+"""Lock event subscriptions on a client's stream: the ops `events` and `events.stop`.
 
-They are answered by the client's own node, out of what it has applied; a subscription is named by
-the id of the request that asked for it.
+The client's own node serves them from its local replica. A subscription is identified by the id of
+the request that opened it.
 """
 
 from __future__ import annotations
@@ -23,31 +23,34 @@ from dss.observe.logs import log_unexpected
 from dss.services.locks.events import LockEvents
 
 LOOK_S: Final = 0.02
-"""Between two looks at a client that is behind with reading."""
+"""How often a subscription paused by backpressure checks whether the client has caught up."""
 
 _log = logging.getLogger("dss.locks")
 
 
 class Subscriber(Sink, Protocol):
-    """A client's stream."""
+    """A client's stream that can receive lock events."""
 
     @property
     def unread_bytes(self) -> int:
-        """What the client has not taken yet."""
+        """The number of bytes buffered for the client that it has not read yet."""
         ...
 
     def push(self, body: dict[str, Any]) -> None: ...
 
 
 class Subscriptions:
-    """Those of all streams of this node."""
+    """The event subscriptions of all streams on this node. Each runs as a background task."""
 
     def __init__(self, events: LockEvents) -> None:
         self._events = events
         self._tasks: dict[Subscriber, dict[int, asyncio.Task[None]]] = {}
 
     def ask(self, sink: Subscriber, request_id: int, command: Local) -> None:
-        """Answer at once; what is pushed comes after the answer. The caller flushes."""
+        """Open or stop a subscription. The caller must flush `sink`.
+
+        The response is written immediately, so it precedes the subscription's first event.
+        """
         try:
             if isinstance(command, FollowEvents):
                 body = self._begin(sink, request_id, command)
@@ -59,7 +62,7 @@ class Subscriptions:
             sink.answer(request_id, 200, body)
 
     def end(self, sink: Subscriber) -> None:
-        """The stream is over."""
+        """Cancel all subscriptions of a stream that has closed."""
         for task in self._tasks.pop(sink, {}).values():
             task.cancel()
 
@@ -78,7 +81,7 @@ class Subscriptions:
         return {"subscription": number, "index": index}
 
     def _stop(self, sink: Subscriber, number: int) -> dict[str, Any]:
-        """One that has ended by itself meanwhile is no error."""
+        """Stop a subscription. It is not an error if the subscription has already ended."""
         task = self._tasks.get(sink, {}).get(number)
         if task is not None:
             task.cancel()
@@ -101,7 +104,7 @@ class Subscriptions:
             async with aclosing(self._events.follow(index, prefix, EVENTS_COMMENT_S)) as batches:
                 async for index, found in batches:
                     _push(sink, number, index, "events", events=found)
-                    await asyncio.sleep(0)  # a client far behind must not hold the loop up
+                    await asyncio.sleep(0)  # a lagging client must not block the event loop
                     while sink.unread_bytes > STREAM_EVENTS_UNREAD_BYTES:  # noqa: ASYNC110
                         await asyncio.sleep(LOOK_S)
         except Exception as bug:
@@ -109,7 +112,7 @@ class Subscriptions:
             error = DssError("internal error; the node's log has the cause")
         else:
             if self._events.stopped:
-                return  # the stream's close says so
+                return  # the client learns of the shutdown when the stream closes
             error = self._events.not_current()
         _push(sink, number, index, "events_end", **error.body())
 

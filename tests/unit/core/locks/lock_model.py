@@ -1,6 +1,6 @@
-"""The lock rules once more, as naively as possible: flat lists, everything scanned.
+"""A deliberately naive reference model of the lock rules, using flat lists and full scans.
 
-An oracle for `test_lock_random.py`: it shares no code with the machine but the command structs.
+It is the oracle for `test_lock_random.py`, and shares only the command structs with the machine.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from dss.core.locks.commands import (
 )
 
 Answer = tuple[int, Any]
-"""(status, code or token or tokens or None)."""
+"""A simplified result: the status, and an error code, a token, a list of tokens or None."""
 Who = tuple[str, str]
 Request = tuple[int, int]
 
@@ -87,7 +87,7 @@ class Model:
     waits: list[Wait] = field(default_factory=list)
     late: dict[Request, Answer] = field(default_factory=dict)
     cycles: dict[Request, set[Any]] = field(default_factory=dict)
-    keys: dict[str, list[Any]] = field(default_factory=dict)  # [digest, until, answer or None]
+    keys: dict[str, list[Any]] = field(default_factory=dict)  # [digest, until, result or None]
     token: int = 0
     ticket: int = 0
     key: str = ""
@@ -97,7 +97,7 @@ class Model:
     # --- commands -----------------------------------------------------------------------
 
     def apply(self, request: Request, now_ms: int, command: Any) -> Answer | None:
-        """The answer; None: it waits."""
+        """Apply one command and return its result, or None if it is waiting."""
         self.now_ms = now_ms
         answer = self.carry_out(request, command)
         self.break_deadlocks()
@@ -267,7 +267,7 @@ class Model:
     def new_wait(
         self, kind: str, names: tuple[str, ...], who: Who, command: Any, request: Request
     ) -> Wait:
-        """As the last who came; `try_then_wait` gives a victim of a deadlock its place again."""
+        """Build a wait at the back of the queue. `try_then_wait` applies any reserved position."""
         return Wait(
             self.ticket + 1,
             names,
@@ -381,7 +381,7 @@ class Model:
         del self.sessions[session]
         self.hand_out(touched)
 
-    # --- lines --------------------------------------------------------------------------
+    # --- wait queues --------------------------------------------------------------------
 
     def line(self, name: str) -> list[Wait]:
         return sorted((wait for wait in self.waits if name in wait.names), key=Wait.place)
@@ -406,7 +406,7 @@ class Model:
         return True
 
     def hand_out(self, names: list[str]) -> None:
-        """Per lock: the first in the line gets what it waits for while it can."""
+        """Grant each named lock to the head of its wait queue for as long as possible."""
         for name in dict.fromkeys(names):
             while (line := self.line(name)) and self.ready(line[0]):
                 self.waits.remove(line[0])
@@ -457,7 +457,7 @@ class Model:
     # --- deadlocks ----------------------------------------------------------------------
 
     def break_deadlocks(self) -> None:
-        """While there is one, the youngest wait of all that are in one gets the error."""
+        """Fail the youngest deadlocked wait, repeatedly, until no deadlock remains."""
         while cyclic := self.cyclic_waits():
             victim = max(cyclic, key=lambda wait: wait.ticket)
             self.cycles[victim.request] = {(*wait.who, wait.names) for wait in cyclic}
