@@ -51,7 +51,7 @@ def base_urls(host: str, role: str, environ: dict[str, str] | None = None) -> li
         return [host.rstrip("/")]
     endpoints = env.get("DSS_ENDPOINTS", "")
     if endpoints and "DSS_BASE_PORT" not in env:
-        return serving(endpoints, role)
+        return endpoints_for_role(endpoints, role)
     first = int(env.get("DSS_BASE_PORT", "8000")) + ROLE_OFFSET[role] + 1
     default = "2" if role == "cache" else "3"
     count = int(env.get(f"DSS_{role.upper()}_NODES", default))
@@ -60,31 +60,31 @@ def base_urls(host: str, role: str, environ: dict[str, str] | None = None) -> li
 
 
 @functools.cache
-def serving(endpoints: str, role: str) -> list[str]:
+def endpoints_for_role(endpoints: str, role: str) -> list[str]:
     """Return the endpoints that serve `role`. If none does, ask the cluster for its node URLs."""
     urls = [url.strip().rstrip("/") for url in endpoints.split(",") if url.strip()]
-    found = [url for url in urls if look(url + ROLE_PATH[role])[0] not in (0, 421)]
+    found = [url for url in urls if probe(url + ROLE_PATH[role])[0] not in (0, 421)]
     listed = [
         node["url"]
         for url in urls[: 0 if found else None]
-        for node in look(f"{url}/v1/cluster")[1].get("nodes", ())
+        for node in probe(f"{url}/v1/cluster")[1].get("nodes", ())
         if node["role"] == role
     ]
     return found or listed or urls
 
 
-def look(url: str) -> tuple[int, dict[str, Any]]:
+def probe(url: str) -> tuple[int, dict[str, Any]]:
     """GET `url` outside Locust's statistics. Return (status, body), or (0, {}) on failure."""
     import requests  # must be imported after Locust, which patches ssl
 
     try:
-        answer = requests.get(url, headers=own_headers(), timeout=10)
-        return answer.status_code, answer.json()
+        response = requests.get(url, headers=common_headers(), timeout=10)
+        return response.status_code, response.json()
     except requests.RequestException:
         return 0, {}
 
 
-def own_headers() -> dict[str, bytes]:
+def common_headers() -> dict[str, bytes]:
     """Return the headers to send with every request, encoded as UTF-8."""
     headers = authorization()
     if host := os.environ.get("DSS_HOST_HEADER"):
@@ -92,12 +92,12 @@ def own_headers() -> dict[str, bytes]:
     return {name: text.encode() for name, text in headers.items()}
 
 
-def said(answer: Any) -> str:
+def describe_failure(response: Any) -> str:
     """Describe a failed request in one line: the error response, or the connection error."""
-    if not answer.status_code:
-        where = urlsplit(getattr(answer.request, "url", None) or "")
-        return f"no answer from {where.scheme}://{where.netloc}: {type(answer.error).__name__}"
-    return f"{answer.status_code}: {answer.text[:200]}"
+    if not response.status_code:
+        url = urlsplit(getattr(response.request, "url", None) or "")
+        return f"no response from {url.scheme}://{url.netloc}: {type(response.error).__name__}"
+    return f"{response.status_code}: {response.text[:200]}"
 
 
 class DssUser(HttpUser):
@@ -112,23 +112,25 @@ class DssUser(HttpUser):
         self.urls = base_urls(self.host or "http://localhost", self.role)
         self.base = random.choice(self.urls)
         self.id = uuid.uuid4().hex[:12]
-        self.client.headers.update(own_headers())
-        self.begin()
+        self.client.headers.update(common_headers())
+        self.set_up()
 
-    def begin(self) -> None:
+    def set_up(self) -> None:
         """Prepare the user before its first task. Subclasses override this."""
 
-    def ask(
+    def call(
         self, method: str, path: str, name: str, *, accept: tuple[int, ...] = (200,), **options: Any
     ) -> Any:
         """Send a request, reported under `name`. A status not in `accept` counts as a failure."""
         url = options.pop("base", self.base) + path
-        with self.client.request(method, url, name=name, catch_response=True, **options) as answer:
-            if answer.status_code in accept:
-                answer.success()
+        with self.client.request(
+            method, url, name=name, catch_response=True, **options
+        ) as response:
+            if response.status_code in accept:
+                response.success()
             else:
-                answer.failure(said(answer))
-            return answer
+                response.failure(describe_failure(response))
+            return response
 
 
 class LockUser(DssUser):
@@ -137,61 +139,63 @@ class LockUser(DssUser):
     role = "lock"
     weight = 3
 
-    def begin(self) -> None:
+    def set_up(self) -> None:
         self.newest: dict[str, int] = {}
-        self._open()
+        self._open_session()
 
-    def _open(self) -> bool:
+    def _open_session(self) -> bool:
         """Open a session and return True on success. After a failure, the next task tries again."""
-        answer = self.ask(
+        response = self.call(
             "POST", "/v1/sessions", "session: open", accept=(201,), json={"ttl_ms": SESSION_TTL_MS}
         )
-        self.session = answer.json()["session"] if answer.status_code == 201 else ""
+        self.session = response.json()["session"] if response.status_code == 201 else ""
         return bool(self.session)
 
     def on_stop(self) -> None:
         if self.session:
-            self.ask("DELETE", f"/v1/sessions/{self.session}", "session: end", accept=(200, 204))
+            self.call("DELETE", f"/v1/sessions/{self.session}", "session: end", accept=(200, 204))
 
     @task(10)
     def own_lock(self) -> None:
-        self._cycle(f"load-{self.id}", "lock: acquire", 0)
+        self._acquire_and_release(f"load-{self.id}", "lock: acquire", 0)
 
     @task(3)
     def contended_lock(self) -> None:
-        self._cycle(f"load-shared-{random.randrange(CONTENDED_LOCKS)}", "lock: contended", 500)
+        self._acquire_and_release(
+            f"load-shared-{random.randrange(CONTENDED_LOCKS)}", "lock: contended", 500
+        )
 
     @task(2)
     def keepalive(self) -> None:
-        if self.session or self._open():
-            self.ask(
+        if self.session or self._open_session():
+            self.call(
                 "POST", f"/v1/sessions/{self.session}/keepalive", "session: keepalive", json={}
             )
 
     @task(1)
     def list_locks(self) -> None:
-        self.ask("GET", "/v1/locks?prefix=load-shared-&limit=10", "lock: list")
+        self.call("GET", "/v1/locks?prefix=load-shared-&limit=10", "lock: list")
 
-    def _cycle(self, lock: str, name: str, wait_ms: int) -> None:
-        if not self.session and not self._open():
+    def _acquire_and_release(self, lock: str, name: str, wait_ms: int) -> None:
+        if not self.session and not self._open_session():
             return
         body = {"session": self.session, "mode": "exclusive", "wait_ms": wait_ms}
         with self.client.post(
             f"{self.base}/v1/locks/{lock}/acquire", json=body, name=name, catch_response=True
-        ) as answer:
-            if answer.status_code == 409 and answer.json().get("code") == "lock_timeout":
-                answer.request_meta["name"] = f"{name} (busy, not granted in time: good)"
-                answer.success()
+        ) as response:
+            if response.status_code == 409 and response.json().get("code") == "lock_timeout":
+                response.request_meta["name"] = f"{name} (busy, not granted in time: good)"
+                response.success()
                 return
-            if answer.status_code != 200:
-                answer.failure(said(answer))
+            if response.status_code != 200:
+                response.failure(describe_failure(response))
                 return
-            token = answer.json()["token"]
+            token = response.json()["token"]
             if token <= self.newest.get(lock, 0):
-                answer.failure(f"token {token} is not above {self.newest[lock]}")
+                response.failure(f"token {token} is not above {self.newest[lock]}")
             self.newest[lock] = token
         body = {"session": self.session, "token": token}
-        self.ask("POST", f"/v1/locks/{lock}/release", "lock: release", json=body)
+        self.call("POST", f"/v1/locks/{lock}/release", "lock: release", json=body)
 
 
 class QueueUser(DssUser):
@@ -201,9 +205,9 @@ class QueueUser(DssUser):
     weight = 3
     numbers = itertools.count(1)
 
-    def begin(self) -> None:
+    def set_up(self) -> None:
         self.queue = f"load-{random.randrange(QUEUES)}"
-        self.ask("PUT", f"/v1/queues/{self.queue}", "queue: create", accept=(200, 201), json={})
+        self.call("PUT", f"/v1/queues/{self.queue}", "queue: create", accept=(200, 201), json={})
 
     @task(5)
     def send(self) -> None:
@@ -217,22 +221,22 @@ class QueueUser(DssUser):
 
     @task(5)
     def receive_and_ack(self) -> None:
-        answer = self.ask(
+        response = self.call(
             "POST",
             f"/v1/queues/{self.queue}/receive",
             "queue: receive",
             json={"max": 10, "wait_ms": 200},
         )
-        if answer.status_code != 200:
+        if response.status_code != 200:
             return
-        receipts = [message["receipt"] for message in answer.json()["messages"]]
+        receipts = [message["receipt"] for message in response.json()["messages"]]
         if receipts:
             done = {"receipts": receipts}
-            self.ask("POST", f"/v1/queues/{self.queue}/ack", "queue: ack", json=done)
+            self.call("POST", f"/v1/queues/{self.queue}/ack", "queue: ack", json=done)
 
     def _send(self, message: dict[str, Any], name: str) -> None:
         path = f"/v1/queues/{self.queue}/messages"
-        self.ask("POST", path, name, accept=(201,), json=message)
+        self.call("POST", path, name, accept=(201,), json=message)
 
 
 class CacheUser(DssUser):
@@ -245,7 +249,7 @@ class CacheUser(DssUser):
     @task(10)
     def read_shared(self) -> None:
         key = f"load-shared-{random.randrange(SHARED_KEYS)}"
-        self.ask("GET", f"/v1/cache/{key}", "cache: get", accept=(200, 404))
+        self.call("GET", f"/v1/cache/{key}", "cache: get", accept=(200, 404))
 
     @task(2)
     def write_shared(self) -> None:
@@ -258,15 +262,15 @@ class CacheUser(DssUser):
         if self._put(key, value).status_code >= 300:
             return
         url = random.choice(self.urls) + f"/v1/cache/{key}"
-        with self.client.get(url, name="cache: read own write", catch_response=True) as answer:
-            if answer.status_code != 200:
-                answer.failure(said(answer))
-            elif answer.text != value:
-                answer.failure(f"stale: wrote {value}, read {answer.text[:50]}")
+        with self.client.get(url, name="cache: read own write", catch_response=True) as response:
+            if response.status_code != 200:
+                response.failure(describe_failure(response))
+            elif response.text != value:
+                response.failure(f"stale: wrote {value}, read {response.text[:50]}")
 
     def _put(self, key: str, value: str) -> Any:
         headers = {"Content-Type": "text/plain"}
-        return self.ask(
+        return self.call(
             "PUT",
             f"/v1/cache/{key}",
             "cache: put",

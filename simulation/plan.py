@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from dss.core.raft.settings import RaftSettings
-from simulation.locks.uses import USES
+from simulation.locks.scenarios import USES
 from simulation.world import NetFaults, World
 
 WORKLOADS: Final = ("locks", "queues", "tally")

@@ -7,11 +7,11 @@ from typing import Any, Final
 
 import msgspec
 
-SAFE_PART: Final = 1 - 0.001
+SAFE_TTL_FRACTION: Final = 1 - 0.001
 """The fraction of a TTL that a client may rely on, given clock drift of up to 1,000 ppm."""
-UNANSWERED: Final = (504, {"code": "indeterminate"})
+NO_RESPONSE: Final = (504, {"code": "indeterminate"})
 
-Answer = tuple[int, Any]
+Response = tuple[int, Any]
 
 
 class Call(msgspec.Struct):
@@ -31,7 +31,7 @@ class Call(msgspec.Struct):
     key: str = ""
 
     @property
-    def name_of(self) -> tuple[str, int | str] | None:
+    def dedup_id(self) -> tuple[str, int | str] | None:
         """The id by which retries of this call are deduplicated, or None if they are not."""
         if self.key:
             return ("", self.key)
@@ -39,7 +39,7 @@ class Call(msgspec.Struct):
         return (self.command.session, seq) if seq else None
 
 
-Part = Generator[float | Call, Answer, None]
+Task = Generator[float | Call, Response, None]
 """A generator that acts as one task of a client. It yields a sleep time in ms, or a `Call`."""
 
 
@@ -58,30 +58,30 @@ class ClientSession:
         self.id = ident
         self.rate = rate
         self.ttl_ms = ttl_ms
-        self.safe_until = sent + ttl_ms * SAFE_PART
-        self.over = False
-        self.lapses = False
-        self.numbered = False
+        self.safe_until = sent + ttl_ms * SAFE_TTL_FRACTION
+        self.closed = False
+        self.will_expire = False
+        self.sequenced = False
         self.ack = 0
         self._newest = 0
-        self._answered: dict[int, None] = {}
+        self._completed: dict[int, None] = {}
 
     @property
     def safe_until_world(self) -> float:
         """`safe_until`, converted from the client's clock to simulated time."""
         return self.safe_until / self.rate
 
-    def number(self) -> int:
+    def next_seq(self) -> int:
         """Allocate the sequence number for the session's next command."""
         self._newest += 1
         return self._newest
 
-    def answered(self, number: int) -> None:
-        """Record that command `number` has its response, and advance `ack` as far as possible."""
-        self._answered[number] = None
-        while self.ack + 1 in self._answered:
+    def mark_completed(self, number: int) -> None:
+        """Record that command `next_seq` has its response, and advance `ack` as far as possible."""
+        self._completed[number] = None
+        while self.ack + 1 in self._completed:
             self.ack += 1
-            del self._answered[self.ack]
+            del self._completed[self.ack]
 
     def renewed(self, sent: float) -> None:
-        self.safe_until = max(self.safe_until, sent + self.ttl_ms * SAFE_PART)
+        self.safe_until = max(self.safe_until, sent + self.ttl_ms * SAFE_TTL_FRACTION)

@@ -15,13 +15,13 @@ from dss.core.locks.commands import (
     SessionEnd,
     SessionKeepalive,
 )
-from simulation.locks import uses
-from simulation.locks.calls import UNANSWERED, Answer, Call, ClientSession, Part
+from simulation.locks import scenarios
+from simulation.locks.calls import NO_RESPONSE, Call, ClientSession, Response, Task
 
 if TYPE_CHECKING:
     from simulation.locks.load import LockWorkload
 
-REPEATS_MAX: Final = 8
+ATTEMPTS_MAX: Final = 8
 
 
 class LockClient:
@@ -35,8 +35,8 @@ class LockClient:
         self.alive = True
         self.paused = False
         self.contact = self.rng.choice(list(load.sim.nodes))
-        self._held: list[Callable[[], None]] = []
-        self._own: list[ClientSession] = []
+        self._deferred: list[Callable[[], None]] = []
+        self._sessions: list[ClientSession] = []
         self._owners = 0
 
     def now(self) -> float:
@@ -45,143 +45,147 @@ class LockClient:
 
     # --- task scheduling ---
 
-    def spawn(self, part: Part) -> None:
-        self._later(0.0, lambda: self._advance(part, None))
+    def spawn(self, task: Task) -> None:
+        self._later(0.0, lambda: self._advance(task, None))
 
     def _later(self, delay_ms: float, action: Callable[[], None]) -> None:
         def run() -> None:
             if not self.alive:
                 return
             if self.paused:
-                self._held.append(action)
+                self._deferred.append(action)
             else:
                 action()
 
         self.load.sim.world.after(delay_ms, run)
 
-    def _advance(self, part: Part, answer: Answer | None) -> None:
+    def _advance(self, task: Task, response: Response | None) -> None:
         try:
-            step = next(part) if answer is None else part.send(answer)
+            step = next(task) if response is None else task.send(response)
         except StopIteration:
             return
         if isinstance(step, Call):
             step.sent = self.now()
-            self.load.call(self, step, lambda got: self._later(0.0, lambda: self.resume(part, got)))
+            self.load.call(self, step, lambda got: self._later(0.0, lambda: self.resume(task, got)))
         else:
-            self._later(step, lambda: self._advance(part, None))
+            self._later(step, lambda: self._advance(task, None))
 
-    def resume(self, part: Part, answer: Answer) -> None:
-        self._advance(part, answer)
+    def resume(self, task: Task, response: Response) -> None:
+        self._advance(task, response)
 
     def crash(self) -> None:
         """Stop the client permanently. It no longer relies on its sessions, which will expire."""
         self.alive = False
-        for session in self._own:
-            self.load.gives_up(session)
+        for session in self._sessions:
+            self.load.abandon_session(session)
 
     def pause(self) -> None:
         self.paused = True
 
     def unpause(self) -> None:
         self.paused = False
-        held, self._held = self._held, []
+        held, self._deferred = self._deferred, []
         for action in held:
             self._later(0.0, action)
 
     # --- behaviour ---
 
-    def life(self) -> Part:
+    def main(self) -> Task:
         """Run the client's main task, which opens and uses one session after another."""
         while True:
             yield self.rng.expovariate(1.0) * self.load.sim.plan.think_ms
             session = yield from self._open()
             if session is None:
                 continue
-            session.lapses = self.rng.random() < 0.15
-            session.numbered = self.rng.random() < 0.5
-            self.spawn(self._keep(session))
-            self.spawn(self._look(session))
+            session.will_expire = self.rng.random() < 0.15
+            session.sequenced = self.rng.random() < 0.5
+            self.spawn(self._keep_alive(session))
+            self.spawn(self._read_locks(session))
             self.spawn(self._work(session, default_owner=True))
             for _ in range(self.rng.choice([0, 0, 1, 2])):
                 self.spawn(self._work(session, default_owner=False))
             if "break" in self.load.sim.plan.lock_uses:
                 self.spawn(self._administer(session))
             yield self.rng.uniform(1.0, 20.0) * session.ttl_ms
-            ends = not session.over and self.rng.random() < 0.6
-            self.load.gives_up(session)
-            self._own.remove(session)
+            ends = not session.closed and self.rng.random() < 0.6
+            self.load.abandon_session(session)
+            self._sessions.remove(session)
             if ends:
-                yield from self.ask(Call(SessionEnd(session.id)))
+                yield from self.request(Call(SessionEnd(session.id)))
 
-    def _open(self) -> Generator[float | Call, Answer, ClientSession | None]:
+    def _open(self) -> Generator[float | Call, Response, ClientSession | None]:
         ident = f"{self.load.sim.world.seed:08x}{self.load.next_number():024x}"
         ttl_ms = self.load.sim.plan.ttl_ms
         call = Call(SessionCreate(ttl_ms, self.name, ident))
-        status, _ = yield from self.ask(call)
+        status, _ = yield from self.request(call)
         if status != 201:
             return None
         session = ClientSession(ident, ttl_ms, call.sent, self.rate)
-        self._own.append(session)
+        self._sessions.append(session)
         return session
 
-    def ask(self, call: Call) -> Generator[float | Call, Answer, Answer]:
+    def request(self, call: Call) -> Generator[float | Call, Response, Response]:
         """Send `call`, retrying on another node after each 503, and return the last response."""
-        answer: Answer = UNANSWERED
-        for _ in range(REPEATS_MAX):
-            answer = yield call
-            if answer[0] == 504 and self.rng.random() < 0.5:
+        response: Response = NO_RESPONSE
+        for _ in range(ATTEMPTS_MAX):
+            response = yield call
+            if response[0] == 504 and self.rng.random() < 0.5:
                 self.contact = self.rng.choice(list(self.load.sim.nodes))
-            if answer[0] != 503:
-                return answer
-            leader = answer[1].get("leader")
+            if response[0] != 503:
+                return response
+            leader = response[1].get("leader")
             names = list(self.load.sim.nodes)
             self.contact = leader if leader in names else self.rng.choice(names)
             yield self.rng.uniform(5.0, 100.0)
-        return answer
+        return response
 
-    def _keep(self, session: ClientSession) -> Part:
+    def _keep_alive(self, session: ClientSession) -> Task:
         """Send keepalives until the session is closed, or stop early if it is meant to expire."""
         until = self.now() + (self.rng.uniform(0.0, 3.0) * session.ttl_ms)
-        while not session.over:
+        while not session.closed:
             yield session.ttl_ms / 3 * self.rng.uniform(0.5, 1.0)
-            if session.lapses and self.now() > until:
+            if session.will_expire and self.now() > until:
                 return
             call = Call(SessionKeepalive(session.id), timeout_ms=session.ttl_ms / 2)
             status, body = yield call
             if status == 200:
                 session.renewed(call.sent)
             elif status == 409 and body["code"] == "session_expired":
-                self.load.gives_up(session)
+                self.load.abandon_session(session)
             elif status == 503:
                 self.contact = body.get("leader") or self.rng.choice(list(self.load.sim.nodes))
 
-    def _work(self, session: ClientSession, *, default_owner: bool) -> Part:
+    def _work(self, session: ClientSession, *, default_owner: bool) -> Task:
         """Run one lock scenario after another for as long as the session lasts.
 
         Only the task with `default_owner` may use the session's default owner. Otherwise each
         scenario gets a new owner.
         """
-        while not session.over:
+        while not session.closed:
             yield self.rng.expovariate(1.0) * self.load.sim.plan.think_ms
             if self.now() > session.safe_until:
-                self.load.gives_up(session)
+                self.load.abandon_session(session)
                 return
-            if session.over:
+            if session.closed:
                 return
             self._owners += 1
-            itself = default_owner and self.rng.random() < 0.2
-            yield from uses.use(self, session, "" if itself else f"o{self._owners}")
+            use_default = default_owner and self.rng.random() < 0.2
+            yield from scenarios.run_scenario(
+                self, session, "" if use_default else f"o{self._owners}"
+            )
 
-    def _look(self, session: ClientSession) -> Part:
+    def _read_locks(self, session: ClientSession) -> Task:
         """Read random locks from random nodes. A node may refuse, but never return stale data."""
-        while not session.over:
+        while not session.closed:
             yield self.rng.expovariate(1.0) * self.load.sim.plan.think_ms
             node = self.rng.choice(list(self.load.sim.nodes))
-            yield Call(GetLock(self.load.a_name(self.rng)), timeout_ms=5_000.0, node=node)
+            yield Call(GetLock(self.load.random_lock_name(self.rng)), timeout_ms=5_000.0, node=node)
 
-    def _administer(self, session: ClientSession) -> Part:
+    def _administer(self, session: ClientSession) -> Task:
         """Occasionally force-release a random lock, as an administrator would."""
-        while not session.over:
+        while not session.closed:
             yield self.rng.expovariate(1.0) * 5_000.0
             key = f"b{self.load.next_number()}" if self.rng.random() < 0.5 else ""
-            yield from self.ask(Call(Break(self.load.a_name(self.rng), self.name, "test"), key=key))
+            yield from self.request(
+                Call(Break(self.load.random_lock_name(self.rng), self.name, "test"), key=key)
+            )

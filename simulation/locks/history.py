@@ -23,11 +23,11 @@ from dss.core.locks.commands import (
 from simulation.linearize import Operation
 from simulation.locks import spec
 from simulation.locks.acquires import Effect
-from simulation.locks.once import Name
+from simulation.locks.deduplication import DedupId
 
-MOMENT_MS: Final = 1e-4
+INSTANT_MS: Final = 1e-4
 """The duration given to an operation taken from the log. It is shorter than any round trip."""
-APART_MS: Final = 1e-9
+SESSION_END_SPACING_MS: Final = 1e-9
 """The spacing between sessions that end at the same instant.
 
 It keeps them in log order. With equal timestamps, the search would try every permutation.
@@ -35,28 +35,30 @@ It keeps them in log order. With equal timestamps, the search would try every pe
 REFUSALS = (spec.BUSY, spec.NOT_HOLDER, spec.EXPIRED)
 
 
-class _Named(msgspec.Struct):
+class _Deduplicated(msgspec.Struct):
     """A deduplicated command across all of its retries. `response` is None until one arrives."""
 
     effects: list[Effect]
     called: float
     returned: float = 0.0
-    answer: tuple[int, Any] | None = None
+    response: tuple[int, Any] | None = None
 
 
 class History:
     """The operations on each lock, with the times at which they were invoked and returned."""
 
-    def __init__(self, *, lines: bool) -> None:
+    def __init__(self, *, may_queue: bool) -> None:
         self.locks: dict[str, list[Operation]] = {}
-        self._lines = lines
+        self._may_queue = may_queue
         self._used: dict[str, dict[str, None]] = {}  # session -> locks
         self._ends: dict[str, float] = {}
         self._last_end = 0.0
         self._done: dict[Effect, list[tuple[float, int]]] = {}  # (time first applied, token)
-        self._heard: dict[Effect, list[tuple[float, float, int]]] = {}  # (called, returned, token)
-        self._unheard: dict[Effect, None] = {}  # requests whose response was lost
-        self._named: dict[Name, _Named] = {}
+        self._responded: dict[
+            Effect, list[tuple[float, float, int]]
+        ] = {}  # (called, returned, token)
+        self._lost_responses: dict[Effect, None] = {}  # requests whose response was lost
+        self._deduplicated: dict[DedupId, _Deduplicated] = {}
 
     # --- events from the log ---
 
@@ -64,45 +66,45 @@ class History:
         self._done.setdefault(effect, []).append((now, token))
 
     def ended(self, now: float, session: str) -> None:
-        self._last_end = max(now, self._last_end + APART_MS)
+        self._last_end = max(now, self._last_end + SESSION_END_SPACING_MS)
         self._ends[session] = self._last_end
 
-    def lost(self, now: float, lock: str, what: spec.LossOp) -> None:
-        self._note(lock, now, now + MOMENT_MS, what)
+    def lost(self, now: float, lock: str, op: spec.LossOp) -> None:
+        self._add(lock, now, now + INSTANT_MS, op)
 
     # --- events from clients ---
 
-    def asked(self, command: Any) -> None:
+    def on_request(self, command: Any) -> None:
         """Record which locks the command's session uses. Call this before sending the command."""
         for effect in effects_of(command, None):
             self._used.setdefault(effect.session, {})[effect.lock] = None
 
-    def heard(
-        self, command: Any, name: Name | None, called: float, returned: float, answer: Any
+    def on_response(
+        self, command: Any, name: DedupId | None, called: float, returned: float, response: Any
     ) -> None:
         """Record the response to a command. Status 504 means that no response arrived."""
-        status, body = answer
+        status, body = response
         if isinstance(command, GetLock | VerifyToken):
             if status == 200:
-                self._note(command.name, called, returned, _seen(command, body))
+                self._add(command.name, called, returned, _seen(command, body))
             return
         effects = effects_of(command, name)
         code = "" if status < 300 or status == 504 else body["code"]
         if name is not None and effects:
-            known = self._named.setdefault(name, _Named(effects, called))
-            if (status == 200 or code in (spec.BUSY, spec.NOT_HOLDER)) and known.answer is None:
-                known.returned, known.answer = returned, answer
+            known = self._deduplicated.setdefault(name, _Deduplicated(effects, called))
+            if (status == 200 or code in (spec.BUSY, spec.NOT_HOLDER)) and known.response is None:
+                known.returned, known.response = returned, response
             elif code == spec.EXPIRED:
                 self._refused(effects, called, returned, code)
             return
         if status == 200:
             for effect in effects:
                 token = _token(effect, body)
-                self._heard.setdefault(effect, []).append((called, returned, token))
-                self._note(effect.lock, called, returned, self._operation(effect, token))
+                self._responded.setdefault(effect, []).append((called, returned, token))
+                self._add(effect.lock, called, returned, self._operation(effect, token))
         elif status == 504:
             for effect in effects:
-                self._unheard[effect] = None
+                self._lost_responses[effect] = None
         elif code in REFUSALS:
             self._refused(effects, called, returned, code)
 
@@ -114,81 +116,83 @@ class History:
         """
         for session, now in self._ends.items():
             for lock in self._used.get(session, {}):
-                self._note(lock, now, now, spec.EndOp(session))
-        for named in self._named.values():
-            self._complete(named)
-        for effect in self._unheard:
-            left = list(self._done.get(effect, []))
-            for called, returned, token in self._heard.get(effect, []):
+                self._add(lock, now, now, spec.EndOp(session))
+        for record in self._deduplicated.values():
+            self._complete(record)
+        for effect in self._lost_responses:
+            remaining = list(self._done.get(effect, []))
+            for called, returned, token in self._responded.get(effect, []):
                 # Identical requests run one at a time, so this finds the one that returned.
-                alike = [each for each in left if called <= each[0] <= returned]
-                left.remove(next((each for each in alike if each[1] == token), alike[0]))
-            for when, token in left:
-                what = self._operation(effect, token)
-                self._note(effect.lock, when, when + MOMENT_MS, what)
+                alike = [each for each in remaining if called <= each[0] <= returned]
+                remaining.remove(next((each for each in alike if each[1] == token), alike[0]))
+            for when, token in remaining:
+                op = self._operation(effect, token)
+                self._add(effect.lock, when, when + INSTANT_MS, op)
 
-    def _complete(self, named: _Named) -> None:
-        if named.answer is not None:
-            status, body = named.answer
+    def _complete(self, record: _Deduplicated) -> None:
+        if record.response is not None:
+            status, body = record.response
             if status != 200:
-                self._refused(named.effects, named.called, named.returned, body["code"])
+                self._refused(record.effects, record.called, record.returned, body["code"])
                 return
-            for effect in named.effects:
-                what = self._operation(effect, _token(effect, body))
-                self._note(effect.lock, named.called, named.returned, what)
+            for effect in record.effects:
+                op = self._operation(effect, _token(effect, body))
+                self._add(effect.lock, record.called, record.returned, op)
             return
-        for effect in named.effects:
+        for effect in record.effects:
             for when, token in self._done.get(effect, []):
-                what = self._operation(effect, token)
-                self._note(effect.lock, when, when + MOMENT_MS, what)
+                op = self._operation(effect, token)
+                self._add(effect.lock, when, when + INSTANT_MS, op)
 
     # --- operations ---
 
-    def _note(self, lock: str, called: float, returned: float, what: spec.What) -> None:
-        self.locks.setdefault(lock, []).append(Operation(called, returned, what))
+    def _add(self, lock: str, called: float, returned: float, op: spec.LockOp) -> None:
+        self.locks.setdefault(lock, []).append(Operation(called, returned, op))
 
-    def _operation(self, effect: Effect, token: int) -> spec.What:
+    def _operation(self, effect: Effect, token: int) -> spec.LockOp:
         """Build the operation for a successful effect. `token` is 0 if it is unknown."""
-        _, _, session, owner, mode, permits, limit, named, _ = effect
+        _, _, session, owner, mode, permits, limit, request_token, _ = effect
         if effect.kind == "acquire":
             return spec.AcquireOp(session, owner, mode, spec.GRANTED, token, permits, limit)
         if effect.kind == "upgrade":
-            return spec.UpgradeOp(session, owner, named, spec.DONE, token)
+            return spec.UpgradeOp(session, owner, request_token, spec.DONE, token)
         if effect.kind == "downgrade":
-            return spec.DowngradeOp(session, owner, named, spec.DONE)
-        return spec.ReleaseOp(session, owner, named, spec.DONE)
+            return spec.DowngradeOp(session, owner, request_token, spec.DONE)
+        return spec.ReleaseOp(session, owner, request_token, spec.DONE)
 
     def _refused(self, effects: list[Effect], called: float, returned: float, code: str) -> None:
         if code == spec.BUSY and len(effects) > 1:
             return  # the response does not prove that each lock was busy
         for effect in effects:
-            what = self._refusal(effect, code)
-            self._note(effect.lock, called, returned, what)
+            op = self._refusal(effect, code)
+            self._add(effect.lock, called, returned, op)
 
-    def _refusal(self, effect: Effect, code: str) -> spec.What:
-        _, _, session, owner, mode, permits, limit, named, _ = effect
+    def _refusal(self, effect: Effect, code: str) -> spec.LockOp:
+        _, _, session, owner, mode, permits, limit, request_token, _ = effect
         if effect.kind == "acquire":
-            return spec.AcquireOp(session, owner, mode, code, 0, permits, limit, self._lines)
+            return spec.AcquireOp(session, owner, mode, code, 0, permits, limit, self._may_queue)
         if effect.kind == "upgrade":
-            return spec.UpgradeOp(session, owner, named, code)
+            return spec.UpgradeOp(session, owner, request_token, code)
         if effect.kind == "downgrade":
-            return spec.DowngradeOp(session, owner, named, code)
-        return spec.ReleaseOp(session, owner, named, code)
+            return spec.DowngradeOp(session, owner, request_token, code)
+        return spec.ReleaseOp(session, owner, request_token, code)
 
 
-def effects_of(command: Any, name: Name | None) -> list[Effect]:
+def effects_of(command: Any, name: DedupId | None) -> list[Effect]:
     """Return the effect that `command` has on each of its locks if it succeeds."""
     if not isinstance(command, Acquire | AcquireMany | Release | Upgrade | Downgrade):
         return []
-    who = (command.session, command.owner or command.session)
-    name_of = (name,) if name is not None else ()
+    holder = (command.session, command.owner or command.session)
+    dedup_ids = (name,) if name is not None else ()
     if isinstance(command, AcquireMany):
-        return [Effect("acquire", n, *who, "exclusive", name_of=name_of) for n in command.locks]
+        return [
+            Effect("acquire", n, *holder, "exclusive", dedup_ids=dedup_ids) for n in command.locks
+        ]
     if isinstance(command, Acquire):
         mode, permits, limit = command.mode, command.permits, command.limit
-        return [Effect("acquire", command.name, *who, mode, permits, limit, 0, name_of)]
+        return [Effect("acquire", command.name, *holder, mode, permits, limit, 0, dedup_ids)]
     kind = type(command).__name__.lower()
-    return [Effect(kind, command.name, *who, token=command.token, name_of=name_of)]
+    return [Effect(kind, command.name, *holder, token=command.token, dedup_ids=dedup_ids)]
 
 
 def _token(effect: Effect, body: Any) -> int:
@@ -199,7 +203,7 @@ def _token(effect: Effect, body: Any) -> int:
     return int(body.get("token", 0))
 
 
-def _seen(command: GetLock | VerifyToken, body: Any) -> spec.What:
+def _seen(command: GetLock | VerifyToken, body: Any) -> spec.LockOp:
     if isinstance(command, VerifyToken):
         return spec.VerifyOp(command.token, body["valid"])
     return spec.read_op(body)

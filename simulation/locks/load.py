@@ -34,11 +34,11 @@ from dss.core.locks.machine import LockMachine
 from dss.core.machine import Machine
 from simulation.linearize import Unknown, is_linearizable
 from simulation.locks import spec
-from simulation.locks.account import Hold, Who, conflicts
 from simulation.locks.acquires import Effect
-from simulation.locks.calls import UNANSWERED, Answer, Call, ClientSession
+from simulation.locks.calls import NO_RESPONSE, Call, ClientSession, Response
 from simulation.locks.client import LockClient
 from simulation.locks.history import History
+from simulation.locks.model import Hold, HolderId, conflicts
 from simulation.locks.rules import LockRules
 from simulation.simnode import SimNode
 
@@ -49,9 +49,9 @@ SLACK_MS: Final = 2.0
 """The tolerance for rounding: nodes read clocks in whole ms, so each end of a lease may be 1 ms
 off.
 """
-ANSWER_LOST: Final = 0.02
+MESSAGE_LOSS_PROBABILITY: Final = 0.02
 """The probability that a request or a response is lost while the network is lossy."""
-NOT_THE_LAST_WORD: Final = ("superseded", "session_expired", "sequence_too_old")
+NON_FINAL_CODES: Final = ("superseded", "session_expired", "sequence_too_old")
 """Error codes that a retry may get instead of the command's stored result."""
 
 _item = msgspec.msgpack.Decoder(tuple[int, str, msgspec.Raw])
@@ -61,7 +61,7 @@ class Belief(msgspec.Struct, eq=False):
     """A client's belief that it holds a lock."""
 
     session: ClientSession
-    who: Who
+    holder: HolderId
     name: str
     hold: Hold
 
@@ -69,11 +69,11 @@ class Belief(msgspec.Struct, eq=False):
 class _Reply:
     """Passes a node's response to one call to a callback. Implements `engine.ports.Sink`."""
 
-    def __init__(self, answered: Callable[[Answer], None]) -> None:
-        self._answered = answered
+    def __init__(self, on_response: Callable[[Response], None]) -> None:
+        self._on_response = on_response
 
     def answer(self, request_id: int, status: int, body: Any) -> None:
-        self._answered((status, body))
+        self._on_response((status, body))
 
     def flush(self) -> None:
         """Do nothing, because responses are not buffered."""
@@ -88,7 +88,7 @@ class LockWorkload:
         self.acknowledged = 0
         self.counts: Counter[str] = Counter()
         self._rules = LockRules(self)
-        self._history = History(lines=bool({"many", "break"} & set(sim.plan.lock_uses)))
+        self._history = History(may_queue=bool({"many", "break"} & set(sim.plan.lock_uses)))
         self._rng = sim.world.rng("locks")
         self._clients: list[LockClient] = []
         self._numbers = 0
@@ -139,14 +139,14 @@ class LockWorkload:
         for node, machine in machines.items():
             assert isinstance(machine, LockMachine)
             machine.check_invariants()
-            left = (machine.sessions, machine.held, machine.waiting)
-            assert left == (0, 0, 0), f"{node} still has (sessions, holds, waits) {left}"
+            remaining = (machine.sessions, machine.held, machine.waiting)
+            assert remaining == (0, 0, 0), f"{node} still has (sessions, holds, waits) {remaining}"
         for call, called in self._open.values():
-            self._record(call, called, math.inf, UNANSWERED)
+            self._record(call, called, math.inf, NO_RESPONSE)
         self._open = {}
         self._history.complete()
         self.counts.update(self._rules.counts)
-        self.counts["replays"] = self._rules.once.replays
+        self.counts["replays"] = self._rules.dedup.replays
         for name, history in self._history.locks.items():
             self.counts["operations"] += len(history)
             try:
@@ -161,16 +161,16 @@ class LockWorkload:
         self._numbers += 1
         return self._numbers
 
-    def a_name(self, rng: Random) -> str:
+    def random_lock_name(self, rng: Random) -> str:
         return f"lock-{rng.randrange(self.sim.plan.lock_names)}"
 
-    def world_trace(self, *what: object) -> None:
-        self.sim.world.trace(*what)
+    def world_trace(self, *fields: object) -> None:
+        self.sim.world.trace(*fields)
 
     def _new_client(self) -> None:
         client = LockClient(self, f"c{self.next_number()}")
         self._clients.append(client)
-        client.spawn(client.life())
+        client.spawn(client.main())
 
     def crash_one(self) -> None:
         """Crash a random client, and schedule a replacement."""
@@ -197,82 +197,84 @@ class LockWorkload:
 
     # --- calls ---
 
-    def call(self, client: LockClient, call: Call, done: Callable[[Answer], None]) -> None:
+    def call(self, client: LockClient, call: Call, done: Callable[[Response], None]) -> None:
         """Send `call` over the network, and pass the response (504 on timeout) to `done`."""
         sim, world = self.sim, self.sim.world
         command, number = call.command, self.next_number()
         self._open[number] = (call, world.now)
-        self._history.asked(command)
+        self._history.on_request(command)
         if call.key:
             command = keyed(command, call.key)
 
-        def finish(answer: Answer) -> None:
+        def finish(response: Response) -> None:
             if number in self._open:
                 _, called = self._open.pop(number)
-                self._record(call, called, world.now, answer)
-                done(answer)
+                self._record(call, called, world.now, response)
+                done(response)
 
-        def back(answer: Answer) -> None:
-            if not self._breaks():
-                world.after(self._delay(), lambda: finish(answer))
+        def respond(response: Response) -> None:
+            if not self._message_lost():
+                world.after(self._delay(), lambda: finish(response))
 
         node = sim.nodes[call.node or client.contact]
 
         def arrive() -> None:
-            if self._breaks():
+            if self._message_lost():
                 return
             if not node.alive:
-                back((503, {"code": "unreachable"}))
+                respond((503, {"code": "unreachable"}))
                 return
-            node.run_now(lambda: self._handle(node, command, back))
+            node.run_now(lambda: self._handle(node, command, respond))
 
         world.after(self._delay(), arrive)
-        world.after(call.timeout_ms, lambda: finish(UNANSWERED))
+        world.after(call.timeout_ms, lambda: finish(NO_RESPONSE))
 
-    def _handle(self, node: SimNode, command: Any, back: Callable[[Answer], None]) -> None:
+    def _handle(self, node: SimNode, command: Any, respond: Callable[[Response], None]) -> None:
         if not isinstance(command, GetLock | VerifyToken):
-            node.propose(self.gid, self.next_number(), command, _Reply(back))
+            node.propose(self.gid, self.next_number(), command, _Reply(respond))
             return
 
-        def looked(machine: Machine | None) -> None:
+        def on_read(machine: Machine | None) -> None:
             if machine is None:
-                back((503, {"code": "no_quorum"}))
+                respond((503, {"code": "no_quorum"}))
                 return
             assert isinstance(machine, LockMachine)
             if isinstance(command, VerifyToken):
-                back((200, machine.verify(command.name, command.token)))
+                respond((200, machine.verify(command.name, command.token)))
             else:
-                back((200, machine.describe(command.name, 0)))
+                respond((200, machine.describe(command.name, 0)))
 
-        node.read(self.gid, looked)
+        node.read(self.gid, on_read)
 
     def _delay(self) -> float:
         faults = self.sim.net.faults
         return faults.delay_ms_min + self._rng.expovariate(1.0) * faults.delay_ms_mean
 
-    def _breaks(self) -> bool:
-        return self.sim.net.faults.loss > 0 and self._rng.random() < ANSWER_LOST
+    def _message_lost(self) -> bool:
+        return self.sim.net.faults.loss > 0 and self._rng.random() < MESSAGE_LOSS_PROBABILITY
 
-    def _record(self, call: Call, called: float, returned: float, answer: Answer) -> None:
-        status, body = answer
+    def _record(self, call: Call, called: float, returned: float, response: Response) -> None:
+        status, body = response
         self.acknowledged += status in (200, 201)
         self.counts["unknown"] += status == 504
         self.counts["answers"] += status != 504
-        name = call.name_of
+        name = call.dedup_id
         if name is not None and status not in (429, 503, 504):
             code = body.get("code")
-            if code not in NOT_THE_LAST_WORD:
-                true = self._rules.once.final.get(name)
-                assert answer == true, f"{call.command}: answered {answer}, the log says {true}"
+            if code not in NON_FINAL_CODES:
+                expected = self._rules.dedup.final.get(name)
+                assert response == expected, (
+                    f"{call.command}: got {response}, but the log has {expected}"
+                )
                 self.counts["answers_once"] += 1
-        self._history.heard(call.command, name, called, returned, answer)
+        self._history.on_response(call.command, name, called, returned, response)
 
     # --- beliefs ---
 
-    def holds(self, session: ClientSession, who: Who, name: str, hold: Hold) -> Belief:
+    def add_belief(self, session: ClientSession, holder: HolderId, name: str, hold: Hold) -> Belief:
         """Record that a client has received a grant and now believes that it holds the lock."""
-        held = Belief(session, who, name, hold)
-        if session.over or hold.token in self._lost:
+        held = Belief(session, holder, name, hold)
+        if session.closed or hold.token in self._lost:
             return held  # the session was abandoned, or the lock revoked before the response
         self._beliefs.setdefault(name, {})[held] = None
         return held
@@ -281,33 +283,33 @@ class LockWorkload:
         """Return True if the hold has not been released, abandoned or revoked."""
         return held in self._beliefs.get(held.name, {})
 
-    def lets_go(self, held: Belief) -> None:
+    def drop_belief(self, held: Belief) -> None:
         self._beliefs.get(held.name, {}).pop(held, None)
 
-    def gives_up(self, session: ClientSession) -> None:
+    def abandon_session(self, session: ClientSession) -> None:
         """Mark the session as closed, and drop the client's beliefs about its locks."""
-        session.over = True
+        session.closed = True
         for believers in self._beliefs.values():
             for held in [each for each in believers if each.session is session]:
                 del believers[held]
 
     # --- acquires.Watcher ---
 
-    def granted(self, lock: str, who: Who, hold: Hold) -> None:
+    def granted(self, lock: str, holder: HolderId, hold: Hold) -> None:
         """Check that no client may still believe it holds a lock that conflicts with this grant."""
         if not self.sim.plan.lease_durations_hold:
             return
         now = self.sim.world.now
         believers = {
-            held.who: held
+            held.holder: held
             for held in self._beliefs.get(lock, {})
             if held.session.safe_until_world - now > SLACK_MS
         }
-        for other in conflicts({each: held.hold for each, held in believers.items()}, who, hold):
+        for other in conflicts({each: held.hold for each, held in believers.items()}, holder, hold):
             held = believers[other]
             left_ms = held.session.safe_until_world - now
             raise AssertionError(
-                f"{lock} is granted to {who} with {hold}, but {held.who} may believe for "
+                f"{lock} is granted to {holder} with {hold}, but {held.holder} may believe for "
                 f"{left_ms:.0f} ms more that it has {held.hold}"
             )
 
@@ -315,14 +317,14 @@ class LockWorkload:
         self.counts["expirations" if expired else "ends"] += 1
         self._history.ended(self.sim.world.now, session)
 
-    def lost(self, lock: str, who: Who, token: int, *, broken: bool) -> None:
+    def lost(self, lock: str, holder: HolderId, token: int, *, broken: bool) -> None:
         self.counts["broken"] += broken
         self._lost[token] = None
-        self._history.lost(self.sim.world.now, lock, spec.LossOp(*who, token))
+        self._history.lost(self.sim.world.now, lock, spec.LossOp(*holder, token))
         believers = self._beliefs.get(lock, {})
         for held in [each for each in believers if each.hold.token == token]:
             # The guarantees do not apply to an administrator's break.
-            assert broken or not held.hold.confirm_by_ms, "a confirmed grant passed on"
+            assert broken or not held.hold.confirm_by_ms, "a confirmed grant was revoked"
             del believers[held]
 
     def done(self, effect: Effect, token: int) -> None:

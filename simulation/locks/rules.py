@@ -41,21 +41,28 @@ from dss.core.locks.commands import (
     Withdraw,
 )
 from dss.core.machine import Result, Wake
-from simulation.locks.account import Hold, Wait, Who
-from simulation.locks.acquires import PLACE_MS, Asks, Effect, LockAsking, LockSession, Watcher
-from simulation.locks.once import Name
+from simulation.locks.acquires import (
+    RESERVATION_MS,
+    AcquireCommand,
+    AcquireRules,
+    Effect,
+    LockSession,
+    Watcher,
+)
+from simulation.locks.deduplication import DedupId
+from simulation.locks.model import Hold, HolderId, Wait
 
-REPEATS_MAX: Final = 8
+DUPLICATES_MAX: Final = 8
 """The maximum number of duplicates of one request that can wait together."""
 
 
-class LockRules(LockAsking):
+class LockRules(AcquireRules):
     """Checks each applied command of the lock group. Implements `witness.EntryChecks`."""
 
     def __init__(self, watcher: Watcher) -> None:
         super().__init__(watcher)
         self._expired = False
-        self._carry_out: dict[type, Callable[[Any, Result], None]] = {
+        self._checks: dict[type, Callable[[Any, Result], None]] = {
             SessionCreate: self._create,
             SessionKeepalive: self._keepalive,
             SessionEnd: self._end_session,
@@ -68,9 +75,9 @@ class LockRules(LockAsking):
             Confirm: self._confirm,
             Cancel: self._cancel,
             Break: self._break,
-            Acquire: self._asked,
-            AcquireMany: self._asked,
-            Upgrade: self._asked,
+            Acquire: self._note_acquire,
+            AcquireMany: self._note_acquire,
+            Upgrade: self._note_acquire,
         }
 
     @property
@@ -88,48 +95,48 @@ class LockRules(LockAsking):
         self._log_ms = log_ms
         self._level = level
         for session in self._sessions.values():
-            for key, (number, since_ms, _) in session.ages.items():
-                session.ages[key] = (number, since_ms, log_ms + PLACE_MS)
+            for key, (number, since_ms, _) in session.reservations.items():
+                session.reservations[key] = (number, since_ms, log_ms + RESERVATION_MS)
 
     def applied(
         self, index: int, log_ms: int, steps: Sequence[tuple[Any, Result, Sequence[Wake]]]
     ) -> None:
         assert log_ms >= self._log_ms, f"log time went back at {index}"
         self._log_ms = log_ms
-        self._moved = False
+        self._changed = False
         for position, (command, result, wakes) in enumerate(steps):
             try:
-                self._one((index, position), command, result, wakes)
+                self._check_command((index, position), command, result, wakes)
             except AssertionError as error:
                 raise AssertionError(f"index {index}, {command}: {error}") from error
-        if self._moved and len(self.account.waits) > 1:
-            stuck = self.account.stuck()
-            assert not stuck, f"index {index}: a deadlock stays: {stuck}"
+        if self._changed and len(self.model.waits) > 1:
+            stuck = self.model.stuck()
+            assert not stuck, f"index {index}: unresolved deadlock: {stuck}"
 
-    def _one(
+    def _check_command(
         self, at: tuple[int, int], command: Any, result: Result, wakes: Sequence[Wake]
     ) -> None:
-        self._dying, self._touched, self._key = {}, {}, ""
-        inner, name, joined = self._named(command, result)
+        self._ending, self._touched, self._key = {}, {}, ""
+        inner, name, joined = self._unwrap(command, result)
         self.counts[type(inner).__name__] += 1
         if joined is None:
-            self._carry_out[type(inner)](inner, result)
-            asked = inner if isinstance(inner, Asks) else None
-            self._late_answers(at, command, inner, asked, result, wakes)
+            self._checks[type(inner)](inner, result)
+            request = inner if isinstance(inner, AcquireCommand) else None
+            self._check_deferred_results(at, command, inner, request, result, wakes)
             if name is not None and result[0]:
-                self.once.answered(name, result)
+                self.dedup.record_result(name, result)
         elif isinstance(joined, Wait):
-            assert result[0] == 0, f"a repeat of a command that waits was answered {result}"
+            assert result[0] == 0, f"a retry of a waiting command returned {result}"
             self._join(joined, at, wakes)
         else:
-            assert not wakes, f"a repeat did something: {wakes}"
+            assert not wakes, f"a retry had side effects: {wakes}"
             code = joined[1].get("code")
             same = result == joined or (set(joined[1]) == {"code"} and result[1]["code"] == code)
-            assert same, f"a repeat was answered {result}, the one true answer is {joined}"
-        assert not self._owed, f"not answered as the others: {list(self._owed)}"
-        self._bury()
+            assert same, f"a retry returned {result}, but the stored result is {joined}"
+        assert not self._expected, f"duplicates got no result: {list(self._expected)}"
+        self._remove_ended_sessions()
         for each in self._touched:
-            self._check_line(each)
+            self._check_queue(each)
 
     def _join(self, wait: Wait, at: tuple[int, int], wakes: Sequence[Wake]) -> None:
         """Check that a duplicate request joins `wait`.
@@ -137,17 +144,17 @@ class LockRules(LockAsking):
         The oldest request must be superseded if there are too many, or below feature level 2.
         """
         if self._level >= 2:
-            wait.also.append(wait.at)
+            wait.duplicates.append(wait.at)
         oldest = [] if self._level >= 2 else [wait.at]
-        if len(wait.also) >= REPEATS_MAX:
-            oldest = [wait.also.pop(0)]
+        if len(wait.duplicates) >= DUPLICATES_MAX:
+            oldest = [wait.duplicates.pop(0)]
         assert [(wake.index, wake.position) for wake in wakes] == oldest, wakes
         for wake in wakes:
-            assert wake.body["code"] == "superseded", f"a repeat ended the wait: {wake}"
+            assert wake.body["code"] == "superseded", f"a retry ended the wait: {wake}"
         wait.joined_ms = self._log_ms
-        self.account.move(wait, at)
+        self.model.move(wait, at)
 
-    def _named(self, command: Any, result: Result) -> tuple[Any, Name | None, Any]:
+    def _unwrap(self, command: Any, result: Result) -> tuple[Any, DedupId | None, Any]:
         """Unwrap a command and look it up in the deduplication model.
 
         Returns:
@@ -155,135 +162,145 @@ class LockRules(LockAsking):
             `DeduplicationModel.begin`.
         """
         digest: bytes = b""
-        name: Name
+        name: DedupId
         if isinstance(command, Keyed):
             name, digest, self._key = ("", command.key), command.digest, command.key
             command = KEYED_CODEC.decode_args(command.op, command.args)
-            joined = self.once.begin(name, digest, 0, self._log_ms)
+            joined = self.dedup.begin(name, digest, 0, self._log_ms)
             if joined is not None:
                 self._key = ""
             return command, name, joined
         seq = getattr(command, "seq", 0)
         if seq and command.session in self._sessions:
             name = (command.session, seq)
-            return command, name, self.once.begin(name, b"", command.ack, self._log_ms)
+            return command, name, self.dedup.begin(name, b"", command.ack, self._log_ms)
         return command, None, None
 
     # --- holding ---
 
-    def _held(self, command: Release | Downgrade | Confirm, result: Result) -> Hold | None:
+    def _check_hold(self, command: Release | Downgrade | Confirm, result: Result) -> Hold | None:
         """Return the hold that `command` refers to, or None if it was (correctly) rejected."""
-        if self._answered(command.session, result):
+        if self._check_session(command.session, result):
             return self._check_holder(command, held=True)
         if result[1]["code"] == "not_holder":
             self._check_holder(command, held=False)
         return None
 
-    def _name_of(self, command: Release | Downgrade) -> tuple[Name, ...]:
+    def _dedup_ids(self, command: Release | Downgrade) -> tuple[DedupId, ...]:
         if self._key:
             return (("", self._key),)
         return ((command.session, command.seq),) if command.seq else ()
 
     def _release(self, command: Release, result: Result) -> None:
-        hold = self._held(command, result)
+        hold = self._check_hold(command, result)
         if hold is None:
             return
-        who = (command.session, command.owner or command.session)
-        name_of = self._name_of(command)
+        holder = (command.session, command.owner or command.session)
+        dedup_ids = self._dedup_ids(command)
         hold.count -= 1
         if not hold.count:
-            self._drop(command.name, who)
-        effect = Effect("release", command.name, *who, token=command.token, name_of=name_of)
+            self._drop(command.name, holder)
+        effect = Effect("release", command.name, *holder, token=command.token, dedup_ids=dedup_ids)
         self._watcher.done(effect, command.token)
 
     def _downgrade(self, command: Downgrade, result: Result) -> None:
-        hold = self._held(command, result)
+        hold = self._check_hold(command, result)
         if hold is None:
             return
-        assert hold.mode != "semaphore", "a share of a semaphore was downgraded"
-        who = (command.session, command.owner or command.session)
-        name_of = self._name_of(command)
+        assert hold.mode != "semaphore", "a semaphore hold was downgraded"
+        holder = (command.session, command.owner or command.session)
+        dedup_ids = self._dedup_ids(command)
         hold.mode = "shared"
         self._touch(command.name)
-        effect = Effect("downgrade", command.name, *who, token=command.token, name_of=name_of)
+        effect = Effect(
+            "downgrade", command.name, *holder, token=command.token, dedup_ids=dedup_ids
+        )
         self._watcher.done(effect, command.token)
 
     def _confirm(self, command: Confirm, result: Result) -> None:
-        hold = self._held(command, result)
+        hold = self._check_hold(command, result)
         if hold is not None:
             hold.confirm_by_ms = 0
 
     def _cancel(self, command: Cancel, result: Result) -> None:
-        if self._answered(command.session, result) and not result[1]["cancelled"]:
-            who = (command.session, command.owner or command.session)
-            waits = self.account.waits_of(who, [command.name])
-            left = [each for each in waits if each.joined_ms <= (command.before_ms or self._log_ms)]
-            back = [each for each in left if each.also and command.before_ms and self._level >= 2]
-            assert left == back, f"not cancelled: {left}"
+        if self._check_session(command.session, result) and not result[1]["cancelled"]:
+            holder = (command.session, command.owner or command.session)
+            waits = self.model.waits_of(holder, [command.name])
+            remaining = [
+                each for each in waits if each.joined_ms <= (command.before_ms or self._log_ms)
+            ]
+            back = [
+                each
+                for each in remaining
+                if each.duplicates and command.before_ms and self._level >= 2
+            ]
+            assert remaining == back, f"not cancelled: {remaining}"
             if not waits:
-                self._sessions[who[0]].ages.pop((who[1], (command.name,)), None)
+                self._sessions[holder[0]].reservations.pop((holder[1], (command.name,)), None)
 
     def _break(self, command: Break, result: Result) -> None:
-        holders = dict(self.account.lock(command.name).holders)
+        holders = dict(self.model.lock(command.name).holders)
         assert (result[0] == 200) == bool(holders), f"{result}, held by {holders}"
         tokens = sorted(each["token"] for each in result[1].get("broken", ()))
-        assert tokens == sorted(hold.token for hold in holders.values()), "broke something else"
+        assert tokens == sorted(hold.token for hold in holders.values()), "broke the wrong holds"
         self._touch(command.name)
-        for who, hold in holders.items():
-            self._drop(command.name, who)
-            self._watcher.lost(command.name, who, hold.token, broken=True)
+        for holder, hold in holders.items():
+            self._drop(command.name, holder)
+            self._watcher.lost(command.name, holder, hold.token, broken=True)
 
     def _expire_waits(self, command: ExpireWaits, result: Result) -> None:
         """Drop expired reservations. Timed-out waits are checked through their deferred results."""
         for session in self._sessions.values():
-            for key, (number, _, until_ms) in list(session.ages.items()):
+            for key, (number, _, until_ms) in list(session.reservations.items()):
                 if number in command.tickets and until_ms <= self._log_ms:
                     self.counts["lapsed"] += 1
-                    del session.ages[key]
+                    del session.reservations[key]
 
     def _expire_grants(self, command: ExpireGrants, result: Result) -> None:
-        for name, lock in list(self.account.locks.items()):
-            for who, hold in list(lock.holders.items()):
+        for name, lock in list(self.model.locks.items()):
+            for holder, hold in list(lock.holders.items()):
                 if hold.token in command.tokens and 0 < hold.confirm_by_ms <= self._log_ms:
                     self.counts["unconfirmed"] += 1
-                    self._drop(name, who)
-                    self._watcher.lost(name, who, hold.token, broken=False)
+                    self._drop(name, holder)
+                    self._watcher.lost(name, holder, hold.token, broken=False)
 
-    def _drop(self, name: str, who: Who) -> None:
-        del self.account.locks[name].holders[who]
+    def _drop(self, name: str, holder: HolderId) -> None:
+        del self.model.locks[name].holders[holder]
         self._touch(name)
 
     def _touch(self, name: str) -> None:
-        self._moved = True
+        self._changed = True
         self._touched[name] = None
 
-    def _check_line(self, name: str) -> None:
-        lock = self.account.lock(name)
+    def _check_queue(self, name: str) -> None:
+        lock = self.model.lock(name)
         if lock.waits:
             for wait in lock.waits:
-                assert wait.who[0] in self._sessions, f"{wait} waits, its session has ended"
-            assert not self.account.ready(lock.first), f"waits for what it could have: {lock.first}"
+                assert wait.holder[0] in self._sessions, f"{wait} waits, but its session has ended"
+            assert not self.model.ready(lock.first), f"waiting but grantable: {lock.first}"
         elif not lock.holders:
-            del self.account.locks[name]
+            del self.model.locks[name]
 
     # --- sessions ---
 
     def _create(self, command: SessionCreate, result: Result) -> None:
         if result[0] == 201:
             assert command.session is not None
-            assert command.session not in self._sessions, "made twice"
+            assert command.session not in self._sessions, "the session was created twice"
             ttl_ms = command.ttl_ms
-            self._sessions[command.session] = LockSession(ttl_ms, self._log_ms + ttl_ms, ages={})
+            self._sessions[command.session] = LockSession(
+                ttl_ms, self._log_ms + ttl_ms, reservations={}
+            )
 
     def _keepalive(self, command: SessionKeepalive, result: Result) -> None:
-        if self._answered(command.session, result):
+        if self._check_session(command.session, result):
             session = self._sessions[command.session]
             session.renewals += 1
             session.deadline_ms = self._log_ms + session.ttl_ms
 
     def _end_session(self, command: SessionEnd, result: Result) -> None:
-        if self._answered(command.session, result):
-            self._dying[command.session] = None
+        if self._check_session(command.session, result):
+            self._ending[command.session] = None
             self._expired = False
 
     def _expire_sessions(self, command: ExpireSessions, result: Result) -> None:
@@ -293,18 +310,18 @@ class LockRules(LockAsking):
             if session is None or session.renewals != renewals:
                 continue
             if max(session.deadline_ms, self._floor_ms + session.ttl_ms) <= self._log_ms:
-                self._dying[name] = None
+                self._ending[name] = None
 
-    def _bury(self) -> None:
+    def _remove_ended_sessions(self) -> None:
         """Remove the sessions that the current command ends, with all of their holds."""
-        dying, self._dying = self._dying, {}
-        for session in dying:
-            for name, lock in self.account.locks.items():
-                mine = [who for who in lock.holders if who[0] == session]
-                for who in mine:
-                    del lock.holders[who]
-                if mine or any(wait.who[0] == session for wait in lock.waits):
+        ending, self._ending = self._ending, {}
+        for session in ending:
+            for name, lock in self.model.locks.items():
+                session_holders = [holder for holder in lock.holders if holder[0] == session]
+                for holder in session_holders:
+                    del lock.holders[holder]
+                if session_holders or any(wait.holder[0] == session for wait in lock.waits):
                     self._touch(name)
             del self._sessions[session]
-            self.once.ended(session)
+            self.dedup.ended(session)
             self._watcher.ended(session, expired=self._expired)

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-Mine = tuple[str, str, int, int, int]
+Holder = tuple[str, str, int, int, int]
 """One holder of the lock: (session, owner, token, re-entrancy count, permits)."""
 
 
@@ -26,7 +26,7 @@ class State(NamedTuple):
 
     mode: str
     limit: int
-    holders: tuple[Mine, ...]
+    holders: tuple[Holder, ...]
     ended: frozenset[str]
     newest: int = 0
 
@@ -48,11 +48,11 @@ class AcquireOp(msgspec.Struct, frozen=True):
     session: str
     owner: str
     mode: str
-    answer: str
+    outcome: str
     token: int = 0
     permits: int = 1
     limit: int = 0
-    lines: bool = False
+    may_queue: bool = False
 
 
 class ReleaseOp(msgspec.Struct, frozen=True):
@@ -61,7 +61,7 @@ class ReleaseOp(msgspec.Struct, frozen=True):
     session: str
     owner: str
     token: int
-    answer: str
+    outcome: str
 
 
 class UpgradeOp(msgspec.Struct, frozen=True):
@@ -70,7 +70,7 @@ class UpgradeOp(msgspec.Struct, frozen=True):
     session: str
     owner: str
     token: int
-    answer: str
+    outcome: str
     after: int = 0
 
 
@@ -80,14 +80,14 @@ class DowngradeOp(msgspec.Struct, frozen=True):
     session: str
     owner: str
     token: int
-    answer: str
+    outcome: str
 
 
 class ReadOp(msgspec.Struct, frozen=True):
     """A read that returned the lock's mode and its holders, in any order."""
 
     mode: str
-    holders: tuple[Mine, ...]
+    holders: tuple[Holder, ...]
 
 
 class VerifyOp(msgspec.Struct, frozen=True):
@@ -119,8 +119,8 @@ class EndOp(msgspec.Struct, frozen=True):
     session: str
 
 
-Named = AcquireOp | ReleaseOp | UpgradeOp | DowngradeOp
-What = Named | ReadOp | VerifyOp | LossOp | EndOp
+SessionOp = AcquireOp | ReleaseOp | UpgradeOp | DowngradeOp
+LockOp = SessionOp | ReadOp | VerifyOp | LossOp | EndOp
 
 
 class LockSpecification:
@@ -136,99 +136,109 @@ class LockSpecification:
     def initial(self) -> State:
         return State("", 0, (), frozenset())
 
-    def step(self, state: State, what: What) -> State | None:
-        if isinstance(what, EndOp):
-            left = tuple(hold for hold in state.holders if hold[0] != what.session)
-            return _held(state._replace(ended=state.ended | {what.session}), left)
-        if isinstance(what, ReadOp):
-            return self._read(state, what)
-        if isinstance(what, VerifyOp):
-            return self._verify(state, what)
-        mine = next((h for h in state.holders if h[0] == what.session and h[1] == what.owner), None)
-        if isinstance(what, LossOp):
-            holds = mine is not None and _same(mine[2], what.token)
-            return _held(state, _replaced(state.holders, mine, None)) if holds else None
-        if what.answer == EXPIRED:
-            return state if what.session in state.ended else None
-        if what.session in state.ended:
+    def step(self, state: State, op: LockOp) -> State | None:
+        if isinstance(op, EndOp):
+            remaining = tuple(hold for hold in state.holders if hold[0] != op.session)
+            return _held(state._replace(ended=state.ended | {op.session}), remaining)
+        if isinstance(op, ReadOp):
+            return self._read(state, op)
+        if isinstance(op, VerifyOp):
+            return self._verify(state, op)
+        own_hold = next((h for h in state.holders if h[0] == op.session and h[1] == op.owner), None)
+        if isinstance(op, LossOp):
+            holds = own_hold is not None and _same(own_hold[2], op.token)
+            return _held(state, _replaced(state.holders, own_hold, None)) if holds else None
+        if op.outcome == EXPIRED:
+            return state if op.session in state.ended else None
+        if op.session in state.ended:
             return None
-        if isinstance(what, AcquireOp):
-            return self._acquire(state, what, mine)
-        if what.answer == NOT_HOLDER:
+        if isinstance(op, AcquireOp):
+            return self._acquire(state, op, own_hold)
+        if op.outcome == NOT_HOLDER:
             # A hold whose token is unknown may have a different token than the request.
-            return state if mine is None or mine[2] != what.token else None
-        if mine is None or not _same(mine[2], what.token):
+            return state if own_hold is None or own_hold[2] != op.token else None
+        if own_hold is None or not _same(own_hold[2], op.token):
             return None
-        if isinstance(what, UpgradeOp):
-            return self._upgrade(state, what, mine)
-        if what.answer != DONE:
+        if isinstance(op, UpgradeOp):
+            return self._upgrade(state, op, own_hold)
+        if op.outcome != DONE:
             return None
-        if isinstance(what, ReleaseOp):
-            token, count = what.token, mine[3] - 1
-            less = (mine[0], mine[1], token, count, mine[4]) if count else None
-            return _held(state, _replaced(state.holders, mine, less))
+        if isinstance(op, ReleaseOp):
+            token, count = op.token, own_hold[3] - 1
+            less = (own_hold[0], own_hold[1], token, count, own_hold[4]) if count else None
+            return _held(state, _replaced(state.holders, own_hold, less))
         return None if state.mode == "semaphore" else state._replace(mode="shared")
 
-    def _acquire(self, state: State, what: AcquireOp, mine: Mine | None) -> State | None:
-        if what.answer == BUSY:
-            return state if mine is None and (what.lines or state.holders) else None
-        if what.answer != GRANTED:
+    def _acquire(self, state: State, op: AcquireOp, own_hold: Holder | None) -> State | None:
+        if op.outcome == BUSY:
+            return state if own_hold is None and (op.may_queue or state.holders) else None
+        if op.outcome != GRANTED:
             return None
-        if mine is not None:
-            alike = (state.mode, mine[4]) == (what.mode, what.permits)
-            if not self._reentrant or not alike or not _same(mine[2], what.token):
+        if own_hold is not None:
+            alike = (state.mode, own_hold[4]) == (op.mode, op.permits)
+            if not self._reentrant or not alike or not _same(own_hold[2], op.token):
                 return None
-            again = (mine[0], mine[1], mine[2] or what.token, mine[3] + 1, mine[4])
-            return _held(state, _replaced(state.holders, mine, again))
-        if state.holders and not self._fits(state, what):
+            reacquired = (
+                own_hold[0],
+                own_hold[1],
+                own_hold[2] or op.token,
+                own_hold[3] + 1,
+                own_hold[4],
+            )
+            return _held(state, _replaced(state.holders, own_hold, reacquired))
+        if state.holders and not self._fits(state, op):
             return None
-        if what.token and what.token <= state.newest:
+        if op.token and op.token <= state.newest:
             return None
-        hold = (what.session, what.owner, what.token, 1, what.permits)
-        mixed = state._replace(mode=what.mode, limit=what.limit)
+        hold = (op.session, op.owner, op.token, 1, op.permits)
+        mixed = state._replace(mode=op.mode, limit=op.limit)
         return _held(mixed, tuple(sorted((*state.holders, hold))))
 
     @staticmethod
-    def _fits(state: State, what: AcquireOp) -> bool:
-        if what.mode != state.mode or what.mode == "exclusive":
+    def _fits(state: State, op: AcquireOp) -> bool:
+        if op.mode != state.mode or op.mode == "exclusive":
             return False
-        if what.mode == "shared":
+        if op.mode == "shared":
             return True
         used = sum(hold[4] for hold in state.holders)
-        return state.limit == what.limit and used + what.permits <= what.limit
+        return state.limit == op.limit and used + op.permits <= op.limit
 
     @staticmethod
-    def _upgrade(state: State, what: UpgradeOp, mine: Mine) -> State | None:
-        if what.answer == BUSY:
+    def _upgrade(state: State, op: UpgradeOp, own_hold: Holder) -> State | None:
+        if op.outcome == BUSY:
             return state if state.mode == "shared" and len(state.holders) > 1 else None
-        if what.answer != DONE:
+        if op.outcome != DONE:
             return None
         if state.mode == "exclusive":
-            return state if _same(what.token, what.after) else None
+            return state if _same(op.token, op.after) else None
         if state.mode != "shared" or len(state.holders) > 1:
             return None
-        if what.after and what.after <= max(state.newest, what.token):
+        if op.after and op.after <= max(state.newest, op.token):
             return None
-        up = (mine[0], mine[1], what.after, mine[3], mine[4])
+        up = (own_hold[0], own_hold[1], op.after, own_hold[3], own_hold[4])
         return _held(state._replace(mode="exclusive"), (up,))
 
     @staticmethod
-    def _read(state: State, what: ReadOp) -> State | None:
-        if len(state.holders) != len(what.holders) or (state.holders and state.mode != what.mode):
+    def _read(state: State, op: ReadOp) -> State | None:
+        if len(state.holders) != len(op.holders) or (state.holders and state.mode != op.mode):
             return None
-        seen = tuple(sorted(what.holders))
-        for mine, theirs in zip(state.holders, seen, strict=True):
-            if mine[:2] != theirs[:2] or mine[3:] != theirs[3:] or not _same(mine[2], theirs[2]):
+        seen = tuple(sorted(op.holders))
+        for own_hold, observed in zip(state.holders, seen, strict=True):
+            if (
+                own_hold[:2] != observed[:2]
+                or own_hold[3:] != observed[3:]
+                or not _same(own_hold[2], observed[2])
+            ):
                 return None
         return _held(state, seen)
 
     @staticmethod
-    def _verify(state: State, what: VerifyOp) -> State | None:
-        if what.newest is not None and what.newest < state.newest:
+    def _verify(state: State, op: VerifyOp) -> State | None:
+        if op.newest is not None and op.newest < state.newest:
             return None
-        known = any(hold[2] == what.token for hold in state.holders)
-        maybe = not what.own and any(hold[2] == 0 for hold in state.holders)
-        return state if known == what.valid or maybe else None
+        known = any(hold[2] == op.token for hold in state.holders)
+        maybe = not op.own and any(hold[2] == 0 for hold in state.holders)
+        return state if known == op.valid or maybe else None
 
 
 def read_op(body: dict[str, Any]) -> ReadOp:
@@ -238,7 +248,7 @@ def read_op(body: dict[str, Any]) -> ReadOp:
     return ReadOp(body.get("mode") or "", tuple(sorted(holders)))
 
 
-def _held(state: State, holders: tuple[Mine, ...]) -> State:
+def _held(state: State, holders: tuple[Holder, ...]) -> State:
     """Return `state` with these holders, raising `newest` to their largest token."""
     if not holders:
         return State("", 0, (), state.ended, state.newest)
@@ -250,8 +260,10 @@ def _same(one: int, other: int) -> bool:
     return one == other or not one or not other
 
 
-def _replaced(holders: tuple[Mine, ...], old: Mine | None, new: Mine | None) -> tuple[Mine, ...]:
-    left = [hold for hold in holders if hold != old]
+def _replaced(
+    holders: tuple[Holder, ...], old: Holder | None, new: Holder | None
+) -> tuple[Holder, ...]:
+    remaining = [hold for hold in holders if hold != old]
     if new is not None:
-        left.append(new)
-    return tuple(sorted(left))
+        remaining.append(new)
+    return tuple(sorted(remaining))

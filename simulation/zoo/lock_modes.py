@@ -9,16 +9,16 @@ from unittest import mock
 
 from dss.core.locks import snapshots
 from dss.core.locks.acquires import LockAcquires
-from dss.core.locks.answers import OK
 from dss.core.locks.commands import AcquireMany, ExpireGrants, Release
-from dss.core.locks.endings import LockEndings
+from dss.core.locks.deduplication import LockDeduplication
 from dss.core.locks.history import Hold
-from dss.core.locks.idempotency_keys import KeyEntry, Keys
-from dss.core.locks.lines import LockLines
+from dss.core.locks.idempotency_keys import IdempotencyKeys, KeyEntry
 from dss.core.locks.machine import LockMachine
-from dss.core.locks.once import LockOnce
-from dss.core.locks.places import Waiter
-from dss.core.locks.state import Lock, LockState, Session, joins
+from dss.core.locks.rejections import OK
+from dss.core.locks.revocations import LockRevocations
+from dss.core.locks.state import Lock, LockState, Session, is_compatible
+from dss.core.locks.wait_queues import LockWaitQueues
+from dss.core.locks.waiters import Waiter
 from dss.core.machine import Result, Wake
 
 
@@ -27,11 +27,11 @@ def semaphore_off_by_one() -> Iterator[None]:
     """A semaphore grants one permit more than its limit."""
 
     def broken(lock: Lock, mode: str, permits: int, limit: int) -> bool:
-        return joins(lock, mode, permits - 1 if mode == "semaphore" else permits, limit)
+        return is_compatible(lock, mode, permits - 1 if mode == "semaphore" else permits, limit)
 
     with (
-        mock.patch("dss.core.locks.state.joins", broken),
-        mock.patch("dss.core.locks.lines.joins", broken),
+        mock.patch("dss.core.locks.state.is_compatible", broken),
+        mock.patch("dss.core.locks.wait_queues.is_compatible", broken),
     ):
         yield
 
@@ -39,12 +39,12 @@ def semaphore_off_by_one() -> Iterator[None]:
 @contextlib.contextmanager
 def upgrade_beside_another_reader() -> Iterator[None]:
     """An upgrade at the head of the wait queue is granted while other readers hold the lock."""
-    original = LockState._ready
+    original = LockState._can_grant
 
     def broken(self: LockState, waiter: Waiter) -> bool:
         return waiter.kind == "upgrade" or original(self, waiter)
 
-    with mock.patch.object(LockState, "_ready", broken):
+    with mock.patch.object(LockState, "_can_grant", broken):
         yield
 
 
@@ -52,12 +52,12 @@ def upgrade_beside_another_reader() -> Iterator[None]:
 def upgrade_keeps_its_token() -> Iterator[None]:
     """An upgraded hold keeps its old token, although a later reader has a larger one."""
 
-    def broken(self: LockLines, lock: Lock, hold: Hold, session: Session) -> Result:
-        self._confirmed(hold)
+    def broken(self: LockWaitQueues, lock: Lock, hold: Hold, session: Session) -> Result:
+        self._clear_confirm_deadline(hold)
         lock.mode = "exclusive"
-        return self._granted(hold, lock, session)
+        return self._grant_result(hold, lock, session)
 
-    with mock.patch.object(LockLines, "_upgrade_now", broken):
+    with mock.patch.object(LockWaitQueues, "_upgrade_now", broken):
         yield
 
 
@@ -71,7 +71,7 @@ def many_takes_a_part() -> Iterator[None]:
         if result[0] == 0:
             for lock in [self._locks[name] for name in command.locks]:
                 if not lock.holders:
-                    self._open(lock, "exclusive", 0)
+                    self._set_mode(lock, "exclusive", 0)
                     self._grant(lock, session, command.owner or command.session)
         return result
 
@@ -87,8 +87,8 @@ def priority_without_ageing() -> Iterator[None]:
         return since_ms - priority * 10**12
 
     with (
-        mock.patch("dss.core.locks.places.rank", broken),
-        mock.patch("dss.core.locks.lines.rank", broken),
+        mock.patch("dss.core.locks.waiters.rank", broken),
+        mock.patch("dss.core.locks.wait_queues.rank", broken),
     ):
         yield
 
@@ -96,12 +96,12 @@ def priority_without_ageing() -> Iterator[None]:
 @contextlib.contextmanager
 def readers_pass_a_waiting_writer() -> Iterator[None]:
     """A new reader joins the current readers even though a writer is waiting."""
-    original = LockLines._outranks
+    original = LockWaitQueues._outranks
 
-    def broken(self: LockLines, lock: Lock, place: tuple[int, int]) -> bool:
-        return lock.mode == "shared" or original(self, lock, place)
+    def broken(self: LockWaitQueues, lock: Lock, sort_key: tuple[int, int]) -> bool:
+        return lock.mode == "shared" or original(self, lock, sort_key)
 
-    with mock.patch.object(LockLines, "_outranks", broken):
+    with mock.patch.object(LockWaitQueues, "_outranks", broken):
         yield
 
 
@@ -109,10 +109,10 @@ def readers_pass_a_waiting_writer() -> Iterator[None]:
 def unconfirmed_never_passes_on() -> Iterator[None]:
     """An unconfirmed grant is never revoked."""
 
-    def broken(self: LockEndings, command: ExpireGrants, position: int) -> Result:
+    def broken(self: LockRevocations, command: ExpireGrants, position: int) -> Result:
         return OK
 
-    with mock.patch.object(LockEndings, "_expire_grants", broken):
+    with mock.patch.object(LockRevocations, "_expire_grants", broken):
         yield
 
 
@@ -131,28 +131,28 @@ def confirmation_lost_in_a_snapshot() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def window_drops_an_answer() -> Iterator[None]:
+def window_drops_a_result() -> Iterator[None]:
     """The result of a sequenced command is dropped before the client has acknowledged it."""
-    original = LockOnce._once
+    original = LockDeduplication._deduplicate
 
-    def broken(self: LockOnce, session: Session, command: Any, *args: Any) -> Result:
+    def broken(self: LockDeduplication, session: Session, command: Any, *args: Any) -> Result:
         result = original(self, session, command, *args)
-        kept = session.answers or {}
-        for seq in [seq for seq, answer in kept.items() if answer[0] and seq < command.seq]:
-            del kept[seq]
+        stored = session.results or {}
+        for seq in [seq for seq, entry in stored.items() if entry[0] and seq < command.seq]:
+            del stored[seq]
         return result
 
-    with mock.patch.object(LockOnce, "_once", broken):
+    with mock.patch.object(LockDeduplication, "_deduplicate", broken):
         yield
 
 
 @contextlib.contextmanager
-def answers_lost_in_a_snapshot() -> Iterator[None]:
+def results_lost_in_a_snapshot() -> Iterator[None]:
     """Snapshots omit the stored results of sequenced commands."""
     original = snapshots._session_row
 
-    def broken(levelled: bool, session: Session) -> Any:
-        row = original(levelled, session)
+    def broken(has_level: bool, session: Session) -> Any:
+        row = original(has_level, session)
         return (*row[:6], [], *row[7:])
 
     with mock.patch("dss.core.locks.snapshots._session_row", broken):
@@ -163,12 +163,12 @@ def answers_lost_in_a_snapshot() -> Iterator[None]:
 def key_is_not_looked_up() -> Iterator[None]:
     """A request that is retried with the same Idempotency-Key is executed again."""
 
-    def broken(self: Keys, key: str, now_ms: int) -> KeyEntry | None:
+    def broken(self: IdempotencyKeys, key: str, now_ms: int) -> KeyEntry | None:
         entry = original(self, key, now_ms)
-        return None if entry is not None and entry.answer[0] else entry
+        return None if entry is not None and entry.result[0] else entry
 
-    original = Keys.find
-    with mock.patch.object(Keys, "find", broken):
+    original = IdempotencyKeys.find
+    with mock.patch.object(IdempotencyKeys, "find", broken):
         yield
 
 
@@ -176,10 +176,10 @@ def key_is_not_looked_up() -> Iterator[None]:
 def deadlock_is_not_found() -> Iterator[None]:
     """Deadlock detection never runs."""
 
-    def broken(self: LockLines) -> None:
+    def broken(self: LockWaitQueues) -> None:
         self._suspects.clear()
 
-    with mock.patch.object(LockLines, "_resolve", broken):
+    with mock.patch.object(LockWaitQueues, "_resolve_deadlocks", broken):
         yield
 
 
@@ -187,12 +187,12 @@ def deadlock_is_not_found() -> Iterator[None]:
 def oldest_is_the_victim() -> Iterator[None]:
     """The oldest wait in a deadlock is chosen as the victim, which allows starvation."""
 
-    def broken(self: LockLines) -> None:
-        with mock.patch("dss.core.locks.lines.max", min, create=True):
+    def broken(self: LockWaitQueues) -> None:
+        with mock.patch("dss.core.locks.wait_queues.max", min, create=True):
             original(self)
 
-    original = LockLines._resolve
-    with mock.patch.object(LockLines, "_resolve", broken):
+    original = LockWaitQueues._resolve_deadlocks
+    with mock.patch.object(LockWaitQueues, "_resolve_deadlocks", broken):
         yield
 
 
@@ -212,24 +212,24 @@ def one_release_is_enough() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def broken_lock_passes_to_nobody() -> Iterator[None]:
+def break_does_not_release_the_lock() -> Iterator[None]:
     """An administrator's break reports success but leaves the lock with its holder."""
 
-    def broken(self: LockEndings, hold: Hold, how: str) -> Lock:
+    def broken(self: LockRevocations, hold: Hold, reason: str) -> Lock:
         return self._locks[hold.name]
 
-    with mock.patch.object(LockEndings, "_lose", broken):
+    with mock.patch.object(LockRevocations, "_revoke", broken):
         yield
 
 
 @contextlib.contextmanager
-def repeat_takes_the_answer_alone() -> Iterator[None]:
+def only_newest_duplicate_gets_the_result() -> Iterator[None]:
     """When duplicates of a request wait together, only the newest one gets the result."""
 
-    def broken(self: LockLines, waiter: Waiter, result: Result) -> None:
+    def broken(self: LockWaitQueues, waiter: Waiter, result: Result) -> None:
         self._wakes.append(Wake(waiter.index, waiter.position, *result))
 
-    with mock.patch.object(LockLines, "_tell", broken):
+    with mock.patch.object(LockWaitQueues, "_wake_requests", broken):
         yield
 
 
@@ -242,12 +242,12 @@ BUGS: Final[tuple[Callable[[], contextlib.AbstractContextManager[None]], ...]] =
     readers_pass_a_waiting_writer,
     unconfirmed_never_passes_on,
     confirmation_lost_in_a_snapshot,
-    window_drops_an_answer,
-    answers_lost_in_a_snapshot,
+    window_drops_a_result,
+    results_lost_in_a_snapshot,
     key_is_not_looked_up,
     deadlock_is_not_found,
     oldest_is_the_victim,
     one_release_is_enough,
-    broken_lock_passes_to_nobody,
-    repeat_takes_the_answer_alone,
+    break_does_not_release_the_lock,
+    only_newest_duplicate_gets_the_result,
 )

@@ -15,15 +15,15 @@ from dss.engine.engine import Engine
 from dss.engine.ports import Sink
 
 
-class _Haunted(dict[str, Session]):
+class _SessionsWithEnded(dict[str, Session]):
     """A session table in which ended sessions are not members but can still be indexed."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.ghosts: dict[str, Session] = {}
+        self.ended: dict[str, Session] = {}
 
     def __missing__(self, key: str) -> Session:
-        return self.ghosts[key]
+        return self.ended[key]
 
 
 @contextlib.contextmanager
@@ -32,21 +32,21 @@ def grant_after_the_session_ended() -> Iterator[None]:
     original = LockMachine._end_session
 
     def broken(self: LockMachine, session: Session, *args: Any) -> None:
-        haunted = self._sessions
-        assert isinstance(haunted, _Haunted)
-        waits = [each for mine in session.waits.values() for each in mine.values()]
+        table = self._sessions
+        assert isinstance(table, _SessionsWithEnded)
+        waits = [each for owner_waits in session.waits.values() for each in owner_waits.values()]
         if any(each.kind != "one" for each in waits):
             original(self, session, *args)
             return
-        haunted.ghosts[session.id] = session
+        table.ended[session.id] = session
         with mock.patch.object(self, "_end_wait"):
             original(self, session, *args)
 
     def get(self: LockMachine) -> dict[str, Session]:
-        return vars(self)["haunted"]  # type: ignore[no-any-return]
+        return vars(self)["table"]  # type: ignore[no-any-return]
 
     def put(self: LockMachine, sessions: dict[str, Session]) -> None:
-        vars(self)["haunted"] = _Haunted(sessions)
+        vars(self)["table"] = _SessionsWithEnded(sessions)
 
     with (
         mock.patch.object(LockMachine, "_end_session", broken),
@@ -113,7 +113,7 @@ def token_lost_in_a_snapshot() -> Iterator[None]:
         yield
 
 
-class _Deaf:
+class _NullSink:
     """A sink that discards the real response to a keepalive that was already acknowledged."""
 
     def answer(self, request_id: int, status: int, body: Any) -> None: ...
@@ -137,7 +137,7 @@ def keepalive_acknowledged_at_once() -> Iterator[None]:
         group = self.groups[gid]
         if isinstance(commands[0], SessionKeepalive) and group.raft.role == "leader":
             sink.answer(rids[0], 200, {})
-            sink = _Deaf()
+            sink = _NullSink()
         original(self, gid, rids, items, commands, sink)
 
     with mock.patch.object(Engine, "propose", broken):

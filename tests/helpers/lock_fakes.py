@@ -181,7 +181,7 @@ class ListSink:
     def answer(self, request_id: int, status: int, body: Any) -> None:
         self.pending.append((request_id, status, body))
 
-    def note_wait(self, request_id: int, command: Any) -> None:
+    def track_wait(self, request_id: int, command: Any) -> None:
         self.noted[request_id] = command
 
     def push(self, body: Any) -> None:

@@ -124,7 +124,7 @@ class World:
         restored.check_invariants()
         assert restored.snapshot() == data
         sizes = [
-            (each.answers_bytes, each.keys.bytes, each.waits_bytes)
+            (each.results_bytes, each.keys.bytes, each.waits_bytes)
             for each in (self.machine, restored)
         ]
         assert sizes[0] == sizes[1], "two replicas would refuse at different commands"

@@ -88,7 +88,7 @@ class Load:
         finally:
             client.close()
 
-    def note(self, name: str, began: float, ended: float, what: spec.What) -> None:
+    def note(self, name: str, began: float, ended: float, what: spec.LockOp) -> None:
         with self.lock:
             self.history[name].append(Operation(began, ended, what))
 

@@ -64,7 +64,7 @@ def lock_history(rng: random.Random, count: int) -> list[Operation]:
     token = 0
     history = []
     for number in range(count):
-        candidates: list[spec.What] = [spec.EndOp(rng.choice("ab"))]
+        candidates: list[spec.LockOp] = [spec.EndOp(rng.choice("ab"))]
         for session, owner in itertools.product("ab", "xy"):
             who = (session, owner)
             mode, permits = rng.choice(MODES), rng.randint(1, 2)
@@ -89,8 +89,8 @@ def lock_history(rng: random.Random, count: int) -> list[Operation]:
         what, after = next(
             (each, after) for each in candidates if (after := lock.step(state, each)) is not None
         )
-        granted = isinstance(what, spec.AcquireOp) and what.answer == spec.GRANTED
-        token += granted or (isinstance(what, spec.UpgradeOp) and what.answer == spec.DONE)
+        granted = isinstance(what, spec.AcquireOp) and what.outcome == spec.GRANTED
+        token += granted or (isinstance(what, spec.UpgradeOp) and what.outcome == spec.DONE)
         state = after
         called = number - rng.choice([0.0, 0.4, 2.5])
         returned = number + rng.choice([0.0, 0.4, 2.5])
@@ -114,7 +114,7 @@ def mutated(rng: random.Random, history: list[Operation]) -> list[Operation]:
         what = msgspec.structs.replace(what, **changed)
     elif dice < 0.6 and isinstance(what, spec.ReleaseOp | spec.UpgradeOp | spec.DowngradeOp):
         answer = rng.choice([spec.DONE, spec.NOT_HOLDER, spec.EXPIRED])
-        what = msgspec.structs.replace(what, token=rng.randint(1, 4), answer=answer)
+        what = msgspec.structs.replace(what, token=rng.randint(1, 4), outcome=answer)
     elif dice < 0.8:
         what = spec.ReadOp(rng.choice(MODES), ())
     moment = rng.uniform(-1.0, len(history))
@@ -190,7 +190,7 @@ def released(who: str, token: int) -> spec.ReleaseOp:
 
 BUSY = spec.AcquireOp("b", "b", "exclusive", spec.BUSY)
 FREE = spec.ReadOp("", ())
-WRONG: dict[str, list[spec.What]] = {
+WRONG: dict[str, list[spec.LockOp]] = {
     "a second exclusive holder": [acquired("a", 1), acquired("b", 2)],
     "a writer beside a reader": [acquired("a", 1, "shared"), acquired("b", 2)],
     "more permits than there are": [acquired("a", 1, "semaphore", 2),

@@ -10,7 +10,7 @@
 * `cluster.py`: the cluster, its Raft groups, and what administrators ask of them
 * `backup.py`: a group's whole state
 * `locks.py`: routes of sessions and locks
-* `lock_shapes.py`: their bodies
+* `lock_schemas.py`: their bodies
 * `lock_events.py`: `/v1/locks:events`
 * `lock_stream.py`: `/v1/locks:stream`
 * `queues.py`: routes of queues

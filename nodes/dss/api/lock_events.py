@@ -29,10 +29,10 @@ _HEADERS: Final = {
 }
 _encode = msgspec.json.Encoder().encode
 _QUERY: Final = {
-    "prefix": "only locks whose names begin so",
-    "since": "the last event seen, by its number; default: from now on",
-    "reconnect": "true: answer with an empty stream instead of 429 or 503, either of which would "
-    "stop a browser's EventSource for good",
+    "prefix": "Only send events of locks whose names start with this prefix.",
+    "since": "Resume after the event with this number. By default, only new events are sent.",
+    "reconnect": "If true, respond with an empty stream instead of 429 or 503, which would stop "
+    "a browser's EventSource from reconnecting.",
 }
 
 
@@ -44,7 +44,7 @@ def routes(events: LockEvents) -> list[Route]:
         since = _since(request)
         reconnect = request.query.get("reconnect", "false")
         if reconnect not in ("true", "false"):
-            raise Invalid(f"reconnect is true or false, not {reconnect[:40]!r}")
+            raise Invalid(f"reconnect must be true or false, not {reconnect[:40]!r}")
         try:
             events.open_stream()
         except (NoQuorum, Overloaded) as refusal:
@@ -61,8 +61,8 @@ def routes(events: LockEvents) -> list[Route]:
     return [
         Route(
             method="GET", path="/v1/locks:events", handler=handle, query=_QUERY, errors=(429, 503),
-            headers={LAST_EVENT_ID: "like `since`, and overrides it; browsers send it to resume"},
-            summary="Server-sent events: who got, released, waits for and lost which lock",
+            headers={LAST_EVENT_ID: "Overrides `since`. Browsers send it when they reconnect."},
+            summary="Stream lock grants, releases and waits as server-sent events",
         ),
     ]  # fmt: skip
 
@@ -73,7 +73,7 @@ def _since(request: web.Request) -> int | None:
     if not text:
         return None
     if not (text.isascii() and text.isdigit() and len(text) <= 16):
-        raise Invalid(f"since is the number of an event, not {text[:40]!r}")
+        raise Invalid(f"since must be an event number, not {text[:40]!r}")
     return int(text)
 
 

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from dss.api.stream import StreamConnection
-from dss.services.locks.gone_clients import Waiting
+from dss.services.locks.disconnects import Waiting
+from dss.services.locks.redaction import redact_result
 from dss.services.locks.service import LockService
-from dss.services.locks.session_masks import shown
 
 
 class LockStream:
@@ -39,7 +39,7 @@ class LockStream:
         """Admit requests up to the stream's in-flight limit, and return how many were admitted."""
         return self._connection.take(request_ids)
 
-    def note_wait(self, request_id: int, command: Waiting) -> None:
+    def track_wait(self, request_id: int, command: Waiting) -> None:
         """Register a request that may wait, so that it is cancelled if the client disconnects."""
         self._waits[request_id] = command
 
@@ -48,9 +48,9 @@ class LockStream:
         if self._waits:
             wait = self._waits.pop(request_id, None)
             if self._ended and wait is not None and status == 200:
-                self._service.gone.undelivered(wait, body)
+                self._service.disconnects.on_undelivered_grant(wait, body)
         if status == 409:
-            status, body = shown((status, body))
+            status, body = redact_result((status, body))
         self._connection.answer(request_id, status, body)
 
     @property

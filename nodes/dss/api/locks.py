@@ -15,8 +15,8 @@ import msgspec
 from aiohttp import web
 
 from dss.api import lock_events
-from dss.api import lock_shapes as shapes
-from dss.api.lock_shapes import read_command
+from dss.api import lock_schemas as schemas
+from dss.api.lock_schemas import read_command
 from dss.api.lock_stream import LockStream
 from dss.api.problem import has_gone, path_name, result_response
 from dss.api.routes import CALLER, IS_ADMIN, Route
@@ -44,19 +44,20 @@ from dss.core.locks.commands import (
     Write,
 )
 from dss.observe.logs import event
-from dss.services.locks.gone_clients import Waiting
+from dss.services.locks.disconnects import Waiting
+from dss.services.locks.redaction import redact_result
 from dss.services.locks.service import LockService
-from dss.services.locks.session_masks import shown
 
 KEY_HEADER: Final = "Idempotency-Key"
 KEY_HEADERS: Final = {
-    KEY_HEADER: "the same request under the same key gets the one true answer (for 10 minutes)"
+    KEY_HEADER: "Makes the request safe to retry: for 10 minutes, a retry with the same key gets "
+    "the original response and is not executed again."
 }
-_WRITE: Final = (429, 503, 504)
+_WRITE_ERRORS: Final = (429, 503, 504)
 """The error statuses of any write: overloaded, no quorum, and outcome unknown."""
-_OWN_WRITE: Final = (409, *_WRITE)
+_SESSION_WRITE_ERRORS: Final = (409, *_WRITE_ERRORS)
 """The error statuses of a write within a session. 409 covers an expired session, a timeout, etc."""
-HANG_UP_LOOK_S: Final = 1.0
+DISCONNECT_POLL_INTERVAL_S: Final = 1.0
 """How often a handler that waits for a lock checks whether its client is still connected."""
 
 _log = logging.getLogger("dss.locks")
@@ -75,7 +76,7 @@ def _key_of(request: web.Request, command: Write) -> str:
     key = idempotency_key(request)
     sequenced: int = getattr(command, "seq", 0)
     if key and sequenced:
-        raise Invalid(f"one of {KEY_HEADER} and seq: each makes a request be carried out once")
+        raise Invalid(f"use either {KEY_HEADER} or seq to deduplicate a request, not both")
     return key
 
 
@@ -102,18 +103,18 @@ class _Handlers:
         If the client disconnects first, its wait is cancelled and any grant is released.
         """
         key = _key_of(request, command)
-        answer = asyncio.ensure_future(self._service.write(command, key, valid=True))
-        noticed = False
-        if command.wait_ms > HANG_UP_LOOK_S * 1_000:
-            while not answer.done() and not noticed:
-                await asyncio.wait((answer,), timeout=HANG_UP_LOOK_S)
-                noticed = has_gone(request)
-            if noticed:
-                self._service.gone.left(command, answer, bool(key))
-        result = await answer
-        if not noticed and has_gone(request):
-            self._service.gone.left(command, answer, bool(key))
-        return result_response(*shown(result))
+        pending = asyncio.ensure_future(self._service.write(command, key, valid=True))
+        disconnected = False
+        if command.wait_ms > DISCONNECT_POLL_INTERVAL_S * 1_000:
+            while not pending.done() and not disconnected:
+                await asyncio.wait((pending,), timeout=DISCONNECT_POLL_INTERVAL_S)
+                disconnected = has_gone(request)
+            if disconnected:
+                self._service.disconnects.on_http_disconnect(command, pending, bool(key))
+        result = await pending
+        if not disconnected and has_gone(request):
+            self._service.disconnects.on_http_disconnect(command, pending, bool(key))
+        return result_response(*redact_result(result))
 
     # --- sessions -----------------------------------------------------------------------
 
@@ -162,12 +163,12 @@ class _Handlers:
         if len(reason) > LABEL_CHARS_MAX:
             raise Invalid(f"reason has at most {LABEL_CHARS_MAX} characters")
         command = Break(name, by, reason)
-        status, answer = await self._service.write(command, idempotency_key(request))
+        status, body = await self._service.write(command, idempotency_key(request))
         event(
             _log, "lock_broken", lock=name, by=by, reason=reason, status=status,
-            broken=answer.get("broken", []),
+            broken=body.get("broken", []),
         )  # fmt: skip
-        return result_response(status, answer)
+        return result_response(status, body)
 
     # --- reads --------------------------------------------------------------------------
 
@@ -176,8 +177,8 @@ class _Handlers:
 
     async def _read_lock(self, request: web.Request, query: GetLock) -> web.Response:
         """Read one lock. Session ids are redacted unless the caller is an administrator."""
-        whole = bool(request.get(IS_ADMIN))
-        return result_response(*await self._service.read(query, whole=whole))
+        unredacted = bool(request.get(IS_ADMIN))
+        return result_response(*await self._service.read(query, unredacted=unredacted))
 
     async def get_lock(self, request: web.Request) -> web.Response:
         return await self._read_lock(request, GetLock(path_name(request)))
@@ -200,9 +201,9 @@ class _Handlers:
 
 
 LIST_QUERY: Final = {
-    "prefix": "only names that begin so",
-    "limit": "items a page, 1 to 1,000; default 100",
-    "cursor": "`next` of the page before",
+    "prefix": "Only list locks whose names start with this prefix.",
+    "limit": "The page size, from 1 to 1,000. The default is 100.",
+    "cursor": "The `next` value of the previous page.",
 }
 
 
@@ -221,24 +222,25 @@ def _session_routes(handlers: _Handlers) -> list[Route]:
     return [
         Route(
             method="POST", path="/v1/sessions", handler=handlers.create_session, status=201,
-            request=shapes.REQUESTS[SessionCreate], response=shapes.SessionAnswer,
-            errors=_WRITE, headers=KEY_HEADERS,
-            summary="Create a session: it owns locks and ends when it is not kept alive",
+            request=schemas.REQUESTS[SessionCreate], response=schemas.SessionAnswer,
+            errors=_WRITE_ERRORS, headers=KEY_HEADERS,
+            summary="Create a session, which holds locks until it ends or its TTL expires",
         ),
         Route(
             method="GET", path="/v1/sessions/{session}", handler=handlers.get_session,
-            response=shapes.SessionDetail, errors=(404, 503),
-            summary="A session and what it holds",
+            response=schemas.SessionDetail, errors=(404, 503),
+            summary="Get a session and the locks that it holds",
         ),
         Route(
             method="POST", path="/v1/sessions/{session}/keepalive", handler=handlers.keepalive,
-            response=shapes.SessionAnswer, errors=_OWN_WRITE,
-            headers=KEY_HEADERS,
-            summary="Give the session its full TTL again",
+            response=schemas.SessionAnswer,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            summary="Keep a session alive by restarting its TTL",
         ),
         Route(
             method="DELETE", path="/v1/sessions/{session}", handler=handlers.end_session,
-            response=shapes.Empty, errors=_OWN_WRITE, headers=KEY_HEADERS,
+            response=schemas.Empty,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
             summary="End a session and release its locks",
         ),
     ]  # fmt: skip
@@ -248,52 +250,52 @@ def _lock_routes(handlers: _Handlers) -> list[Route]:
     return [
         Route(
             method="POST", path="/v1/locks/{name}/acquire", handler=handlers.acquire,
-            request=shapes.REQUESTS[Acquire], response=shapes.AcquireAnswer, errors=_OWN_WRITE,
-            headers=KEY_HEADERS,
-            summary="Acquire a lock, waiting in line for up to wait_ms",
+            request=schemas.REQUESTS[Acquire], response=schemas.AcquireAnswer,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            summary="Acquire a lock, waiting for up to wait_ms",
         ),
         Route(
             method="POST", path="/v1/locks:acquire", handler=handlers.acquire_many,
-            request=shapes.REQUESTS[AcquireMany], response=shapes.AcquireManyAnswer,
-            errors=_OWN_WRITE,
-            headers=KEY_HEADERS,
-            summary="Acquire several locks, all or nothing",
+            request=schemas.REQUESTS[AcquireMany], response=schemas.AcquireManyAnswer,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            summary="Acquire several locks atomically",
         ),
         Route(
             method="POST", path="/v1/locks/{name}/release", handler=handlers.release,
-            request=shapes.REQUESTS[Release], response=shapes.Empty, errors=_OWN_WRITE,
-            headers=KEY_HEADERS,
+            request=schemas.REQUESTS[Release], response=schemas.Empty,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
             summary="Release a lock",
         ),
         Route(
             method="POST", path="/v1/locks/{name}/upgrade", handler=handlers.upgrade,
-            request=shapes.REQUESTS[Upgrade], response=shapes.AcquireAnswer, errors=_OWN_WRITE,
-            headers=KEY_HEADERS,
-            summary="Make a shared hold exclusive, under a new token",
+            request=schemas.REQUESTS[Upgrade], response=schemas.AcquireAnswer,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            summary="Upgrade a shared lock to exclusive, with a new fencing token",
         ),
         Route(
             method="POST", path="/v1/locks/{name}/downgrade", handler=handlers.downgrade,
-            request=shapes.REQUESTS[Downgrade], response=shapes.AcquireAnswer, errors=_OWN_WRITE,
-            headers=KEY_HEADERS,
-            summary="Make an exclusive hold shared",
+            request=schemas.REQUESTS[Downgrade], response=schemas.AcquireAnswer,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            summary="Downgrade an exclusive lock to shared",
         ),
         Route(
             method="POST", path="/v1/locks/{name}/confirm", handler=handlers.confirm,
-            request=shapes.REQUESTS[Confirm], response=shapes.AcquireAnswer, errors=_OWN_WRITE,
-            headers=KEY_HEADERS,
-            summary="Confirm a grant that was asked for with confirm_ms",
+            request=schemas.REQUESTS[Confirm], response=schemas.AcquireAnswer,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            summary="Confirm a grant that was requested with confirm_ms",
         ),
         Route(
             method="POST", path="/v1/locks/{name}/cancel", handler=handlers.cancel,
-            request=shapes.REQUESTS[Cancel], response=shapes.CancelAnswer, errors=_OWN_WRITE,
-            headers=KEY_HEADERS,
-            summary="End a wait for a lock",
+            request=schemas.REQUESTS[Cancel], response=schemas.CancelAnswer,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            summary="Cancel a wait for a lock",
         ),
         Route(
             method="DELETE", path="/v1/locks/{name}", handler=handlers.break_lock, admin=True,
-            response=shapes.BreakAnswer, query={"reason": "for the lock's history"},
-            errors=(404, *_WRITE), headers=KEY_HEADERS,
-            summary="Take a lock from whoever holds it (audited)",
+            response=schemas.BreakAnswer,
+            query={"reason": "Recorded in the lock's history."},
+            errors=(404, *_WRITE_ERRORS), headers=KEY_HEADERS,
+            summary="Force-release a lock from all of its holders (audited)",
         ),
     ]  # fmt: skip
 
@@ -302,31 +304,31 @@ def _read_routes(handlers: _Handlers, service: LockService) -> list[Route]:
     return [
         Route(
             method="GET", path="/v1/locks/{name}", handler=handlers.get_lock,
-            response=shapes.LockDetail, errors=(503,),
-            summary="Who holds a lock and who waits for it",
+            response=schemas.LockDetail, errors=(503,),
+            summary="Get a lock's holders and waiters",
         ),
         Route(
             method="GET", path="/v1/locks/{name}/explain", handler=handlers.explain,
-            response=shapes.LockExplanation, errors=(503,),
-            summary="Why nobody gets a lock, in words",
+            response=schemas.LockExplanation, errors=(503,),
+            summary="Explain what blocks a lock's waiters",
         ),
         Route(
             method="GET", path="/v1/locks/{name}/history", handler=handlers.history,
-            response=shapes.LockHistoryAnswer, errors=(503,),
-            summary="Who held a lock when, with which token",
+            response=schemas.LockHistoryAnswer, errors=(503,),
+            summary="List a lock's recent holders and their fencing tokens",
         ),
         Route(
             method="POST", path="/v1/locks/{name}/verify", handler=handlers.verify,
-            request=shapes.REQUESTS[VerifyToken], response=shapes.VerifyAnswer, errors=(503,),
-            summary="Is this token good now, and which is the newest",
+            request=schemas.REQUESTS[VerifyToken], response=schemas.VerifyAnswer, errors=(503,),
+            summary="Check whether a fencing token is currently valid",
         ),
         Route(
-            method="GET", path="/v1/locks", handler=handlers.list_locks, response=shapes.LockPage,
-            query=LIST_QUERY, errors=(503,), summary="Held locks by name",
+            method="GET", path="/v1/locks", handler=handlers.list_locks, response=schemas.LockPage,
+            query=LIST_QUERY, errors=(503,), summary="List held locks in name order",
         ),
         Route(
             method="GET", path="/v1/locks:stream", status=101, errors=(400, 503),
             handler=session_handler(lambda connection: LockStream(service, connection)),
-            summary="WebSocket: msgpack arrays of [request_id, op, args] and answers",
+            summary="Open a WebSocket for batched msgpack requests: [request_id, op, args]",
         ),
     ]  # fmt: skip

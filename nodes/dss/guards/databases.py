@@ -32,7 +32,7 @@ class Database(Enum):
     OTHER = 4
 
 
-_OF_DRIVER: Final = {
+_DATABASE_BY_DRIVER: Final = {
     "MySQLdb": Database.MYSQL,
     "mariadb": Database.MYSQL,
     "mysql": Database.MYSQL,
@@ -48,13 +48,15 @@ _NO_SAVEPOINT: Final = 1305
 
 def database_of(cursor: Cursor) -> Database:
     """Identify the database from the driver module that defines the cursor or its connection."""
-    found = _made_by_driver(cursor)
-    return found or _made_by_driver(getattr(cursor, "connection", None)) or Database.OTHER
+    found = _database_of_driver(cursor)
+    return found or _database_of_driver(getattr(cursor, "connection", None)) or Database.OTHER
 
 
-def _made_by_driver(thing: object) -> Database | None:
-    modules = (kind.__module__.partition(".")[0] for kind in type(thing).__mro__)
-    return next((_OF_DRIVER[module] for module in modules if module in _OF_DRIVER), None)
+def _database_of_driver(obj: object) -> Database | None:
+    modules = (kind.__module__.partition(".")[0] for kind in type(obj).__mro__)
+    return next(
+        (_DATABASE_BY_DRIVER[module] for module in modules if module in _DATABASE_BY_DRIVER), None
+    )
 
 
 def in_transaction(cursor: Cursor) -> bool | None:

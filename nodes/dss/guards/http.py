@@ -39,7 +39,7 @@ AsgiApp = Callable[
 ]
 
 
-async def _refusal(
+async def _check_request(
     check: Check, lock: str | NameOf, readers: bool, method: str, path: str, header: str | None
 ) -> tuple[int, str, str] | None:
     """Check a request's token. Return (status, code, detail) to reject it, or None to allow it."""
@@ -52,9 +52,9 @@ async def _refusal(
         return 400, "invalid", f"{TOKEN_HEADER} is a number, the token of lock {name!r}"
     try:
         mode = ("shared" if method in READS else "exclusive",) if readers else ()
-        waiting = check(name, int(header), *mode)
-        if inspect.isawaitable(waiting):
-            await waiting
+        outcome = check(name, int(header), *mode)
+        if inspect.isawaitable(outcome):
+            await outcome
     except StaleToken as stale:
         return 412, stale.code, stale.message
     return None
@@ -85,11 +85,11 @@ def aiohttp_guard(check: Check, lock: str | NameOf, *, readers: bool = False) ->
     @web.middleware
     async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
         header = request.headers.get(TOKEN_HEADER)
-        refused = await _refusal(check, lock, readers, request.method, request.path, header)
-        if refused is None:
+        rejection = await _check_request(check, lock, readers, request.method, request.path, header)
+        if rejection is None:
             return await handler(request)
         return web.Response(
-            status=refused[0], body=_problem(*refused), content_type="application/problem+json"
+            status=rejection[0], body=_problem(*rejection), content_type="application/problem+json"
         )
 
     return guard
@@ -118,20 +118,22 @@ class AsgiGuard:
         receive: Callable[[], Awaitable[Message]],
         send: Callable[[Message], Awaitable[None]],
     ) -> None:
-        refused = None
+        rejection = None
         if scope["type"] == "http":
             wanted = TOKEN_HEADER.lower().encode()
             found = [value for key, value in scope["headers"] if key.lower() == wanted]
             header = found[0].decode("latin-1") if found else None
             method, path = scope["method"], scope["path"]
-            refused = await _refusal(self._check, self._lock, self._readers, method, path, header)
-        if refused is None:
+            rejection = await _check_request(
+                self._check, self._lock, self._readers, method, path, header
+            )
+        if rejection is None:
             await self._app(scope, receive, send)
             return
-        body = _problem(*refused)
+        body = _problem(*rejection)
         headers = [
             (b"content-type", b"application/problem+json"),
             (b"content-length", str(len(body)).encode()),
         ]
-        await send({"type": "http.response.start", "status": refused[0], "headers": headers})
+        await send({"type": "http.response.start", "status": rejection[0], "headers": headers})
         await send({"type": "http.response.body", "body": body})

@@ -83,12 +83,12 @@ class AsyncRedisGuard(RedisGuard):
         self, name: str, token: int, command: str, key: str, *args: Any, mode: str = "exclusive"
     ) -> Any:
         """Run `command key *args` and return its reply, or raise StaleToken without running it."""
-        answer: Awaitable[Any] = self._send(name, token, mode, command, key, args)
-        return _result(name, token, await answer)
+        reply: Awaitable[Any] = self._send(name, token, mode, command, key, args)
+        return _result(name, token, await reply)
 
 
-def _result(name: str, token: int, answer: Any) -> Any:
-    done, *rest = answer
+def _result(name: str, token: int, reply: Any) -> Any:
+    done, *rest = reply
     if not done:
         raise StaleToken(name, token, int(rest[0]))
     return rest[0] if rest else None

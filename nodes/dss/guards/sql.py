@@ -10,10 +10,10 @@ from typing import Final
 from dss.guards.databases import Cursor, Database, database_of, in_transaction
 from dss.guards.tokens import StaleToken, check_mode
 
-_MARKS: Final = {"qmark": "?", "format": "%s", "pyformat": "%s"}
+_PLACEHOLDERS: Final = {"qmark": "?", "format": "%s", "pyformat": "%s"}
 
 
-_UNLESS_THERE: Final = {
+_IGNORE_DUPLICATE: Final = {
     Database.POSTGRES: " ON CONFLICT DO NOTHING",
     Database.MYSQL: " ON DUPLICATE KEY UPDATE uses = uses",
 }
@@ -55,28 +55,28 @@ class SqlGuard:
         table = table or ("dss_shared_fences" if shared else "dss_fences")
         if not all(part.isidentifier() for part in table.split(".")):
             raise ValueError(f"not a table's name: {table!r}")
-        if paramstyle not in _MARKS:
-            raise ValueError(f"paramstyle is one of {', '.join(_MARKS)}, not {paramstyle!r}")
+        if paramstyle not in _PLACEHOLDERS:
+            raise ValueError(f"paramstyle is one of {', '.join(_PLACEHOLDERS)}, not {paramstyle!r}")
         self._shared = shared
-        mark = _MARKS[paramstyle]
-        alone = "alone BIGINT NOT NULL, " if shared else ""
+        mark = _PLACEHOLDERS[paramstyle]
+        exclusive_column = "alone BIGINT NOT NULL, " if shared else ""
         self._create = (
             f"CREATE TABLE IF NOT EXISTS {table} (name {{text}}(256) PRIMARY KEY, "
-            f"token BIGINT NOT NULL, {alone}uses BIGINT NOT NULL)"
+            f"token BIGINT NOT NULL, {exclusive_column}uses BIGINT NOT NULL)"
         )
         # S608 does not apply: the table name was validated above, and the rest is constant.
         # `uses` is incremented every time, because some databases count only changed rows.
-        too = f", alone = {mark}" if shared else ""
-        self._raise = (
-            f"UPDATE {table} SET token = {mark}{too}, uses = uses + 1 "  # noqa: S608
+        set_exclusive = f", alone = {mark}" if shared else ""
+        self._update_exclusive = (
+            f"UPDATE {table} SET token = {mark}{set_exclusive}, uses = uses + 1 "  # noqa: S608
             f"WHERE name = {mark} AND token <= {mark}"
         )
-        self._read = (
+        self._update_shared = (
             f"UPDATE {table} SET token = CASE WHEN token < {mark} THEN {mark} ELSE token END, "  # noqa: S608
             f"uses = uses + 1 WHERE name = {mark} AND alone <= {mark}"
         )
         seen, zeros = ("token, alone", "0, 0") if shared else ("token", "0")
-        self._look = f"SELECT {seen} FROM {table} WHERE name = {mark}"  # noqa: S608
+        self._select = f"SELECT {seen} FROM {table} WHERE name = {mark}"  # noqa: S608
         self._insert = f"INSERT INTO {table} (name, {seen}, uses) VALUES ({mark}, {zeros}, 0)"  # noqa: S608
 
     def create(self, cursor: Cursor) -> None:
@@ -85,8 +85,8 @@ class SqlGuard:
         # MySQL's default collation would treat `orders/a` and `orders/A` as the same name.
         sql = self._create.format(text="VARBINARY" if database is Database.MYSQL else "VARCHAR")
         if database is Database.POSTGRES:  # IF NOT EXISTS does not see a concurrent CREATE
-            others = "duplicate_object OR duplicate_table OR unique_violation"
-            sql = f"DO $$ BEGIN {sql}; EXCEPTION WHEN {others} THEN NULL; END $$"
+            race_errors = "duplicate_object OR duplicate_table OR unique_violation"
+            sql = f"DO $$ BEGIN {sql}; EXCEPTION WHEN {race_errors} THEN NULL; END $$"
         cursor.execute(sql)
 
     def check(self, cursor: Cursor, name: str, token: int, mode: str = "exclusive") -> None:
@@ -101,22 +101,22 @@ class SqlGuard:
         """
         reads = check_mode(mode)
         if reads and not self._shared:
-            raise ValueError("this guard knows no readers: make it SqlGuard(…, shared=True)")
-        use = self._read if reads else self._raise
+            raise ValueError("mode='shared' requires SqlGuard(…, shared=True)")
+        update = self._update_shared if reads else self._update_exclusive
         values = (token, token, name, token) if self._shared else (token, name, token)
-        add = self._insert + _UNLESS_THERE.get(database_of(cursor), "")
+        insert = self._insert + _IGNORE_DUPLICATE.get(database_of(cursor), "")
         if database_of(cursor) is Database.MYSQL:
             # Insert first. An UPDATE that matches no row takes a gap lock, and transactions that
             # hold the same gap lock deadlock when they try to insert.
-            cursor.execute(add, (name,))
+            cursor.execute(insert, (name,))
         while True:
-            cursor.execute(use, values)
+            cursor.execute(update, values)
             if cursor.rowcount == 1:
                 break
-            cursor.execute(self._look, (name,))
+            cursor.execute(self._select, (name,))
             row = cursor.fetchone()
             if row is None:
-                cursor.execute(add, (name,))
+                cursor.execute(insert, (name,))
             elif row[1 if reads else 0] > token:
                 raise StaleToken(name, token, int(row[1 if reads else 0]))
             # Otherwise another transaction inserted the row after the UPDATE ran, so retry.

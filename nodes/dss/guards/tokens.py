@@ -46,10 +46,9 @@ def check_mode(mode: str) -> bool:
     """Return True for mode `shared` and False for `exclusive`. Raise ValueError for any other."""
     if mode == "semaphore":
         raise ValueError(
-            "a semaphore's tokens cannot be fenced: its holders come and go in any order, so a "
-            "smaller token may be good and a larger one lost. Ask the cluster about each one "
-            "(POST /v1/locks/{name}/verify), or protect what each permit stands for by a lock of "
-            "its own"
+            "a semaphore's tokens cannot be fenced: permits are released in any order, so a "
+            "smaller token may be valid while a larger one is not. Check each token with the "
+            "cluster (POST /v1/locks/{name}/verify), or use a separate lock for each resource"
         )
     if mode not in ("exclusive", "shared"):
         raise ValueError(f"mode is 'exclusive' or 'shared', not {mode!r}")
@@ -82,8 +81,8 @@ class MemoryFences:
         """
         shared = check_mode(mode)
         with self._mutex:
-            newest, alone = self._seen.get(name, (0, 0))
-            least = alone if shared else newest
-            if token < least:
-                raise StaleToken(name, token, least)
-            self._seen[name] = (max(newest, token), alone if shared else token)
+            newest, newest_exclusive = self._seen.get(name, (0, 0))
+            minimum = newest_exclusive if shared else newest
+            if token < minimum:
+                raise StaleToken(name, token, minimum)
+            self._seen[name] = (max(newest, token), newest_exclusive if shared else token)

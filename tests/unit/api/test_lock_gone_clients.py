@@ -18,15 +18,15 @@ from dss.core.locks.commands import (
     Release,
     Upgrade,
 )
-from dss.services.locks import gone_clients
-from dss.services.locks.gone_clients import undoing
+from dss.services.locks import disconnects
+from dss.services.locks.disconnects import releases_for
 from dss.services.locks.service import LockService
 
 
 @pytest.fixture(autouse=True)
 def little_patience(monkeypatch):
-    monkeypatch.setattr(gone_clients, "RECONNECT_GRACE_MS", 50)
-    monkeypatch.setattr(api, "HANG_UP_LOOK_S", 0.02)
+    monkeypatch.setattr(disconnects, "RECONNECT_GRACE_MS", 50)
+    monkeypatch.setattr(api, "DISCONNECT_POLL_INTERVAL_S", 0.02)
 
 
 async def hang_up_while_waiting(http, consensus, path, body, key=""):
@@ -112,7 +112,7 @@ def test_upgrade_granted_to_nobody__stays_with_its_session():
         await hang_up_while_waiting(http, consensus, "/v1/locks/a/upgrade", body)
         await post(http, "/v1/locks/a/release", {"session": one, "token": first["token"]})
         assert consensus.lock_machine.find_lock("a").mode == "exclusive"
-        await asyncio.sleep(3 * gone_clients.RECONNECT_GRACE_MS / 1_000)
+        await asyncio.sleep(3 * disconnects.RECONNECT_GRACE_MS / 1_000)
         assert consensus.lock_machine.find_lock("a").mode == "exclusive"
 
     run_with_server(test)
@@ -137,13 +137,13 @@ def test_grant_at_once_whose_client_is_gone_by_then__goes_back():
 def test_undoing__what_was_granted_and_nothing_else():
     me = sid(1)
     granted = {"token": 7}
-    assert undoing(Acquire(me, "a", owner="o"), granted) == [Release(me, "a", 7, "o")]
-    assert undoing(Upgrade(me, "a", 5), granted) == [], "who came back may rely on it"
+    assert releases_for(Acquire(me, "a", owner="o"), granted) == [Release(me, "a", 7, "o")]
+    assert releases_for(Upgrade(me, "a", 5), granted) == [], "who came back may rely on it"
     confirmed = Acquire(me, "a", owner="o", confirm_ms=5_000)
-    assert undoing(confirmed, granted) == [], "it passes on by itself, unless it is confirmed"
+    assert releases_for(confirmed, granted) == [], "it passes on by itself, unless it is confirmed"
     many = {"locks": [{"name": "a", "token": 7}, {"name": "b", "token": 8}]}
     wanted = AcquireMany(me, ["a", "b"])
-    assert undoing(wanted, many) == [Release(me, "a", 7), Release(me, "b", 8)]
+    assert releases_for(wanted, many) == [Release(me, "a", 7), Release(me, "b", 8)]
 
 
 @pytest.mark.parametrize("seq", [0, 1])
@@ -167,7 +167,7 @@ def test_stream_breaks_before_its_grant__it_goes_back_unless_it_is_numbered(seq)
 
 
 def test_give_back_that_finds_no_quorum__is_tried_again(monkeypatch):
-    monkeypatch.setattr(gone_clients, "GIVE_BACK_PAUSES_S", (0.0, 0.01, 0.01))
+    monkeypatch.setattr(disconnects, "RELEASE_BACKOFF_S", (0.0, 0.01, 0.01))
     tried = []
 
     async def write(command, key):
@@ -175,8 +175,8 @@ def test_give_back_that_finds_no_quorum__is_tried_again(monkeypatch):
         return (503, {}) if len(tried) == 1 else (504, {}) if len(tried) == 2 else (200, {})
 
     async def scenario():
-        gone = gone_clients.GoneClients(FakeConsensus(), write, asyncio.ensure_future)
-        gone.undelivered(Acquire(sid(1), "a"), {"token": 3})
+        gone = disconnects.DisconnectCleanup(FakeConsensus(), write, asyncio.ensure_future)
+        gone.on_undelivered_grant(Acquire(sid(1), "a"), {"token": 3})
         await asyncio.sleep(0.2)
 
     asyncio.run(scenario())

@@ -17,8 +17,8 @@ from dss.core.locks.commands import Acquire
 from dss.core.locks.history import HISTORY_PER_LOCK_MAX
 from dss.core.locks.machine import LockMachine
 from dss.core.locks.views import list_in_steps
+from dss.services.locks.redaction import redact_result
 from dss.services.locks.service import LockService
-from dss.services.locks.session_masks import shown
 from dss.topology.nodes import TokenSpec
 
 TOKENS = [
@@ -71,7 +71,7 @@ def test_deadlock__its_cycle_names_handles_and_the_kept_answer_stays_as_it_is():
     world, ask = deadlocked()
     world.do(ask)
     wake = world.wakes()[world.index]
-    status, body = shown((wake.status, wake.body))
+    status, body = redact_result((wake.status, wake.body))
     assert (status, body["code"]) == (409, "deadlock")
     assert [(step["session"], step["owner"]) for step in body["cycle"]] == [
         (sid(2)[:8], ""),
@@ -80,7 +80,7 @@ def test_deadlock__its_cycle_names_handles_and_the_kept_answer_stays_as_it_is():
     assert sid(1) not in str(body)
     assert world.do(ask) == (wake.status, wake.body)
     assert wake.body["cycle"][1]["session"] == sid(1)
-    assert shown((200, {"cycle": 1})) == (200, {"cycle": 1})
+    assert redact_result((200, {"cycle": 1})) == (200, {"cycle": 1})
 
 
 def test_stream__deadlocks_and_descriptions_tell_handles():
@@ -146,15 +146,17 @@ def test_history_that_is_read_now_and_then__is_what_a_look_through_all_of_it_giv
         world.release(1, world.token(1, name), name)
         if at % 11 == 0:
             for each in range(8):
-                ended = [hold for hold in world.machine.past.rows() if hold.name == f"{each}"]
-                found = world.machine.past.of(f"{each}")
+                ended = [
+                    hold for hold in world.machine.ended_holds.rows() if hold.name == f"{each}"
+                ]
+                found = world.machine.ended_holds.for_lock(f"{each}")
                 assert list(found) == ended[-HISTORY_PER_LOCK_MAX:]
         if at == 100:
             world.reload()
 
 
 def test_many_reads_in_one_message__others_have_their_turn_in_between(monkeypatch):
-    monkeypatch.setattr("dss.services.locks.reads.TURN_S", 0.0)
+    monkeypatch.setattr("dss.services.locks.reads.TIME_SLICE_S", 0.0)
 
     async def scenario():
         service, sink = LockService(FakeConsensus(), FakeTransport()), ListSink()

@@ -27,7 +27,7 @@ from dss.base.websocket import BINARY, WebSocketConnection, frame
 from dss.core.locks.commands import Acquire, FollowEvents, SessionCreate, UnfollowEvents
 from dss.core.locks.machine import LockMachine
 from dss.services.locks import subscriptions as module
-from dss.services.locks.events import BATCH, LockEvents
+from dss.services.locks.events import EVENTS_PER_BATCH, LockEvents
 from dss.services.locks.subscriptions import Subscriptions
 
 
@@ -249,20 +249,20 @@ def many_events(count):
 
 
 def test_a_client_behind_with_reading__is_told_no_more_until_it_has_read(monkeypatch):
-    monkeypatch.setattr(module, "LOOK_S", 0.001)
+    monkeypatch.setattr(module, "BACKPRESSURE_POLL_INTERVAL_S", 0.001)
 
     async def run():
-        subscriptions = Subscriptions(many_events(4 * BATCH))
+        subscriptions = Subscriptions(many_events(4 * EVENTS_PER_BATCH))
         sink = ListSink()
         sink.unread_bytes = module.STREAM_EVENTS_UNREAD_BYTES + 1
-        subscriptions.ask(sink, 5, FollowEvents(since=0))
+        subscriptions.handle(sink, 5, FollowEvents(since=0))
         await until(lambda: sink.pushed)
         await asyncio.sleep(0.05)
-        assert [len(body["events"]) for body in sink.pushed] == [BATCH]
+        assert [len(body["events"]) for body in sink.pushed] == [EVENTS_PER_BATCH]
         sink.unread_bytes = module.STREAM_EVENTS_UNREAD_BYTES
         await until(lambda: len(sink.pushed) == 4)
         numbers = [event["index"] for body in sink.pushed for event in body["events"]]
-        assert numbers == list(range(1, 4 * BATCH + 1))
+        assert numbers == list(range(1, 4 * EVENTS_PER_BATCH + 1))
         subscriptions.end(sink)
 
     asyncio.run(asyncio.wait_for(run(), 60))
@@ -274,9 +274,9 @@ def test_stream_ends__nothing_is_kept_of_its_subscriptions():
         subscriptions = Subscriptions(events)
         sink, other = ListSink(), ListSink()
         for number in range(1, 4):
-            subscriptions.ask(sink, number, FollowEvents(since=0))
-        subscriptions.ask(other, 1, FollowEvents(since=0))
-        subscriptions.ask(sink, 9, UnfollowEvents(2))
+            subscriptions.handle(sink, number, FollowEvents(since=0))
+        subscriptions.handle(other, 1, FollowEvents(since=0))
+        subscriptions.handle(sink, 9, UnfollowEvents(2))
         subscriptions.end(sink)
         await until(lambda: events._streams == 1)
         assert sink.pushed == []

@@ -61,7 +61,7 @@ def test_first_states__no_nodes_sessions_or_leases_and_numbers_above_the_floor(l
     assert (meta.level, locks.level, queue.level) == (3, 3, 3)
     assert (meta.members, meta.table, list(meta.queues)) == ({}, (), ["q"])
 
-    assert [(hold.session_name, hold.token) for hold in locks.past.rows()] == [("a", 1)]
+    assert [(hold.session_name, hold.token) for hold in locks.ended_holds.rows()] == [("a", 1)]
     assert (locks.sessions, locks.locks, locks.journal.newest) == (0, 0, FLOOR)
     answers = locks.apply(2, LOG_MS, [SessionCreate(session="c"), Acquire(session="c", name="x")])
     assert answers[1][1]["token"] == FLOOR + 1

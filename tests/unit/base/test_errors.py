@@ -18,7 +18,7 @@ import dss.client
 import dss.client.sync
 from dss.base.errors import DssError
 from dss.client.errors import error_of
-from dss.core.locks import answers
+from dss.core.locks import rejections
 
 VALUES = {
     "str": 'lock "a"', "int": 409, "int | None": 9, "dict[str, Any]": {"code": "c"}, "Any": 0,
@@ -90,10 +90,10 @@ def test_errors_that_a_response_can_raise__are_exported_by_the_sdk(module: Any) 
 
 def test_node_advice__is_rewritten_for_sdk_users() -> None:
     refusals = [
-        answers.session_expired("0" * 32),
-        answers.window_full(),
-        answers.session_answers_full(),
-        answers.answers_full(),
+        rejections.session_expired("0" * 32),
+        rejections.window_full(),
+        rejections.session_results_full(),
+        rejections.results_full(),
     ]
     for status, body in refusals:
         message = error_of(status, body).message

@@ -85,7 +85,7 @@ def check_names(names: list[str]) -> None:
     for name in names:
         check_name(name)
     if len(set(names)) != len(names):
-        raise ValueError("a name stands twice in locks")
+        raise ValueError("`locks` contains the same name twice")
 
 
 class _Command(

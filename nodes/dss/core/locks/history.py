@@ -46,7 +46,7 @@ class Hold(msgspec.Struct, array_like=True, eq=False, gc=False):
     confirmation.
     """
     until_ms: int = 0
-    how: str = ""
+    end_reason: str = ""
     """The reason the hold ended, or "" while the lock is still held."""
 
 
@@ -65,13 +65,13 @@ class History:
         # The first `_indexed` holds by lock name. Only reads need it, so it is built lazily.
         self._index: dict[str, list[Hold]] = {}
         self._indexed = 0
-        self.note: Callable[[Hold], None] = self._ended.append
+        self.record: Callable[[Hold], None] = self._ended.append
 
     @property
     def size(self) -> int:
         return len(self._ended)
 
-    def thin(self) -> None:
+    def compact(self) -> None:
         """Drop old holds once there are twice HISTORY_MAX. Call this after each log entry."""
         ended = self._ended
         if len(ended) < 2 * HISTORY_MAX:
@@ -87,9 +87,9 @@ class History:
                     break
         kept.reverse()
         ended[:] = kept
-        self._forget_index()
+        self._clear_index()
 
-    def of(self, name: str) -> Sequence[Hold]:
+    def for_lock(self, name: str) -> Sequence[Hold]:
         """Return the most recent ended holds of the lock `name`, oldest first."""
         index = self._index
         for hold in islice(self._ended, self._indexed, None):
@@ -97,7 +97,7 @@ class History:
         self._indexed = len(self._ended)
         return index.get(name, [])[-HISTORY_PER_LOCK_MAX:]
 
-    def _forget_index(self) -> None:
+    def _clear_index(self) -> None:
         self._index = {}
         self._indexed = 0
 
@@ -107,8 +107,8 @@ class History:
 
     def restore(self, rows: Iterable[Hold]) -> None:
         self._ended[:] = rows
-        self._forget_index()
+        self._clear_index()
 
     def check_invariants(self) -> None:
         assert len(self._ended) < 2 * HISTORY_MAX, len(self._ended)
-        assert all(hold.how for hold in self._ended[-1:]), "a hold ended without a reason"
+        assert all(hold.end_reason for hold in self._ended[-1:]), "a hold ended without a reason"

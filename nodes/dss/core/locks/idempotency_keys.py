@@ -30,12 +30,12 @@ class KeyEntry(msgspec.Struct, eq=False):
 
     digest: bytes
     until_ms: int
-    answer: tuple[int, Any]
+    result: tuple[int, Any]
     size: int
     """The estimated size of the entry in bytes, including space reserved for a pending result."""
 
 
-class Keys:
+class IdempotencyKeys:
     """The idempotency keys in insertion order, which is also their expiry order.
 
     Attributes:
@@ -65,25 +65,25 @@ class Keys:
             len(self._entries) >= IDEMPOTENCY_KEYS_MAX or self.bytes >= IDEMPOTENCY_KEYS_BYTES_MAX
         )
 
-    def keep(self, key: str, digest: bytes, now_ms: int, answer: tuple[int, Any]) -> None:
+    def add(self, key: str, digest: bytes, now_ms: int, result: tuple[int, Any]) -> None:
         """Add a key with a provisional result, which has the default size until `set_result`."""
         size = _size(key, digest, RESULT_BYTES)
-        self._entries[key] = KeyEntry(digest, now_ms + IDEMPOTENCY_KEEP_MS, answer, size)
+        self._entries[key] = KeyEntry(digest, now_ms + IDEMPOTENCY_KEEP_MS, result, size)
         self.bytes += size
 
-    def forget(self, key: str) -> None:
+    def remove(self, key: str) -> None:
         """Remove a key whose request had no effect, so that a retry is executed again."""
         entry = self._entries.pop(key, None)
         if entry is not None:
             self.bytes -= entry.size
 
-    def keep_answer(self, key: str, answer: tuple[int, Any], answer_bytes: int) -> None:
+    def set_result(self, key: str, result: tuple[int, Any], result_bytes: int) -> None:
         """Store the result for `key`. Do nothing if the key expired during the wait."""
         entry = self._entries.get(key)
         if entry is not None:
-            entry.answer = answer
+            entry.result = result
             self.bytes -= entry.size
-            entry.size = _size(key, entry.digest, answer_bytes)
+            entry.size = _size(key, entry.digest, result_bytes)
             self.bytes += entry.size
 
     def items(self) -> Collection[tuple[str, KeyEntry]]:
@@ -98,11 +98,11 @@ class Keys:
         """
         self._entries = OrderedDict()
         for key, digest, until_ms, status, body in rows:
-            answer = (status, body)
-            size = _size(key, digest, size_of(answer))
-            self._entries[key] = KeyEntry(digest, until_ms, answer, size)
+            result = (status, body)
+            size = _size(key, digest, size_of(result))
+            self._entries[key] = KeyEntry(digest, until_ms, result, size)
         self.bytes = sum(entry.size for entry in self._entries.values())
 
 
-def _size(key: str, digest: bytes, answer_bytes: int) -> int:
-    return len(key.encode()) + len(digest) + answer_bytes
+def _size(key: str, digest: bytes, result_bytes: int) -> int:
+    return len(key.encode()) + len(digest) + result_bytes

@@ -26,7 +26,7 @@ WaitEvent = tuple[str, str, str, str, str, str, int]
 
 The type is WAITING, GAVE_UP or LAPSED. The detail is the mode for WAITING, otherwise the reason.
 """
-Happening = Hold | tuple[Hold] | WaitEvent
+JournalEvent = Hold | tuple[Hold] | WaitEvent
 """A journal entry. A bare `Hold` records its grant, and a `Hold` in a 1-tuple records its end."""
 Loss = tuple[str, str, int, str, str]
 """A lost lock: (session id, lock name, token, owner, reason). An empty name means a lost session.
@@ -41,28 +41,28 @@ class Journal:
     """
 
     def __init__(self) -> None:
-        self._events: list[Happening] = []
-        self._before = 0
+        self._events: list[JournalEvent] = []
+        self._base_number = 0
         self._losses: deque[Loss] = deque(maxlen=EVENTS_MAX)
-        self.note: Callable[[Happening], None] = self._events.append
-        self.jumps = 0
+        self.record: Callable[[JournalEvent], None] = self._events.append
+        self.resets = 0
         """The number of times that a snapshot has replaced the state. Each may have skipped losses.
         """
 
     @property
     def newest(self) -> int:
         """The number of the latest event, or 0 if there has been none."""
-        return self._before + len(self._events)
+        return self._base_number + len(self._events)
 
     @property
     def oldest(self) -> int:
         """The number of the oldest event that this node still retains."""
-        return self._before + 1
+        return self._base_number + 1
 
-    def since(self, number: int, count: int) -> Sequence[Happening]:
+    def since(self, number: int, count: int) -> Sequence[JournalEvent]:
         """Return up to `count` events after event `number`, which must be at least `oldest - 1`."""
-        start = number - self._before
-        assert start >= 0, (number, self._before)
+        start = number - self._base_number
+        assert start >= 0, (number, self._base_number)
         return self._events[start : start + count]
 
     def trim(self) -> None:
@@ -70,9 +70,9 @@ class Journal:
         surplus = len(self._events) - EVENTS_MAX
         if surplus > EVENTS_MAX:
             del self._events[:surplus]
-            self._before += surplus
+            self._base_number += surplus
 
-    def lost(self, loss: Loss) -> None:
+    def record_loss(self, loss: Loss) -> None:
         """Record that a session ended, or that a hold was taken from its owner."""
         self._losses.append(loss)
 
@@ -82,9 +82,9 @@ class Journal:
         self._losses.clear()
         return losses
 
-    def jump(self, newest: int) -> None:
+    def reset(self, newest: int) -> None:
         """Empty the journal when the state is replaced, and number new events after `newest`."""
         self._events.clear()
         self._losses.clear()
-        self._before = newest
-        self.jumps += 1
+        self._base_number = newest
+        self.resets += 1

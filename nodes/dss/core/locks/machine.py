@@ -35,8 +35,7 @@ from dss.base.limits import (
     SAVED_POSITION_TTL_MS,
     SESSIONS_MAX,
 )
-from dss.core.locks import answers, snapshots, views
-from dss.core.locks.answers import OK, problem, session_expired
+from dss.core.locks import rejections, snapshots, views
 from dss.core.locks.commands import (
     LOG_CODEC,
     Acquire,
@@ -56,10 +55,11 @@ from dss.core.locks.commands import (
     Upgrade,
     Withdraw,
 )
-from dss.core.locks.endings import LockEndings
 from dss.core.locks.history import ENDED, EXPIRED, RELEASED
-from dss.core.locks.places import Place, Waiter
-from dss.core.locks.state import Due, Session
+from dss.core.locks.rejections import OK, problem, session_expired
+from dss.core.locks.revocations import LockRevocations
+from dss.core.locks.state import Expiring, Session
+from dss.core.locks.waiters import Reservation, Waiter
 from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
 
 HOLDS_PER_EXPIRY: Final = 4
@@ -67,7 +67,7 @@ HOLDS_PER_EXPIRY: Final = 4
 """
 
 
-class LockMachine(LockEndings):
+class LockMachine(LockRevocations):
     """The lock group's state machine. Implements `core.machine.Machine`.
 
     For metrics, `grants`, `releases`, `timeouts`, `expirations`, `deadlocks` and
@@ -79,7 +79,7 @@ class LockMachine(LockEndings):
         super().__init__()
         self.codec: CommandCodec = LOG_CODEC
         self.expirations = 0
-        self._put_off: dict[int, Due] = {}
+        self._postponed: dict[int, Expiring] = {}
         self._handlers: dict[type, Callable[[Any, int], Result]] = {
             Acquire: self._acquire,
             AcquireMany: self._acquire_many,
@@ -112,11 +112,11 @@ class LockMachine(LockEndings):
         for position, command in enumerate(commands):
             results.append(handlers[type(command)](command, position))
             if suspects:
-                self._resolve()
-            if self._moved_up:
-                self._moved_up.clear()
+                self._resolve_deadlocks()
+            if self._head_changed:
+                self._head_changed.clear()
         self.journal.trim()
-        self.past.thin()
+        self.ended_holds.compact()
         return results
 
     def take_wakes(self) -> list[Wake]:
@@ -134,11 +134,11 @@ class LockMachine(LockEndings):
         self._floor_ms = log_ms
         # `due` postpones the expiries that it proposes, based on the leader's log time. A deposed
         # leader's log time may have run ahead, so restore the real deadlines.
-        for what in self._put_off.values():
-            when = self._when(what)
-            if when is not None:
-                self._push_due(when, what)
-        self._put_off.clear()
+        for item in self._postponed.values():
+            deadline_ms = self._deadline_of(item)
+            if deadline_ms is not None:
+                self._push_due(deadline_ms, item)
+        self._postponed.clear()
 
     def set_level(self, index: int, log_ms: int, level: int) -> None:
         """Raise the feature level, and set an expiry on the reservations that have none."""
@@ -146,11 +146,11 @@ class LockMachine(LockEndings):
         self._now_ms = log_ms
         self.level = level
         for session in self._sessions.values():
-            for place in (session.places or {}).values():
-                if not place.until_ms:
-                    place.until_ms = log_ms + SAVED_POSITION_TTL_MS
-                    self._places[place.ticket] = place
-                    self._schedule(place.until_ms, place)
+            for reservation in (session.reservations or {}).values():
+                if not reservation.until_ms:
+                    reservation.until_ms = log_ms + SAVED_POSITION_TTL_MS
+                    self._reservations[reservation.ticket] = reservation
+                    self._schedule(reservation.until_ms, reservation)
 
     def snapshot(self) -> bytes:
         """Encode the whole state. Equal states produce equal bytes."""
@@ -158,7 +158,7 @@ class LockMachine(LockEndings):
 
     def snapshot_rows(self) -> int:
         """Return the approximate number of rows that a snapshot would contain."""
-        kept = self.past.size + len(self.keys)
+        kept = self.ended_holds.size + len(self.keys)
         return len(self._sessions) + len(self._locks) + len(self._waiters) + kept
 
     def snapshot_pieces(self) -> Iterator[bytes]:
@@ -174,9 +174,9 @@ class LockMachine(LockEndings):
         fresh = snapshots.decode(data)
 
         def replace() -> None:
-            snapshots.take_over(self, fresh)
+            snapshots.install(self, fresh)
             self._wakes = []
-            self._put_off.clear()
+            self._postponed.clear()
 
         return replace
 
@@ -194,14 +194,14 @@ class LockMachine(LockEndings):
         assert self.counter_max < floor, (self.counter_max, floor)
         self._now_ms = log_ms
         for _, waiter in sorted(self._waiters.items(), reverse=True):  # first, to prevent grants
-            self._leave(waiter, self._sessions[waiter.session])
+            self._dequeue(waiter, self._sessions[waiter.session])
         for _, session in sorted(self._sessions.items()):
             self._end_session(session, EXPIRED)
-        self.past.thin()
+        self.ended_holds.compact()
         fresh = LockMachine()
-        fresh.level, fresh.past, fresh._token = self.level, self.past, floor
-        fresh.journal.jump(floor)
-        snapshots.take_over(self, fresh)
+        fresh.level, fresh.ended_holds, fresh._token = self.level, self.ended_holds, floor
+        fresh.journal.reset(floor)
+        snapshots.install(self, fresh)
 
     # --- sessions -----------------------------------------------------------------------
 
@@ -249,7 +249,7 @@ class LockMachine(LockEndings):
                 self._end_session(session, EXPIRED)
         return OK
 
-    def _end_session(self, session: Session, how: str) -> None:
+    def _end_session(self, session: Session, reason: str) -> None:
         """End a session: fail its waits, then release its locks.
 
         Waits are processed in ticket order and holds in token order, so that a replica restored
@@ -258,24 +258,28 @@ class LockMachine(LockEndings):
         # The waits must end first. If one owner holds a lock that another owner in the session
         # waits for, releasing it first would grant it to the session that is ending.
         touched: dict[str, None] = {}
-        waits = {each.ticket: each for mine in session.waits.values() for each in mine.values()}
+        waits = {
+            each.ticket: each
+            for owner_waits in session.waits.values()
+            for each in owner_waits.values()
+        }
         for ticket in sorted(waits):
             touched.update(dict.fromkeys(waits[ticket].names))
             self._end_wait(waits[ticket], session, session_expired(session.id))
         for token in sorted(session.holds):
-            touched[self._take_back(session.holds[token], session, how).name] = None
-        for owner, names in list(session.places or ()):
-            self._forget_place(session, owner, names)
+            touched[self._end_hold(session.holds[token], session, reason).name] = None
+        for owner, names in list(session.reservations or ()):
+            self._drop_reservation(session, owner, names)
         del self._sessions[session.id]
-        self.answers_bytes -= session.answers_bytes
-        self.journal.lost((session.id, "", 0, "", how))
+        self.results_bytes -= session.results_bytes
+        self.journal.record_loss((session.id, "", 0, "", reason))
         for name in touched:
-            self._serve_line_of(name)
+            self._serve_queue_of(name)
 
-    def _serve_line_of(self, name: str) -> None:
+    def _serve_queue_of(self, name: str) -> None:
         lock = self._locks.get(name)
         if lock is not None:
-            self._serve_line(lock)
+            self._serve_queue(lock)
 
     # --- release, downgrade and confirm -------------------------------------------------
 
@@ -284,19 +288,19 @@ class LockMachine(LockEndings):
         if session is None:
             return session_expired(command.session)
         if command.seq:
-            return self._once(session, command, position, self._release_one)
+            return self._deduplicate(session, command, position, self._release_one)
         return self._release_one(command, session, position)
 
     def _release_one(self, command: Release, session: Session, position: int) -> Result:
         hold = session.holds.get(command.token)
         owner = command.owner or command.session
         if hold is None or hold.name != command.name or hold.owner != owner:
-            return answers.not_holder(command.name, command.token)
+            return rejections.not_holder(command.name, command.token)
         hold.count -= 1
         if hold.count == 0:
-            lock = self._take_back(hold, session, RELEASED)
+            lock = self._end_hold(hold, session, RELEASED)
             if lock.waiters:
-                self._serve_line(lock)
+                self._serve_queue(lock)
             elif not lock.holders:
                 del self._locks[lock.name]
         return OK
@@ -306,32 +310,32 @@ class LockMachine(LockEndings):
         if session is None:
             return session_expired(command.session)
         if command.seq:
-            return self._once(session, command, position, self._downgrade_one)
+            return self._deduplicate(session, command, position, self._downgrade_one)
         return self._downgrade_one(command, session, position)
 
     def _downgrade_one(self, command: Downgrade, session: Session, position: int) -> Result:
-        hold = self._hold_of(session, command)
+        hold = self._find_hold(session, command)
         if hold is None:
-            return answers.not_holder(command.name, command.token)
+            return rejections.not_holder(command.name, command.token)
         lock = self._locks[hold.name]
         if lock.mode == "semaphore":
-            return answers.wrong_mode(lock, "an exclusive hold")
+            return rejections.wrong_mode(lock, "an exclusive hold")
         lock.mode = "shared"
-        self._serve_line(lock)
+        self._serve_queue(lock)
         if lock.waiters:
             # A multi-lock request by this owner that includes this lock now waits for itself.
             self._suspects.append(lock.waiters[0])
-        return self._granted(hold, lock, session)
+        return self._grant_result(hold, lock, session)
 
     def _confirm(self, command: Confirm, position: int) -> Result:
         session = self._sessions.get(command.session)
         if session is None:
             return session_expired(command.session)
-        hold = self._hold_of(session, command)
+        hold = self._find_hold(session, command)
         if hold is None:
-            return answers.not_holder(command.name, command.token)
-        self._confirmed(hold)
-        return self._granted(hold, self._locks[hold.name], session)
+            return rejections.not_holder(command.name, command.token)
+        self._clear_confirm_deadline(hold)
+        return self._grant_result(hold, self._locks[hold.name], session)
 
     # --- expiry -------------------------------------------------------------------------
 
@@ -342,7 +346,7 @@ class LockMachine(LockEndings):
         The time may be too early, for example after a session was renewed, but is never too late.
         """
         heap = self._due
-        while heap and self._when(heap[0][2]) is None:
+        while heap and self._deadline_of(heap[0][2]) is None:
             heappop(heap)
         return heap[0][0] if heap else None
 
@@ -356,37 +360,37 @@ class LockMachine(LockEndings):
         sessions: list[tuple[str, int]] = []
         tickets: list[int] = []
         tokens: list[int] = []
-        again: list[tuple[int, Due]] = []
-        room = EXPIRY_BATCH_MAX
-        while heap and heap[0][0] <= log_ms and room > 0:
-            _, _, what = heappop(heap)
-            when = self._when(what)
-            if when is None:
+        retries: list[tuple[int, Expiring]] = []
+        budget = EXPIRY_BATCH_MAX
+        while heap and heap[0][0] <= log_ms and budget > 0:
+            _, _, item = heappop(heap)
+            deadline_ms = self._deadline_of(item)
+            if deadline_ms is None:
                 continue
-            if when > log_ms:
-                if isinstance(what, Session):
-                    self._push_due(when, what)
+            if deadline_ms > log_ms:
+                if isinstance(item, Session):
+                    self._push_due(deadline_ms, item)
                 # A waiter whose deadline was extended already has a second heap entry.
                 continue
-            room -= 1
-            if isinstance(what, Session):
-                room -= (len(what.holds) + what.wait_count) // HOLDS_PER_EXPIRY
-                sessions.append((what.id, what.renewals))
-            elif isinstance(what, Waiter | Place):
-                tickets.append(what.ticket)
+            budget -= 1
+            if isinstance(item, Session):
+                budget -= (len(item.holds) + item.wait_count) // HOLDS_PER_EXPIRY
+                sessions.append((item.id, item.renewals))
+            elif isinstance(item, Waiter | Reservation):
+                tickets.append(item.ticket)
             else:
-                tokens.append(what.token)
+                tokens.append(item.token)
             # This leader may be deposed before the proposal commits, and be re-elected later. An
             # item that it had removed from the heap permanently would then never expire.
-            again.append((log_ms + EXPIRY_RETRY_MS, what))
-        for at_ms, what in again:
-            self._push_due(at_ms, what)
-            self._put_off[self._due_ticket] = what
-        if len(self._put_off) > 2 * EXPIRY_BATCH_MAX:
-            self._put_off = {
-                number: what
-                for number, what in self._put_off.items()
-                if (when := self._when(what)) is not None and when <= log_ms
+            retries.append((log_ms + EXPIRY_RETRY_MS, item))
+        for at_ms, item in retries:
+            self._push_due(at_ms, item)
+            self._postponed[self._due_serial] = item
+        if len(self._postponed) > 2 * EXPIRY_BATCH_MAX:
+            self._postponed = {
+                number: item
+                for number, item in self._postponed.items()
+                if (deadline_ms := self._deadline_of(item)) is not None and deadline_ms <= log_ms
             }
         commands: list[Any] = []
         if sessions:

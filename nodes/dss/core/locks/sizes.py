@@ -13,12 +13,12 @@ from dss.base.limits import RESULT_BYTES, RESULT_ITEM_BYTES, WAITER_BYTES, WAITE
 from dss.core.machine import Result
 
 
-def size_of(answer: Result) -> int:
+def size_of(result: Result) -> int:
     """Return the estimated size of a stored result, in bytes.
 
     For a pending result (status 0), the body is the number of bytes reserved for the final result.
     """
-    status, body = answer
+    status, body = result
     if status == 200 and "locks" not in body and "broken" not in body:
         return RESULT_BYTES  # a single grant or release has no variable-length text
     if not status:
@@ -26,22 +26,22 @@ def size_of(answer: Result) -> int:
     return RESULT_BYTES + sum(map(_size, body.values()))
 
 
-def size_of_wait(names: Iterable[str]) -> int:
+def size_of_pending_result(names: Iterable[str]) -> int:
     """Return the number of bytes to reserve for the result of a wait for these locks."""
-    return RESULT_BYTES + sum(RESULT_ITEM_BYTES + _text(name) for name in names)
+    return RESULT_BYTES + sum(RESULT_ITEM_BYTES + _text_size(name) for name in names)
 
 
-def size_of_place(names: tuple[str, ...], owner: str) -> int:
+def size_of_waiter(names: tuple[str, ...], owner: str) -> int:
     """Return the estimated memory use of a waiter or its reserved queue position, in bytes."""
-    size = WAITER_BYTES + _text(owner)
+    size = WAITER_BYTES + _text_size(owner)
     for name in names:
-        size += WAITER_ITEM_BYTES + _text(name)
+        size += WAITER_ITEM_BYTES + _text_size(name)
     return size
 
 
 def _size(value: Any) -> int:
     if isinstance(value, str):
-        return _text(value)
+        return _text_size(value)
     if isinstance(value, dict):
         return RESULT_ITEM_BYTES + sum(map(_size, value.values()))
     if isinstance(value, list):
@@ -49,5 +49,5 @@ def _size(value: Any) -> int:
     return 0  # numbers are included in the per-item overhead
 
 
-def _text(text: str) -> int:
+def _text_size(text: str) -> int:
     return len(text) if text.isascii() else len(text.encode())

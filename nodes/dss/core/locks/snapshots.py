@@ -23,9 +23,9 @@ from dss.base.levels import BASE_LEVEL
 from dss.base.limits import SNAPSHOT_PIECE_ROWS
 from dss.core.locks.history import Hold
 from dss.core.locks.idempotency_keys import KeyEntry, KeyRow
-from dss.core.locks.places import Place, Waiter
-from dss.core.locks.sizes import size_of, size_of_wait
+from dss.core.locks.sizes import size_of, size_of_pending_result
 from dss.core.locks.state import Lock, LockState, Session
+from dss.core.locks.waiters import Reservation, Waiter
 from dss.core.machine import SnapshotData, array_header, swap_state
 
 SNAPSHOT_VERSION: Final = 3
@@ -45,10 +45,10 @@ class _State1(msgspec.Struct, array_like=True, frozen=True):
     locks: list[tuple[str, bool, list[_HoldRow1], list[_WaiterRow1]]]
 
 
-_AnswerRow = tuple[int, int, Any]
+_ResultRow = tuple[int, int, Any]
 
 
-class _PlaceRow(msgspec.Struct, array_like=True, frozen=True):
+class _ReservationRow(msgspec.Struct, array_like=True, frozen=True):
     owner: str
     names: tuple[str, ...]
     ticket: int
@@ -57,7 +57,7 @@ class _PlaceRow(msgspec.Struct, array_like=True, frozen=True):
     """Absent in snapshot version 2."""
 
 
-_SessionRow = tuple[str, str, int, int, int, int, list[_AnswerRow], list[_PlaceRow]]
+_SessionRow = tuple[str, str, int, int, int, int, list[_ResultRow], list[_ReservationRow]]
 _LockRow = tuple[str, str, int, list[Hold]]
 
 
@@ -79,7 +79,7 @@ class _WaiterRow(msgspec.Struct, array_like=True, frozen=True):
     position: int
     seq: int
     key: str
-    also: list[tuple[int, int]] | None = None
+    duplicates: list[tuple[int, int]] | None = None
     """Absent in snapshot version 2."""
 
 
@@ -103,7 +103,7 @@ class _State(msgspec.Struct, array_like=True, frozen=True):
 
 
 _FIELDS: Final = _WaiterRow.__struct_fields__
-_FIELDS_2: Final = _FIELDS[: _FIELDS.index("also")]
+_FIELDS_2: Final = _FIELDS[: _FIELDS.index("duplicates")]
 
 
 _number: Final = msgspec.msgpack.Decoder(int)
@@ -116,7 +116,8 @@ _ROWS: Final[dict[str, msgspec.msgpack.Decoder[Any]]] = {
 }
 _REPLACED: Final = (
     "level", "_token", "_ticket", "_floor_ms", "_sessions", "_locks", "_waiters", "_unconfirmed",
-    "_places", "_due", "_due_ticket", "held", "answers_bytes", "waits_bytes", "past", "keys",
+    "_reservations", "_due", "_due_serial", "held", "results_bytes", "waits_bytes", "ended_holds",
+    "keys",
 )  # fmt: skip
 """The attributes that installing a snapshot replaces. The metric counters are left alone."""
 
@@ -135,17 +136,17 @@ def pieces(state: LockState) -> Iterator[bytes]:
     The state must not be modified until the last piece has been produced. Replacing it entirely
     with `install` is safe, but the caller must then discard the output.
     """
-    levelled = state.level > BASE_LEVEL
-    version = SNAPSHOT_VERSION if levelled else _VERSION_WITHOUT_LEVEL
+    has_level = state.level > BASE_LEVEL
+    version = SNAPSHOT_VERSION if has_level else _VERSION_WITHOUT_LEVEL
     head = (version, state._token, state._ticket, state._floor_ms)
     sections: tuple[_Section, ...] = (
-        (state._sessions.values(), partial(_session_row, levelled)),
+        (state._sessions.values(), partial(_session_row, has_level)),
         (state._locks.values(), _lock_row),
-        (state._waiters.values(), partial(_waiter_row, _FIELDS if levelled else _FIELDS_2)),
-        (state.past.rows(), _as_it_is),
+        (state._waiters.values(), partial(_waiter_row, _FIELDS if has_level else _FIELDS_2)),
+        (state.ended_holds.rows(), _identity),
         (state.keys.items(), _key_row),
     )
-    tail = (state.journal.newest, state.level) if levelled else (state.journal.newest,)
+    tail = (state.journal.newest, state.level) if has_level else (state.journal.newest,)
     return _pieces(head, sections, tail)
 
 
@@ -155,13 +156,13 @@ def _pieces(
     yield array_header(len(head) + len(sections) + len(tail)) + b"".join(map(_encode, head))
     for rows, row_of in sections:
         yield array_header(len(rows))
-        left = iter(rows)
-        while some := list(islice(left, SNAPSHOT_PIECE_ROWS)):
-            yield _encode([row_of(each) for each in some])[len(array_header(len(some))) :]
+        remaining = iter(rows)
+        while chunk := list(islice(remaining, SNAPSHOT_PIECE_ROWS)):
+            yield _encode([row_of(each) for each in chunk])[len(array_header(len(chunk))) :]
     yield b"".join(map(_encode, tail))
 
 
-def _as_it_is(row: Any) -> Any:
+def _identity(row: Any) -> Any:
     return row
 
 
@@ -171,18 +172,18 @@ def _waiter_row(fields: Iterable[str], waiter: Waiter) -> Sequence[Any]:
 
 def _key_row(item: tuple[str, KeyEntry]) -> KeyRow:
     key, entry = item
-    return (key, entry.digest, entry.until_ms, *entry.answer)
+    return (key, entry.digest, entry.until_ms, *entry.result)
 
 
-def _session_row(levelled: bool, session: Session) -> Sequence[Any]:
-    answers = [(seq, *answer) for seq, answer in (session.answers or {}).items()]
-    places = [
-        (each.owner, each.names, each.ticket, each.since_ms, *((each.until_ms,) * levelled))
-        for each in (session.places or {}).values()
+def _session_row(has_level: bool, session: Session) -> Sequence[Any]:
+    results = [(seq, *result) for seq, result in (session.results or {}).items()]
+    reservations = [
+        (each.owner, each.names, each.ticket, each.since_ms, *((each.until_ms,) * has_level))
+        for each in (session.reservations or {}).values()
     ]
     return (
         session.id, session.name, session.ttl_ms, session.deadline_ms, session.renewals,
-        session.floor, answers, places,
+        session.acked_seq, results, reservations,
     )  # fmt: skip
 
 
@@ -200,9 +201,9 @@ def decode(data: SnapshotData) -> LockState:
         (version, *_) = msgspec.msgpack.decode(data, type=list[msgspec.Raw])
         number = msgspec.msgpack.decode(version, type=int)
         if number == 1:
-            found = _upgraded(msgspec.msgpack.decode(data, type=_State1))
+            found = _from_version_1(msgspec.msgpack.decode(data, type=_State1))
         elif number in (_VERSION_WITHOUT_LEVEL, SNAPSHOT_VERSION):
-            found = _decoded(data)
+            found = _decode_state(data)
         else:
             raise CorruptData(
                 f"the lock group's snapshot has version {number}, this node reads 1 to "
@@ -215,13 +216,13 @@ def decode(data: SnapshotData) -> LockState:
     return state
 
 
-def take_over(state: LockState, fresh: LockState) -> None:
+def install(state: LockState, fresh: LockState) -> None:
     """Replace the contents of `state` with those of `fresh`, which `decode` returned."""
     swap_state(state, fresh, _REPLACED)
-    state.journal.jump(fresh.journal.newest)
+    state.journal.reset(fresh.journal.newest)
 
 
-def _decoded(data: SnapshotData) -> _State:
+def _decode_state(data: SnapshotData) -> _State:
     """Decode a version 2 or 3 snapshot in chunks, so that a large one does not hog the GIL."""
     parts = msgspec.msgpack.decode(data, type=list[msgspec.Raw])
     fields = dict(zip(_State.__struct_fields__, parts, strict=False))
@@ -238,12 +239,12 @@ def _rows(section: msgspec.Raw, decoder: msgspec.msgpack.Decoder[list[Any]]) -> 
     rows = msgspec.msgpack.decode(section, type=list[msgspec.Raw])
     found: list[Any] = []
     for start in range(0, len(rows), SNAPSHOT_PIECE_ROWS):
-        some = rows[start : start + SNAPSHOT_PIECE_ROWS]
-        found += decoder.decode(array_header(len(some)) + b"".join(some))
+        chunk = rows[start : start + SNAPSHOT_PIECE_ROWS]
+        found += decoder.decode(array_header(len(chunk)) + b"".join(chunk))
     return found
 
 
-def _upgraded(old: _State1) -> _State:
+def _from_version_1(old: _State1) -> _State:
     sessions: list[_SessionRow] = [(*row, 0, [], []) for row in old.sessions]
     names = {row[0]: row[1] for row in old.sessions}
     locks: list[_LockRow] = []
@@ -284,32 +285,43 @@ def _fill(state: LockState, found: _State) -> None:
     state._token = found.token
     state._ticket = found.ticket
     state._floor_ms = found.floor_ms
-    for session_id, name, ttl_ms, deadline_ms, renewals, floor, answers, places in found.sessions:
-        session = Session(session_id, name, ttl_ms, deadline_ms, renewals, {}, {}, floor=floor)
-        if answers:
-            session.answers = {seq: (status, body) for seq, status, body in answers}
-            session.answers_bytes = sum(map(size_of, session.answers.values()))
-        for row in places:
-            place = Place(
+    for (
+        session_id,
+        name,
+        ttl_ms,
+        deadline_ms,
+        renewals,
+        acked_seq,
+        results,
+        reservations,
+    ) in found.sessions:
+        session = Session(
+            session_id, name, ttl_ms, deadline_ms, renewals, {}, {}, acked_seq=acked_seq
+        )
+        if results:
+            session.results = {seq: (status, body) for seq, status, body in results}
+            session.results_bytes = sum(map(size_of, session.results.values()))
+        for row in reservations:
+            reservation = Reservation(
                 row.ticket, session_id, row.owner, row.names, row.since_ms, row.until_ms
             )  # fmt: skip
-            state._keep(place, session)
+            state._add_reservation(reservation, session)
         state._sessions[session_id] = session
-    state.answers_bytes = sum(each.answers_bytes for each in state._sessions.values())
+    state.results_bytes = sum(each.results_bytes for each in state._sessions.values())
     for name, mode, limit, holds in found.locks:
         _fill_lock(state, Lock(name, intern(mode), {}, limit=limit), holds)
     for each in found.waiters:
         waiter = Waiter(*[getattr(each, field) for field in _FIELDS])
-        state._enter(waiter, state._sessions[waiter.session])
-    state.past.restore(found.history)
+        state._enqueue(waiter, state._sessions[waiter.session])
+    state.ended_holds.restore(found.history)
     state.keys.restore(found.keys, partial(_size_of_keyed, state))
-    state.journal.jump(found.events)
+    state.journal.reset(found.events)
     state._rebuild_due()
 
 
-def _size_of_keyed(state: LockState, answer: tuple[int, Any]) -> int:
-    status, ticket = answer
-    return size_of(answer) if status else size_of_wait(state._waiters[ticket].names)
+def _size_of_keyed(state: LockState, result: tuple[int, Any]) -> int:
+    status, ticket = result
+    return size_of(result) if status else size_of_pending_result(state._waiters[ticket].names)
 
 
 def _fill_lock(state: LockState, lock: Lock, holds: list[Hold]) -> None:
@@ -319,7 +331,7 @@ def _fill_lock(state: LockState, lock: Lock, holds: list[Hold]) -> None:
         session = state._sessions[hold.session]
         if hold.owner == session.id:
             hold.owner = session.id
-            lock.holders[session.me] = hold
+            lock.holders[session.default_holder] = hold
         else:
             lock.holders[session.id, hold.owner] = hold
         # Share the strings, so that a restored lock uses no more memory than one granted here.

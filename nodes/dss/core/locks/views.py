@@ -11,10 +11,10 @@ from itertools import islice
 from typing import Any
 
 from dss.base.limits import LIST_STEP_ITEMS, LIST_STEP_NAMES, WAITERS_SHOWN_MAX
-from dss.core.locks.answers import duration, locks_named, ordinal
-from dss.core.locks.places import Waiter, place_in
-from dss.core.locks.state import Lock, LockState, label_of
+from dss.core.locks.rejections import format_duration, format_lock_names, ordinal
+from dss.core.locks.state import Lock, LockState, format_label
 from dss.core.locks.wait_graph import blockers
+from dss.core.locks.waiters import Waiter, queue_index
 
 
 def describe(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
@@ -47,16 +47,16 @@ def describe(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
             "permits": waiter.permits,
             "wants": waiter.kind,
             "priority": waiter.priority,
-            "position": place,
+            "position": position,
             "waiting_ms": max(0, log_ms - waiter.since_ms),
             "gives_up_in_ms": max(0, waiter.deadline_ms - log_ms),
         }
-        for place, waiter in enumerate(islice(lock.waiters or (), WAITERS_SHOWN_MAX), start=1)
+        for position, waiter in enumerate(islice(lock.waiters or (), WAITERS_SHOWN_MAX), start=1)
     ]
     found: dict[str, Any] = {"name": name, "state": "held" if holders else "free"}
     if holders:
         found["mode"] = lock.mode
-        found["token"] = _newest(lock)
+        found["token"] = _newest_token(lock)
     if holders and lock.mode == "semaphore":
         found |= {"limit": lock.limit, "permits_used": lock.used}
     return found | {
@@ -82,23 +82,23 @@ def list_in_steps(
     Each step does a bounded amount of work, and the state may change between steps. A lock that is
     held throughout the scan is never missed.
     """
-    everything = list(state.lock_names())
+    names = list(state.lock_names())
     yield None
     found: list[str] = []
-    below = ""
-    for start in range(0, len(everything), LIST_STEP_NAMES):
+    upper_bound = ""
+    for start in range(0, len(names), LIST_STEP_NAMES):
         found += [
             name
-            for name in everything[start : start + LIST_STEP_NAMES]
+            for name in names[start : start + LIST_STEP_NAMES]
             if name > cursor
             and name.startswith(prefix)
-            and not (below and name > below)
+            and not (upper_bound and name > upper_bound)
             and state.is_held(name)
         ]
         if len(found) > 4 * limit:
             found.sort()
             del found[limit + 1 :]
-            below = found[-1]
+            upper_bound = found[-1]
         yield None
     found.sort()
     del found[limit + 1 :]
@@ -143,11 +143,13 @@ def describe_session(state: LockState, session_id: str, log_ms: int) -> dict[str
         "locks": locks,
         "kept": [
             {
-                "names": list(place.names),
-                "owner": place.owner,
-                "lapses_in_ms": max(0, place.until_ms - log_ms) if place.until_ms else None,
+                "names": list(reservation.names),
+                "owner": reservation.owner,
+                "lapses_in_ms": max(0, reservation.until_ms - log_ms)
+                if reservation.until_ms
+                else None,
             }
-            for place in (session.places or {}).values()
+            for reservation in (session.reservations or {}).values()
         ],
     }
 
@@ -159,14 +161,14 @@ def verify(state: LockState, name: str, token: int) -> dict[str, Any]:
     empty.
     """
     lock = state.find_lock(name)
-    past = [hold.token for hold in state.past.of(name)]
+    past = [hold.token for hold in state.ended_holds.for_lock(name)]
     if lock is None or not lock.holders:
         return {"valid": False, "newest": max(past, default=None)}
     valid = any(hold.token == token for hold in lock.holders.values())
-    return {"valid": valid, "newest": max([_newest(lock), *past])}
+    return {"valid": valid, "newest": max([_newest_token(lock), *past])}
 
 
-def _newest(lock: Lock) -> int:
+def _newest_token(lock: Lock) -> int:
     """Return the largest token of a held lock. `holders` is in grant order, so it is the last."""
     return next(reversed(lock.holders.values())).token
 
@@ -179,13 +181,16 @@ def history(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
         {
             "token": hold.token,
             "mode": hold.mode,
-            "holder": label_of(hold.session, hold.session_name, hold.owner),
+            "holder": format_label(hold.session, hold.session_name, hold.owner),
             "granted_ago_ms": max(0, log_ms - hold.since_ms),
-            "held_ms": max(0, (hold.until_ms if hold.how else log_ms) - hold.since_ms),
-            "ended_ago_ms": max(0, log_ms - hold.until_ms) if hold.how else None,
-            "ended": hold.how or None,
+            "held_ms": max(0, (hold.until_ms if hold.end_reason else log_ms) - hold.since_ms),
+            "ended_ago_ms": max(0, log_ms - hold.until_ms) if hold.end_reason else None,
+            "ended": hold.end_reason or None,
         }
-        for hold in (*islice(holders, WAITERS_SHOWN_MAX), *reversed(state.past.of(name)))
+        for hold in (
+            *islice(holders, WAITERS_SHOWN_MAX),
+            *reversed(state.ended_holds.for_lock(name)),
+        )
     ]
     return {"name": name, "items": items}
 
@@ -205,19 +210,20 @@ def explain(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
         waits = session.waits.get(hold.owner, {}) if session is not None else {}
         shown["waits_for"] = list(islice(waits, WAITERS_SHOWN_MAX))
         line = (
-            f"held {lock.mode} by {shown['label']} for {duration(shown['held_ms'])} "
+            f"held {lock.mode} by {shown['label']} for {format_duration(shown['held_ms'])} "
             f"(token {hold.token})"
         )
         if shown["waits_for"]:
-            line += f", who waits for {locks_named(shown['waits_for'])} in turn"
+            line += f", who waits for {format_lock_names(shown['waits_for'])} in turn"
         summary.append(line + ".")
     if not lock.holders:
         summary.append("free, but the first in its line waits for other locks as well.")
     for shown, waiter in zip(found["waiters"], lock.waiters or (), strict=False):
         shown["blocked_by"] = _blocked_by(state, lock, waiter)
+        blocked_by = _format_labels(shown["blocked_by"])
         summary.append(
             f"{ordinal(shown['position'])} in line: {shown['label']}, {shown['mode']}, for "
-            f"{duration(shown['waiting_ms'])}, blocked by {_joined(shown['blocked_by'])}."
+            f"{format_duration(shown['waiting_ms'])}, blocked by {blocked_by}."
         )
     more = found["waiting"] - len(found["waiters"])
     if more:
@@ -229,7 +235,7 @@ def _blocked_by(state: LockState, lock: Lock, waiter: Waiter) -> list[str]:
     """Return the labels of the blockers: the holders for a queue's head, else the waiter ahead."""
     assert lock.waiters is not None
     if lock.waiters[0] is not waiter:
-        before = lock.waiters[place_in(lock.waiters, waiter) - 1]
+        before = lock.waiters[queue_index(lock.waiters, waiter) - 1]
         return [state.label(before.session, before.owner)]
     found = blockers(state, waiter)
     agents = [node for node in found.nodes if isinstance(node, tuple)]
@@ -238,7 +244,7 @@ def _blocked_by(state: LockState, lock: Lock, waiter: Waiter) -> list[str]:
     return [state.label(session, owner) for session, owner in unique]
 
 
-def _joined(labels: list[str]) -> str:
+def _format_labels(labels: list[str]) -> str:
     if not labels:
         return "nobody"
     more = f" and {len(labels) - 3} more" if len(labels) > 3 else ""

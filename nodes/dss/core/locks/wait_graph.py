@@ -24,8 +24,8 @@ from typing import Final
 
 from dss.base.limits import DEADLOCK_EDGES_MAX
 from dss.core.locks.history import Hold
-from dss.core.locks.places import Waiter, place_in
-from dss.core.locks.state import Lock, LockState, Session, joins
+from dss.core.locks.state import Lock, LockState, Session, is_compatible
+from dss.core.locks.waiters import Waiter, queue_index
 
 HOLDS_PER_EDGE: Final = 8
 """Scanning this many holds costs about as much as visiting one edge of the graph."""
@@ -57,32 +57,32 @@ def blockers(state: LockState, waiter: Waiter) -> Blockers:
     found = Blockers()
     for name in waiter.names:
         lock = state._locks[name]
-        line = lock.waiters
-        assert line is not None
-        if line[0] is waiter:
-            _of_holders(lock, waiter, found)
+        queue = lock.waiters
+        assert queue is not None
+        if queue[0] is waiter:
+            _add_holder_edges(lock, waiter, found)
             continue
-        before = line[place_in(line, waiter) - 1]
+        before = queue[queue_index(queue, waiter) - 1]
         found.nodes.append(before.ticket)
-        if not _together(before, waiter):
+        if not _can_share(before, waiter):
             found.nodes.append((before.session, before.owner))
     return found
 
 
-def _of_holders(lock: Lock, waiter: Waiter, found: Blockers) -> None:
-    if not lock.holders or joins(lock, waiter.mode, waiter.permits, waiter.limit):
+def _add_holder_edges(lock: Lock, waiter: Waiter, found: Blockers) -> None:
+    if not lock.holders or is_compatible(lock, waiter.mode, waiter.permits, waiter.limit):
         return
-    me = (waiter.session, waiter.owner)
+    holder_id = (waiter.session, waiter.owner)
     if waiter.mode == lock.mode == "semaphore" and waiter.limit == lock.limit:
         found.holders = list(lock.holders.values())
         found.missing = lock.used + waiter.permits - lock.limit
     elif waiter.kind == "upgrade" or (waiter.kind == "many" and lock.mode == "exclusive"):
-        found.nodes += [agent for agent in lock.holders if agent != me]
+        found.nodes += [agent for agent in lock.holders if agent != holder_id]
     else:
         found.nodes += lock.holders
 
 
-def _together(one: Waiter, other: Waiter) -> bool:
+def _can_share(one: Waiter, other: Waiter) -> bool:
     """Return True if the two waiters could hold the lock at the same time, given enough permits."""
     return one.mode == other.mode and (
         one.mode == "shared" or (one.mode == "semaphore" and one.limit == other.limit)
@@ -127,42 +127,45 @@ def find_deadlock(state: LockState, waiter: Waiter, budget: int) -> tuple[Deadlo
         budget: the maximum number of edges to visit, capped at DEADLOCK_EDGES_MAX. A search that
             exceeds it reports no deadlock.
     """
-    looked = cost_of_asking(state._sessions[waiter.session])
+    visited = precheck_cost(state._sessions[waiter.session])
     if not is_waited_for(state, waiter):
-        return None, looked
+        return None, visited
     start: Node = waiter.ticket
     edges: dict[Node, list[Node]] = {}
-    choices: dict[Node, Blockers] = {}
+    semaphore_waits: dict[Node, Blockers] = {}
     queue = deque([start])
-    most = min(budget, DEADLOCK_EDGES_MAX)
+    max_edges = min(budget, DEADLOCK_EDGES_MAX)
     closed = False
     while queue:
         node = queue.popleft()
         if node in edges:
             continue
-        if isinstance(node, int) and holders_before(state, state._waiters[node]) > most - looked:
-            return None, looked
-        after = edges[node] = _edges_of(state, node, choices)
-        looked += 1 + len(after)
-        if looked > most:
-            return None, looked
+        if (
+            isinstance(node, int)
+            and count_holder_edges(state, state._waiters[node]) > max_edges - visited
+        ):
+            return None, visited
+        after = edges[node] = _edges_of(state, node, semaphore_waits)
+        visited += 1 + len(after)
+        if visited > max_edges:
+            return None, visited
         closed = closed or start in after
         queue.extend(after)
     if not closed:
-        return None, looked
-    stuck = _stuck(edges, choices) if choices else set(edges)
+        return None, visited
+    stuck = _stuck_nodes(edges, semaphore_waits) if semaphore_waits else set(edges)
     if start not in stuck:
-        return None, looked
-    members = _around(start, edges, stuck)
-    return (Deadlock(edges, members) if members else None), looked
+        return None, visited
+    members = _cycle_members(start, edges, stuck)
+    return (Deadlock(edges, members) if members else None), visited
 
 
-def cost_of_asking(session: Session) -> int:
+def precheck_cost(session: Session) -> int:
     """Return the cost of calling `is_waited_for` for this session, measured in edges."""
     return 1 + len(session.holds) // HOLDS_PER_EDGE
 
 
-def holders_before(state: LockState, waiter: Waiter) -> int:
+def count_holder_edges(state: LockState, waiter: Waiter) -> int:
     """Count the edges from `waiter` to lock holders, without building them."""
     locks = [state._locks[name] for name in waiter.names]
     return sum(len(lock.holders) for lock in locks if lock.waiters and lock.waiters[0] is waiter)
@@ -174,9 +177,9 @@ def is_waited_for(state: LockState, waiter: Waiter) -> bool:
     If none is, the wait cannot be on a cycle, and the full search is unnecessary.
     """
     session = state._sessions[waiter.session]
-    for name, mine in session.waits[waiter.owner].items():
-        line = state._locks[name].waiters
-        if line is not None and line[-1] is not mine:
+    for name, own_wait in session.waits[waiter.owner].items():
+        queue = state._locks[name].waiters
+        if queue is not None and queue[-1] is not own_wait:
             return True
     for hold in session.holds.values():
         if hold.owner == waiter.owner and state._locks[hold.name].waiters:
@@ -184,52 +187,57 @@ def is_waited_for(state: LockState, waiter: Waiter) -> bool:
     return False
 
 
-def _edges_of(state: LockState, node: Node, choices: dict[Node, Blockers]) -> list[Node]:
+def _edges_of(state: LockState, node: Node, semaphore_waits: dict[Node, Blockers]) -> list[Node]:
     if isinstance(node, tuple):
         waits = state._sessions[node[0]].waits.get(node[1])
         return list({each.ticket: None for each in waits.values()}) if waits else []
     found = blockers(state, state._waiters[node])
     if found.missing:
-        choices[node] = found
+        semaphore_waits[node] = found
         return found.nodes + [(hold.session, hold.owner) for hold in found.holders]
     return found.nodes
 
 
-def _stuck(edges: dict[Node, list[Node]], choices: dict[Node, Blockers]) -> set[Node]:
+def _stuck_nodes(edges: dict[Node, list[Node]], semaphore_waits: dict[Node, Blockers]) -> set[Node]:
     """Return the nodes that can never proceed, by graph reduction. Each edge is visited once."""
-    into: dict[Node, list[Node]] = {}
-    for node, ways in edges.items():
-        for after in ways:
-            into.setdefault(after, []).append(node)
-    needs = {node: choices[node].missing if node in choices else len(edges[node]) for node in edges}
-    gives: dict[Node, dict[Node, int]] = {
-        node: {(hold.session, hold.owner): hold.permits for hold in choice.holders}
-        for node, choice in choices.items()
+    predecessors: dict[Node, list[Node]] = {}
+    for node, successors in edges.items():
+        for after in successors:
+            predecessors.setdefault(after, []).append(node)
+    needs = {
+        node: semaphore_waits[node].missing if node in semaphore_waits else len(edges[node])
+        for node in edges
+    }
+    permits_by_holder: dict[Node, dict[Node, int]] = {
+        node: {(hold.session, hold.owner): hold.permits for hold in semaphore_wait.holders}
+        for node, semaphore_wait in semaphore_waits.items()
     }
     stuck = set(edges)
-    moves = [node for node, need in needs.items() if need <= 0]
-    while moves:
-        node = moves.pop()
+    unblocked = [node for node, need in needs.items() if need <= 0]
+    while unblocked:
+        node = unblocked.pop()
         if node not in stuck:
             continue
         stuck.discard(node)
-        for before in into.get(node, ()):
-            needs[before] -= gives[before][node] if before in gives else 1
+        for before in predecessors.get(node, ()):
+            needs[before] -= permits_by_holder[before][node] if before in permits_by_holder else 1
             if needs[before] <= 0:
-                moves.append(before)
+                unblocked.append(before)
     return stuck
 
 
-def _around(start: Node, edges: dict[Node, list[Node]], stuck: set[Node]) -> dict[Node, None]:
+def _cycle_members(
+    start: Node, edges: dict[Node, list[Node]], stuck: set[Node]
+) -> dict[Node, None]:
     """Return the stuck nodes on cycles through `start`, or an empty dict if there are none."""
     forward: set[Node] = set()
-    into: dict[Node, list[Node]] = {}
+    predecessors: dict[Node, list[Node]] = {}
     todo = [start]
     while todo:
         node = todo.pop()
         for after in edges[node]:
             if after in stuck:
-                into.setdefault(after, []).append(node)
+                predecessors.setdefault(after, []).append(node)
                 if after not in forward:
                     forward.add(after)
                     todo.append(after)
@@ -238,7 +246,7 @@ def _around(start: Node, edges: dict[Node, list[Node]], stuck: set[Node]) -> dic
     back: dict[Node, None] = {start: None}
     todo = [start]
     while todo:
-        for before in into.get(todo.pop(), ()):
+        for before in predecessors.get(todo.pop(), ()):
             if before not in back:
                 back[before] = None
                 todo.append(before)

@@ -13,13 +13,13 @@ from zlib import crc32
 _CHECK_BYTES = 4
 
 
-def cursor_after(name: str) -> str:
+def encode_cursor(name: str) -> str:
     """Return the URL-safe cursor of the page that starts after the lock `name`."""
     data = name.encode()
     return base64.urlsafe_b64encode(crc32(data).to_bytes(_CHECK_BYTES) + data).decode().rstrip("=")
 
 
-def name_before(cursor: str) -> str | None:
+def decode_cursor(cursor: str) -> str | None:
     """Return the lock name in `cursor`, or None if `encode_cursor` did not produce it."""
     try:
         data = base64.b64decode(cursor + "=" * (-len(cursor) % 4), b"-_", validate=True)

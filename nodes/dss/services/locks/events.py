@@ -15,13 +15,13 @@ from dss.base.ids import LOCK_GROUP
 from dss.base.limits import EVENT_STREAMS_MAX, STREAM_WATCHES_MAX
 from dss.base.session_ids import displayed_owner
 from dss.core.locks.history import Hold
-from dss.core.locks.journal import WAITING, Happening, Loss
+from dss.core.locks.journal import WAITING, JournalEvent, Loss
 from dss.core.locks.machine import LockMachine
-from dss.core.locks.state import label_of
+from dss.core.locks.state import format_label
 from dss.engine.ports import Consensus
 from dss.services.locks.reads import lock_machine
 
-BATCH: Final = 500
+EVENTS_PER_BATCH: Final = 500
 """The maximum number of events scanned at once, so a lagging client cannot block the event loop."""
 RETRY_MS: Final = 1_000
 """How long a client is told to wait before it reconnects to an event stream."""
@@ -47,7 +47,7 @@ class LockEvents:
         self._grant_watches = 0
         self._pushed = 0
         """The number of the last event that was checked for grants to push."""
-        self._jumps = 0
+        self._resets = 0
         self._streams = 0
         self._change: asyncio.Future[None] | None = None
         self.stopped = False
@@ -67,18 +67,18 @@ class LockEvents:
 
         A connection can watch STREAM_WATCHES_MAX sessions. Further sessions are ignored.
         """
-        mine = self._watched.setdefault(watcher, {})
-        if session not in mine:
-            if len(mine) >= STREAM_WATCHES_MAX:
+        sessions = self._watched.setdefault(watcher, {})
+        if session not in sessions:
+            if len(sessions) >= STREAM_WATCHES_MAX:
                 return
-            mine[session] = None
-        others = self._watchers.setdefault(session, {})
-        if grants and not others.get(watcher):
+            sessions[session] = None
+        watchers = self._watchers.setdefault(session, {})
+        if grants and not watchers.get(watcher):
             if not self._grant_watches:
                 machine = lock_machine(self._consensus)
                 self._pushed = machine.journal.newest if machine is not None else 0
             self._grant_watches += 1
-        others[watcher] = grants or others.get(watcher, False)
+        watchers[watcher] = grants or watchers.get(watcher, False)
 
     def unwatch(self, watcher: Watcher) -> None:
         """Remove all watches of a connection that has closed."""
@@ -99,8 +99,8 @@ class LockEvents:
             return
         journal = machine.journal
         touched: dict[Watcher, None] = {}
-        if journal.jumps != self._jumps:
-            self._jumps = journal.jumps
+        if journal.resets != self._resets:
+            self._resets = journal.resets
             self._pushed = journal.newest
             gone = [each for each in self._watchers if machine.find_session(each) is None]
             for session in gone:
@@ -116,8 +116,8 @@ class LockEvents:
             self._wake()
 
     def _push_loss(self, loss: Loss, touched: dict[Watcher, None]) -> None:
-        session, name, token, owner, why = loss
-        body: dict[str, Any] = {"event": "session_lost", "session": session, "reason": why}
+        session, name, token, owner, reason = loss
+        body: dict[str, Any] = {"event": "session_lost", "session": session, "reason": reason}
         if name:
             body |= {"event": "lock_lost", "name": name, "token": token, "owner": owner}
         for watcher in list(self._watchers[session]):
@@ -131,17 +131,17 @@ class LockEvents:
         journal = machine.journal
         start = max(self._pushed, journal.oldest - 1)
         self._pushed = journal.newest
-        for happening in journal.since(start, journal.newest - start):
-            if not isinstance(happening, Hold) or happening.session not in self._watchers:
+        for entry in journal.since(start, journal.newest - start):
+            if not isinstance(entry, Hold) or entry.session not in self._watchers:
                 continue
-            session = happening.session
+            session = entry.session
             body = {
                 "event": "lock_granted",
                 "session": session,
-                "name": happening.name,
-                "token": happening.token,
-                "owner": happening.owner,
-                "mode": happening.mode,
+                "name": entry.name,
+                "token": entry.token,
+                "owner": entry.owner,
+                "mode": entry.mode,
             }
             for watcher, wants_grants in self._watchers[session].items():
                 if wants_grants:
@@ -157,8 +157,8 @@ class LockEvents:
             NoQuorum: this node knows no leader.
             Overloaded: EVENT_STREAMS_MAX streams are already open.
         """
-        if not self.current:
-            raise self.not_current()
+        if not self.has_leader:
+            raise self.no_leader_error()
         if self._streams >= EVENT_STREAMS_MAX:
             raise Overloaded(
                 f"{EVENT_STREAMS_MAX} event streams are open on this node: use another node",
@@ -170,14 +170,14 @@ class LockEvents:
         self._streams -= 1
 
     @property
-    def current(self) -> bool:
+    def has_leader(self) -> bool:
         """True if this node knows a leader. Without one, it may be missing new events."""
         return self._consensus.leader_of(LOCK_GROUP) is not None
 
-    def not_current(self) -> NoQuorum:
+    def no_leader_error(self) -> NoQuorum:
         """Build the error that rejects or ends an event stream while no leader is known."""
         return NoQuorum(
-            "this node knows no leader, so it hears of nothing new: use another node",
+            "this node knows no leader, so it may be missing events: use another node",
             retry_after_ms=RETRY_MS,
         )
 
@@ -207,9 +207,9 @@ class LockEvents:
         if number >= journal.newest:
             return number, found
         log_ms = self._consensus.log_ms(LOCK_GROUP)
-        batch = journal.since(number, BATCH)
-        for index, happening in enumerate(batch, start=number + 1):
-            event = rendered(index, happening, log_ms)
+        batch = journal.since(number, EVENTS_PER_BATCH)
+        for index, entry in enumerate(batch, start=number + 1):
+            event = render_event(index, entry, log_ms)
             if event["name"].startswith(prefix):
                 found.append(event)
         return number + len(batch), found
@@ -231,7 +231,7 @@ class LockEvents:
                 yield number, found
                 quiet_until = loop.time() + quiet_s
             elif loop.time() >= quiet_until:
-                if not self.current:
+                if not self.has_leader:
                     return
                 # Report progress even without a match, so a resuming client has less to skip.
                 yield number, found
@@ -253,36 +253,36 @@ class LockEvents:
             change.set_result(None)
 
 
-def rendered(index: int, happening: Happening, log_ms: int) -> dict[str, Any]:
-    if isinstance(happening, Hold):
-        return _of_hold(index, "granted", happening) | {
-            "mode": happening.mode,
-            "ago_ms": max(0, log_ms - happening.since_ms),
+def render_event(index: int, entry: JournalEvent, log_ms: int) -> dict[str, Any]:
+    if isinstance(entry, Hold):
+        return _hold_event(index, "granted", entry) | {
+            "mode": entry.mode,
+            "ago_ms": max(0, log_ms - entry.since_ms),
         }
-    if len(happening) == 1:
-        (hold,) = happening
-        return _of_hold(index, "released", hold) | {
-            "reason": hold.how,
+    if len(entry) == 1:
+        (hold,) = entry
+        return _hold_event(index, "released", hold) | {
+            "reason": hold.end_reason,
             "ago_ms": max(0, log_ms - hold.until_ms),
         }
-    kind, name, session, session_name, owner, detail, at_ms = happening
+    kind, name, session, session_name, owner, detail, at_ms = entry
     return {
         "index": index,
         "event": kind,
         "name": name,
-        "waiter": label_of(session, session_name, owner),
+        "waiter": format_label(session, session_name, owner),
         "mode" if kind == WAITING else "reason": detail,
         "ago_ms": max(0, log_ms - at_ms),
         "owner": displayed_owner(session, owner),
     }
 
 
-def _of_hold(index: int, kind: str, hold: Hold) -> dict[str, Any]:
+def _hold_event(index: int, kind: str, hold: Hold) -> dict[str, Any]:
     return {
         "index": index,
         "event": kind,
         "name": hold.name,
         "token": hold.token,
-        "holder": label_of(hold.session, hold.session_name, hold.owner),
+        "holder": format_label(hold.session, hold.session_name, hold.owner),
         "owner": displayed_owner(hold.session, hold.owner),
     }

@@ -17,7 +17,6 @@ from dss.base.errors import DssError, Indeterminate, Invalid, NoQuorum, Unavaila
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import FORWARDED_READ_RETRY_MS
 from dss.base.session_ids import short_id
-from dss.core.locks.answers import session_expired
 from dss.core.locks.commands import (
     CLIENT_CODEC,
     READ_OPS,
@@ -30,15 +29,16 @@ from dss.core.locks.commands import (
     WatchSession,
 )
 from dss.core.locks.machine import LockMachine
+from dss.core.locks.rejections import session_expired
 from dss.core.locks.views import list_in_steps
 from dss.core.machine import Result, join_items
 from dss.engine.ports import Consensus
-from dss.services.locks.cursors import cursor_after, name_before
-from dss.services.locks.session_masks import hide_sessions
+from dss.services.locks.cursors import decode_cursor, encode_cursor
+from dss.services.locks.redaction import redact_lock
 from dss.transport.ports import Peer, Transport
 
 READ_METHOD: Final = "locks.read"
-TURN_S: Final = 0.002
+TIME_SLICE_S: Final = 0.002
 """How long reads may run before they yield to the event loop."""
 
 CHECKED_CURSORS_LEVEL: Final = 3
@@ -79,13 +79,13 @@ class LockReads:
         self._transport = transport
         self._spawn = spawn
         self._timeout_ms = timeout_ms
-        self._long = asyncio.Lock()
+        self._scan_mutex = asyncio.Lock()
 
     def start(self) -> None:
         """Start serving the reads that other nodes forward to this one."""
         self._transport.on_call(READ_METHOD, self._on_read)
 
-    async def read(self, reads: Sequence[Read], *, whole: bool = False) -> list[Result]:
+    async def read(self, reads: Sequence[Read], *, unredacted: bool = False) -> list[Result]:
         """Execute linearizable reads, retrying across leader changes. Raise DssError on failure.
 
         Args:
@@ -104,34 +104,34 @@ class LockReads:
                         raise
                     raise self._no_quorum() from error
                 await asyncio.sleep(FORWARDED_READ_RETRY_MS / 1_000)
-        if not whole:
+        if not unredacted:
             for read, (status, body) in zip(reads, results, strict=True):
                 if isinstance(read, GetLock) and status == 200 and "holders" in body:
-                    hide_sessions(body)
+                    redact_lock(body)
         return results
 
     async def _read_once(self, reads: Sequence[Read], left_s: float) -> list[Result]:
         if self._consensus.is_leader(LOCK_GROUP):
             await self._consensus.read(LOCK_GROUP)
-            return await self._look(reads)
+            return await self._execute(reads)
         leader = self._consensus.leader_of(LOCK_GROUP)
         if leader is None:
             raise self._no_quorum()
         body = join_items(len(reads), [CLIENT_CODEC.encode_item(0, read) for read in reads])
         timeout_ms = max(1, int(left_s * 1_000))
         try:
-            answer = await self._transport.call(leader, READ_METHOD, body, timeout_ms)
+            reply_body = await self._transport.call(leader, READ_METHOD, body, timeout_ms)
         except DssError as error:
             # A RemoteError with this code means that the other node is no longer the leader.
             if error.code == NoQuorum.code:
                 raise self._no_quorum() from error
             raise
-        return _results.decode(answer)
+        return _results.decode(reply_body)
 
-    async def _look(self, reads: Sequence[Read]) -> list[Result]:
+    async def _execute(self, reads: Sequence[Read]) -> list[Result]:
         machine: LockMachine = self._consensus.machine(LOCK_GROUP)
         clock = asyncio.get_running_loop().time
-        turn_ends = clock() + TURN_S
+        slice_end = clock() + TIME_SLICE_S
         results: list[Result] = []
         for read in reads:
             log_ms = self._consensus.log_ms(LOCK_GROUP)
@@ -140,29 +140,29 @@ class LockReads:
                     results.append((200, await self._list(machine, read, log_ms)))
                 except Invalid as error:
                     results.append((error.status, error.body()))
-                turn_ends = clock() + TURN_S
+                slice_end = clock() + TIME_SLICE_S
                 continue
-            results.append(_answer(machine, read, log_ms))
-            if clock() >= turn_ends:
+            results.append(_execute_read(machine, read, log_ms))
+            if clock() >= slice_end:
                 await asyncio.sleep(0)
-                turn_ends = clock() + TURN_S
+                slice_end = clock() + TIME_SLICE_S
         return results
 
     async def _list(self, machine: LockMachine, read: ListLocks, log_ms: int) -> dict[str, Any]:
         clock = asyncio.get_running_loop().time
-        after = _after(machine, read.cursor)
-        async with self._long:  # concurrent scans would each take a slice per loop pass
+        after = _resolve_cursor(machine, read.cursor)
+        async with self._scan_mutex:  # concurrent scans would each take a slice per loop pass
             steps = list_in_steps(machine, read.prefix, read.limit, after, log_ms)
-            turn_ends = clock() + TURN_S
+            slice_end = clock() + TIME_SLICE_S
             while True:
                 page = next(steps)
                 if page is not None:
                     if page["next"] is not None and machine.level >= CHECKED_CURSORS_LEVEL:
-                        page["next"] = cursor_after(page["next"])
+                        page["next"] = encode_cursor(page["next"])
                     return page
-                if clock() >= turn_ends:
+                if clock() >= slice_end:
                     await asyncio.sleep(0)
-                    turn_ends = clock() + TURN_S
+                    slice_end = clock() + TIME_SLICE_S
 
     def _on_read(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         reads = [
@@ -180,7 +180,7 @@ class LockReads:
         except DssError as error:
             reply(error.status, _encode(error.body()))
             return
-        reply(200, _encode(await self._look(reads)))
+        reply(200, _encode(await self._execute(reads)))
 
     def _no_quorum(self) -> NoQuorum:
         return NoQuorum(
@@ -190,7 +190,7 @@ class LockReads:
         )
 
 
-def _answer(machine: LockMachine, read: Read, log_ms: int) -> Result:
+def _execute_read(machine: LockMachine, read: Read, log_ms: int) -> Result:
     if isinstance(read, ExplainLock):
         return 200, machine.explain(read.name, log_ms)
     if isinstance(read, LockHistory):
@@ -199,7 +199,7 @@ def _answer(machine: LockMachine, read: Read, log_ms: int) -> Result:
         return 200, machine.describe(read.name, log_ms)
     if isinstance(read, VerifyToken):
         return 200, machine.verify(read.name, read.token)
-    assert not isinstance(read, ListLocks), "looked at in steps"
+    assert not isinstance(read, ListLocks), "listings are handled by LockReads._list"
     session = machine.describe_session(read.session, log_ms)
     if isinstance(read, WatchSession):
         return (200, {}) if session is not None else session_expired(read.session)
@@ -209,7 +209,7 @@ def _answer(machine: LockMachine, read: Read, log_ms: int) -> Result:
     return 200, session
 
 
-def _after(machine: LockMachine, cursor: str) -> str:
+def _resolve_cursor(machine: LockMachine, cursor: str) -> str:
     """Return the lock name after which the requested page starts.
 
     Raises:
@@ -217,7 +217,7 @@ def _after(machine: LockMachine, cursor: str) -> str:
     """
     if not cursor or machine.level < CHECKED_CURSORS_LEVEL:
         return cursor
-    name = name_before(cursor)
+    name = decode_cursor(cursor)
     if name is None and machine.find_lock(cursor) is None:
         raise Invalid(
             f"cursor {cursor[:40]!r} is not the `next` of a page: begin again without a cursor"

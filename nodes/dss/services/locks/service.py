@@ -37,13 +37,13 @@ from dss.core.locks.commands import (
 from dss.core.machine import Result, join_items, strip_array_header
 from dss.engine.ports import Consensus, Sink, StreamSink
 from dss.observe.metrics import Registry
+from dss.services.locks.disconnects import DisconnectCleanup, Waiting
 from dss.services.locks.events import LockEvents, Watcher
-from dss.services.locks.gone_clients import GoneClients, Waiting
 from dss.services.locks.reads import LockReads, lock_machine
 from dss.services.locks.subscriptions import Subscriber, Subscriptions
 from dss.transport.ports import Transport
 
-END_WAITS_LOOK_S: Final = 0.01
+WITHDRAW_POLL_INTERVAL_S: Final = 0.01
 """How often a node that is shutting down checks whether its clients' waits have ended."""
 
 _NOT_LOGGED: Final = READ_OPS | LOCAL_OPS
@@ -52,7 +52,7 @@ _WAITING: Final = frozenset(get_args(Waiting))
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def _with_id(command: SessionCreate) -> SessionCreate:
+def _with_session_id(command: SessionCreate) -> SessionCreate:
     """Add a random session id. Generating it before the proposal keeps the log deterministic."""
     return SessionCreate(command.ttl_ms, command.name, secrets.token_hex(16))
 
@@ -60,7 +60,7 @@ def _with_id(command: SessionCreate) -> SessionCreate:
 class LockSink(StreamSink, Watcher, Subscriber, Protocol):
     """A client's stream, as the lock service uses it. Implemented in api/lock_stream.py."""
 
-    def note_wait(self, request_id: int, command: Waiting) -> None:
+    def track_wait(self, request_id: int, command: Waiting) -> None:
         """Register a request that may wait, so that it is cancelled if the client disconnects."""
 
 
@@ -80,7 +80,7 @@ class LockService:
         self._tasks: dict[asyncio.Task[None], None] = {}
         self.events = LockEvents(consensus)
         self._subscriptions = Subscriptions(self.events)
-        self.gone = GoneClients(consensus, self.write, self._spawn)
+        self.disconnects = DisconnectCleanup(consensus, self.write, self._spawn)
         self._reads = LockReads(consensus, transport, self._spawn, read_timeout_ms)
 
     async def start(self) -> None:
@@ -90,7 +90,7 @@ class LockService:
 
     async def stop(self) -> None:
         """End event streams and background tasks. Pending writes end when consensus stops."""
-        self.gone.stopped = True
+        self.disconnects.stopped = True
         self.events.stop()
         tasks = list(self._tasks)
         for task in tasks:
@@ -115,7 +115,7 @@ class LockService:
             with contextlib.suppress(DssError, TimeoutError):
                 async with asyncio.timeout_at(until):
                     await self._consensus.call(LOCK_GROUP, Withdraw(waits))
-            await asyncio.sleep(END_WAITS_LOOK_S)
+            await asyncio.sleep(WITHDRAW_POLL_INTERVAL_S)
 
     def readiness(self) -> str | None:
         """Return None if this node has opened the lock group, otherwise the reason it is not ready.
@@ -123,7 +123,7 @@ class LockService:
         Readiness does not require a leader (docs/decisions/0004-readiness-without-leaders.md).
         """
         if lock_machine(self._consensus) is None:
-            return "the lock group is not founded yet: it waits for all lock nodes to answer"
+            return "the lock group is not bootstrapped yet: waiting for all lock nodes to respond"
         return None
 
     def status(self) -> dict[str, Any]:
@@ -173,7 +173,7 @@ class LockService:
             if op in _NOT_LOGGED:
                 untouched = False
                 if op in LOCAL_OPS:
-                    self._subscriptions.ask(sink, request_id, command)
+                    self._subscriptions.handle(sink, request_id, command)
                     continue
                 reads.append((request_id, command))
                 if type(command) is WatchSession:
@@ -182,10 +182,10 @@ class LockService:
             kind = type(command)
             if kind in _WAITING:
                 if command.wait_ms:
-                    sink.note_wait(request_id, command)
+                    sink.track_wait(request_id, command)
             elif kind is SessionCreate:
                 if command.session is None:
-                    command = _with_id(command)
+                    command = _with_session_id(command)
                     untouched = False
                 self.events.watch(sink, command.session)
             elif kind is SessionKeepalive:
@@ -195,14 +195,14 @@ class LockService:
         if untouched:
             _, items = strip_array_header(payload)
         else:
-            _answer_overload(sink, triples[admitted:])
+            _reject_overloaded(sink, triples[admitted:])
             sink.flush()
             encode = CLIENT_CODEC.encode_item
             items = b"".join(map(encode, request_ids, commands))
         if commands:
             self._consensus.submit(LOCK_GROUP, request_ids, items, commands, sink)
         if reads:
-            self._spawn(self._answer_reads(sink, reads))
+            self._spawn(self._serve_reads(sink, reads))
 
     def stream_ended(self, sink: LockSink, waits: Mapping[int, Waiting]) -> None:
         """Clean up after a closed stream: its watches, subscriptions and pending waits.
@@ -213,9 +213,9 @@ class LockService:
         self.events.unwatch(sink)
         self._subscriptions.end(sink)
         if waits:
-            self.gone.left_stream(waits)
+            self.disconnects.on_stream_disconnect(waits)
 
-    async def _answer_reads(self, sink: Sink, reads: Sequence[tuple[int, Read]]) -> None:
+    async def _serve_reads(self, sink: Sink, reads: Sequence[tuple[int, Read]]) -> None:
         """Serve all reads of one message with a single ReadIndex round or call to the leader."""
         results: Sequence[Result]
         try:
@@ -245,14 +245,14 @@ class LockService:
                 decode.
         """
         if not valid:
-            command = _checked(command)
+            command = _validated(command)
         if isinstance(command, SessionCreate) and command.session is None:
-            command = _with_id(command)
+            command = _with_session_id(command)
         return self._consensus.call(LOCK_GROUP, _keyed(command, key) if key else command)
 
-    async def read(self, query: Read, *, whole: bool = False) -> Result:
+    async def read(self, query: Read, *, unredacted: bool = False) -> Result:
         """Perform one linearizable read. With `unredacted`, the result shows full session ids."""
-        return (await self._reads.read([_checked(query)], whole=whole))[0]
+        return (await self._reads.read([_validated(query)], unredacted=unredacted))[0]
 
 
 def _keyed(command: Write | Break, key: str) -> Keyed:
@@ -260,26 +260,27 @@ def _keyed(command: Write | Break, key: str) -> Keyed:
 
     The digest omits a generated session id, which would differ on every retry.
     """
-    item = asked = KEYED_CODEC.encode_item(0, command)
+    item = request = KEYED_CODEC.encode_item(0, command)
     if isinstance(command, SessionCreate):
-        asked = KEYED_CODEC.encode_item(0, SessionCreate(command.ttl_ms, command.name))
-    digest = blake2b(asked, digest_size=16).digest()
+        request = KEYED_CODEC.encode_item(0, SessionCreate(command.ttl_ms, command.name))
+    digest = blake2b(request, digest_size=16).digest()
     [(_, op, args)] = KEYED_CODEC.split(join_items(1, [item]))
     return Keyed(key, digest, op, args)
 
 
-def _answer_overload(sink: Sink, triples: Sequence[tuple[int, str, msgspec.Raw]]) -> None:
+def _reject_overloaded(sink: Sink, triples: Sequence[tuple[int, str, msgspec.Raw]]) -> None:
     if not triples:
         return
     body = Overloaded(
-        f"more than {STREAM_IN_FLIGHT_MAX} unanswered requests on this stream: wait for answers",
+        f"more than {STREAM_IN_FLIGHT_MAX} requests are in flight on this stream: "
+        "wait for responses",
         retry_after_ms=100,
     ).body()
     for request_id, _, _ in triples:
         sink.answer(request_id, Overloaded.status, body)
 
 
-def _checked(command: Any) -> Any:
+def _validated(command: Any) -> Any:
     """Validate a command that was built in code by encoding and decoding it. May raise Invalid."""
     try:
         return msgspec.msgpack.decode(_encode(command), type=type(command))
@@ -290,7 +291,7 @@ def _checked(command: Any) -> Any:
 def register_metrics(registry: Registry, service: LockService) -> None:
     """Register the `dss_lock_*` metrics, which are read from the service at scrape time."""
 
-    def figure(name: str) -> Callable[[], int | None]:
+    def reader(name: str) -> Callable[[], int | None]:
         return lambda: service.status().get(name)
 
     for name, key, text in (
@@ -300,12 +301,12 @@ def register_metrics(registry: Registry, service: LockService) -> None:
         ("dss_lock_deadlocks_total", "deadlocks", "Waits that ended because of a deadlock."),
         ("dss_lock_session_expirations_total", "expirations", "Sessions ended by their TTL."),
     ):
-        registry.counter_callback(name, text, figure(key))
+        registry.counter_callback(name, text, reader(key))
     for name, key, text in (
         ("dss_lock_sessions", "sessions", "Live sessions."),
         ("dss_lock_held", "held", "Holders of locks (a shared lock has several)."),
-        ("dss_lock_locks", "locks", "Locks that somebody holds or waits for."),
-        ("dss_lock_idempotency_keys", "idempotency_keys", "Idempotency keys remembered."),
+        ("dss_lock_locks", "locks", "Locks with at least one holder or waiter."),
+        ("dss_lock_idempotency_keys", "idempotency_keys", "Idempotency keys currently stored."),
         ("dss_lock_waiting", "waiting", "Acquires waiting for a lock."),
     ):
-        registry.gauge(name, text, figure(key))
+        registry.gauge(name, text, reader(key))

@@ -22,7 +22,7 @@ from dss.engine.ports import Sink
 from dss.observe.logs import log_unexpected
 from dss.services.locks.events import LockEvents
 
-LOOK_S: Final = 0.02
+BACKPRESSURE_POLL_INTERVAL_S: Final = 0.02
 """How often a subscription paused by backpressure checks whether the client has caught up."""
 
 _log = logging.getLogger("dss.locks")
@@ -46,14 +46,14 @@ class Subscriptions:
         self._events = events
         self._tasks: dict[Subscriber, dict[int, asyncio.Task[None]]] = {}
 
-    def ask(self, sink: Subscriber, request_id: int, command: Local) -> None:
+    def handle(self, sink: Subscriber, request_id: int, command: Local) -> None:
         """Open or stop a subscription. The caller must flush `sink`.
 
         The response is written immediately, so it precedes the subscription's first event.
         """
         try:
             if isinstance(command, FollowEvents):
-                body = self._begin(sink, request_id, command)
+                body = self._start(sink, request_id, command)
             else:
                 body = self._stop(sink, command.subscription)
         except DssError as error:
@@ -66,18 +66,18 @@ class Subscriptions:
         for task in self._tasks.pop(sink, {}).values():
             task.cancel()
 
-    def _begin(self, sink: Subscriber, number: int, command: FollowEvents) -> dict[str, Any]:
-        mine = self._tasks.get(sink, {})
-        if number in mine:
+    def _start(self, sink: Subscriber, number: int, command: FollowEvents) -> dict[str, Any]:
+        tasks = self._tasks.get(sink, {})
+        if number in tasks:
             raise Invalid(f"events: subscription {number} is open: use another request id")
-        if len(mine) >= STREAM_EVENTS_MAX:
+        if len(tasks) >= STREAM_EVENTS_MAX:
             raise Overloaded(f"{STREAM_EVENTS_MAX} subscriptions are open on this stream: stop one")
         self._events.open_stream()
         index = self._events.newest if command.since is None else command.since
-        work = self._tell(sink, number, command.prefix, index)
+        work = self._stream_events(sink, number, command.prefix, index)
         task = asyncio.create_task(work, name="dss-lock-subscription")
-        task.add_done_callback(lambda _: self._over(sink, number, task))
-        self._tasks.setdefault(sink, mine)[number] = task
+        task.add_done_callback(lambda _: self._on_done(sink, number, task))
+        self._tasks.setdefault(sink, tasks)[number] = task
         return {"subscription": number, "index": index}
 
     def _stop(self, sink: Subscriber, number: int) -> dict[str, Any]:
@@ -88,32 +88,32 @@ class Subscriptions:
             self._forget(sink, number, task)
         return {}
 
-    def _over(self, sink: Subscriber, number: int, task: asyncio.Task[None]) -> None:
+    def _on_done(self, sink: Subscriber, number: int, task: asyncio.Task[None]) -> None:
         self._events.close_stream()
         self._forget(sink, number, task)
 
     def _forget(self, sink: Subscriber, number: int, task: asyncio.Task[None]) -> None:
-        mine = self._tasks.get(sink, {})
-        if mine.get(number) is task:
-            del mine[number]
-            if not mine:
+        tasks = self._tasks.get(sink, {})
+        if tasks.get(number) is task:
+            del tasks[number]
+            if not tasks:
                 del self._tasks[sink]
 
-    async def _tell(self, sink: Subscriber, number: int, prefix: str, index: int) -> None:
+    async def _stream_events(self, sink: Subscriber, number: int, prefix: str, index: int) -> None:
         try:
             async with aclosing(self._events.follow(index, prefix, EVENTS_COMMENT_S)) as batches:
                 async for index, found in batches:
                     _push(sink, number, index, "events", events=found)
                     await asyncio.sleep(0)  # a lagging client must not block the event loop
                     while sink.unread_bytes > STREAM_EVENTS_UNREAD_BYTES:  # noqa: ASYNC110
-                        await asyncio.sleep(LOOK_S)
+                        await asyncio.sleep(BACKPRESSURE_POLL_INTERVAL_S)
         except Exception as bug:
             log_unexpected(_log, "events of a stream", bug)
             error = DssError("internal error; the node's log has the cause")
         else:
             if self._events.stopped:
                 return  # the client learns of the shutdown when the stream closes
-            error = self._events.not_current()
+            error = self._events.no_leader_error()
         _push(sink, number, index, "events_end", **error.body())
 
 

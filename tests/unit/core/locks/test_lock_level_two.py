@@ -38,9 +38,9 @@ def test_place_of_a_wait_that_was_withdrawn__lapses_and_an_event_says_so():
     [kept] = world.machine.describe_session(sid(2), world.now_ms)["kept"]
     assert (kept["names"], kept["lapses_in_ms"]) == (["a"], limits.SAVED_POSITION_TTL_MS - 1)
     world.later(limits.SAVED_POSITION_TTL_MS - 2)
-    assert (world.machine.lapses, "lapsed" in told(world)) == (0, False)
+    assert (world.machine.expired_reservations, "lapsed" in told(world)) == (0, False)
     world.later(1)
-    assert (world.machine.lapses, told(world)[-1]) == (1, "lapsed")
+    assert (world.machine.expired_reservations, told(world)[-1]) == (1, "lapsed")
     assert world.machine.describe_session(sid(2), world.now_ms)["kept"] == []
     mine = world.wait(2)
     world.release(1, token)
@@ -58,7 +58,7 @@ def test_place_within_its_time__is_had_again_and_never_lapses():
     world.later(1)
     world.release(1, token)
     assert set(world.wakes()) == {mine}
-    assert world.machine.lapses == 0
+    assert world.machine.expired_reservations == 0
 
 
 def test_place_of_a_deadlocks_victim__lapses_too():
@@ -68,11 +68,11 @@ def test_place_of_a_deadlocks_victim__lapses_too():
     world.wait(1, "b", wait_ms=30_000)
     assert world.acquire(2, "a", wait_ms=30_000) == PENDING
     assert world.wakes()[world.index].body["code"] == "deadlock"
-    assert len(world.machine.find_session(sid(2)).places) == 1
+    assert len(world.machine.find_session(sid(2)).reservations) == 1
     world.reload()
     world.later(limits.SAVED_POSITION_TTL_MS)
-    assert not world.machine.find_session(sid(2)).places
-    assert world.machine.lapses == 1
+    assert not world.machine.find_session(sid(2)).reservations
+    assert world.machine.expired_reservations == 1
 
 
 def test_session_ends_first__nothing_is_left_to_lapse():
@@ -94,9 +94,9 @@ def test_place_kept_below_level_2__stays_until_the_level_is_raised_then_lapses()
     world.raise_level()
     world.reload()
     world.later(limits.SAVED_POSITION_TTL_MS - 1)
-    assert world.machine.lapses == 0
+    assert world.machine.expired_reservations == 0
     world.later(1)
-    assert world.machine.lapses == 1
+    assert world.machine.expired_reservations == 1
 
 
 def test_more_places_than_are_kept__the_oldest_goes():
@@ -105,9 +105,9 @@ def test_more_places_than_are_kept__the_oldest_goes():
         world.token(1, f"{at}", owner="holder")
         waiting = world.wait(1, f"{at}")
         world.do(Withdraw([(waiting, 0)]))
-    places = world.machine.find_session(sid(1)).places
-    assert len(places) == limits.SAVED_POSITIONS_MAX
-    assert next(iter(places))[1] == ("2",)
+    reservations = world.machine.find_session(sid(1)).reservations
+    assert len(reservations) == limits.SAVED_POSITIONS_MAX
+    assert next(iter(reservations))[1] == ("2",)
 
 
 # --- repeats of a wait --------------------------------------------------------------------
@@ -227,7 +227,7 @@ def test_client_gone_for_good__its_wait_ends_and_a_later_repeat_is_carried_out_a
 
 
 def test_waits_of_all__are_bounded_in_bytes_and_one_that_ends_makes_room(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.lines.WAITS_BYTES_MAX", 60_000)
+    monkeypatch.setattr("dss.core.locks.wait_queues.WAITS_BYTES_MAX", 60_000)
     world = World(sessions=4, level=2)
     world.token(1, NAMES[0])
     assert world.do(AcquireMany(sid(2), NAMES, 1_000)) == PENDING
@@ -244,7 +244,7 @@ def test_waits_of_all__are_bounded_in_bytes_and_one_that_ends_makes_room(monkeyp
 
 
 def test_holders_of_all__are_bounded(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.lines.HOLDS_MAX", 2)
+    monkeypatch.setattr("dss.core.locks.wait_queues.HOLDS_MAX", 2)
     world = World(sessions=3, level=2)
     world.token(1, mode="shared")
     world.token(2, mode="shared")
@@ -253,8 +253,8 @@ def test_holders_of_all__are_bounded(monkeypatch):
 
 
 def test_below_level_2__nothing_of_this_is_so(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.lines.WAITS_BYTES_MAX", 0)
-    monkeypatch.setattr("dss.core.locks.lines.HOLDS_MAX", 0)
+    monkeypatch.setattr("dss.core.locks.wait_queues.WAITS_BYTES_MAX", 0)
+    monkeypatch.setattr("dss.core.locks.wait_queues.HOLDS_MAX", 0)
     world = World(sessions=2)
     token = world.token(1)
     ask = Acquire(sid(2), "a", "exclusive", 5_000, seq=1)

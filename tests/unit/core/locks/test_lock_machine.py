@@ -5,8 +5,8 @@ from machine_world import World, sid
 from dss.base import limits
 from dss.base.errors import CorruptData
 from dss.core.locks import acquires as acquires_module
-from dss.core.locks import lines as lines_module
 from dss.core.locks import machine as machine_module
+from dss.core.locks import wait_queues as lines_module
 from dss.core.locks.commands import (
     Acquire,
     ExpireSessions,

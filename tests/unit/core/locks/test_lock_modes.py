@@ -7,7 +7,7 @@ import pytest
 from machine_world import World, sid
 
 from dss.base import limits
-from dss.core.locks import lines as lines_module
+from dss.core.locks import wait_queues as lines_module
 from dss.core.locks.commands import Break, Cancel, Confirm, ExpireGrants, Release
 from dss.core.locks.machine import LockMachine
 from dss.core.machine import PENDING

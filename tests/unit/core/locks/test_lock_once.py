@@ -133,7 +133,7 @@ def test_large_answers__a_session_keeps_no_more_than_its_budget_until_it_acknowl
 
 
 def test_answers_of_all_sessions__are_bounded_and_one_that_ends_makes_room(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.once.RESULTS_BYTES_MAX", 50_000)
+    monkeypatch.setattr("dss.core.locks.deduplication.RESULTS_BYTES_MAX", 50_000)
     world = World(sessions=3)
     assert world.do(AcquireMany(sid(1), NAMES, seq=1))[0] == 200
     assert world.do(AcquireMany(sid(2), ["b" + name[1:] for name in NAMES], seq=1))[0] == 200
@@ -145,7 +145,7 @@ def test_answers_of_all_sessions__are_bounded_and_one_that_ends_makes_room(monke
     assert world.acquire(3, "c", seq=1)[0] == 200
     world.end(2)
     world.end(3)
-    assert world.machine.answers_bytes == 0
+    assert world.machine.results_bytes == 0
 
 
 def test_answer_of_a_wait__has_its_room_set_aside_and_given_back_in_every_way():
@@ -153,22 +153,22 @@ def test_answer_of_a_wait__has_its_room_set_aside_and_given_back_in_every_way():
     token = world.token(1, NAMES[0])
     ask = AcquireMany(sid(2), NAMES, 1_000, seq=1)
     assert world.do(ask) == PENDING
-    aside = world.machine.answers_bytes
+    aside = world.machine.results_bytes
     assert aside > 25_000
     world.reload()
     world.release(1, token, NAMES[0])
-    assert world.machine.answers_bytes == aside, "the grant takes what was set aside"
+    assert world.machine.results_bytes == aside, "the grant takes what was set aside"
     world.reload()
     assert world.do(AcquireMany(sid(3), NAMES, 1_000, seq=1)) == PENDING
     world.later(1_000)
-    assert aside < world.machine.answers_bytes < aside + 2_000, "a refusal is short"
+    assert aside < world.machine.results_bytes < aside + 2_000, "a refusal is short"
     world.reload()
     assert world.do(AcquireMany(sid(3), NAMES, 1_000, seq=2, ack=1)) == PENDING
     world.acquire(3, "z", seq=3, ack=2)  # it says that it had an answer that never was
-    assert world.machine.answers_bytes == aside + limits.RESULT_BYTES
+    assert world.machine.results_bytes == aside + limits.RESULT_BYTES
     world.reload()
     world.later(2_000)
-    assert world.machine.answers_bytes == aside + limits.RESULT_BYTES
+    assert world.machine.results_bytes == aside + limits.RESULT_BYTES
 
 
 def test_count_of_an_answer__is_never_below_what_a_snapshot_holds():

@@ -13,10 +13,10 @@ from lock_model import Model
 from machine_world import sid
 from marks import slow_after
 
+from dss.core.locks import deduplication as once_module
 from dss.core.locks import idempotency_keys as keys_module
-from dss.core.locks import lines as lines_module
 from dss.core.locks import machine as machine_module
-from dss.core.locks import once as once_module
+from dss.core.locks import wait_queues as lines_module
 from dss.core.locks.commands import (
     KEYED_CODEC,
     LOG_CODEC,

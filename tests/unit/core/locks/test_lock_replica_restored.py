@@ -129,7 +129,7 @@ class Client:
 
     def _withdraw(self, session: str) -> Withdraw:
         waits = list(self.machine._waiters.values())[: self.rng.randrange(3)]
-        return Withdraw([self.rng.choice(each.questions) for each in waits])
+        return Withdraw([self.rng.choice(each.requests) for each in waits])
 
 
 def from_the_log(command: Any) -> Any:
@@ -168,7 +168,7 @@ def test_replica_restored_at_any_point__never_differs_and_every_wait_ends_once(s
         assert follower.take_wakes() == wakes
         for wake in wakes:
             waiting.remove((wake.index, wake.position))
-        assert {at for each in leader._waiters.values() for at in each.questions} == waiting
+        assert {at for each in leader._waiters.values() for at in each.requests} == waiting
         leader.check_invariants()
         follower.check_invariants()
         state = leader.snapshot()

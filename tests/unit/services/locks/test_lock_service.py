@@ -17,7 +17,7 @@ from dss.core.locks.commands import (
     SessionKeepalive,
 )
 from dss.observe.metrics import Registry
-from dss.services.locks import gone_clients as gone_module
+from dss.services.locks import disconnects as gone_module
 from dss.services.locks.service import LockService, register_metrics
 
 

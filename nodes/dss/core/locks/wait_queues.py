@@ -24,21 +24,21 @@ from dss.base.limits import (
     WAITERS_PER_LOCK_MAX,
     WAITS_BYTES_MAX,
 )
-from dss.core.locks import answers
+from dss.core.locks import rejections
 from dss.core.locks.history import UPGRADED, Hold
 from dss.core.locks.journal import GAVE_UP, WAITING
-from dss.core.locks.places import Place, Waiter, place_in, place_of, rank
 from dss.core.locks.sizes import size_of
-from dss.core.locks.state import Lock, LockState, Session, joins
-from dss.core.locks.wait_graph import cost_of_asking, find_deadlock, is_waited_for
+from dss.core.locks.state import Lock, LockState, Session, is_compatible
+from dss.core.locks.wait_graph import find_deadlock, is_waited_for, precheck_cost
+from dss.core.locks.waiters import Reservation, Waiter, queue_index, queue_key, rank
 from dss.core.machine import PENDING, Result, Wake
 
 NO_KEY: Final = ""
-TRY_LATER: Final = (429, 503)
+RETRYABLE_STATUSES: Final = (429, 503)
 """Statuses meaning "nothing was done, retry". They are not stored, so that a retry can succeed."""
 
 
-class LockLines(LockState):
+class LockWaitQueues(LockState):
     """The part of `LockMachine` that grants locks and manages their wait queues.
 
     `_index`, `_now_ms` and `_key` are the log index, log time and idempotency key of the command
@@ -53,13 +53,13 @@ class LockLines(LockState):
         self._key = NO_KEY
         self._wakes: list[Wake] = []
         self._suspects: list[Waiter] = []
-        self._asked: Waiter | None = None
+        self._pending_waiter: Waiter | None = None
         self._edges_left = 0
         self.grants = 0
         self.releases = 0
         self.timeouts = 0
         self.deadlocks = 0
-        self.lapses = 0
+        self.expired_reservations = 0
 
     # --- grants -------------------------------------------------------------------------
 
@@ -77,7 +77,7 @@ class LockLines(LockState):
         self.held += 1
         session_id, mode, now_ms = session.id, lock.mode, self._now_ms
         hold = Hold(lock.name, session_id, session.name, owner, mode, token, now_ms)
-        lock.holders[session.me if owner == session_id else (session_id, owner)] = hold
+        lock.holders[session.default_holder if owner == session_id else (session_id, owner)] = hold
         session.holds[token] = hold
         if mode == "semaphore":
             hold.permits = permits
@@ -86,10 +86,10 @@ class LockLines(LockState):
             hold.confirm_by_ms = now_ms + confirm_ms
             self._unconfirmed[token] = hold
             self._schedule(hold.confirm_by_ms, hold)
-        self.journal.note(hold)
-        return self._granted(hold, lock, session)
+        self.journal.record(hold)
+        return self._grant_result(hold, lock, session)
 
-    def _granted(self, hold: Hold, lock: Lock, session: Session) -> Result:
+    def _grant_result(self, hold: Hold, lock: Lock, session: Session) -> Result:
         floor_ms, deadline_ms = self._floor_ms + session.ttl_ms, session.deadline_ms
         left_ms = (floor_ms if floor_ms > deadline_ms else deadline_ms) - self._now_ms
         body = {
@@ -108,7 +108,7 @@ class LockLines(LockState):
             lock = self._locks[name]
             hold = lock.holders.get((session.id, owner))
             if hold is None:
-                self._open(lock, "exclusive", 0)
+                self._set_mode(lock, "exclusive", 0)
                 self._grant(lock, session, owner)
                 hold = lock.holders[session.id, owner]
             else:
@@ -123,17 +123,17 @@ class LockLines(LockState):
         The old token cannot be reused: a later reader may have presented a larger one to the
         resource.
         """
-        self._confirmed(hold)
+        self._clear_confirm_deadline(hold)
         del session.holds[hold.token]
         del lock.holders[session.id, hold.owner]
         self.held -= 1
-        self._note_end(hold, UPGRADED)
-        self._open(lock, "exclusive", 0)
+        self._record_end(hold, UPGRADED)
+        self._set_mode(lock, "exclusive", 0)
         result = self._grant(lock, session, hold.owner)
         lock.holders[session.id, hold.owner].count = hold.count
         return result
 
-    def _take_back(self, hold: Hold, session: Session, how: str) -> Lock:
+    def _end_hold(self, hold: Hold, session: Session, reason: str) -> Lock:
         """Remove a hold, record `reason`, and return its lock. The caller must serve the queue."""
         lock = self._locks[hold.name]
         del session.holds[hold.token]
@@ -143,16 +143,16 @@ class LockLines(LockState):
         if lock.mode == "semaphore":
             lock.used -= hold.permits
         if hold.confirm_by_ms:
-            self._confirmed(hold)
-        self._note_end(hold, how)
+            self._clear_confirm_deadline(hold)
+        self._record_end(hold, reason)
         if session.waits:
             # One of the owner's tasks may be waiting to upgrade the hold that just ended.
             upgrade = session.waits.get(hold.owner, {}).get(hold.name)
             if upgrade is not None and upgrade.kind == "upgrade":
-                self._end_wait(upgrade, session, answers.not_holder(lock.name, hold.token))
+                self._end_wait(upgrade, session, rejections.not_holder(lock.name, hold.token))
         return lock
 
-    def _confirmed(self, hold: Hold) -> None:
+    def _clear_confirm_deadline(self, hold: Hold) -> None:
         """Cancel the hold's confirmation deadline, if it has one.
 
         Call this when the hold ends, or when the client confirms or upgrades it.
@@ -161,33 +161,33 @@ class LockLines(LockState):
             hold.confirm_by_ms = 0
             del self._unconfirmed[hold.token]
 
-    def _note_end(self, hold: Hold, how: str) -> None:
+    def _record_end(self, hold: Hold, reason: str) -> None:
         hold.until_ms = self._now_ms
-        hold.how = how
-        self.past.note(hold)
-        self.journal.note((hold,))
+        hold.end_reason = reason
+        self.ended_holds.record(hold)
+        self.journal.record((hold,))
 
-    def _serve_line(self, lock: Lock) -> None:
+    def _serve_queue(self, lock: Lock) -> None:
         """Grant the lock to waiters from the head of its queue until one must keep waiting.
 
         Delete the lock if it is left with no holder or waiter.
         """
         while lock.waiters:
             waiter = lock.waiters[0]
-            if not self._ready(waiter):
-                if lock.mode != "exclusive" and lock.name in self._moved_up:
+            if not self._can_grant(waiter):
+                if lock.mode != "exclusive" and lock.name in self._head_changed:
                     # A new head now waits for the holders directly. Deadlock detection ignored
                     # those edges while it was further back, so check it. An unchanged head needs no
                     # check: a departing holder only reduces what it waits for.
                     self._suspects.append(waiter)
                 return
             session = self._sessions[waiter.session]
-            self._leave(waiter, session)
-            self._answer(waiter, session, self._hand_over(waiter, session))
+            self._dequeue(waiter, session)
+            self._complete_wait(waiter, session, self._grant_waiter(waiter, session))
         if not lock.holders:
             del self._locks[lock.name]
 
-    def _hand_over(self, waiter: Waiter, session: Session) -> Result:
+    def _grant_waiter(self, waiter: Waiter, session: Session) -> Result:
         """Grant a dequeued waiter the lock, locks or upgrade that it requested."""
         if waiter.kind == "many":
             return self._grant_all(session, waiter.owner, waiter.names)
@@ -196,11 +196,11 @@ class LockLines(LockState):
             hold = lock.holders[session.id, waiter.owner]
             return self._upgrade_now(lock, hold, session)
         if not lock.holders:
-            self._open(lock, waiter.mode, waiter.limit)
+            self._set_mode(lock, waiter.mode, waiter.limit)
         return self._grant(lock, session, waiter.owner, waiter.permits, waiter.confirm_ms)
 
     @staticmethod
-    def _open(lock: Lock, mode: str, limit: int) -> None:
+    def _set_mode(lock: Lock, mode: str, limit: int) -> None:
         """Set the mode and semaphore limit of a lock that is about to get its first holder."""
         lock.mode = mode
         lock.limit = limit
@@ -208,44 +208,44 @@ class LockLines(LockState):
 
     # --- waits --------------------------------------------------------------------------
 
-    def _no_room(self, session: Session, names: tuple[str, ...]) -> Result | None:
+    def _check_wait_limits(self, session: Session, names: tuple[str, ...]) -> Result | None:
         """Return a 429 result if another waiter for these locks would exceed a limit, else None."""
         for name in names:
             lock = self._locks.get(name)
-            here = len(lock.waiters or ()) if lock is not None else 0
-            if here >= WAITERS_PER_LOCK_MAX or len(self._waiters) >= WAITERS_MAX:
-                return answers.too_many_waiters(name, here, self.waiting)
+            on_lock = len(lock.waiters or ()) if lock is not None else 0
+            if on_lock >= WAITERS_PER_LOCK_MAX or len(self._waiters) >= WAITERS_MAX:
+                return rejections.too_many_waiters(name, on_lock, self.waiting)
         if self.level >= 2 and self.waits_bytes >= WAITS_BYTES_MAX:
-            return answers.waits_full()
-        return self._no_hold(session, len(names))
+            return rejections.waits_full()
+        return self._check_hold_limits(session, len(names))
 
-    def _no_hold(self, session: Session, count: int) -> Result | None:
+    def _check_hold_limits(self, session: Session, count: int) -> Result | None:
         if len(session.holds) + session.wait_count + count > SESSION_HOLDS_MAX:
-            return answers.too_many_holds()
+            return rejections.too_many_holds()
         if self.level >= 2 and self.held + count > HOLDS_MAX:
-            return answers.too_many_holders()
+            return rejections.too_many_holders()
         return None
 
-    def _wait(self, waiter: Waiter, session: Session) -> Result:
+    def _start_wait(self, waiter: Waiter, session: Session) -> Result:
         """Enqueue the waiter, at its reserved position if it has one, and return PENDING."""
-        place = self._forget_place(session, waiter.owner, waiter.names)
-        if place is None:
+        reservation = self._drop_reservation(session, waiter.owner, waiter.names)
+        if reservation is None:
             self._ticket += 1
             waiter.ticket = self._ticket
         else:
-            waiter.ticket, waiter.since_ms = place.ticket, place.since_ms
+            waiter.ticket, waiter.since_ms = reservation.ticket, reservation.since_ms
             waiter.__post_init__()
-        self._enter(waiter, session)
+        self._enqueue(waiter, session)
         self._schedule(waiter.deadline_ms, waiter)
-        self._asked = waiter
+        self._pending_waiter = waiter
         if self._edges_left > 0:
-            self._edges_left -= cost_of_asking(session)
+            self._edges_left -= precheck_cost(session)
             if is_waited_for(self, waiter):
                 self._suspects.append(waiter)
                 # Any waiter that it overtook now waits for it too.
-                self._suspects += self._behind(waiter)
+                self._suspects += self._next_waiters(waiter)
         for name in waiter.names:
-            self.journal.note(
+            self.journal.record(
                 (
                     WAITING, name, session.id, session.name, waiter.owner, waiter.mode,
                     self._now_ms,
@@ -256,81 +256,83 @@ class LockLines(LockState):
     def _end_wait(self, waiter: Waiter, session: Session, result: Result) -> None:
         """End a wait with the error `result`. The caller must serve the affected queues."""
         if waiter.mode != "exclusive":
-            self._suspects += self._behind(waiter)
-        self._leave(waiter, session)
-        self._answer(waiter, session, result)
-        why = result[1]["code"]
+            self._suspects += self._next_waiters(waiter)
+        self._dequeue(waiter, session)
+        self._complete_wait(waiter, session, result)
+        reason = result[1]["code"]
         for name in waiter.names:
-            self.journal.note(
-                (GAVE_UP, name, session.id, session.name, waiter.owner, why, self._now_ms)
+            self.journal.record(
+                (GAVE_UP, name, session.id, session.name, waiter.owner, reason, self._now_ms)
             )
 
-    def _give_up(self, waiter: Waiter, result: Result) -> None:
+    def _abort_wait(self, waiter: Waiter, result: Result) -> None:
         """End a wait with the error `result`, then serve the queues that it was in."""
         self._end_wait(waiter, self._sessions[waiter.session], result)
         for name in waiter.names:
             lock = self._locks.get(name)
             if lock is not None:
-                self._serve_line(lock)
+                self._serve_queue(lock)
 
-    def _behind(self, waiter: Waiter) -> list[Waiter]:
+    def _next_waiters(self, waiter: Waiter) -> list[Waiter]:
         """Return the waiter directly behind this one in each of its queues."""
-        lines = [self._locks[name].waiters or [] for name in waiter.names]
-        return [line[place_in(line, waiter) + 1] for line in lines if line[-1] is not waiter]
+        queues = [self._locks[name].waiters or [] for name in waiter.names]
+        return [
+            queue[queue_index(queue, waiter) + 1] for queue in queues if queue[-1] is not waiter
+        ]
 
-    def _answer(self, waiter: Waiter, session: Session, result: Result) -> None:
+    def _complete_wait(self, waiter: Waiter, session: Session, result: Result) -> None:
         """Deliver the final result of a wait, and store it for retries if it is deduplicated."""
         if waiter.seq or waiter.key:
-            self._remember(waiter, session, result)
-        self._tell(waiter, result)
+            self._store_wait_result(waiter, session, result)
+        self._wake_requests(waiter, result)
 
-    def _tell(self, waiter: Waiter, result: Result) -> None:
+    def _wake_requests(self, waiter: Waiter, result: Result) -> None:
         """Deliver `result` to every request that is attached to the waiter."""
         self._wakes.append(Wake(waiter.index, waiter.position, *result))
-        if waiter.also:
-            self._wakes += [Wake(*question, *result) for question in waiter.also]
+        if waiter.duplicates:
+            self._wakes += [Wake(*request, *result) for request in waiter.duplicates]
 
-    def _remember(self, waiter: Waiter, session: Session, result: Result) -> None:
+    def _store_wait_result(self, waiter: Waiter, session: Session, result: Result) -> None:
         """Store the final result of a wait under its sequence number or idempotency key.
 
         A retryable result removes the entry instead, so that a retry is executed again.
         """
-        kept = session.answers
-        if waiter.seq and kept is not None and waiter.seq in kept:
-            more = -size_of(kept[waiter.seq])
-            if result[0] in TRY_LATER:
-                del kept[waiter.seq]
+        stored = session.results
+        if waiter.seq and stored is not None and waiter.seq in stored:
+            growth = -size_of(stored[waiter.seq])
+            if result[0] in RETRYABLE_STATUSES:
+                del stored[waiter.seq]
             else:
-                kept[waiter.seq] = result
-                more += size_of(result)
-            session.answers_bytes += more
-            self.answers_bytes += more
-        if waiter.key and result[0] in TRY_LATER:
-            self.keys.forget(waiter.key)
+                stored[waiter.seq] = result
+                growth += size_of(result)
+            session.results_bytes += growth
+            self.results_bytes += growth
+        if waiter.key and result[0] in RETRYABLE_STATUSES:
+            self.keys.remove(waiter.key)
         elif waiter.key:
-            self.keys.keep_answer(waiter.key, result, size_of(result))
+            self.keys.set_result(waiter.key, result, size_of(result))
 
-    def _place(
+    def _queue_key_for(
         self, session: Session, owner: str, names: tuple[str, ...], priority: int
     ) -> tuple[int, int]:
         """Return the sort key that a new request would have in a queue, using its reservation if
         any.
         """
-        place = session.places.get((owner, names)) if session.places else None
-        if place is not None:
-            return rank(place.since_ms, priority), place.ticket
+        reservation = session.reservations.get((owner, names)) if session.reservations else None
+        if reservation is not None:
+            return rank(reservation.since_ms, priority), reservation.ticket
         return rank(self._now_ms, priority), self._ticket + 1
 
-    def _outranks(self, lock: Lock, place: tuple[int, int]) -> bool:
+    def _outranks(self, lock: Lock, sort_key: tuple[int, int]) -> bool:
         """Return True if a request with this sort key would be at the head of the lock's queue."""
-        return not lock.waiters or place < place_of(lock.waiters[0])
+        return not lock.waiters or sort_key < queue_key(lock.waiters[0])
 
-    def _has_room(self, lock: Lock, mode: str, permits: int, limit: int) -> bool:
-        return not lock.holders or joins(lock, mode, permits, limit)
+    def _can_hold(self, lock: Lock, mode: str, permits: int, limit: int) -> bool:
+        return not lock.holders or is_compatible(lock, mode, permits, limit)
 
     # --- deadlocks ----------------------------------------------------------------------
 
-    def _resolve(self) -> None:
+    def _resolve_deadlocks(self) -> None:
         """Resolve every deadlock that involves a suspect, by failing its youngest wait."""
         suspects: dict[int, Waiter] = {}
         while True:
@@ -345,8 +347,8 @@ class LockLines(LockState):
             for waiter in suspects.values():
                 if self._edges_left <= 0:
                     break
-                found, looked = find_deadlock(self, waiter, self._edges_left)
-                self._edges_left -= looked
+                found, visited = find_deadlock(self, waiter, self._edges_left)
+                self._edges_left -= visited
                 if found is not None:
                     deadlocks.append(found)
             if not deadlocks:
@@ -357,21 +359,21 @@ class LockLines(LockState):
             ticket = max(involved)
             cycle = involved[ticket].cycle(ticket)
             victim = self._waiters[ticket]
-            result = answers.deadlock(self, [self._waiters[each] for each in cycle])
+            result = rejections.deadlock(self, [self._waiters[each] for each in cycle])
             self.deadlocks += 1
-            self._give_up(victim, result)
+            self._abort_wait(victim, result)
             # The victim will release its locks and retry. At the back of the queue it would be the
             # youngest wait again, and could be chosen as the victim forever.
-            self._keep_place(victim)
+            self._reserve_position(victim)
 
-    def _keep_place(self, waiter: Waiter) -> None:
+    def _reserve_position(self, waiter: Waiter) -> None:
         """Reserve the queue position of a wait that has just ended, for the client's retry."""
         session = self._sessions[waiter.session]
-        if session.places and len(session.places) >= SAVED_POSITIONS_MAX:
-            self._forget_place(session, *next(iter(session.places)))
+        if session.reservations and len(session.reservations) >= SAVED_POSITIONS_MAX:
+            self._drop_reservation(session, *next(iter(session.reservations)))
         until_ms = self._now_ms + SAVED_POSITION_TTL_MS if self.level >= 2 else 0
-        self._keep(
-            Place(
+        self._add_reservation(
+            Reservation(
                 waiter.ticket, session.id, waiter.owner, waiter.names, waiter.since_ms, until_ms
             ),
             session,

@@ -11,15 +11,15 @@ from typing import Any, Final
 import msgspec
 
 from dss.core.machine import Result
-from simulation.locks.account import Wait
+from simulation.locks.model import Wait
 
 KEY_MS: Final = 600_000
 """How long an idempotency key is kept: 10 minutes of log time."""
 WINDOW: Final = 1_024
-TRY_LATER: Final = (429, 503)
+RETRYABLE_STATUSES: Final = (429, 503)
 """Statuses meaning that nothing was done. These results are not stored."""
 
-Name = tuple[str, int | str]
+DedupId = tuple[str, int | str]
 """Identifies a command across retries: (session id, sequence number) or ("", idempotency key)."""
 
 
@@ -28,7 +28,7 @@ class _Key(msgspec.Struct):
     until_ms: int
 
 
-class OnceAccount:
+class DeduplicationModel:
     """Tracks deduplicated commands and the result that each one must return.
 
     Attributes:
@@ -37,14 +37,14 @@ class OnceAccount:
     """
 
     def __init__(self) -> None:
-        self.final: dict[Name, Result] = {}
+        self.final: dict[DedupId, Result] = {}
         self.replays = 0
-        self._waiting: dict[Name, Wait] = {}
+        self._waiting: dict[DedupId, Wait] = {}
         self._keys: dict[str, _Key] = {}
         self._floors: dict[str, int] = {}
         self._known: dict[str, dict[int, None]] = {}
 
-    def begin(self, name: Name, digest: bytes, ack: int, now_ms: int) -> Result | Wait | None:
+    def begin(self, name: DedupId, digest: bytes, ack: int, now_ms: int) -> Result | Wait | None:
         """Predict how the command with this id is handled.
 
         Returns:
@@ -69,7 +69,7 @@ class OnceAccount:
             return 422, {"code": "idempotency_key_reused"}
         return None
 
-    def _number(self, name: Name, ack: int) -> Result | None:
+    def _number(self, name: DedupId, ack: int) -> Result | None:
         session, number = name
         assert isinstance(number, int)
         floor = self._floors[session] = max(ack, self._floors.get(session, 0))
@@ -82,28 +82,28 @@ class OnceAccount:
             return 409, {"code": "sequence_too_old"}
         if number > floor + WINDOW:
             return 429, {"code": "overloaded"}
-        assert name not in self.final, f"{name} would be carried out a second time"
+        assert name not in self.final, f"{name} would be executed a second time"
         known[number] = None
         return None
 
-    def answered(self, name: Name, result: Result) -> None:
+    def record_result(self, name: DedupId, result: Result) -> None:
         """Record the command's result, and check that it matches any earlier one."""
-        if result[0] in TRY_LATER:
+        if result[0] in RETRYABLE_STATUSES:
             self.forget(name)
         else:
             earlier = self.final.setdefault(name, result)
-            assert earlier == result, f"{name} was answered {earlier}, and now {result}"
+            assert earlier == result, f"{name} returned {earlier} before, but {result} now"
 
-    def waits(self, name: Name, wait: Wait) -> None:
+    def waits(self, name: DedupId, wait: Wait) -> None:
         self._waiting[name] = wait
 
     def woken(self, wait: Wait, result: Result) -> None:
         """Record `result` for the wait's current request, which has ended or been superseded."""
-        for name in names_of(wait):
+        for name in dedup_ids_of(wait):
             if self._waiting.pop(name, None) is not None:
-                self.answered(name, result)
+                self.record_result(name, result)
 
-    def forget(self, name: Name) -> None:
+    def forget(self, name: DedupId) -> None:
         """Forget a command that had no effect, so that a retry is expected to execute."""
         self._waiting.pop(name, None)
         if not name[0]:
@@ -117,11 +117,11 @@ class OnceAccount:
         self._known.pop(session, None)
 
 
-def names_of(wait: Wait) -> list[Name]:
+def dedup_ids_of(wait: Wait) -> list[DedupId]:
     """Return the deduplication ids of the wait's latest request."""
-    names: list[Name] = []
+    names: list[DedupId] = []
     if wait.seq:
-        names.append((wait.who[0], wait.seq))
+        names.append((wait.holder[0], wait.seq))
     if wait.key:
         names.append(("", wait.key))
     return names

@@ -32,7 +32,7 @@ _DESCRIPTIONS: Final = {
 }
 
 
-def _body(
+def _request_schema(
     name: str, command: type[msgspec.Struct], fields: str, text: str | None = None
 ) -> type[msgspec.Struct]:
     """Build a request schema from the named fields of `command`, with their types and defaults.
@@ -40,38 +40,42 @@ def _body(
     `fields` is space-separated. The command's other fields cannot be set in the body, either
     because they come from the path or because only nodes may set them.
     """
-    own = {field.name: field for field in msgspec.structs.fields(command)}
-    for key in own.keys() & _DESCRIPTIONS.keys():
-        own[key].type = Annotated[own[key].type, msgspec.Meta(description=_DESCRIPTIONS[key])]
-    taken = [
+    available = {field.name: field for field in msgspec.structs.fields(command)}
+    for key in available.keys() & _DESCRIPTIONS.keys():
+        available[key].type = Annotated[
+            available[key].type, msgspec.Meta(description=_DESCRIPTIONS[key])
+        ]
+    selected = [
         (field.name, field.type) if field.required else (field.name, field.type, field.default)
-        for field in map(own.__getitem__, fields.split())
+        for field in map(available.__getitem__, fields.split())
     ]
-    return msgspec.defstruct(name, taken, namespace={"__doc__": text}, forbid_unknown_fields=True)
+    return msgspec.defstruct(
+        name, selected, namespace={"__doc__": text}, forbid_unknown_fields=True
+    )
 
 
-_HOLD: Final = _body(
+_HOLD: Final = _request_schema(
     "HoldRequest",
     Release,
     "session token owner seq ack",
-    "Of who holds a lock, to release or downgrade it.",
+    "Identifies the hold to release or downgrade.",
 )
 REQUESTS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {
-    SessionCreate: _body("CreateSessionRequest", SessionCreate, "ttl_ms name"),
-    Acquire: _body(
+    SessionCreate: _request_schema("CreateSessionRequest", SessionCreate, "ttl_ms name"),
+    Acquire: _request_schema(
         "AcquireRequest",
         Acquire,
         "session owner mode wait_ms permits limit priority confirm_ms seq ack",
     ),
-    AcquireMany: _body(
+    AcquireMany: _request_schema(
         "AcquireManyRequest", AcquireMany, "session locks owner wait_ms priority seq ack"
     ),
     Release: _HOLD,
     Downgrade: _HOLD,
-    Upgrade: _body("UpgradeRequest", Upgrade, "session token owner wait_ms seq ack"),
-    Confirm: _body("TokenRequest", Confirm, "session token owner"),
-    Cancel: _body("CancelRequest", Cancel, "session owner"),
-    VerifyToken: _body("VerifyRequest", VerifyToken, "token"),
+    Upgrade: _request_schema("UpgradeRequest", Upgrade, "session token owner wait_ms seq ack"),
+    Confirm: _request_schema("TokenRequest", Confirm, "session token owner"),
+    Cancel: _request_schema("CancelRequest", Cancel, "session owner"),
+    VerifyToken: _request_schema("VerifyRequest", VerifyToken, "token"),
 }
 """The request body schema for each command type."""
 

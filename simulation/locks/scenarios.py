@@ -21,28 +21,28 @@ from dss.core.locks.commands import (
     Upgrade,
     VerifyToken,
 )
-from simulation.locks.account import Hold
-from simulation.locks.calls import UNANSWERED, Answer, Call, ClientSession, Part
+from simulation.locks.calls import NO_RESPONSE, Call, ClientSession, Response, Task
+from simulation.locks.model import Hold
 
 if TYPE_CHECKING:
     from simulation.locks.client import LockClient
     from simulation.locks.load import Belief
 
-REPEATS_MAX: Final = 8
+ATTEMPTS_MAX: Final = 8
 LIMIT: Final = 3
 """The permit limit of every semaphore in the simulation."""
 USES: Final = ("semaphore", "upgrade", "many", "nested", "cancel", "confirm", "priority", "break")
 """The optional lock features that a run may enable. Plain acquires are always enabled."""
 
-Asked = Generator[float | Call, Answer, Answer]
+Exchange = Generator[float | Call, Response, Response]
 
 
-def use(client: LockClient, session: ClientSession, owner: str) -> Part:
+def run_scenario(client: LockClient, session: ClientSession, owner: str) -> Task:
     """Run one random scenario from the plan. The default owner runs only the plain scenario."""
     plan, rng = client.load.sim.plan, client.rng
-    kinds = [kind for kind in plan.lock_uses if kind in _SPECIAL]
+    kinds = [kind for kind in plan.lock_uses if kind in _OPTIONAL_SCENARIOS]
     if owner and kinds and rng.random() < 0.6:
-        yield from _SPECIAL[rng.choice(kinds)](client, session, owner)
+        yield from _OPTIONAL_SCENARIOS[rng.choice(kinds)](client, session, owner)
     else:
         yield from _plain(client, session, owner)
 
@@ -53,62 +53,64 @@ def use(client: LockClient, session: ClientSession, owner: str) -> Part:
 def _call(client: LockClient, session: ClientSession, command: Any, *, once: bool) -> Call:
     """Build a call. With `once`, give it a `seq` or an idempotency key to make retries safe."""
     key = ""
-    if once and session.numbered:
+    if once and session.sequenced:
         # Sometimes withhold the ack, so that stored results accumulate.
         ack = session.ack if client.rng.random() < 0.5 else 0
-        command = msgspec.structs.replace(command, seq=session.number(), ack=ack)
+        command = msgspec.structs.replace(command, seq=session.next_seq(), ack=ack)
     elif once:
         key = f"k{client.load.next_number()}"
     timeout_ms = getattr(command, "wait_ms", 0) + client.rng.choice([300.0, 1_000.0])
     return Call(command, timeout_ms, key=key)
 
 
-def _certain(client: LockClient, session: ClientSession, command: Any) -> Asked:
+def _send_once(client: LockClient, session: ClientSession, command: Any) -> Exchange:
     """Send a deduplicated command, retrying until its result is definite.
 
     Return 504 if the session was closed meanwhile, or had to be abandoned after too many retries.
     """
     call = _call(client, session, command, once=True)
-    answer: Answer = UNANSWERED
-    for _ in range(REPEATS_MAX):
-        answer = yield from client.ask(call)
-        if session.over:
-            return UNANSWERED
-        status, body = answer
+    response: Response = NO_RESPONSE
+    for _ in range(ATTEMPTS_MAX):
+        response = yield from client.request(call)
+        if session.closed:
+            return NO_RESPONSE
+        status, body = response
         if status not in (429, 503, 504) and body.get("code") != "superseded":
-            _heard(client, session, call, answer)
+            _on_response(client, session, call, response)
             if client.rng.random() < 0.05:
-                yield from client.ask(call)  # a delayed duplicate
-            return answer
-    client.load.gives_up(session)
-    return UNANSWERED
+                yield from client.request(call)  # a delayed duplicate
+            return response
+    client.load.abandon_session(session)
+    return NO_RESPONSE
 
 
-def _heard(client: LockClient, session: ClientSession, call: Call, answer: Answer) -> None:
+def _on_response(
+    client: LockClient, session: ClientSession, call: Call, response: Response
+) -> None:
     seq = getattr(call.command, "seq", 0)
     if seq:
-        session.answered(seq)
-    if answer[0] == 409 and answer[1]["code"] == "session_expired":
-        client.load.gives_up(session)
+        session.mark_completed(seq)
+    if response[0] == 409 and response[1]["code"] == "session_expired":
+        client.load.abandon_session(session)
 
 
-def _believe(client: LockClient, session: ClientSession, asked: Acquire, token: int) -> Belief:
-    hold = Hold(token, asked.mode, asked.permits, asked.limit)
-    client.load.world_trace(client.name, asked.name, token)
-    who = (asked.session, asked.owner or asked.session)
-    return client.load.holds(session, who, asked.name, hold)
+def _believe(client: LockClient, session: ClientSession, request: Acquire, token: int) -> Belief:
+    hold = Hold(token, request.mode, request.permits, request.limit)
+    client.load.world_trace(client.name, request.name, token)
+    holder = (request.session, request.owner or request.session)
+    return client.load.add_belief(session, holder, request.name, hold)
 
 
-def _release(client: LockClient, session: ClientSession, held: Belief) -> Part:
+def _release(client: LockClient, session: ClientSession, held: Belief) -> Task:
     """Release a hold exactly once, unless the session is already closed."""
-    if session.over:
+    if session.closed:
         return
-    client.load.lets_go(held)
-    command = Release(session.id, held.name, held.hold.token, held.who[1])
-    yield from _certain(client, session, command)
+    client.load.drop_belief(held)
+    command = Release(session.id, held.name, held.hold.token, held.holder[1])
+    yield from _send_once(client, session, command)
 
 
-def _linger(client: LockClient, session: ClientSession) -> Part:
+def _hold_for_a_while(client: LockClient, session: ClientSession) -> Task:
     if client.rng.random() < 0.1:
         yield client.rng.uniform(0.0, 3.0) * session.ttl_ms
     else:
@@ -123,7 +125,7 @@ def _acquire(client: LockClient, session: ClientSession, owner: str, name: str =
     mode = rng.choice(modes)
     return Acquire(
         session.id,
-        name or client.load.a_name(rng),
+        name or client.load.random_lock_name(rng),
         mode,
         rng.choice([0, 50, 500, 3_000]),
         owner,
@@ -136,33 +138,33 @@ def _acquire(client: LockClient, session: ClientSession, owner: str, name: str =
 # --- plain --------------------------------------------------------------------------------
 
 
-def _plain(client: LockClient, session: ClientSession, owner: str) -> Part:
+def _plain(client: LockClient, session: ClientSession, owner: str) -> Task:
     """Acquire, hold, sometimes re-acquire, and release, all without deduplication."""
     call = _call(client, session, _acquire(client, session, owner), once=False)
-    repeats, (status, body) = yield from _try(client, session, call)
-    if status != 200 or session.over:
+    retries, (status, body) = yield from _send_with_retries(client, session, call)
+    if status != 200 or session.closed:
         return
     token = body["token"]
     held = _believe(client, session, call.command, token)
-    yield from _linger(client, session)
-    dice = client.rng.random()
-    if dice < 0.1 and not session.over:
-        repeats += 1
-        again = yield call  # re-entrant: the same token, and one more release
-        if again[0] == 200:
-            same = again[1]["token"] == token
+    yield from _hold_for_a_while(client, session)
+    roll = client.rng.random()
+    if roll < 0.1 and not session.closed:
+        retries += 1
+        reacquired = yield call  # re-entrant: the same token, and one more release
+        if reacquired[0] == 200:
+            same = reacquired[1]["token"] == token
             assert same or not client.load.believes(held), "another token for the same holder"
-            token = again[1]["token"]
-    elif dice < 0.2:
+            token = reacquired[1]["token"]
+    elif roll < 0.2:
         yield Call(VerifyToken(held.name, held.hold.token), timeout_ms=5_000.0)
-    if not session.over:
-        client.load.lets_go(held)
-        yield from _release_all(client, session, call.command, token, certain=not repeats)
+    if not session.closed:
+        client.load.drop_belief(held)
+        yield from _release_all(client, session, call.command, token, certain=not retries)
 
 
-def _try(
+def _send_with_retries(
     client: LockClient, session: ClientSession, call: Call
-) -> Generator[float | Call, Answer, tuple[int, Answer]]:
+) -> Generator[float | Call, Response, tuple[int, Response]]:
     """Send an acquire, and retry while its outcome is unknown.
 
     A retry takes over the earlier wait, or acquires re-entrantly if the lock was already granted.
@@ -170,165 +172,165 @@ def _try(
     Returns:
         The number of retries, and the last response.
     """
-    answer: Answer = UNANSWERED
-    for repeats in range(REPEATS_MAX):
-        answer = yield from client.ask(call)
-        if answer[0] == 409 and answer[1]["code"] == "session_expired":
-            client.load.gives_up(session)
-        if answer[0] != 504 or session.over:
-            return repeats, answer
-    client.load.gives_up(session)
-    return REPEATS_MAX, answer
+    response: Response = NO_RESPONSE
+    for retries in range(ATTEMPTS_MAX):
+        response = yield from client.request(call)
+        if response[0] == 409 and response[1]["code"] == "session_expired":
+            client.load.abandon_session(session)
+        if response[0] != 504 or session.closed:
+            return retries, response
+    client.load.abandon_session(session)
+    return ATTEMPTS_MAX, response
 
 
 def _release_all(
     client: LockClient, session: ClientSession, acquired: Acquire, token: int, *, certain: bool
-) -> Part:
+) -> Task:
     """Release a hold completely. Unless `certain`, retries may have raised its count."""
     command = Release(session.id, acquired.name, token, acquired.owner)
-    for _ in range(2 * REPEATS_MAX):
-        status, body = yield from client.ask(Call(command))
+    for _ in range(2 * ATTEMPTS_MAX):
+        status, body = yield from client.request(Call(command))
         if status == 200 and certain:
             return
         if status == 409:
             if body["code"] == "session_expired":
-                client.load.gives_up(session)
+                client.load.abandon_session(session)
             return
-    client.load.gives_up(session)
+    client.load.abandon_session(session)
 
 
 # --- optional scenarios -------------------------------------------------------------------
 
 
-def _semaphore(client: LockClient, session: ClientSession, owner: str) -> Part:
+def _semaphore(client: LockClient, session: ClientSession, owner: str) -> Task:
     """Acquire some permits of a semaphore, hold them, and release them."""
-    name = client.load.a_name(client.rng)
+    name = client.load.random_lock_name(client.rng)
     permits = client.rng.choice([1, 1, 2, LIMIT])
     wait_ms = client.rng.choice([0, 500, 3_000])
-    asked = Acquire(session.id, name, "semaphore", wait_ms, owner, permits=permits, limit=LIMIT)
-    status, body = yield from _certain(client, session, asked)
+    request = Acquire(session.id, name, "semaphore", wait_ms, owner, permits=permits, limit=LIMIT)
+    status, body = yield from _send_once(client, session, request)
     if status == 200:
-        held = _believe(client, session, asked, body["token"])
-        yield from _linger(client, session)
+        held = _believe(client, session, request, body["token"])
+        yield from _hold_for_a_while(client, session)
         yield from _release(client, session, held)
 
 
-def _upgrade(client: LockClient, session: ClientSession, owner: str) -> Part:
+def _upgrade(client: LockClient, session: ClientSession, owner: str) -> Task:
     """Acquire shared, upgrade, and sometimes downgrade. Two concurrent upgrades deadlock."""
     rng = client.rng
-    name = client.load.a_name(rng)
-    asked = Acquire(session.id, name, "shared", rng.choice([0, 500, 3_000]), owner)
-    status, body = yield from _certain(client, session, asked)
+    name = client.load.random_lock_name(rng)
+    request = Acquire(session.id, name, "shared", rng.choice([0, 500, 3_000]), owner)
+    status, body = yield from _send_once(client, session, request)
     if status != 200:
         return
-    held = _believe(client, session, asked, body["token"])
-    yield from _linger(client, session)
-    if not session.over:
+    held = _believe(client, session, request, body["token"])
+    yield from _hold_for_a_while(client, session)
+    if not session.closed:
         up = Upgrade(session.id, name, held.hold.token, rng.choice([0, 500, 3_000]), owner)
-        client.load.lets_go(held)  # the token changes at a time unknown to the client
-        status, body = yield from _certain(client, session, up)
+        client.load.drop_belief(held)  # the token changes at a time unknown to the client
+        status, body = yield from _send_once(client, session, up)
         if status == 409 and body["code"] == "not_holder":
             return  # an administrator broke the lock
         token = body["token"] if status == 200 else held.hold.token
         mode = "exclusive" if status == 200 else "shared"
-        if not session.over:
-            held = client.load.holds(session, held.who, name, Hold(token, mode))
-            yield from _linger(client, session)
-        if not session.over and rng.random() < 0.4:
-            client.load.lets_go(held)
-            held = client.load.holds(session, held.who, name, Hold(token, "shared"))
-            yield from _certain(client, session, Downgrade(session.id, name, token, owner))
-            yield from _linger(client, session)
+        if not session.closed:
+            held = client.load.add_belief(session, held.holder, name, Hold(token, mode))
+            yield from _hold_for_a_while(client, session)
+        if not session.closed and rng.random() < 0.4:
+            client.load.drop_belief(held)
+            held = client.load.add_belief(session, held.holder, name, Hold(token, "shared"))
+            yield from _send_once(client, session, Downgrade(session.id, name, token, owner))
+            yield from _hold_for_a_while(client, session)
     yield from _release(client, session, held)
 
 
-def _many(client: LockClient, session: ClientSession, owner: str) -> Part:
+def _many(client: LockClient, session: ClientSession, owner: str) -> Task:
     """Acquire several locks atomically, hold them, and release them one by one."""
     rng = client.rng
     names = [f"lock-{number}" for number in range(client.load.sim.plan.lock_names)]
     some = rng.sample(names, rng.randint(1, min(3, len(names))))
     priority = rng.choice([0, 0, 1, 9]) if "priority" in client.load.sim.plan.lock_uses else 0
     command = AcquireMany(session.id, some, rng.choice([0, 500, 3_000]), owner, priority)
-    status, body = yield from _certain(client, session, command)
+    status, body = yield from _send_once(client, session, command)
     if status != 200:
         return
     held = []
     for each in body["locks"]:
-        asked = Acquire(session.id, each["name"], owner=owner)
-        held.append(_believe(client, session, asked, each["token"]))
-    yield from _linger(client, session)
+        request = Acquire(session.id, each["name"], owner=owner)
+        held.append(_believe(client, session, request, each["token"]))
+    yield from _hold_for_a_while(client, session)
     for hold in held:
         yield from _release(client, session, hold)
 
 
-def _nested(client: LockClient, session: ClientSession, owner: str) -> Part:
+def _nested(client: LockClient, session: ClientSession, owner: str) -> Task:
     """Take two locks in random order. A deadlock victim retries, sometimes releasing first."""
     rng = client.rng
     names = [f"lock-{number}" for number in range(client.load.sim.plan.lock_names)]
     held: list[Belief] = []
     for name in rng.sample(names, min(2, len(names))):
-        asked = _acquire(client, session, owner, name)
-        asked = msgspec.structs.replace(asked, wait_ms=rng.choice([500, 3_000]))
+        request = _acquire(client, session, owner, name)
+        request = msgspec.structs.replace(request, wait_ms=rng.choice([500, 3_000]))
         for _ in range(2):
-            status, body = yield from _certain(client, session, asked)
+            status, body = yield from _send_once(client, session, request)
             if status == 200:
-                held.append(_believe(client, session, asked, body["token"]))
-                yield from _linger(client, session)
+                held.append(_believe(client, session, request, body["token"]))
+                yield from _hold_for_a_while(client, session)
             elif status == 409 and body["code"] == "deadlock" and held:
                 if rng.random() < 0.5:
                     yield from _release(client, session, held.pop())
                 continue
             break
-        if session.over:
+        if session.closed:
             return
     for hold in reversed(held):
         yield from _release(client, session, hold)
 
 
-def _cancel(client: LockClient, session: ClientSession, owner: str) -> Part:
+def _cancel(client: LockClient, session: ClientSession, owner: str) -> Task:
     """Start a wait and then cancel it. If the grant wins the race, release the lock."""
     rng = client.rng
-    asked = _acquire(client, session, owner)
-    asked = msgspec.structs.replace(asked, wait_ms=3_000)
-    done: list[Answer] = []
+    request = _acquire(client, session, owner)
+    request = msgspec.structs.replace(request, wait_ms=3_000)
+    done: list[Response] = []
 
-    def ask() -> Part:
-        answer = yield from _certain(client, session, asked)
-        done.append(answer)
+    def acquire() -> Task:
+        response = yield from _send_once(client, session, request)
+        done.append(response)
 
-    client.spawn(ask())
+    client.spawn(acquire())
     yield rng.uniform(0.0, 1_000.0)
-    while not done and not session.over:
-        yield from client.ask(Call(Cancel(session.id, asked.name, owner)))
+    while not done and not session.closed:
+        yield from client.request(Call(Cancel(session.id, request.name, owner)))
         yield rng.uniform(10.0, 500.0)
     if done and done[0][0] == 200:
-        held = _believe(client, session, asked, done[0][1]["token"])
+        held = _believe(client, session, request, done[0][1]["token"])
         yield from _release(client, session, held)
 
 
-def _confirm(client: LockClient, session: ClientSession, owner: str) -> Part:
+def _confirm(client: LockClient, session: ClientSession, owner: str) -> Task:
     """Acquire with `confirm_ms` and confirm the grant, sometimes too late."""
     rng = client.rng
     confirm_ms = rng.choice([50, 300, 1_000])
-    asked = msgspec.structs.replace(_acquire(client, session, owner), confirm_ms=confirm_ms)
-    status, body = yield from _certain(client, session, asked)
+    request = msgspec.structs.replace(_acquire(client, session, owner), confirm_ms=confirm_ms)
+    status, body = yield from _send_once(client, session, request)
     if status != 200:
         return
     if rng.random() < 0.3:
         yield rng.uniform(0.0, 3.0) * confirm_ms
-    command = Confirm(session.id, asked.name, body["token"], owner)
+    command = Confirm(session.id, request.name, body["token"], owner)
     token = body["token"]
-    status, _ = yield from client.ask(Call(command))
-    if status != 200 and not session.over:
-        yield from _certain(client, session, Release(session.id, asked.name, token, owner))
-    if status != 200 or session.over:
+    status, _ = yield from client.request(Call(command))
+    if status != 200 and not session.closed:
+        yield from _send_once(client, session, Release(session.id, request.name, token, owner))
+    if status != 200 or session.closed:
         return
-    held = _believe(client, session, asked, body["token"])
-    yield from _linger(client, session)
+    held = _believe(client, session, request, body["token"])
+    yield from _hold_for_a_while(client, session)
     yield from _release(client, session, held)
 
 
-_SPECIAL: Final = {
+_OPTIONAL_SCENARIOS: Final = {
     "semaphore": _semaphore,
     "upgrade": _upgrade,
     "many": _many,

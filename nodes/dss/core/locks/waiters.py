@@ -42,7 +42,7 @@ class Waiter(msgspec.Struct, eq=False, gc=False):
     position: int
     seq: int = 0
     key: str = ""
-    also: list[tuple[int, int]] | None = None
+    duplicates: list[tuple[int, int]] | None = None
     """The (log index, position) of earlier requests with the same `seq` or idempotency key.
 
     They all receive the same result.
@@ -52,10 +52,10 @@ class Waiter(msgspec.Struct, eq=False, gc=False):
     """The estimated memory use in bytes. It is derived, so snapshots omit it."""
 
     @property
-    def questions(self) -> list[tuple[int, int]]:
+    def requests(self) -> list[tuple[int, int]]:
         """The (log index, position) of every request that awaits this result, oldest first."""
         newest = (self.index, self.position)
-        return [*self.also, newest] if self.also else [newest]
+        return [*self.duplicates, newest] if self.duplicates else [newest]
 
     def __post_init__(self) -> None:
         self.rank = UPGRADE_RANK if self.kind == "upgrade" else rank(self.since_ms, self.priority)
@@ -70,7 +70,7 @@ def rank(since_ms: int, priority: int) -> int:
     return since_ms - priority * PRIORITY_STEP_MS
 
 
-class Place(msgspec.Struct, eq=False, gc=False):
+class Reservation(msgspec.Struct, eq=False, gc=False):
     """A wait queue position held for a client's retry after a deadlock or a node shutdown."""
 
     ticket: int
@@ -82,13 +82,13 @@ class Place(msgspec.Struct, eq=False, gc=False):
     """The log time at which it expires. 0 (below feature level 2) means when its session ends."""
 
 
-def place_of(waiter: Waiter) -> tuple[int, int]:
+def queue_key(waiter: Waiter) -> tuple[int, int]:
     """Return the key by which wait queues are sorted."""
     return waiter.rank, waiter.ticket
 
 
-def place_in(line: list[Waiter], waiter: Waiter) -> int:
+def queue_index(queue: list[Waiter], waiter: Waiter) -> int:
     """Return the waiter's index in `queue`, which must contain it."""
-    index = bisect_left(line, place_of(waiter), key=place_of)
-    assert line[index] is waiter, f"stands in no line: {waiter}"
+    index = bisect_left(queue, queue_key(waiter), key=queue_key)
+    assert queue[index] is waiter, f"not in this wait queue: {waiter}"
     return index

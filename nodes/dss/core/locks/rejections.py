@@ -27,8 +27,8 @@ from dss.base.limits import (
 )
 from dss.base.session_ids import short_id
 from dss.core.locks.history import Hold
-from dss.core.locks.places import Waiter
 from dss.core.locks.state import Lock, LockState
+from dss.core.locks.waiters import Waiter
 from dss.core.machine import Result
 
 OK: Final[Result] = (200, {})
@@ -39,7 +39,7 @@ def lock_timeout(state: LockState, lock: Lock, waiter: Waiter | None, now_ms: in
 
     `waiter` is None if the caller asked not to wait.
     """
-    place = place_in_line(lock, waiter) if waiter else 0
+    position = queue_position(lock, waiter) if waiter else 0
     total = len(lock.waiters or ())
     body: dict[str, Any] = {"code": "lock_timeout", "name": lock.name}
     if lock.holders:
@@ -47,34 +47,34 @@ def lock_timeout(state: LockState, lock: Lock, waiter: Waiter | None, now_ms: in
         label = state.label(hold.session, hold.owner)
         held_ms = now_ms - hold.since_ms
         more = f" and {len(lock.holders) - 1} more" if len(lock.holders) > 1 else ""
-        held = f"eld by {label}{more} for {duration(held_ms)} (token {hold.token})"
+        held = f"eld by {label}{more} for {format_duration(held_ms)} (token {hold.token})"
         busy = f"busy. H{held}"
         body |= {"holder": label, "held_ms": held_ms, "token": hold.token}
     else:
         held = "eld by nobody, but the first in its line waits for other locks as well"
         busy = "free, but the first in its line waits for other locks as well"
     if waiter is None:
-        line = f"; {total} waiting" if total else ""
-        text = f'lock "{lock.name}": {busy}{line}.'
+        waiting = f"; {total} waiting" if total else ""
+        text = f'lock "{lock.name}": {busy}{waiting}.'
     else:
-        stood = ordinal(place) if place else f"behind more than {WAITERS_SHOWN_MAX}"
-        waited = duration(now_ms - waiter.since_ms)
+        rank_text = ordinal(position) if position else f"behind more than {WAITERS_SHOWN_MAX}"
+        waited = format_duration(now_ms - waiter.since_ms)
         text = (
             f'lock "{lock.name}": not granted within {waited}. H{held}; '
-            f"you were {stood} of {total}."
+            f"you were {rank_text} of {total}."
         )
-    return 409, body | {"message": text, "position": place, "waiters": total}
+    return 409, body | {"message": text, "position": position, "waiters": total}
 
 
-def place_in_line(lock: Lock, waiter: Waiter) -> int:
+def queue_position(lock: Lock, waiter: Waiter) -> int:
     """Return the waiter's 1-based position in the queue, or 0 if it is beyond WAITERS_SHOWN_MAX."""
-    for place, each in enumerate(islice(lock.waiters or (), WAITERS_SHOWN_MAX), start=1):
+    for position, each in enumerate(islice(lock.waiters or (), WAITERS_SHOWN_MAX), start=1):
         if each is waiter:
-            return place
+            return position
     return 0
 
 
-def duration(ms: int) -> str:
+def format_duration(ms: int) -> str:
     if ms < 1_000:
         return f"{ms} ms"
     if ms < 10_000 and ms % 1_000:
@@ -84,15 +84,15 @@ def duration(ms: int) -> str:
     return f"{ms // 60_000} min"
 
 
-def ordinal(place: int) -> str:
-    if 10 <= place % 100 <= 20:
-        return f"{place}th"
-    return f"{place}{ {1: 'st', 2: 'nd', 3: 'rd'}.get(place % 10, 'th') }"
+def ordinal(position: int) -> str:
+    if 10 <= position % 100 <= 20:
+        return f"{position}th"
+    return f"{position}{ {1: 'st', 2: 'nd', 3: 'rd'}.get(position % 10, 'th') }"
 
 
-def problem(status: int, code: str, message: str, **more: Any) -> Result:
+def problem(status: int, code: str, message: str, **extra: Any) -> Result:
     """Build an error result. `extra` adds fields to the body, such as `retry_after_ms`."""
-    return status, {"code": code, "message": message} | more
+    return status, {"code": code, "message": message} | extra
 
 
 def session_expired(session_id: str) -> Result:
@@ -114,9 +114,11 @@ def too_many_locks() -> Result:
     return problem(429, "overloaded", f"{LOCKS_MAX} locks are held: release some")
 
 
-def too_many_waiters(name: str, here: int, in_all: int) -> Result:
+def too_many_waiters(name: str, on_lock: int, total: int) -> Result:
     return problem(
-        429, "overloaded", f'lock "{name}": too many wait ({here} here, {in_all} in all)'
+        429,
+        "overloaded",
+        f'lock "{name}": too many waiters ({on_lock} for this lock, {total} in total)',
     )
 
 
@@ -133,20 +135,20 @@ def superseded(names: Sequence[str]) -> Result:
     return problem(
         409,
         "superseded",
-        f"{locks_named(names)}: a newer request of the same owner took this wait over.",
+        f"{format_lock_names(names)}: a newer request of the same owner took this wait over.",
     )
 
 
 def cancelled(names: Sequence[str]) -> Result:
-    return problem(409, "cancelled", f"{locks_named(names)}: the wait was cancelled.")
+    return problem(409, "cancelled", f"{format_lock_names(names)}: the wait was cancelled.")
 
 
 def stopping(names: Sequence[str]) -> Result:
     return problem(
         503,
         "stopping",
-        f"{locks_named(names)}: this node stops, nothing was done. Ask another node: the same "
-        "request has its old place in the line.",
+        f"{format_lock_names(names)}: this node is shutting down; nothing was done. "
+        "Retry on another node: the request keeps its position in the wait queue.",
         retry_after_ms=100,
         waiting=True,
     )
@@ -156,8 +158,8 @@ def client_gone(names: Sequence[str]) -> Result:
     return problem(
         503,
         "client_gone",
-        f"{locks_named(names)}: the client of this wait had gone, so it was ended; nothing was "
-        "done. The same request again is carried out anew.",
+        f"{format_lock_names(names)}: the wait was cancelled because its client disconnected; "
+        "nothing was done. Retry the request to wait again.",
         retry_after_ms=100,
     )
 
@@ -166,8 +168,8 @@ def waits_full() -> Result:
     return problem(
         429,
         "overloaded",
-        f"the waits of all clients take {WAITS_BYTES_MAX // MIB} MiB: wait for fewer locks, or "
-        "with shorter names",
+        f"waiting requests have reached the limit of {WAITS_BYTES_MAX // MIB} MiB: wait for fewer "
+        "locks, or use shorter names",
         retry_after_ms=1_000,
     )
 
@@ -176,7 +178,7 @@ def too_many_holders() -> Result:
     return problem(429, "overloaded", f"locks have {HOLDS_MAX} holders: release some")
 
 
-def locks_named(names: Sequence[str]) -> str:
+def format_lock_names(names: Sequence[str]) -> str:
     if len(names) == 1:
         return f'lock "{names[0]}"'
     return (
@@ -199,7 +201,7 @@ def self_deadlock(lock: Lock, hold: Hold) -> Result:
 def deadlock(state: LockState, cycle: Sequence[Waiter]) -> Result:
     """Build the `deadlock` result for the victim, which is the first waiter in `cycle`."""
     steps = [
-        f"{state.label(each.session, each.owner)} waits for {locks_named(each.names)}"
+        f"{state.label(each.session, each.owner)} waits for {format_lock_names(each.names)}"
         for each in cycle[:WAITERS_SHOWN_MAX]
     ]
     return 409, {
@@ -219,7 +221,7 @@ def deadlock(state: LockState, cycle: Sequence[Waiter]) -> Result:
     }
 
 
-def other_permits(lock: Lock, hold: Hold) -> Result:
+def permits_mismatch(lock: Lock, hold: Hold) -> Result:
     return problem(
         409,
         "already_held",
@@ -228,7 +230,7 @@ def other_permits(lock: Lock, hold: Hold) -> Result:
     )
 
 
-def other_limit(lock: Lock, limit: int) -> Result:
+def limit_mismatch(lock: Lock, limit: int) -> Result:
     return problem(
         409,
         "limit_mismatch",
@@ -237,17 +239,17 @@ def other_limit(lock: Lock, limit: int) -> Result:
     )
 
 
-def wrong_mode(lock: Lock, wanted: str) -> Result:
+def wrong_mode(lock: Lock, required: str) -> Result:
     return problem(
-        409, "wrong_mode", f'lock "{lock.name}" is held {lock.mode}; only {wanted} can do this.'
+        409, "wrong_mode", f'lock "{lock.name}" is held {lock.mode}; only {required} can do this.'
     )
 
 
-def too_old(seq: int, floor: int) -> Result:
+def sequence_too_old(seq: int, acked_seq: int) -> Result:
     return problem(
         409,
         "sequence_too_old",
-        f"command {seq}: the session has acknowledged its answers up to {floor} already.",
+        f"command {seq}: the session has acknowledged its answers up to {acked_seq} already.",
     )
 
 
@@ -255,26 +257,25 @@ def window_full() -> Result:
     return problem(
         429,
         "overloaded",
-        f"more than {SEQUENCE_WINDOW} commands of this session lie above its acknowledged ones: "
+        f"this session has more than {SEQUENCE_WINDOW} unacknowledged commands: raise `ack`.",
+    )
+
+
+def session_results_full() -> Result:
+    return problem(
+        429,
+        "overloaded",
+        f"the unacknowledged results of this session take {SESSION_RESULTS_BYTES_MAX // KIB} KiB: "
         "raise `ack`.",
     )
 
 
-def session_answers_full() -> Result:
+def results_full() -> Result:
     return problem(
         429,
         "overloaded",
-        f"the unacknowledged answers of this session take {SESSION_RESULTS_BYTES_MAX // KIB} KiB: "
-        "raise `ack`.",
-    )
-
-
-def answers_full() -> Result:
-    return problem(
-        429,
-        "overloaded",
-        f"the unacknowledged answers of all sessions take {RESULTS_BYTES_MAX // MIB} MiB: raise "
-        "`ack` in each, and end the sessions that nobody uses.",
+        f"the unacknowledged results of all sessions take {RESULTS_BYTES_MAX // MIB} MiB: raise "
+        "`ack` in each, and end unused sessions.",
         retry_after_ms=1_000,
     )
 
@@ -283,16 +284,16 @@ def too_many_keys() -> Result:
     return problem(
         429,
         "overloaded",
-        f"{IDEMPOTENCY_KEYS_MAX} idempotency keys are remembered, or "
-        f"{IDEMPOTENCY_KEYS_BYTES_MAX // MIB} MiB of them and their answers, each for 10 minutes: "
-        "try later, or use a session's `seq` on the stream.",
+        f"the limit of {IDEMPOTENCY_KEYS_MAX} idempotency keys or "
+        f"{IDEMPOTENCY_KEYS_BYTES_MAX // MIB} MiB is reached, and each key is kept for 10 minutes: "
+        "retry later, or use a session's `seq` instead.",
         retry_after_ms=1_000,
     )
 
 
-def other_body(key: str) -> Result:
+def idempotency_key_reused(key: str) -> Result:
     return problem(
         422,
         "idempotency_key_reused",
-        f"Idempotency-Key {key!r} was used with another request: take a new key.",
+        f"Idempotency-Key {key!r} was already used for a different request: use a new key.",
     )

@@ -23,11 +23,11 @@ from dss.engine.ports import Consensus
 Waiting = Acquire | AcquireMany | Upgrade
 """The commands that may wait for a lock."""
 
-GIVE_BACK_PAUSES_S: Final = (0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
+RELEASE_BACKOFF_S: Final = (0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
 """The delay before each attempt to release an undelivered grant. The total outlasts an election."""
 
 
-class GoneClients:
+class DisconnectCleanup:
     """Cancels the waits of disconnected clients and releases their undelivered grants.
 
     Args:
@@ -46,31 +46,35 @@ class GoneClients:
         self._spawn = spawn
         self.stopped = False
 
-    def left(self, command: Waiting, answer: asyncio.Future[Result], repeatable: bool) -> None:
+    def on_http_disconnect(
+        self, command: Waiting, result: asyncio.Future[Result], has_key: bool
+    ) -> None:
         """Schedule cleanup for an HTTP request whose client has disconnected.
 
         Args:
             result: the request's result, which is either pending or was never delivered.
             has_key: True if the request has an Idempotency-Key.
         """
-        self._later(lambda before_ms: self._after(command, answer, repeatable, before_ms))
+        self._after_grace_period(
+            lambda before_ms: self._clean_up_request(command, result, has_key, before_ms)
+        )
 
-    def left_stream(self, waits: Mapping[int, Waiting]) -> None:
+    def on_stream_disconnect(self, waits: Mapping[int, Waiting]) -> None:
         """Schedule cancellation of a closed stream's waits.
 
         Args:
             waits: a live view of the stream's waiting requests. Completed ones disappear from it.
         """
-        self._later(lambda before_ms: self._cancel_all(waits, before_ms))
+        self._after_grace_period(lambda before_ms: self._cancel_all(waits, before_ms))
 
-    def undelivered(self, command: Waiting, body: Any) -> None:
+    def on_undelivered_grant(self, command: Waiting, body: Any) -> None:
         """Schedule the release of a grant that arrived after its stream closed, unless it has a
         `seq`.
         """
         if not command.seq:
-            self._later(lambda before_ms: self._give_back(command, body))
+            self._after_grace_period(lambda before_ms: self._release_grant(command, body))
 
-    def _later(self, work: Callable[[int], Coroutine[Any, Any, None]]) -> None:
+    def _after_grace_period(self, work: Callable[[int], Coroutine[Any, Any, None]]) -> None:
         before_ms = max(1, self._consensus.log_ms(LOCK_GROUP))
 
         def begin() -> None:
@@ -79,17 +83,17 @@ class GoneClients:
 
         asyncio.get_running_loop().call_later(RECONNECT_GRACE_MS / 1_000, begin)
 
-    async def _after(
-        self, command: Waiting, answer: asyncio.Future[Result], repeatable: bool, before_ms: int
+    async def _clean_up_request(
+        self, command: Waiting, result: asyncio.Future[Result], has_key: bool, before_ms: int
     ) -> None:
-        if not answer.done():
+        if not result.done():
             await self._cancel(command, before_ms)
-        await asyncio.wait((answer,))
-        if answer.cancelled() or answer.exception() is not None:
+        await asyncio.wait((result,))
+        if result.cancelled() or result.exception() is not None:
             return  # no result, so there is no known grant to release
-        status, body = answer.result()
-        if status == 200 and not repeatable and not command.seq:
-            await self._give_back(command, body)
+        status, body = result.result()
+        if status == 200 and not has_key and not command.seq:
+            await self._release_grant(command, body)
 
     async def _cancel_all(self, waits: Mapping[int, Waiting], before_ms: int) -> None:
         for wait in list(waits.values()):
@@ -104,20 +108,20 @@ class GoneClients:
         except DssError:
             return
 
-    async def _give_back(self, command: Waiting, body: Any) -> None:
-        for back in undoing(command, body):
+    async def _release_grant(self, command: Waiting, body: Any) -> None:
+        for release in releases_for(command, body):
             key = secrets.token_hex(16)
-            for pause_s in GIVE_BACK_PAUSES_S:
-                await asyncio.sleep(pause_s)
+            for delay_s in RELEASE_BACKOFF_S:
+                await asyncio.sleep(delay_s)
                 try:
-                    status, _ = await self._write(back, key)
+                    status, _ = await self._write(release, key)
                 except DssError as error:
                     status = error.status
                 if status not in (429, 503, 504):
                     break
 
 
-def undoing(command: Waiting, body: Any) -> list[Release]:
+def releases_for(command: Waiting, body: Any) -> list[Release]:
     """Return the releases that undo the grant in `body`.
 
     Each release undoes a single acquire, so a re-entrant acquire made in the meantime stays in

@@ -13,23 +13,23 @@ from dss.base.session_ids import displayed_owner, short_id
 from dss.core.machine import Result
 
 
-def hide_sessions(lock: dict[str, Any]) -> None:
+def redact_lock(lock: dict[str, Any]) -> None:
     """Shorten the session ids of the holders and waiters in a lock description, in place."""
     for each in (*lock["holders"], *lock["waiters"]):
-        _hide(each)
+        _redact(each)
 
 
-def shown(result: Result) -> Result:
+def redact_result(result: Result) -> Result:
     """Return `result` with the session ids in a deadlock's `cycle` shortened."""
     status, body = result
     if status != 409 or "cycle" not in body:
         return result
     cycle = [dict(step) for step in body["cycle"]]
     for step in cycle:
-        _hide(step)
+        _redact(step)
     return status, {**body, "cycle": cycle}  # a copy: the machine may have stored the original
 
 
-def _hide(row: dict[str, Any]) -> None:
+def _redact(row: dict[str, Any]) -> None:
     row["owner"] = displayed_owner(row["session"], row["owner"])
     row["session"] = short_id(row["session"])

@@ -19,8 +19,7 @@ from dss.base.limits import (
     SESSION_RESULTS_BYTES_MAX,
     WAITER_REQUESTS_MAX,
 )
-from dss.core.locks import answers
-from dss.core.locks.answers import problem
+from dss.core.locks import rejections
 from dss.core.locks.commands import (
     KEYED_CODEC,
     Acquire,
@@ -30,72 +29,75 @@ from dss.core.locks.commands import (
     Release,
     Upgrade,
 )
-from dss.core.locks.lines import NO_KEY, TRY_LATER, LockLines
-from dss.core.locks.places import Waiter
-from dss.core.locks.sizes import size_of, size_of_wait
+from dss.core.locks.rejections import problem
+from dss.core.locks.sizes import size_of, size_of_pending_result
 from dss.core.locks.state import Session
+from dss.core.locks.wait_queues import NO_KEY, RETRYABLE_STATUSES, LockWaitQueues
+from dss.core.locks.waiters import Waiter
 from dss.core.machine import PENDING, Result, Wake
 
-Once = TypeVar("Once", Acquire, AcquireMany, Release, Upgrade, Downgrade)
+SequencedCommand = TypeVar("SequencedCommand", Acquire, AcquireMany, Release, Upgrade, Downgrade)
 
 
-class LockOnce(LockLines):
+class LockDeduplication(LockWaitQueues):
     """The part of `LockMachine` that detects retried commands and returns their stored results."""
 
     _handlers: dict[type, Callable[[Any, int], Result]]
 
-    def _once(
+    def _deduplicate(
         self,
         session: Session,
-        command: Once,
+        command: SequencedCommand,
         position: int,
-        handler: Callable[[Once, Session, int], Result],
+        handler: Callable[[SequencedCommand, Session, int], Result],
     ) -> Result:
         """Run `handler` for a new sequence number, or return the stored result for a duplicate.
 
         A result is kept until the client acknowledges it. When storage is full, new commands are
         rejected rather than old results evicted.
         """
-        kept = session.answers
-        if kept is None:
-            kept = session.answers = {}
+        stored = session.results
+        if stored is None:
+            stored = session.results = {}
         ack = command.ack
-        if ack > session.floor:
-            session.floor = ack
+        if ack > session.acked_seq:
+            session.acked_seq = ack
             freed = 0
-            for seq in [seq for seq in kept if seq <= ack]:
-                freed += size_of(kept.pop(seq))
-            session.answers_bytes -= freed
-            self.answers_bytes -= freed
+            for seq in [seq for seq in stored if seq <= ack]:
+                freed += size_of(stored.pop(seq))
+            session.results_bytes -= freed
+            self.results_bytes -= freed
         seq = command.seq
-        earlier = kept.get(seq)
+        earlier = stored.get(seq)
         if earlier is not None:
             return earlier if earlier[0] else self._rejoin(session, command, position)
         # This may be a delayed duplicate of an acquire whose client has already acknowledged the
         # result and released the lock. Executing it would take the lock without the client knowing.
-        if seq <= session.floor:
-            return answers.too_old(seq, session.floor)
-        if seq > session.floor + SEQUENCE_WINDOW:
-            return answers.window_full()
-        if session.answers_bytes >= SESSION_RESULTS_BYTES_MAX:
-            return answers.session_answers_full()
-        if self.answers_bytes >= RESULTS_BYTES_MAX:
-            return answers.answers_full()
+        if seq <= session.acked_seq:
+            return rejections.sequence_too_old(seq, session.acked_seq)
+        if seq > session.acked_seq + SEQUENCE_WINDOW:
+            return rejections.window_full()
+        if session.results_bytes >= SESSION_RESULTS_BYTES_MAX:
+            return rejections.session_results_full()
+        if self.results_bytes >= RESULTS_BYTES_MAX:
+            return rejections.results_full()
         result = handler(command, session, position)
         # Overload is temporary. If such a rejection were stored, every retry would get it, even
         # after capacity became available.
-        if result[0] not in TRY_LATER:
+        if result[0] not in RETRYABLE_STATUSES:
             if result[0]:
                 size = size_of(result)
-                kept[seq] = result
+                stored[seq] = result
             else:
-                size = size_of_wait(command.locks if isinstance(command, AcquireMany) else ())
-                kept[seq] = (0, size)
-            session.answers_bytes += size
-            self.answers_bytes += size
+                size = size_of_pending_result(
+                    command.locks if isinstance(command, AcquireMany) else ()
+                )
+                stored[seq] = (0, size)
+            session.results_bytes += size
+            self.results_bytes += size
         return result
 
-    def _rejoin(self, session: Session, command: Once, position: int) -> Result:
+    def _rejoin(self, session: Session, command: SequencedCommand, position: int) -> Result:
         """Attach a retried command to the wait that its first attempt started."""
         owner = command.owner or command.session
         name = command.locks[0] if isinstance(command, AcquireMany) else command.name
@@ -112,24 +114,24 @@ class LockOnce(LockLines):
         supersedes the others instead.
         """
         if self.level < 2:
-            return self._take_over(waiter, position)
-        questions = waiter.questions
-        if len(questions) >= WAITER_REQUESTS_MAX:
-            self._wakes.append(Wake(*questions.pop(0), *answers.superseded(waiter.names)))
-        waiter.also = questions
-        return self._wait_on(waiter, position)
+            return self._supersede(waiter, position)
+        requests = waiter.requests
+        if len(requests) >= WAITER_REQUESTS_MAX:
+            self._wakes.append(Wake(*requests.pop(0), *rejections.superseded(waiter.names)))
+        waiter.duplicates = requests
+        return self._attach_request(waiter, position)
 
-    def _take_over(self, waiter: Waiter, position: int) -> Result:
+    def _supersede(self, waiter: Waiter, position: int) -> Result:
         """Fail the waiter's earlier requests with `superseded`, and attach the current one."""
-        self._tell(waiter, answers.superseded(waiter.names))
-        waiter.also = None
-        return self._wait_on(waiter, position)
+        self._wake_requests(waiter, rejections.superseded(waiter.names))
+        waiter.duplicates = None
+        return self._attach_request(waiter, position)
 
-    def _wait_on(self, waiter: Waiter, position: int) -> Result:
+    def _attach_request(self, waiter: Waiter, position: int) -> Result:
         waiter.index = self._index
         waiter.position = position
         waiter.joined_ms = self._now_ms
-        self._asked = waiter
+        self._pending_waiter = waiter
         self._suspects.append(waiter)  # detection may have been cut short the last time
         return PENDING
 
@@ -138,26 +140,28 @@ class LockOnce(LockLines):
         entry = self.keys.find(command.key, self._now_ms)
         if entry is not None:
             if entry.digest != command.digest:
-                return answers.other_body(command.key)
-            if entry.answer[0]:
-                return entry.answer
-            return self._join(self._waiters[entry.answer[1]], position)
+                return rejections.idempotency_key_reused(command.key)
+            if entry.result[0]:
+                return entry.result
+            return self._join(self._waiters[entry.result[1]], position)
         if self.keys.full:
-            return answers.too_many_keys()
+            return rejections.too_many_keys()
         try:
             inner = KEYED_CODEC.decode_args(command.op, command.args)
         except DssError as error:
             return error.status, error.body()
         self._key = command.key
-        self._asked = None
-        self.keys.keep(command.key, command.digest, self._now_ms, PENDING)
+        self._pending_waiter = None
+        self.keys.add(command.key, command.digest, self._now_ms, PENDING)
         result = self._handlers[type(inner)](inner, position)
         self._key = NO_KEY
-        if result[0] in TRY_LATER:
-            self.keys.forget(command.key)
-        elif result[0] or self._asked is None:
-            self.keys.keep_answer(command.key, result, size_of(result))
+        if result[0] in RETRYABLE_STATUSES:
+            self.keys.remove(command.key)
+        elif result[0] or self._pending_waiter is None:
+            self.keys.set_result(command.key, result, size_of(result))
         else:
-            waiter = self._asked
-            self.keys.keep_answer(command.key, (0, waiter.ticket), size_of_wait(waiter.names))
+            waiter = self._pending_waiter
+            self.keys.set_result(
+                command.key, (0, waiter.ticket), size_of_pending_result(waiter.names)
+            )
         return result

@@ -11,13 +11,13 @@ from typing import Final
 
 import msgspec
 
-Who = tuple[str, str]
+HolderId = tuple[str, str]
 """Identifies a holder or waiter: (session id, owner)."""
 
 PRIORITY_LEVEL_MS: Final = 1_000
 """Each priority level counts as arriving this much earlier (docs/locks.md § Waiting)."""
 
-Node = int | Who
+Node = int | HolderId
 """A node of the wait-for graph: a wait's ticket number, or the (session, owner) that waits."""
 
 
@@ -41,7 +41,7 @@ class Wait(msgspec.Struct, eq=False):
 
     number: int
     names: tuple[str, ...]
-    who: Who
+    holder: HolderId
     kind: str
     mode: str
     permits: int
@@ -54,11 +54,11 @@ class Wait(msgspec.Struct, eq=False):
     at: tuple[int, int]
     seq: int = 0
     key: str = ""
-    also: list[tuple[int, int]] = []
+    duplicates: list[tuple[int, int]] = []
     """The (log index, position) of earlier requests with the same `seq` or key, still waiting."""
 
     @property
-    def place(self) -> tuple[int, int, int]:
+    def sort_key(self) -> tuple[int, int, int]:
         """The wait's sort key: upgrades first, then by arrival and priority, then by ticket."""
         upgrade = self.kind == "upgrade"
         early_ms = 0 if upgrade else self.since_ms - PRIORITY_LEVEL_MS * self.priority
@@ -68,47 +68,47 @@ class Wait(msgspec.Struct, eq=False):
 class Lock(msgspec.Struct, eq=False):
     """One lock's holders and waits. `waits` is unsorted; `queue` has them in service order."""
 
-    holders: dict[Who, Hold] = {}
+    holders: dict[HolderId, Hold] = {}
     waits: list[Wait] = []
 
     @property
-    def line(self) -> list[Wait]:
-        return sorted(self.waits, key=_place)
+    def queue(self) -> list[Wait]:
+        return sorted(self.waits, key=_sort_key)
 
     @property
     def first(self) -> Wait:
-        return min(self.waits, key=_place)
+        return min(self.waits, key=_sort_key)
 
 
-def _place(wait: Wait) -> tuple[int, int, int]:
-    return wait.place
+def _sort_key(wait: Wait) -> tuple[int, int, int]:
+    return wait.sort_key
 
 
-def conflicts(holders: dict[Who, Hold], who: Who, hold: Hold) -> list[Who]:
+def conflicts(holders: dict[HolderId, Hold], holder: HolderId, hold: Hold) -> list[HolderId]:
     """Return the other holders whose holds are incompatible with `hold`.
 
     If `hold` would exceed a semaphore's limit, that is all of them.
     """
-    others = {each: held for each, held in holders.items() if each != who}
+    others = {each: held for each, held in holders.items() if each != holder}
     if hold.mode == "exclusive":
         return list(others)
     if hold.mode == "shared":
         return [each for each, held in others.items() if held.mode != "shared"]
-    strangers = [
+    incompatible = [
         each
         for each, held in others.items()
         if (held.mode, held.limit) != ("semaphore", hold.limit)
     ]
     used = sum(held.permits for held in others.values())
-    return list(others) if used + hold.permits > hold.limit else strangers
+    return list(others) if used + hold.permits > hold.limit else incompatible
 
 
-def wanted(wait: Wait, token: int = 0, confirm_by_ms: int = 0) -> Hold:
+def requested_hold(wait: Wait, token: int = 0, confirm_by_ms: int = 0) -> Hold:
     """Return the hold that `wait` would become if it were granted."""
     return Hold(token, wait.mode, wait.permits, wait.limit, confirm_by_ms)
 
 
-class Account:
+class LockModel:
     """The holders and waiters of all locks."""
 
     def __init__(self) -> None:
@@ -121,9 +121,9 @@ class Account:
             lock = self.locks[name] = Lock({}, [])
         return lock
 
-    def hold(self, name: str, who: Who) -> Hold | None:
+    def hold(self, name: str, holder: HolderId) -> Hold | None:
         lock = self.locks.get(name)
-        return lock.holders.get(who) if lock is not None else None
+        return lock.holders.get(holder) if lock is not None else None
 
     def enter(self, wait: Wait) -> None:
         self.waits[wait.at] = wait
@@ -146,16 +146,16 @@ class Account:
         found = self.waits.get(at)
         if found is not None:
             return found
-        return next((wait for wait in self.waits.values() if at in wait.also), None)
+        return next((wait for wait in self.waits.values() if at in wait.duplicates), None)
 
-    def waits_of(self, who: Who, names: Iterable[str]) -> list[Wait]:
+    def waits_of(self, holder: HolderId, names: Iterable[str]) -> list[Wait]:
         """Return the owner's waits for any of `names`, in that order and without duplicates."""
         found = {
             id(wait): wait
             for name in names
             if name in self.locks
             for wait in self.locks[name].waits
-            if wait.who == who
+            if wait.holder == holder
         }
         return list(found.values())
 
@@ -166,15 +166,15 @@ class Account:
             for name in wait.names
             if name in self.locks
             for each in self.locks[name].waits
-            if each is not wait and each.place < wait.place
+            if each is not wait and each.sort_key < wait.sort_key
         ]
 
     def ready(self, wait: Wait) -> bool:
         """Return True if `wait` could be granted now."""
         for name in wait.names:
             lock = self.locks[name]
-            own = lock.holders.get(wait.who)
-            if lock.first is not wait or conflicts(lock.holders, wait.who, wanted(wait)):
+            own = lock.holders.get(wait.holder)
+            if lock.first is not wait or conflicts(lock.holders, wait.holder, requested_hold(wait)):
                 return False
             if wait.kind == "many" and own is not None and own.mode != "exclusive":
                 return False
@@ -189,33 +189,33 @@ class Account:
         enough of them to free the missing permits must proceed. All the other nodes must proceed.
         """
         nodes: list[Node] = []
-        shares: dict[Who, Hold] = {}
+        shares: dict[HolderId, Hold] = {}
         missing = 0
         for name in wait.names:
             lock = self.locks[name]
-            line = lock.line
-            at = next(i for i, each in enumerate(line) if each is wait)
+            queue = lock.queue
+            at = next(i for i, each in enumerate(queue) if each is wait)
             if at:
-                before = line[at - 1]
+                before = queue[at - 1]
                 together = before.mode == wait.mode and (
                     wait.mode == "shared"
                     or (wait.mode == "semaphore" and before.limit == wait.limit)
                 )
                 nodes.append(before.number)
                 if not together:
-                    nodes.append(before.who)
+                    nodes.append(before.holder)
                 continue
-            for who in conflicts(lock.holders, wait.who, wanted(wait)):
-                held = lock.holders[who]
+            for holder in conflicts(lock.holders, wait.holder, requested_hold(wait)):
+                held = lock.holders[holder]
                 if wait.mode == held.mode == "semaphore" and held.limit == wait.limit:
-                    shares[who] = held
+                    shares[holder] = held
                 else:
-                    nodes.append(who)
-            own = lock.holders.get(wait.who)
+                    nodes.append(holder)
+            own = lock.holders.get(wait.holder)
             if own is not None and (
                 wait.kind == "one" or (wait.kind == "many" and own.mode != "exclusive")
             ):
-                nodes.append(wait.who)
+                nodes.append(wait.holder)
             if shares:
                 used = sum(held.permits for held in shares.values())
                 missing = used + wait.permits - wait.limit
@@ -228,34 +228,36 @@ class Account:
         for wait in self.waits.values():
             nodes, holds, missing = self.blockers(wait)
             edges[wait.number] = nodes
-            edges.setdefault(wait.who, []).append(wait.number)
+            edges.setdefault(wait.holder, []).append(wait.number)
             if holds:
                 shares[wait.number] = (holds, missing)
-        left = dict.fromkeys(edges)
-        while moving := [node for node in left if _moves(edges[node], shares.get(node), left)]:
-            for node in moving:
-                del left[node]
+        remaining = dict.fromkeys(edges)
+        while unblocked := [
+            node for node in remaining if _can_proceed(edges[node], shares.get(node), remaining)
+        ]:
+            for node in unblocked:
+                del remaining[node]
         return [
             wait
             for wait in self.waits.values()
-            if wait.number in left and _reaches(wait.number, edges, left)
+            if wait.number in remaining and _reaches(wait.number, edges, remaining)
         ]
 
 
-def _moves(
-    after: list[Node], shares: tuple[list[Hold], int] | None, left: dict[Node, None]
+def _can_proceed(
+    after: list[Node], shares: tuple[list[Hold], int] | None, remaining: dict[Node, None]
 ) -> bool:
     if shares is None:
-        return not any(node in left for node in after)
+        return not any(node in remaining for node in after)
     holds, missing = shares
-    sure, holders = after[: -len(holds)], after[-len(holds) :]
-    if any(node in left for node in sure):
+    required, holders = after[: -len(holds)], after[-len(holds) :]
+    if any(node in remaining for node in required):
         return False
-    back = [held for node, held in zip(holders, holds, strict=True) if node not in left]
-    return sum(held.permits for held in back) >= missing
+    releasable = [held for node, held in zip(holders, holds, strict=True) if node not in remaining]
+    return sum(held.permits for held in releasable) >= missing
 
 
-def _reaches(start: Node, edges: dict[Node, list[Node]], left: dict[Node, None]) -> bool:
+def _reaches(start: Node, edges: dict[Node, list[Node]], remaining: dict[Node, None]) -> bool:
     """Return True if `start` is on a cycle among the nodes in `remaining`."""
     seen: dict[Node, None] = {}
     todo = [start]
@@ -263,7 +265,7 @@ def _reaches(start: Node, edges: dict[Node, list[Node]], left: dict[Node, None])
         for node in edges[todo.pop()]:
             if node == start:
                 return True
-            if node in left and node not in seen:
+            if node in remaining and node not in seen:
                 seen[node] = None
                 todo.append(node)
     return False
