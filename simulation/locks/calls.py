@@ -77,7 +77,7 @@ class ClientSession:
         return self._newest
 
     def mark_completed(self, number: int) -> None:
-        """Record that command `next_seq` has its response, and advance `ack` as far as possible."""
+        """Record that command `number` has its response, and advance `ack` as far as possible."""
         self._completed[number] = None
         while self.ack + 1 in self._completed:
             self.ack += 1

@@ -46,9 +46,7 @@ if TYPE_CHECKING:
     from simulation.raftsim import Simulation
 
 SLACK_MS: Final = 2.0
-"""The tolerance for rounding: nodes read clocks in whole ms, so each end of a lease may be 1 ms
-off.
-"""
+"""A rounding tolerance: nodes read clocks in whole ms, so each end of a lease may be 1 ms off."""
 MESSAGE_LOSS_PROBABILITY: Final = 0.02
 """The probability that a request or a response is lost while the network is lossy."""
 NON_FINAL_CODES: Final = ("superseded", "session_expired", "sequence_too_old")

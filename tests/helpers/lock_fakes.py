@@ -22,7 +22,7 @@ class FakeConsensus:
     def __init__(self, machine: LockMachine | None = None, leader: str | None = "lock-1") -> None:
         self.lock_machine = machine or LockMachine()
         self.leader = leader
-        self.founded = True
+        self.bootstrapped = True
         self.index = 0
         self.now_ms = 0
         self.held: list[Callable[[], None]] | None = None
@@ -79,7 +79,7 @@ class FakeConsensus:
 
     def expire(self) -> None:
         for command in self.lock_machine.due(self.now_ms):
-            self._apply([0], [command], _Nowhere())
+            self._apply([0], [command], _NullSink())
 
     def call(self, group: int, command: msgspec.Struct) -> asyncio.Future[tuple[int, Any]]:
         future: asyncio.Future[tuple[int, Any]] = asyncio.get_running_loop().create_future()
@@ -103,7 +103,7 @@ class FakeConsensus:
         return self.leader == "lock-1"
 
     def machine(self, group: int) -> LockMachine:
-        if not self.founded:
+        if not self.bootstrapped:
             raise KeyError(group)
         return self.lock_machine
 
@@ -114,7 +114,7 @@ class FakeConsensus:
         return self.now_ms
 
 
-class _Nowhere:
+class _NullSink:
     def answer(self, request_id: int, status: int, body: Any) -> None: ...
 
     def flush(self) -> None: ...
@@ -151,11 +151,11 @@ class FakeTransport:
             future.set_exception(Unavailable(f"the link to {node_id} is down"))
             return future
 
-        def reply(status: int, answer: bytes) -> None:
+        def reply(status: int, reply_body: bytes) -> None:
             if status == 200:
-                future.set_result(answer)
+                future.set_result(reply_body)
             else:
-                future.set_exception(RemoteError(status, msgspec.msgpack.decode(answer)))
+                future.set_exception(RemoteError(status, msgspec.msgpack.decode(reply_body)))
 
         try:
             node.handlers[method](None, body, reply)
@@ -167,22 +167,22 @@ class FakeTransport:
 class ListSink:
     """A fake client stream that records the responses and push notifications sent to it."""
 
-    def __init__(self, room: int = 4_096) -> None:
-        self.room = room
+    def __init__(self, capacity: int = 4_096) -> None:
+        self.capacity = capacity
         self.unread_bytes = 0
         self.pending: list[tuple[int, int, Any]] = []
-        self.noted: dict[int, Any] = {}
+        self.tracked_waits: dict[int, Any] = {}
         self.pushed: list[Any] = []
         self.flushed: list[list[tuple[int, int, Any]]] = []
 
     def take(self, request_ids: Sequence[int]) -> int:
-        return min(len(request_ids), self.room)
+        return min(len(request_ids), self.capacity)
 
     def answer(self, request_id: int, status: int, body: Any) -> None:
         self.pending.append((request_id, status, body))
 
     def track_wait(self, request_id: int, command: Any) -> None:
-        self.noted[request_id] = command
+        self.tracked_waits[request_id] = command
 
     def push(self, body: Any) -> None:
         self.pushed.append(body)
@@ -193,6 +193,6 @@ class ListSink:
             self.pending = []
 
     @property
-    def answers(self) -> dict[int, tuple[int, Any]]:
-        assert not self.pending, "answered but never flushed"
+    def responses(self) -> dict[int, tuple[int, Any]]:
+        assert not self.pending, "responses were never flushed"
         return {rid: (status, body) for batch in self.flushed for rid, status, body in batch}

@@ -50,7 +50,7 @@ def _folder() -> Iterator[tuple[str, str | None]]:
 
 @contextmanager
 def _running(
-    command: list[str], folder: str, user: str | None, reach: Callable[[], Any]
+    command: list[str], folder: str, user: str | None, probe: Callable[[], Any]
 ) -> Iterator[None]:
     """Run a server for the duration of the block, which starts once `probe` succeeds."""
     log = Path(folder, "log")
@@ -60,7 +60,7 @@ def _running(
         while True:
             assert process.poll() is None, log.read_text()
             with suppress(OSError, psycopg.OperationalError):
-                reach()
+                probe()
                 break
             time.sleep(0.05)
         with external_server():

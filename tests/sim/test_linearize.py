@@ -108,7 +108,7 @@ def mutated(rng: random.Random, history: list[Operation]) -> list[Operation]:
     dice = rng.random()
     if dice < 0.4 and isinstance(what, spec.AcquireOp):
         changed = {
-            "answer": rng.choice([spec.GRANTED, spec.BUSY, spec.EXPIRED]),
+            "outcome": rng.choice([spec.GRANTED, spec.BUSY, spec.EXPIRED]),
             "token": rng.randint(0, 4),
         }
         what = msgspec.structs.replace(what, **changed)

@@ -73,8 +73,7 @@ class MemoryFences:
         self._mutex = threading.Lock()
 
     def check(self, name: str, token: int, mode: str = "exclusive") -> None:
-        """Record `token` for the lock `name`, or raise StaleToken if a newer token has fenced it
-        off.
+        """Record `token` for the lock `name`, or raise StaleToken if a newer token excludes it.
 
         Args:
             mode: `exclusive` for a writer, or `shared` for a reader.

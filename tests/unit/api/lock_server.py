@@ -96,7 +96,7 @@ def create(rid, number):
     return [rid, "session.create", {"session": sid(number), "ttl_ms": 10_000}]
 
 
-async def answers(ws, count):
+async def responses(ws, count):
     found = {}
     while len(found) < count:
         message = await ws.receive(timeout=5)

@@ -1,15 +1,15 @@
-"""Events on a real server, pushes on streams, and what ends with a client."""
+"""Server-sent lock events, push notifications on streams, and cleanup when a stream closes."""
 
 import asyncio
 
 from lock_fakes import FakeConsensus, ListSink
 from lock_server import (
-    answers,
     create,
     events_of,
     five_events,
     get,
     post,
+    responses,
     scenario,
     session_of,
     unpack,
@@ -25,7 +25,7 @@ from dss.services.locks.events import LockEvents
 
 
 @scenario
-async def test_events__grants_waits_and_releases_with_numbers_that_go_on(consensus, http, app):
+async def test_events__grants_waits_and_releases_are_numbered_consecutively(consensus, http, app):
     async with events_of(http, "?prefix=a") as events:
         token = await five_events(consensus, http)
         seen = [await events.next() for _ in range(4)]
@@ -44,7 +44,7 @@ async def test_events__grants_waits_and_releases_with_numbers_that_go_on(consens
 
 
 @scenario
-async def test_events__a_client_that_comes_back_misses_nothing(consensus, http, app):
+async def test_events__a_client_that_resumes_misses_nothing(consensus, http, app):
     one = await session_of(http)
     for number in range(3):
         await post(http, f"/v1/locks/{number}/acquire", {"session": one})
@@ -57,7 +57,7 @@ async def test_events__a_client_that_comes_back_misses_nothing(consensus, http, 
 
 
 @scenario
-async def test_events__what_a_node_has_forgotten_is_a_gap(consensus, http, app):
+async def test_events__those_no_longer_retained_are_reported_as_a_gap(consensus, http, app):
     one = await session_of(http)
     for number in range(5):
         await post(http, f"/v1/locks/{number}/acquire", {"session": one})
@@ -94,7 +94,7 @@ def test_no_leader_known__no_stream_opens_and_a_quiet_one_ends(monkeypatch):
         async with http.get("/v1/locks:events") as response:
             assert await response.content.readline() == b"retry: 1000\n"
             consensus.leader = None
-            assert (await response.content.read()).endswith(b"\n\n")  # and then its end
+            assert (await response.content.read()).endswith(b"\n\n")  # the stream ends after it
         status, problem = await get(http, "/v1/locks:events")
         assert (status, problem["code"]) == (503, "no_quorum")
         consensus.leader = "lock-2"
@@ -129,7 +129,7 @@ def test_event_streams__are_bounded(monkeypatch):
     run()
 
 
-def test_journal__forgets_the_oldest_and_keeps_the_numbers(monkeypatch):
+def test_journal__drops_the_oldest_events_and_keeps_the_numbering(monkeypatch):
     monkeypatch.setattr("dss.core.locks.journal.EVENTS_MAX", 10)
     world = World(sessions=1)
     for number in range(40):
@@ -142,7 +142,7 @@ def test_journal__forgets_the_oldest_and_keeps_the_numbers(monkeypatch):
     assert first.name == f"lock/{(journal.oldest - 1) // 2}"
 
 
-def test_event_numbers__are_the_same_on_a_node_that_took_over_a_snapshot():
+def test_event_numbers__are_the_same_on_a_node_that_installed_a_snapshot():
     world = World(sessions=2)
     world.token(1)
     data = world.machine.snapshot()
@@ -157,10 +157,10 @@ def test_event_numbers__are_the_same_on_a_node_that_took_over_a_snapshot():
 
 
 @scenario
-async def test_stream__is_told_at_once_that_its_session_or_lock_is_lost(consensus, http, app):
+async def test_stream__is_notified_immediately_of_a_lost_session_or_lock(consensus, http, app):
     async with http.ws_connect("/v1/locks:stream") as ws:
         await ws.send_bytes(pack([create(1, 1), acquire(2, 1, "a"), create(3, 2)]))
-        found = await answers(ws, 3)
+        found = await responses(ws, 3)
         consensus._apply([0], [Break("a", "ops", "test")], ListSink())
         push = unpack((await ws.receive(timeout=5)).data)
         assert push == [
@@ -179,7 +179,7 @@ async def test_stream__is_told_at_once_that_its_session_or_lock_is_lost(consensu
 
 
 @scenario
-async def test_stream_that_watches__is_told_of_grants_to_others_of_its_session(
+async def test_stream_that_watches_a_session__is_notified_of_its_grants_elsewhere(
     consensus, http, app
 ):
     one, two = await session_of(http), await session_of(http)
@@ -188,7 +188,7 @@ async def test_stream_that_watches__is_told_of_grants_to_others_of_its_session(
         await ws.send_bytes(
             pack([[1, "session.watch", {"session": two}], [2, "session.watch", {"session": "x"}]])
         )
-        found = await answers(ws, 2)
+        found = await responses(ws, 2)
         assert found[1] == (200, {})
         assert found[2][1]["code"] == "session_expired"
         waiting = asyncio.create_task(
@@ -206,7 +206,9 @@ async def test_stream_that_watches__is_told_of_grants_to_others_of_its_session(
 
 
 @scenario
-async def test_stream_ends__its_waits_are_given_up_unless_it_comes_back(consensus, http, app):
+async def test_stream_ends__its_waits_are_cancelled_unless_the_client_reconnects(
+    consensus, http, app
+):
     one = await session_of(http)
     await post(http, "/v1/locks/a/acquire", {"session": one})
     await post(http, "/v1/locks/b/acquire", {"session": one})
@@ -230,7 +232,7 @@ async def test_stream_ends__its_waits_are_given_up_unless_it_comes_back(consensu
         assert lock["waiters"][0]["waiting_ms"] == 4
 
 
-def test_snapshot_taken_over__watchers_learn_which_sessions_are_gone():
+def test_snapshot_installed__watchers_are_notified_of_ended_sessions():
     consensus = FakeConsensus()
     consensus.lock_machine.apply(1, 0, [SessionCreate(1_000, "", sid(n)) for n in (1, 2)])
     events = LockEvents(consensus)
@@ -256,7 +258,7 @@ def test_watches_of_one_stream__are_bounded(monkeypatch):
     assert len(events._watchers) == 2
 
 
-def test_own_release__is_no_loss():
+def test_release_by_the_owner__is_not_reported_as_a_loss():
     world = World(sessions=1)
     world.do(Release(sid(1), "a", world.token(1)))
     assert world.machine.journal.take_losses() == []
@@ -266,4 +268,4 @@ def test_own_release__is_no_loss():
 async def test_server_stops__event_streams_end(consensus, http, app):
     async with http.get("/v1/locks:events") as response:
         assert response.status == 200
-        # The scenario's end stops service and server; it must not wait for this client.
+        # The scenario now stops the service and the server, which must not wait for this client.

@@ -7,12 +7,12 @@ import aiohttp
 import pytest
 from aiohttp import WSMsgType
 from lock_server import (
-    answers,
     create,
     get,
     handshake,
     keyed,
     post,
+    responses,
     scenario,
     server,
     session_of,
@@ -66,7 +66,7 @@ async def test_http_wait__ends_with_the_grant(consensus, http, app):
 
 
 @scenario
-async def test_http_wait_runs_out__problem_document_with_the_holder(consensus, http, app):
+async def test_http_wait_times_out__problem_document_with_the_holder(consensus, http, app):
     _, one = await post(http, "/v1/sessions", {"name": "worker-7"})
     _, two = await post(http, "/v1/sessions", {})
     await post(http, "/v1/locks/a/acquire", {"session": one["session"]})
@@ -103,7 +103,7 @@ async def test_http_bad_requests__422_that_names_the_field(consensus, http, app)
 
 
 @scenario
-async def test_http_body_with_a_field_of_nodes_or_of_the_path__422(consensus, http, app):
+async def test_http_body_with_an_internal_or_path_field__422(consensus, http, app):
     for path, body, field in (
         ("/v1/sessions", {"session": sid(1)}, "session"),
         ("/v1/locks/a/cancel", {"session": "s", "before_ms": 1}, "before_ms"),
@@ -118,7 +118,7 @@ async def test_http_body_with_a_field_of_nodes_or_of_the_path__422(consensus, ht
 
 
 @scenario
-async def test_stream__many_requests_in_one_message_one_answer_message(consensus, http, app):
+async def test_stream__many_requests_in_one_message_get_one_response_message(consensus, http, app):
     async with http.ws_connect("/v1/locks:stream") as ws:
         await ws.send_bytes(pack([create(1, 1), *(acquire(n, 1, f"n{n}") for n in range(2, 66))]))
         message = await ws.receive()
@@ -128,17 +128,17 @@ async def test_stream__many_requests_in_one_message_one_answer_message(consensus
 
 
 @scenario
-async def test_stream_answers_of_every_frame_size__arrive_whole(consensus, http, app):
+async def test_stream_responses_of_every_frame_size__arrive_whole(consensus, http, app):
     async with http.ws_connect("/v1/locks:stream", max_msg_size=0) as ws:
         await ws.send_bytes(pack([create(1, 1)]))
-        await answers(ws, 1)
+        await responses(ws, 1)
         for count in (1, 2, 3, 1_000, 4_000):  # headers of 2, 4 and 10 bytes
             await ws.send_bytes(pack([acquire(n, 1, f"n{n}") for n in range(2, 2 + count)]))
-            assert len(await answers(ws, count)) == count
+            assert len(await responses(ws, count)) == count
 
 
 @scenario
-async def test_stream_pings__answered_between_our_own_frames(consensus, http, app):
+async def test_stream_pings__get_pongs_between_response_frames(consensus, http, app):
     async with http.ws_connect("/v1/locks:stream", autoping=False) as ws:
         await ws.ping(b"hello")
         await ws.send_bytes(pack([create(1, 1)]))
@@ -188,17 +188,17 @@ async def test_stream_message_beyond_the_limit__closed_with_1009(consensus, http
 
 
 @scenario
-async def test_stream_id_reused_while_unanswered__closed_with_1007(consensus, http, app):
+async def test_stream_id_reused_while_in_flight__closed_with_1007(consensus, http, app):
     async with http.ws_connect("/v1/locks:stream") as ws:
         waiting = acquire(4, 2, wait_ms=5_000)
         await ws.send_bytes(pack([create(1, 1), create(2, 2), acquire(3, 1), waiting]))
-        await answers(ws, 3)
+        await responses(ws, 3)
         await ws.send_bytes(pack([acquire(4, 2, "b")]))
         message = await ws.receive()
         assert (message.type, message.data) == (WSMsgType.CLOSE, 1007)
 
 
-def test_stream_beyond_in_flight__429_per_item_and_room_again_after_answers(monkeypatch):
+def test_stream_beyond_the_in_flight_limit__429_per_item_until_requests_complete(monkeypatch):
     monkeypatch.setattr(stream_module, "STREAM_IN_FLIGHT_MAX", 4)
 
     @scenario
@@ -206,12 +206,12 @@ def test_stream_beyond_in_flight__429_per_item_and_room_again_after_answers(monk
         async with http.ws_connect("/v1/locks:stream") as ws:
             consensus.held = []
             await ws.send_bytes(pack([create(n, n) for n in range(1, 7)]))
-            refused = await answers(ws, 2)
+            refused = await responses(ws, 2)
             assert {rid: status for rid, (status, _) in refused.items()} == {5: 429, 6: 429}
             consensus.release_held()
-            assert {status for status, _ in (await answers(ws, 4)).values()} == {201}
+            assert {status for status, _ in (await responses(ws, 4)).values()} == {201}
             await ws.send_bytes(pack([create(n, 10 + n) for n in range(1, 5)]))
-            assert {status for status, _ in (await answers(ws, 4)).values()} == {201}
+            assert {status for status, _ in (await responses(ws, 4)).values()} == {201}
 
     run()
 
@@ -226,7 +226,7 @@ def test_stream_client_that_does_not_read__cut_off_while_others_are_served(monke
         frame = b"\x82\xfe" + len(payload).to_bytes(2, "big") + bytes(4) + payload
 
         async def talk_without_listening():
-            for _ in range(400):  # each brings 300 KB of answers: far beyond the socket's buffers
+            for _ in range(400):  # 300 KB of responses each: overflows the socket buffers
                 writer.write(frame)
                 await writer.drain()
 
@@ -234,24 +234,24 @@ def test_stream_client_that_does_not_read__cut_off_while_others_are_served(monke
             await talk_without_listening()
         async with http.ws_connect("/v1/locks:stream") as ws:
             await ws.send_bytes(pack([create(1, 1)]))
-            assert (await answers(ws, 1))[1][0] == 201
+            assert (await responses(ws, 1))[1][0] == 201
         writer.close()
 
     run()
 
 
 @scenario
-async def test_stream_closed_by_the_client__late_answers_are_dropped(consensus, http, app):
+async def test_stream_closed_by_the_client__late_responses_are_dropped(consensus, http, app):
     async with http.ws_connect("/v1/locks:stream") as ws:
         await ws.send_bytes(pack([create(1, 1), create(2, 2), acquire(3, 1)]))
-        token = (await answers(ws, 3))[3][1]["token"]
+        token = (await responses(ws, 3))[3][1]["token"]
         await ws.send_bytes(pack([acquire(4, 2, wait_ms=5_000)]))
         await until(lambda: consensus.lock_machine.waiting)
         [(sink, _)] = consensus.waits.values()
     await until(lambda: not sink._connection.in_flight)
     args = {"session": sid(1), "token": token}
     assert (await post(http, "/v1/locks/a/release", args))[0] == 200
-    assert consensus.waits == {}  # the late answer went to the dead stream: nothing happened
+    assert consensus.waits == {}  # the late response to the closed stream was dropped
     assert consensus.lock_machine.held == 1  # the session still lives and got the lock
 
 
@@ -259,7 +259,7 @@ async def test_stream_closed_by_the_client__late_answers_are_dropped(consensus, 
 async def test_node_stops__streams_close_with_1001(consensus, http, app):
     async with http.ws_connect("/v1/locks:stream") as ws:
         await ws.send_bytes(pack([create(1, 1)]))
-        await answers(ws, 1)
+        await responses(ws, 1)
         closing = asyncio.ensure_future(close_streams(app))
         message = await ws.receive()
         assert (message.type, message.data) == (WSMsgType.CLOSE, 1001)
@@ -273,7 +273,7 @@ async def test_stream_route_without_an_upgrade__a_problem_not_a_hang(consensus, 
     assert problem["code"]
 
 
-# --- modes, several locks, reads, once ----------------------------------------------------
+# --- modes, several locks, reads, idempotency keys ----------------------------------------
 
 
 @scenario
@@ -292,7 +292,7 @@ async def test_http_semaphore__as_many_holders_as_its_limit(consensus, http, app
 
 
 @scenario
-async def test_http_upgrade_and_downgrade__answer_the_token(consensus, http, app):
+async def test_http_upgrade_and_downgrade__return_the_token(consensus, http, app):
     me = await session_of(http)
     _, held = await post(http, "/v1/locks/a/acquire", {"session": me, "mode": "shared"})
     body = {"session": me, "token": held["token"]}
@@ -308,18 +308,20 @@ async def test_http_upgrade_and_downgrade__answer_the_token(consensus, http, app
 async def test_http_several_locks__all_or_none(consensus, http, app):
     one, two = await session_of(http), await session_of(http)
     _, held = await post(http, "/v1/locks/b/acquire", {"session": one})
-    ask = {"session": two, "locks": ["a", "b", "c"]}
-    status, problem = await post(http, "/v1/locks:acquire", ask)
+    send_request = {"session": two, "locks": ["a", "b", "c"]}
+    status, problem = await post(http, "/v1/locks:acquire", send_request)
     assert (status, problem["code"], problem["name"]) == (409, "lock_timeout", "b")
     assert (await get(http, "/v1/locks"))[1]["items"][0]["name"] == "b"
-    waiting = asyncio.create_task(post(http, "/v1/locks:acquire", ask | {"wait_ms": 5_000}))
+    waiting = asyncio.create_task(
+        post(http, "/v1/locks:acquire", send_request | {"wait_ms": 5_000})
+    )
     await until(lambda: consensus.lock_machine.waiting)
     await post(http, "/v1/locks/b/release", {"session": one, "token": held["token"]})
     status, all_of_them = await waiting
     assert status == 200
     assert [each["name"] for each in all_of_them["locks"]] == ["a", "b", "c"]
     for wrong in (["a", "a"], [], ["a"] * 101, ["a", ".."]):
-        assert (await post(http, "/v1/locks:acquire", ask | {"locks": wrong}))[0] == 422
+        assert (await post(http, "/v1/locks:acquire", send_request | {"locks": wrong}))[0] == 422
 
 
 @scenario
@@ -344,7 +346,7 @@ async def test_http_deadlock__the_later_waiter_gets_the_cycle(consensus, http, a
 
 
 @scenario
-async def test_http_verify_history_and_break__tell_who_held_it(consensus, http, app):
+async def test_http_verify_history_and_break__report_the_holders(consensus, http, app):
     one, two = await session_of(http, "one"), await session_of(http, "two")
     path = "/v1/locks/orders%2F1"
     _, held = await post(http, f"{path}/acquire", {"session": one})
@@ -371,7 +373,7 @@ async def test_http_verify_history_and_break__tell_who_held_it(consensus, http, 
 
 
 @scenario
-async def test_http_confirm__a_grant_that_nobody_confirms_passes_on(consensus, http, app):
+async def test_http_confirm__an_unconfirmed_grant_is_revoked(consensus, http, app):
     one, two = await session_of(http), await session_of(http)
     body = {"session": one, "confirm_ms": 200}
     _, first = await post(http, "/v1/locks/a/acquire", body)
@@ -408,7 +410,7 @@ async def test_http_cancel__ends_the_wait(consensus, http, app):
 
 
 @scenario
-async def test_http_client_hangs_up_while_it_waits__its_place_is_given_up(consensus, http, app):
+async def test_http_client_disconnects_while_waiting__its_wait_is_cancelled(consensus, http, app):
     one, two = await session_of(http), await session_of(http)
     await post(http, "/v1/locks/a/acquire", {"session": one})
     async with aiohttp.ClientSession(http._base_url) as other:
@@ -422,7 +424,7 @@ async def test_http_client_hangs_up_while_it_waits__its_place_is_given_up(consen
 
 
 @scenario
-async def test_idempotency_key__the_same_answer_and_one_effect(consensus, http, app):
+async def test_idempotency_key__the_same_response_and_one_effect(consensus, http, app):
     me = await session_of(http)
     path, body = "/v1/locks/a/acquire", {"session": me}
     first = await keyed(http, path, body, "k1")
@@ -441,7 +443,7 @@ async def test_idempotency_key__the_same_answer_and_one_effect(consensus, http, 
 
 
 @scenario
-async def test_idempotency_key_of_a_wait__the_repeat_joins_it(consensus, http, app):
+async def test_idempotency_key_of_a_wait__the_retry_joins_it(consensus, http, app):
     one, two = await session_of(http), await session_of(http)
     _, held = await post(http, "/v1/locks/a/acquire", {"session": one})
     body = {"session": two, "wait_ms": 900}
@@ -451,13 +453,13 @@ async def test_idempotency_key_of_a_wait__the_repeat_joins_it(consensus, http, a
     assert (await first)[1]["code"] == "superseded"
     assert consensus.lock_machine.waiting == 1
     await post(http, "/v1/locks/a/release", {"session": one, "token": held["token"]})
-    answer = await second
-    assert answer[0] == 200
-    assert await keyed(http, "/v1/locks/a/acquire", body, "k") == answer
+    response = await second
+    assert response[0] == 200
+    assert await keyed(http, "/v1/locks/a/acquire", body, "k") == response
     assert consensus.lock_machine.held == 1
 
 
-def test_http_break_with_tokens__an_administrators_alone_and_it_is_audited(caplog):
+def test_http_break_with_tokens__is_admin_only_and_audited(caplog):
     tokens = [
         TokenSpec(name, sha256(name.encode()).hexdigest(), role)
         for name, role in (("ops", "admin"), ("app", "client"))
@@ -486,13 +488,13 @@ EXAMPLES = {"session": sid(1), "token": 1, "owner": "o", "locks": ["a"]}
 
 
 def example_of(api, schema):
-    """The required members of a request body, with values that parse."""
+    """Return a request body with a valid value for each required field."""
     named = api["components"]["schemas"][schema["$ref"].rsplit("/", 1)[1]]
     return {name: EXAMPLES[name] for name in named.get("required", [])}
 
 
 @scenario
-async def test_every_route__reads_the_idempotency_key_just_where_the_document_says_so(
+async def test_every_route__reads_the_idempotency_key_exactly_where_openapi_documents_it(
     consensus, http, app
 ):
     async with http.get("/openapi.json") as reply:
@@ -501,7 +503,7 @@ async def test_every_route__reads_the_idempotency_key_just_where_the_document_sa
     declared, read = set(), set()
     for path, operations in api["paths"].items():
         if path.startswith(("/v1/locks:events", "/v1/locks:stream")):
-            continue  # they have no end
+            continue  # streaming routes never finish
         if not path.startswith(("/v1/locks", "/v1/sessions")):
             continue
         for method, operation in operations.items():
@@ -533,7 +535,7 @@ async def test_openapi__describes_owner_wherever_a_request_has_it(consensus, htt
 
 
 @scenario
-async def test_sequenced_requests__each_carried_out_once_without_a_key(consensus, http, app):
+async def test_sequenced_requests__each_is_executed_once_without_a_key(consensus, http, app):
     me = await session_of(http)
     steps = [
         ("/v1/locks/a/acquire", {"session": me}),
@@ -558,7 +560,7 @@ async def test_sequenced_requests__each_carried_out_once_without_a_key(consensus
 
 
 @scenario
-async def test_sequenced_wait__the_repeat_waits_with_it(consensus, http, app):
+async def test_sequenced_wait__the_retry_joins_it(consensus, http, app):
     one, two = await session_of(http), await session_of(http)
     _, held = await post(http, "/v1/locks/a/acquire", {"session": one})
     body = {"session": two, "wait_ms": 900, "seq": 1}
@@ -568,9 +570,9 @@ async def test_sequenced_wait__the_repeat_waits_with_it(consensus, http, app):
     await until(lambda: len(consensus.waits) == 2 or first.done())
     assert consensus.lock_machine.waiting == 1
     await post(http, "/v1/locks/a/release", {"session": one, "token": held["token"]})
-    answer = await second
-    assert answer[0] == 200
-    assert await post(http, "/v1/locks/a/acquire", body) == answer
+    response = await second
+    assert response[0] == 200
+    assert await post(http, "/v1/locks/a/acquire", body) == response
     await first
     assert consensus.lock_machine.held == 1
 

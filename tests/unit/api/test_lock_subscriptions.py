@@ -1,4 +1,4 @@
-"""The stream's ops `events` and `events.stop`, on a real server and over a list of answers."""
+"""The stream ops `events` and `events.stop`, on a real server and with a fake sink."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -7,12 +7,12 @@ import pytest
 from aiohttp import WSMsgType
 from lock_fakes import FakeConsensus, ListSink
 from lock_server import (
-    answers,
     create,
     events_of,
     five_events,
     handshake,
     post,
+    responses,
     scenario,
     session_of,
     unpack,
@@ -39,7 +39,7 @@ class Follower:
         self.told = []
 
     async def push(self):
-        """The next one; several may come in one message."""
+        """Return the next push. One message may contain several."""
         while not self.told:
             message = await self.ws.receive(timeout=5)
             assert message.type is WSMsgType.BINARY, message
@@ -52,7 +52,7 @@ class Follower:
         return body
 
     async def next(self, count):
-        """So many events."""
+        """Return the next `count` events."""
         found = []
         while len(found) < count:
             body = await self.push()
@@ -81,20 +81,20 @@ async def follow(ws, number, **args):
 
 
 @scenario
-async def test_subscription__tells_what_server_sent_events_tell_with_their_numbers(
+async def test_subscription__delivers_the_same_numbered_events_as_server_sent_events(
     consensus, http, app
 ):
     async with following(http, prefix="a") as stream, events_of(http, "?prefix=a") as others:
         assert stream.index == 0
         await five_events(consensus, http)
-        told = await stream.next(4)
-        assert told == [(await others.next())[2] for _ in range(4)]
-        assert [event["index"] for event in told] == [1, 3, 4, 5]
+        received = await stream.next(4)
+        assert received == [(await others.next())[2] for _ in range(4)]
+        assert [event["index"] for event in received] == [1, 3, 4, 5]
         assert stream.index == 5
 
 
 @scenario
-async def test_subscription__goes_on_after_the_event_seen_last(consensus, http, app):
+async def test_subscription__resumes_after_the_last_event_seen(consensus, http, app):
     await five_events(consensus, http)
     async with following(http, since=3) as stream:
         assert stream.index == 3
@@ -102,12 +102,12 @@ async def test_subscription__goes_on_after_the_event_seen_last(consensus, http, 
     async with following(http) as stream:
         assert stream.index == 5  # from now on
         await stream.ws.send_bytes(pack([create(2, 9), acquire(3, 9, "c")]))
-        found = await answers_and_pushes(stream, 2)
+        found = await responses_and_pushes(stream, 2)
         assert found[3][0] == 200
         assert [event["index"] for event in await stream.next(1)] == [6]
 
 
-async def answers_and_pushes(stream, count):
+async def responses_and_pushes(stream, count):
     found = {}
     while len(found) < count:
         for request_id, status, body in unpack((await stream.ws.receive(timeout=5)).data):
@@ -119,7 +119,7 @@ async def answers_and_pushes(stream, count):
 
 
 @scenario
-async def test_subscription__what_a_node_has_forgotten_is_a_gap(consensus, http, app):
+async def test_subscription__events_no_longer_retained_are_reported_as_a_gap(consensus, http, app):
     await five_events(consensus, http)
     data = consensus.lock_machine.snapshot()
     consensus.lock_machine = LockMachine()
@@ -129,19 +129,21 @@ async def test_subscription__what_a_node_has_forgotten_is_a_gap(consensus, http,
 
 
 @scenario
-async def test_stopped_subscription__is_told_nothing_more_and_its_id_is_free(consensus, http, app):
+async def test_stopped_subscription__gets_no_more_events_and_its_id_is_reusable(
+    consensus, http, app
+):
     async with following(http, 7, prefix="a") as stream:
         ws = stream.ws
         await ws.send_bytes(pack([create(1, 1), [2, "events.stop", {"subscription": 7}]]))
-        assert (await answers(ws, 2))[2] == (200, {})
+        assert (await responses(ws, 2))[2] == (200, {})
         await ws.send_bytes(pack([acquire(3, 1, "a"), [4, "events.stop", {"subscription": 7}]]))
-        assert (await answers(ws, 2))[4] == (200, {})  # it has none: no error
+        assert (await responses(ws, 2))[4] == (200, {})  # an unknown id is not an error
         again = await follow(ws, 7, since=0)
         assert [event["name"] for event in await again.next(1)] == ["a"]
 
 
 @scenario
-async def test_subscriptions_of_one_stream__are_told_apart_and_refused_when_wrong(
+async def test_subscriptions_of_one_stream__are_independent_and_invalid_ones_are_refused(
     consensus, http, app
 ):
     async with http.ws_connect("/v1/locks:stream") as ws:
@@ -156,37 +158,37 @@ async def test_subscriptions_of_one_stream__are_told_apart_and_refused_when_wron
                 ]
             )
         )
-        found = await answers(ws, 5)
+        found = await responses(ws, 5)
         assert [found[number][0] for number in range(1, 6)] == [200, 200, 422, 422, 422]
         await ws.send_bytes(pack([[1, "events", {}]]))
-        status, body = (await answers(ws, 1))[1]
+        status, body = (await responses(ws, 1))[1]
         assert (status, body["code"]) == (422, "invalid")
         assert "subscription 1 is open" in body["message"]
         mine = await session_of(http)
         for name in ("a", "b", "c"):
             await post(http, f"/v1/locks/{name}/acquire", {"session": mine})
-        told = {}
-        while len(told) < 2:
+        received = {}
+        while len(received) < 2:
             for _, _, body in unpack((await ws.receive(timeout=5)).data):
                 for event in body["events"]:
-                    told[body["subscription"]] = event["name"]
-        assert told == {1: "a", 2: "b"}
+                    received[body["subscription"]] = event["name"]
+        assert received == {1: "a", 2: "b"}
 
 
 @pytest.mark.parametrize(
     "bound", ["dss.services.locks.events.EVENT_STREAMS_MAX", "STREAM_EVENTS_MAX"]
 )
-def test_subscriptions__are_bounded_and_give_their_room_back(monkeypatch, bound):
+def test_subscriptions__are_bounded_and_free_their_slots(monkeypatch, bound):
     monkeypatch.setattr(bound if "." in bound else f"{module.__name__}.{bound}", 1)
 
     @scenario
     async def run(consensus, http, app):
         async with following(http) as stream:
             await stream.ws.send_bytes(pack([[2, "events", {}]]))
-            status, body = (await answers(stream.ws, 1))[2]
+            status, body = (await responses(stream.ws, 1))[2]
             assert (status, body["code"]) == (429, "overloaded")
             await stream.ws.send_bytes(pack([[3, "events.stop", {"subscription": 1}]]))
-            await answers(stream.ws, 1)
+            await responses(stream.ws, 1)
             await follow(stream.ws, 2)
         # The stream has ended, and its subscription with it.
         async with asyncio.timeout(60):
@@ -215,7 +217,7 @@ def test_no_leader_known__no_subscription_begins_and_a_quiet_one_ends(monkeypatc
                 "retry_after_ms": 1_000,
             }  # fmt: skip
             await stream.ws.send_bytes(pack([[1, "events", {}]]))
-            status, body = (await answers(stream.ws, 1))[1]
+            status, body = (await responses(stream.ws, 1))[1]
             assert (status, body["code"]) == (503, "no_quorum")
             consensus.leader = "lock-2"
             await follow(stream.ws, 1)
@@ -223,7 +225,7 @@ def test_no_leader_known__no_subscription_begins_and_a_quiet_one_ends(monkeypatc
     run()
 
 
-def test_a_bug_behind_a_subscription__ends_it_and_says_so(monkeypatch, caplog):
+def test_internal_error_in_a_subscription__ends_it_and_notifies_the_client(monkeypatch, caplog):
     def broken(self, number, prefix):
         raise RuntimeError("a bug")
 
@@ -248,7 +250,7 @@ def many_events(count):
     return events
 
 
-def test_a_client_behind_with_reading__is_told_no_more_until_it_has_read(monkeypatch):
+def test_slow_client__gets_no_more_events_until_it_catches_up(monkeypatch):
     monkeypatch.setattr(module, "BACKPRESSURE_POLL_INTERVAL_S", 0.001)
 
     async def run():
@@ -268,7 +270,7 @@ def test_a_client_behind_with_reading__is_told_no_more_until_it_has_read(monkeyp
     asyncio.run(asyncio.wait_for(run(), 60))
 
 
-def test_stream_ends__nothing_is_kept_of_its_subscriptions():
+def test_stream_ends__its_subscriptions_are_cleaned_up():
     async def run():
         events = many_events(1)
         subscriptions = Subscriptions(events)
@@ -289,7 +291,7 @@ def test_stream_ends__nothing_is_kept_of_its_subscriptions():
     asyncio.run(asyncio.wait_for(run(), 60))
 
 
-def test_a_client_that_reads_nothing__is_cut_off_with_little_kept_for_it(monkeypatch):
+def test_client_that_never_reads__is_disconnected_with_little_buffered(monkeypatch):
     monkeypatch.setattr("dss.api.stream.STREAM_HEARTBEAT_S", 0.4)
     unread = []
 
@@ -301,7 +303,7 @@ def test_a_client_that_reads_nothing__is_cut_off_with_little_kept_for_it(monkeyp
 
     @scenario
     async def run(consensus, http, app):
-        # Twice 10,000 events of over 400 bytes: more than a socket takes whose reader takes little.
+        # 20,000 events of over 400 bytes each: more than the socket buffers of a slow reader hold.
         for number in (1, 2):
             names = [f"{number}-{each}{'x' * 240}" for each in range(10_000)]
             locks = [Acquire(sid(number), name) for name in names]

@@ -1,4 +1,4 @@
-"""api/stream.py and api/websocket_handshake.py: a service of our own behind a real server."""
+"""Tests of api/stream.py and api/websocket_handshake.py, using an echo service on a real server."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ pack = msgspec.msgpack.encode
 
 
 class Echo:
-    """Answers each request with its args; ops that do otherwise say so."""
+    """A stream session that echoes each request's args, except for a few special test ops."""
 
     def __init__(self, connection: StreamConnection) -> None:
         self.connection = connection
@@ -99,8 +99,8 @@ def scenario(test: Callable[[Setting], Awaitable[None]]) -> Callable[[], None]:
     return wrapper
 
 
-async def told(ws: aiohttp.ClientWebSocketResponse) -> Any:
-    """The answers of the next message, or the code it is closed with."""
+async def next_responses(ws: aiohttp.ClientWebSocketResponse) -> Any:
+    """Return the responses in the next message, or the close code if the stream is closed."""
     message = await ws.receive(5)
     if message.type is WSMsgType.CLOSE:
         return message.data
@@ -119,9 +119,9 @@ async def test_bug_in_a_service__closes_its_connection_with_1011_and_no_other(
     try:
         async with setting.http.ws_connect(PATH) as bad, setting.http.ws_connect(PATH) as good:
             await bad.send_bytes(pack([[1, "bug", None]]))
-            assert await told(bad) == 1011
+            assert await next_responses(bad) == 1011
             await good.send_bytes(pack([[1, "echo", "fine"]]))
-            assert await told(good) == [[1, 200, "fine"]]
+            assert await next_responses(good) == [[1, 200, "fine"]]
             await until(lambda: setting.sessions[0].ended)
     finally:
         log.removeHandler(handler)
@@ -130,17 +130,17 @@ async def test_bug_in_a_service__closes_its_connection_with_1011_and_no_other(
 
 
 @scenario
-async def test_message_behind_one_that_is_refused__not_taken(setting: Setting) -> None:
+async def test_message_after_a_refused_one__is_not_processed(setting: Setting) -> None:
     async with setting.http.ws_connect(PATH) as ws:
         await ws.send_bytes(pack([[1, "never", None], [2, "wrong", None]]))
         await ws.send_bytes(pack([[3, "echo", None]]))
-        assert await told(ws) == 1007
+        assert await next_responses(ws) == 1007
     await until(lambda: setting.sessions[0].ended)
     assert setting.sessions[0].connection.in_flight == 0
 
 
 @scenario
-async def test_message_in_one_segment_with_the_handshake__answered(setting: Setting) -> None:
+async def test_message_in_one_segment_with_the_handshake__is_processed(setting: Setting) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", setting.port)
     writer.write(HANDSHAKE + frame(BINARY, pack([[7, "echo", "early"]]), b"mask"))
     head = await reader.readuntil(b"\r\n\r\n")
@@ -166,7 +166,7 @@ async def test_message_in_one_segment_with_the_handshake__answered(setting: Sett
         (b"AAAAAAAAAAAAAAAAAAAAAA==", b"?" * 24),
     ],
 )
-def test_handshake_that_is_none__400(header: bytes, instead: bytes) -> None:
+def test_invalid_handshake__400(header: bytes, instead: bytes) -> None:
     @scenario
     async def run(setting: Setting) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", setting.port)
@@ -180,7 +180,7 @@ def test_handshake_that_is_none__400(header: bytes, instead: bytes) -> None:
 
 
 @scenario
-async def test_planned_stop__answers_that_are_ready_are_said_before_1001(
+async def test_graceful_shutdown__ready_responses_are_sent_before_1001(
     setting: Setting,
 ) -> None:
     async def leave(app: web.Application) -> None:
@@ -191,13 +191,13 @@ async def test_planned_stop__answers_that_are_ready_are_said_before_1001(
             await ws.send_bytes(pack([[1, "unsaid", "done"]]))
             await asyncio.sleep(0.05)
             stopping = asyncio.ensure_future(stop(setting.app))
-            assert await told(ws) == [[1, 200, "done"]]
-            assert await told(ws) == 1001
+            assert await next_responses(ws) == [[1, 200, "done"]]
+            assert await next_responses(ws) == 1001
             await stopping
 
 
 @scenario
-async def test_planned_stop_with_a_request_open__1001_after_its_answer_else_1012(
+async def test_graceful_shutdown_with_a_request_in_flight__1001_after_its_response_else_1012(
     setting: Setting,
 ) -> None:
     async with setting.http.ws_connect(PATH) as ws:
@@ -209,18 +209,18 @@ async def test_planned_stop_with_a_request_open__1001_after_its_answer_else_1012
         connection = setting.sessions[0].connection
         connection.answer(1, 200, "at last")
         connection.flush()
-        assert await told(ws) == [[1, 200, "at last"]]
-        assert await told(ws) == 1001
+        assert await next_responses(ws) == [[1, 200, "at last"]]
+        assert await next_responses(ws) == 1001
     async with setting.http.ws_connect(PATH) as ws:
         await ws.send_bytes(pack([[1, "never", None]]))
         await until(lambda: setting.sessions[1:] and setting.sessions[1].connection.in_flight)
         stopping = asyncio.ensure_future(close_streams(setting.app))
-        assert await told(ws) == 1012
+        assert await next_responses(ws) == 1012
         await stopping
 
 
 @scenario
-async def test_node_that_is_cut_off__what_it_took_may_have_happened_and_the_rest_was_not_taken(
+async def test_node_that_is_cut_off__admitted_requests_are_indeterminate_and_later_ones_refused(
     setting: Setting,
 ) -> None:
     async with setting.http.ws_connect(PATH) as idle, setting.http.ws_connect(PATH) as busy:
@@ -228,25 +228,25 @@ async def test_node_that_is_cut_off__what_it_took_may_have_happened_and_the_rest
         await until(lambda: any(one.connection.in_flight for one in setting.sessions))
         send_away(setting.app)
         await busy.send_bytes(pack([[2, "echo", "too late"]]))
-        assert await told(idle) == 1001
-        [[request_id, status, body]] = await told(busy)
+        assert await next_responses(idle) == 1001
+        [[request_id, status, body]] = await next_responses(busy)
         assert (request_id, status, body["code"]) == (1, 504, "indeterminate")
-        assert await told(busy) == 1001
+        assert await next_responses(busy) == 1001
 
 
-def test_node_that_is_cut_off__takes_no_new_streams_until_it_is_back() -> None:
-    why: list[NoQuorum] = [NoQuorum("cut off")]
+def test_node_that_is_cut_off__refuses_new_streams_until_it_reconnects() -> None:
+    reason: list[NoQuorum] = [NoQuorum("cut off")]
 
     async def run() -> None:
         app = web.Application()
         app.router.add_get(PATH, session_handler(Echo))
-        app[REFUSAL] = lambda: why[0] if why else None
+        app[REFUSAL] = lambda: reason[0] if reason else None
         request = make_mocked_request("GET", PATH, app=app)
         handler = session_handler(Echo)
         with pytest.raises(NoQuorum, match="cut off"):
             await handler(request)
-        why.clear()
-        with pytest.raises(web.HTTPBadRequest):  # it asks for no WebSocket
+        reason.clear()
+        with pytest.raises(web.HTTPBadRequest):  # not a WebSocket request
             await handler(request)
 
     asyncio.run(run())

@@ -1,4 +1,4 @@
-"""The guards: a paused old holder is refused where it writes."""
+"""The guards reject the writes of a paused holder that has lost its lock."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def test_sql__paused_old_holder_writes_nothing(tmp_path: Path) -> None:
             cursor.execute("UPDATE orders SET state = ? WHERE id = 42", (state,))
 
     write(old, 7, "packed")
-    write(old, 7, "sent")  # the same holder may go on
-    write(new, 9, "returned")  # it was paused, its lease ran out, another got the lock
+    write(old, 7, "sent")  # the same holder may write again
+    write(new, 9, "returned")  # the old holder was paused and lost the lock
     with pytest.raises(StaleToken) as stale:
         write(old, 7, "sent again")
     assert (stale.value.token, stale.value.newest) == (7, 9)
@@ -43,7 +43,7 @@ def test_sql__paused_old_holder_writes_nothing(tmp_path: Path) -> None:
     new.close()
 
 
-def test_sql__refuses_what_is_no_table_name() -> None:
+def test_sql__refuses_an_invalid_table_name() -> None:
     with pytest.raises(ValueError, match="not a table's name"):
         SqlGuard("fences; DROP TABLE orders")
     with pytest.raises(ValueError, match="paramstyle"):
@@ -75,27 +75,27 @@ CHECKS = [lambda path: MemoryFences().check, shared_sql]
 
 
 @pytest.mark.parametrize("make", CHECKS)
-def test_readers__pass_beside_each_other_and_only_a_later_writer_makes_them_stale(
+def test_readers__coexist_and_only_a_later_writer_makes_them_stale(
     make: Callable[..., Any], tmp_path: Path
 ) -> None:
     check = make(tmp_path / "fences.db")
     for token in (5, 6, 5):  # two readers, each with its own token
         check("c", token, "shared")
-    check("c", 8)  # a writer, once both were gone
+    check("c", 8)  # a writer, after both have released
     with pytest.raises(StaleToken) as stale:
-        check("c", 6, "shared")  # it was paused
+        check("c", 6, "shared")  # a reader that was paused
     assert stale.value.newest == 8
     check("c", 8, "shared")  # downgraded: it keeps its token
     check("c", 9, "shared")
     with pytest.raises(StaleToken) as stale:
-        check("c", 8)  # a reader has been let in since: it writes no more
+        check("c", 8)  # a later reader fences off the downgraded writer
     assert stale.value.newest == 9
     check("c", 9)
     check("d", 3, "shared")
 
 
 @pytest.mark.parametrize("make", CHECKS)
-def test_semaphore__is_refused_with_what_to_do_instead(
+def test_semaphore__is_refused_and_the_error_suggests_alternatives(
     make: Callable[..., Any], tmp_path: Path
 ) -> None:
     check = make(tmp_path / "fences.db")
@@ -105,14 +105,14 @@ def test_semaphore__is_refused_with_what_to_do_instead(
         check("s", 1, "read")
 
 
-def test_sql_without_readers__says_how_to_make_one_with_them() -> None:
+def test_sql_guard_without_shared__the_error_explains_how_to_enable_readers() -> None:
     database = sqlite3.connect(":memory:")
     with pytest.raises(ValueError, match="shared=True"):
         SqlGuard().check(database.cursor(), "a", 1, "shared")
     database.close()
 
 
-Answer = tuple[int, str]
+Response = tuple[int, str]
 
 
 async def over_aiohttp(steps: Callable[[Callable[..., Any]], Any]) -> list[str]:
@@ -132,12 +132,12 @@ async def over_aiohttp(steps: Callable[[Callable[..., Any]], Any]) -> list[str]:
     try:
         async with aiohttp.ClientSession() as http:
 
-            async def ask(method: str, path: str, token: str | None = None) -> Answer:
+            async def send_request(method: str, path: str, token: str | None = None) -> Response:
                 headers = {TOKEN_HEADER: token} if token is not None else {}
                 async with http.request(method, url + path, headers=headers) as response:
                     return response.status, str(await response.json(content_type=None))
 
-            await steps(ask)
+            await steps(send_request)
     finally:
         await runner.cleanup()
     return written
@@ -154,13 +154,13 @@ async def over_asgi(steps: Callable[[Callable[..., Any]], Any]) -> list[str]:
 
     fences = MemoryFences()
 
-    async def check(name: str, token: int) -> None:  # one's own may be async
+    async def check(name: str, token: int) -> None:  # a custom check may be async
         await asyncio.sleep(0)
         fences.check(name, token)
 
     app = AsgiGuard(inner, check, lambda path: path.strip("/") or None)
 
-    async def ask(method: str, path: str, token: str | None = None) -> Answer:
+    async def send_request(method: str, path: str, token: str | None = None) -> Response:
         name = TOKEN_HEADER.lower().encode()
         headers = [(name, token.encode())] if token is not None else []
         sent: list[Any] = []
@@ -175,23 +175,23 @@ async def over_asgi(steps: Callable[[Callable[..., Any]], Any]) -> list[str]:
         await app(scope, receive, send)
         return sent[0]["status"], sent[1]["body"].decode()
 
-    await steps(ask)
+    await steps(send_request)
     return written
 
 
 @pytest.mark.parametrize("serve", [over_aiohttp, over_asgi])
 def test_http__paused_old_holder_is_refused(serve: Callable[..., Any]) -> None:
-    async def steps(ask: Callable[..., Any]) -> None:
-        assert (await ask("POST", "/orders", "7"))[0] == 200
-        assert (await ask("POST", "/orders", "9"))[0] == 200
-        status, body = await ask("POST", "/orders", "7")
+    async def steps(send_request: Callable[..., Any]) -> None:
+        assert (await send_request("POST", "/orders", "7"))[0] == 200
+        assert (await send_request("POST", "/orders", "9"))[0] == 200
+        status, body = await send_request("POST", "/orders", "7")
         assert status == 412
         assert "stale_token" in body
-        assert (await ask("GET", "/orders", "7"))[0] == 200
-        assert (await ask("POST", "/orders"))[0] == 428
-        assert (await ask("POST", "/orders", "-7"))[0] == 400
-        assert (await ask("POST", "/other", "1"))[0] == 200
-        assert (await ask("POST", "/"))[0] == 200
+        assert (await send_request("GET", "/orders", "7"))[0] == 200
+        assert (await send_request("POST", "/orders"))[0] == 428
+        assert (await send_request("POST", "/orders", "-7"))[0] == 400
+        assert (await send_request("POST", "/other", "1"))[0] == 200
+        assert (await send_request("POST", "/"))[0] == 200
 
     written = asyncio.run(serve(steps))
     assert written == ["POST 7", "POST 9", "GET 7", "POST 1", "POST None"]
@@ -204,7 +204,7 @@ def test_asgi__readers_need_a_token_only_where_they_are_guarded(readers: bool) -
 
     app = AsgiGuard(inner, MemoryFences().check, "c", readers=readers)
 
-    async def ask(method: str, token: str | None) -> int:
+    async def send_request(method: str, token: str | None) -> int:
         name = TOKEN_HEADER.lower().encode()
         headers = [(name, token.encode())] if token is not None else []
         sent: list[Any] = []
@@ -217,8 +217,8 @@ def test_asgi__readers_need_a_token_only_where_they_are_guarded(readers: bool) -
         return int(sent[0]["status"])
 
     async def steps() -> list[int]:
-        asked = [("GET", None), ("GET", "6"), ("GET", "5"), ("POST", "7"), ("GET", "6")]
-        return [await ask(method, token) for method, token in asked]
+        requests = [("GET", None), ("GET", "6"), ("GET", "5"), ("POST", "7"), ("GET", "6")]
+        return [await send_request(method, token) for method, token in requests]
 
     expected = [428, 200, 200, 200, 412] if readers else [200] * 5
     assert asyncio.run(steps()) == expected

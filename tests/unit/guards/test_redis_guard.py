@@ -39,7 +39,7 @@ def test_redis_asyncio__paused_old_holder_writes_nothing(tmp_path: Path) -> None
         asyncio.run(scenario(port))
 
 
-def test_redis_readers__pass_beside_each_other_and_only_a_later_writer_makes_them_stale(
+def test_redis_readers__coexist_and_only_a_later_writer_makes_them_stale(
     tmp_path: Path,
 ) -> None:
     with redis_server(tmp_path) as port, redis.Redis(port=port) as client:

@@ -22,7 +22,7 @@ WORKERS = 8
 class Database(NamedTuple):
     paramstyle: str
     connect: Callable[[bool], Any]
-    """Given whether each statement is committed by itself."""
+    """Opens a connection. The argument turns autocommit on or off."""
 
     def guard(self, table: str) -> SqlGuard:
         return SqlGuard(table, paramstyle=self.paramstyle)
@@ -39,22 +39,25 @@ def database(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     if request.param == "sqlite":
         path: Path = tmp_path_factory.mktemp("sqlite") / "fences.db"
 
-        def connect(alone: bool) -> sqlite3.Connection:
-            return sqlite3.connect(path, isolation_level=None if alone else "")
+        def connect(autocommit: bool) -> sqlite3.Connection:
+            return sqlite3.connect(path, isolation_level=None if autocommit else "")
 
         yield Database(sqlite3.paramstyle, connect)
     elif request.param == "postgres":
         dsn = request.getfixturevalue("postgres")
-        yield Database(psycopg.paramstyle, lambda alone: psycopg.connect(dsn, autocommit=alone))
+        yield Database(
+            psycopg.paramstyle, lambda autocommit: psycopg.connect(dsn, autocommit=autocommit)
+        )
     else:
         with mariadb_server() as where:
             yield Database(
-                pymysql.paramstyle, lambda alone: pymysql.connect(**where, autocommit=alone)
+                pymysql.paramstyle,
+                lambda autocommit: pymysql.connect(**where, autocommit=autocommit),
             )
 
 
 def together(work: Callable[[int], None]) -> None:
-    """In as many threads; raises what one of them did."""
+    """Run `work` concurrently in one thread per worker, and re-raise any thread's exception."""
     gate = threading.Barrier(WORKERS)
     errors: list[BaseException] = []
 
@@ -74,13 +77,15 @@ def together(work: Callable[[int], None]) -> None:
         raise errors[0]
 
 
-@pytest.mark.parametrize("alone", [False, True])
-def test_table_made_by_many_workers_at_once__none_fails(database: Database, alone: bool) -> None:
+@pytest.mark.parametrize("autocommit", [False, True])
+def test_table_made_by_many_workers_at_once__none_fails(
+    database: Database, autocommit: bool
+) -> None:
     for number in range(3):
-        guard = database.guard(f"made_{alone}_{number}")
+        guard = database.guard(f"made_{autocommit}_{number}")
 
         def make(worker: int, guard: SqlGuard = guard) -> None:
-            with closing(database.connect(alone)) as connection:
+            with closing(database.connect(autocommit)) as connection:
                 guard.create(connection.cursor())
                 connection.commit()
 
@@ -128,7 +133,7 @@ def test_without_a_transaction__the_check_is_refused_and_says_what_to_do(
         cursor.execute("COMMIT")
 
 
-def test_old_holders_writes__are_none_once_a_newer_one_has_been_there(database: Database) -> None:
+def test_old_holder__writes_nothing_after_a_newer_token_was_seen(database: Database) -> None:
     guard = database.guard("orders")
     with closing(database.connect(False)) as old, closing(database.connect(False)) as new:
         guard.create(old.cursor())
@@ -141,11 +146,11 @@ def test_old_holders_writes__are_none_once_a_newer_one_has_been_there(database: 
             guard.check(old.cursor(), "a", 7)
         assert stale.value.newest == 9
         old.rollback()
-        guard.check(old.cursor(), "A", 1)  # another lock, also where text is usually alike
+        guard.check(old.cursor(), "A", 1)  # a different lock, whatever the collation
         old.rollback()
 
 
-def test_psycopg_transaction_block__is_one_on_an_autocommit_connection(postgres: str) -> None:
+def test_psycopg_transaction_block__counts_as_a_transaction_under_autocommit(postgres: str) -> None:
     with psycopg.connect(postgres, autocommit=True) as connection:
         guard = SqlGuard(paramstyle=psycopg.paramstyle)
         guard.create(connection.cursor())

@@ -42,9 +42,7 @@ class Hold(msgspec.Struct, array_like=True, eq=False, gc=False):
     """The re-entrancy count: the number of releases needed to end the hold."""
     permits: int = 1
     confirm_by_ms: int = 0
-    """The log time at which the grant is revoked unless confirmed, or 0 if it needs no
-    confirmation.
-    """
+    """The log time at which the grant is revoked unless confirmed. 0 means no such deadline."""
     until_ms: int = 0
     end_reason: str = ""
     """The reason the hold ended, or "" while the lock is still held."""

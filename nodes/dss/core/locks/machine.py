@@ -340,8 +340,7 @@ class LockMachine(LockRevocations):
     # --- expiry -------------------------------------------------------------------------
 
     def next_due_ms(self) -> int | None:
-        """Return the log time at which `due` should next be called, or None if nothing is
-        scheduled.
+        """Return the log time at which to call `due` next, or None if nothing is scheduled.
 
         The time may be too early, for example after a session was renewed, but is never too late.
         """

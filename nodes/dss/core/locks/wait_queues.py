@@ -315,9 +315,7 @@ class LockWaitQueues(LockState):
     def _queue_key_for(
         self, session: Session, owner: str, names: tuple[str, ...], priority: int
     ) -> tuple[int, int]:
-        """Return the sort key that a new request would have in a queue, using its reservation if
-        any.
-        """
+        """Return the queue sort key that a new request would get, honouring any reservation."""
         reservation = session.reservations.get((owner, names)) if session.reservations else None
         if reservation is not None:
             return rank(reservation.since_ms, priority), reservation.ticket

@@ -68,9 +68,7 @@ class DisconnectCleanup:
         self._after_grace_period(lambda before_ms: self._cancel_all(waits, before_ms))
 
     def on_undelivered_grant(self, command: Waiting, body: Any) -> None:
-        """Schedule the release of a grant that arrived after its stream closed, unless it has a
-        `seq`.
-        """
+        """Schedule the release of a grant whose stream has closed, unless it has a `seq`."""
         if not command.seq:
             self._after_grace_period(lambda before_ms: self._release_grant(command, body))
 

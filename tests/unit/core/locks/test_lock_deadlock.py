@@ -1,4 +1,4 @@
-"""Deadlocks: found when they come about, the last who came is told, the others go on."""
+"""Deadlock detection: a cycle is found as it forms, its youngest wait fails, the rest continue."""
 
 from machine_world import World, sid
 
@@ -12,7 +12,7 @@ def codes(world):
     return {index: wake.body.get("code", "granted") for index, wake in world.wakes().items()}
 
 
-def test_two_in_a_circle__the_later_waiter_is_the_victim_and_keeps_what_it_holds():
+def test_two_in_a_cycle__the_later_waiter_is_the_victim_and_keeps_its_holds():
     world = World(sessions=2)
     a, b = world.token(1, "a"), world.token(2, "b")
     first = world.wait(1, "b")
@@ -43,7 +43,7 @@ def test_ring_of_twenty__found_with_the_whole_cycle():
     assert wake.body["message"].startswith("deadlock of 20: ")
 
 
-def test_waits_that_are_no_cycle__are_left_alone():
+def test_waits_without_a_cycle__are_left_alone():
     world = World(sessions=4)
     world.token(1, "a")
     world.token(2, "b")
@@ -54,8 +54,8 @@ def test_waits_that_are_no_cycle__are_left_alone():
     assert world.machine.waiting == 3
 
 
-def test_reader_and_writer_in_a_circle_over_the_line__found():
-    """A reader stands behind a writer that waits for a holder that waits for the reader."""
+def test_reader_and_writer_in_a_cycle_through_the_wait_queue__found():
+    """A reader is queued behind a writer, which waits for a holder, which waits for the reader."""
     world = World(sessions=3)
     world.token(1, "a", mode="shared")
     world.token(3, "c")
@@ -66,7 +66,7 @@ def test_reader_and_writer_in_a_circle_over_the_line__found():
     assert codes(world) == {world.index: "deadlock"}
 
 
-def test_several_locks_and_a_single_one_in_a_circle__found():
+def test_multi_lock_and_single_lock_waits_in_a_cycle__found():
     world = World(sessions=2)
     world.token(1, "x")
     world.token(2, "b")
@@ -78,19 +78,19 @@ def test_several_locks_and_a_single_one_in_a_circle__found():
     assert codes(world) == {several: "granted"}
 
 
-def test_semaphore_with_one_holder_that_can_go_on__is_no_deadlock_until_that_one_waits_too():
+def test_semaphore_with_an_unblocked_holder__no_deadlock_until_that_holder_waits_too():
     world = World(sessions=3)
     for number in (1, 2):
         assert world.share(number, 1, 2)[0] == 200
     world.token(3, "x")
     assert world.share(3, 1, 2, wait_ms=5_000) == PENDING
     world.wait(1, "x")
-    assert codes(world) == {}, "holder 2 can give its permit back"
+    assert codes(world) == {}, "holder 2 can release its permit"
     world.wait(2, "x", owner=sid(2))
     assert codes(world) == {world.index: "deadlock"}
 
 
-def test_free_holder_of_a_semaphore_releases_too_little__the_rest_is_a_deadlock():
+def test_unblocked_semaphore_holder_has_too_few_permits__deadlock():
     world = World(sessions=3)
     assert world.share(1, 2, 3)[0] == 200
     free = world.share(2, 1, 3)[1]["token"]
@@ -103,7 +103,7 @@ def test_free_holder_of_a_semaphore_releases_too_little__the_rest_is_a_deadlock(
     assert codes(world) == {}
 
 
-def test_victim_that_tries_again__has_its_old_place():
+def test_victim_retries__keeps_its_queue_position():
     world = World(sessions=3, ttl_ms=60_000)
     world.token(1, "a")
     b = world.token(2, "b")
@@ -136,7 +136,7 @@ def test_more_than_one_cycle_through_one_wait__all_are_broken():
     assert world.machine.waiting == 2
 
 
-def test_graph_too_large_to_look_at__the_time_limit_decides(monkeypatch):
+def test_graph_too_large_to_search__the_wait_timeout_ends_the_deadlock(monkeypatch):
     monkeypatch.setattr(waits_module, "DEADLOCK_EDGES_MAX", 10)
     world = World(sessions=20, ttl_ms=60_000)
     for number in range(1, 21):
@@ -148,53 +148,53 @@ def test_graph_too_large_to_look_at__the_time_limit_decides(monkeypatch):
     assert set(codes(world).values()) >= {"lock_timeout"}
 
 
-def test_long_line_of_one_lock__costs_no_look_at_all(monkeypatch):
-    looks = []
+def test_long_wait_queue_on_one_lock__needs_no_graph_search(monkeypatch):
+    visits = []
     original = waits_module.blockers
-    monkeypatch.setattr(waits_module, "blockers", lambda *a: looks.append(a) or original(*a))
+    monkeypatch.setattr(waits_module, "blockers", lambda *a: visits.append(a) or original(*a))
     world = World(sessions=1)
     world.token(1, owner="holder")
     world.entry(*[Acquire(sid(1), "a", "exclusive", 9_000, f"o{n}") for n in range(200)])
     assert world.machine.waiting == 200
-    assert looks == []
+    assert visits == []
 
 
-def looked_at(monkeypatch):
-    """The waits whose edges are looked at from now on."""
-    looks = []
+def record_visits(monkeypatch):
+    """Return a list that collects every wait that deadlock detection visits from now on."""
+    visits = []
     original = waits_module.blockers
-    monkeypatch.setattr(waits_module, "blockers", lambda *a: looks.append(a[1]) or original(*a))
-    return looks
+    monkeypatch.setattr(waits_module, "blockers", lambda *a: visits.append(a[1]) or original(*a))
+    return visits
 
 
-def test_readers_release_before_a_waiting_writer__no_look_for_each_of_them(monkeypatch):
-    """1,000 of 9,000 releases in one entry took six seconds, on every node."""
+def test_readers_release_before_a_waiting_writer__no_search_per_release(monkeypatch):
+    """A search per release would make one entry of 1,000 releases take seconds on every node."""
     world = World(sessions=3)
     world.entry(*[Acquire(sid(1), "a", "shared", owner=f"o{n}") for n in range(500)])
     writer = world.wait(2)
     world.wait(3)
-    looks = looked_at(monkeypatch)
+    visits = record_visits(monkeypatch)
     world.entry(*[Release(sid(1), "a", n + 1, f"o{n}") for n in range(499)])
-    assert looks == []
+    assert visits == []
     world.release(1, 500, owner="o499")
     assert codes(world) == {writer: "granted"}
 
 
-def test_permits_come_back_one_by_one__no_look_for_each_of_them(monkeypatch):
+def test_permits_released_one_by_one__no_search_per_release(monkeypatch):
     world = World(sessions=3)
     world.entry(
         *[Acquire(sid(1), "s", "semaphore", 0, f"o{n}", 1, 100) for n in range(100)],
     )
     assert world.share(2, 100, 100, wait_ms=5_000) == PENDING
     assert world.share(3, 1, 100, wait_ms=5_000) == PENDING
-    looks = looked_at(monkeypatch)
+    visits = record_visits(monkeypatch)
     world.entry(*[Release(sid(1), "s", n + 1, f"o{n}") for n in range(99)])
-    assert looks == []
+    assert visits == []
     assert codes(world) == {}
 
 
-def test_writer_behind_waiting_readers__a_circle_is_found_wherever_it_stands_in_the_line():
-    """The writer is third; the circle closes by what it holds itself."""
+def test_writer_behind_waiting_readers__cycle_is_found_at_any_queue_position():
+    """The writer is third in the queue, and a lock that it holds closes the cycle."""
     world = World(sessions=4)
     world.token(1, "a")
     world.token(4, "x")
@@ -206,7 +206,7 @@ def test_writer_behind_waiting_readers__a_circle_is_found_wherever_it_stands_in_
     assert codes(world) == {world.index: "deadlock"}, "reader 3 is before the writer that has x"
 
 
-def test_readers_move_up_and_a_writer_comes_first__the_holders_it_meets_there_are_looked_at():
+def test_writer_reaches_the_head_behind_readers__its_edges_to_holders_are_searched():
     world = World(sessions=4)
     token = world.token(1, "a")
     world.token(4, "x")
@@ -220,8 +220,8 @@ def test_readers_move_up_and_a_writer_comes_first__the_holders_it_meets_there_ar
     assert codes(world) == {world.index: "deadlock"}
 
 
-def test_reader_gives_up_between_two_others__who_stands_behind_is_looked_at_again():
-    """While it stood there, the reader behind it waited for no agent but the writer's."""
+def test_reader_leaves_the_middle_of_a_queue__the_next_waiter_is_checked_again():
+    """When the middle reader leaves, the last reader is queued directly behind the writer."""
     world = World(sessions=4)
     world.token(1, "a", mode="shared")
     world.token(3, "x")
@@ -238,7 +238,7 @@ def test_reader_gives_up_between_two_others__who_stands_behind_is_looked_at_agai
     assert codes(world)[last] == "granted"
 
 
-def test_wait_for_several_locks_in_the_middle_of_lines__part_of_a_circle():
+def test_multi_lock_wait_in_the_middle_of_queues__is_part_of_a_cycle():
     world = World(sessions=4)
     world.token(1, "a")
     world.token(2, "b")
@@ -249,14 +249,14 @@ def test_wait_for_several_locks_in_the_middle_of_lines__part_of_a_circle():
     world.wait(2, "d")
     assert codes(world) == {world.index: "deadlock"}, "2 has b, which 4 waits for"
     world.wait(3, "d")
-    assert codes(world) == {world.index: "deadlock"}, "3 stands before 4 in the line of a"
+    assert codes(world) == {world.index: "deadlock"}, "3 is ahead of 4 in the queue of a"
     world.end(1)
     world.end(3)
     world.end(2)
     assert codes(world)[several] == "granted"
 
 
-def test_one_entry_full_of_costly_waits__looks_at_so_many_edges_and_the_rest_when_asked_again(
+def test_entry_full_of_costly_waits__search_is_bounded_and_resumes_on_retry(
     monkeypatch,
 ):
     monkeypatch.setattr(machine_module, "DEADLOCK_EDGES_ENTRY_MAX", 30)
@@ -265,17 +265,19 @@ def test_one_entry_full_of_costly_waits__looks_at_so_many_edges_and_the_rest_whe
         world.token(number, f"lock/{number}")
     world.token(21, "x")
     world.token(22, "y")
-    looks = looked_at(monkeypatch)
+    visits = record_visits(monkeypatch)
     ring = [Acquire(sid(n), f"lock/{n % 20 + 1}", "exclusive", 9_000, seq=1) for n in range(1, 21)]
     pair = [
         Acquire(sid(21), "y", "exclusive", 9_000, seq=1),
         Acquire(sid(22), "x", "exclusive", 9_000, seq=1),
     ]
     world.entry(*ring, *pair)
-    assert len(looks) < 40
-    assert world.machine.take_wakes() == [], "nobody was looked at any more"
+    assert len(visits) < 40
+    assert world.machine.take_wakes() == [], "the search budget was used up"
     world.do(pair[0])
-    told = {(wake.index, wake.position): wake.body["code"] for wake in world.machine.take_wakes()}
+    failures = {
+        (wake.index, wake.position): wake.body["code"] for wake in world.machine.take_wakes()
+    }
     first = world.index - 1
-    assert told == {(first, 20): "superseded", (first, 21): "deadlock"}
+    assert failures == {(first, 20): "superseded", (first, 21): "deadlock"}
     assert world.machine.waiting == 21

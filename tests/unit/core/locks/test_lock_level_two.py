@@ -1,4 +1,4 @@
-"""Level 2: kept places lapse, repeats of a wait share its answer, waits are bounded in all."""
+"""Feature level 2: reservations expire, duplicates share a wait, and waits have global limits."""
 
 import pytest
 from keyed_commands import NAMES, keyed
@@ -7,21 +7,21 @@ from machine_world import World, sid
 from dss.base import limits
 from dss.core.locks.commands import Acquire, AcquireMany, Cancel, Withdraw
 from dss.core.machine import PENDING
-from dss.services.locks.events import rendered
+from dss.services.locks.events import render_event
 
 
-def told(world):
-    """Kinds of the events that are remembered."""
+def event_types(world):
+    """Return the types of the events in the journal."""
     journal = world.machine.journal
     events = journal.since(journal.oldest - 1, journal.newest)
-    return [rendered(at, each, world.now_ms)["event"] for at, each in enumerate(events)]
+    return [render_event(at, each, world.now_ms)["event"] for at, each in enumerate(events)]
 
 
-# --- kept places --------------------------------------------------------------------------
+# --- reservations -------------------------------------------------------------------------
 
 
 def withdrawn(world):
-    """Session 1 holds `a`; session 2 stood first in its line, and its place is kept."""
+    """Return a world where session 1 holds `a` and session 2 has the head of its queue reserved."""
     token = world.token(1)
     mine = world.wait(2, wait_ms=30_000)
     assert world.do(Withdraw([(mine, 0)])) == (200, {})
@@ -29,7 +29,7 @@ def withdrawn(world):
     return token
 
 
-def test_place_of_a_wait_that_was_withdrawn__lapses_and_an_event_says_so():
+def test_reservation_of_a_withdrawn_wait__expires_with_an_event():
     world = World(sessions=3, ttl_ms=limits.SESSION_TTL_MS_MAX, level=2)
     token = withdrawn(world)
     world.later(1)
@@ -38,17 +38,17 @@ def test_place_of_a_wait_that_was_withdrawn__lapses_and_an_event_says_so():
     [kept] = world.machine.describe_session(sid(2), world.now_ms)["kept"]
     assert (kept["names"], kept["lapses_in_ms"]) == (["a"], limits.SAVED_POSITION_TTL_MS - 1)
     world.later(limits.SAVED_POSITION_TTL_MS - 2)
-    assert (world.machine.expired_reservations, "lapsed" in told(world)) == (0, False)
+    assert (world.machine.expired_reservations, "lapsed" in event_types(world)) == (0, False)
     world.later(1)
-    assert (world.machine.expired_reservations, told(world)[-1]) == (1, "lapsed")
+    assert (world.machine.expired_reservations, event_types(world)[-1]) == (1, "lapsed")
     assert world.machine.describe_session(sid(2), world.now_ms)["kept"] == []
     mine = world.wait(2)
     world.release(1, token)
-    assert set(world.wakes()) == {other}, "it came later now"
+    assert set(world.wakes()) == {other}, "the retry joins the back of the queue"
     assert mine
 
 
-def test_place_within_its_time__is_had_again_and_never_lapses():
+def test_retry_before_the_reservation_expires__regains_its_position():
     world = World(sessions=3, ttl_ms=limits.SESSION_TTL_MS_MAX, level=2)
     token = withdrawn(world)
     world.later(1)
@@ -61,7 +61,7 @@ def test_place_within_its_time__is_had_again_and_never_lapses():
     assert world.machine.expired_reservations == 0
 
 
-def test_place_of_a_deadlocks_victim__lapses_too():
+def test_reservation_of_a_deadlock_victim__expires_too():
     world = World(sessions=2, ttl_ms=limits.SESSION_TTL_MS_MAX, level=2)
     world.token(1, "a")
     world.token(2, "b")
@@ -75,7 +75,7 @@ def test_place_of_a_deadlocks_victim__lapses_too():
     assert world.machine.expired_reservations == 1
 
 
-def test_session_ends_first__nothing_is_left_to_lapse():
+def test_session_ends_first__no_reservation_is_left_to_expire():
     world = World(sessions=2, ttl_ms=limits.SESSION_TTL_MS_MAX, level=2)
     withdrawn(world)
     world.end(1)
@@ -84,7 +84,7 @@ def test_session_ends_first__nothing_is_left_to_lapse():
     assert world.machine.waits_bytes == 0
 
 
-def test_place_kept_below_level_2__stays_until_the_level_is_raised_then_lapses():
+def test_reservation_made_below_level_2__expires_only_after_the_level_is_raised():
     world = World(sessions=2, ttl_ms=limits.SESSION_TTL_MS_MAX)
     withdrawn(world)
     world.later(10 * limits.SAVED_POSITION_TTL_MS)
@@ -99,7 +99,7 @@ def test_place_kept_below_level_2__stays_until_the_level_is_raised_then_lapses()
     assert world.machine.expired_reservations == 1
 
 
-def test_more_places_than_are_kept__the_oldest_goes():
+def test_too_many_reservations__the_oldest_is_dropped():
     world = World(sessions=1, level=2)
     for at in range(limits.SAVED_POSITIONS_MAX + 2):
         world.token(1, f"{at}", owner="holder")
@@ -110,19 +110,19 @@ def test_more_places_than_are_kept__the_oldest_goes():
     assert next(iter(reservations))[1] == ("2",)
 
 
-# --- repeats of a wait --------------------------------------------------------------------
+# --- duplicates of a waiting request ------------------------------------------------------
 
-ASKS = [
+COMMANDS = [
     pytest.param(lambda: keyed("k", Acquire(sid(2), "a", "exclusive", 5_000)), id="key"),
     pytest.param(lambda: Acquire(sid(2), "a", "exclusive", 5_000, seq=1), id="seq"),
 ]
 
 
-@pytest.mark.parametrize("ask", ASKS)
-def test_repeat_of_a_wait__both_questions_get_the_one_answer(ask):
+@pytest.mark.parametrize("command", COMMANDS)
+def test_duplicate_of_a_waiting_request__both_get_the_same_result(command):
     world = World(sessions=2, level=2)
     token = world.token(1)
-    assert [world.do(ask()), world.do(ask())] == [PENDING] * 2
+    assert [world.do(command()), world.do(command())] == [PENDING] * 2
     first, second = world.index - 1, world.index
     assert world.wakes() == {}
     world.reload()
@@ -132,16 +132,16 @@ def test_repeat_of_a_wait__both_questions_get_the_one_answer(ask):
     assert set(wakes) == {first, second}
     assert wakes[first].status == 200
     assert wakes[first].body == wakes[second].body
-    assert world.do(ask()) == (200, wakes[first].body)
+    assert world.do(command()) == (200, wakes[first].body)
     assert world.machine.describe("a", 0)["holders"][0]["count"] == 1
 
 
-@pytest.mark.parametrize("ask", ASKS)
-def test_another_request_of_the_same_owner__both_questions_are_superseded(ask):
+@pytest.mark.parametrize("command", COMMANDS)
+def test_new_request_of_the_same_owner__supersedes_both_duplicates(command):
     world = World(sessions=2, level=2)
     world.token(1)
-    world.do(ask())
-    world.do(ask())
+    world.do(command())
+    world.do(command())
     older = {world.index - 1, world.index}
     newer = world.wait(2)
     assert {at: wake.body["code"] for at, wake in world.wakes().items()} == dict.fromkeys(
@@ -151,73 +151,73 @@ def test_another_request_of_the_same_owner__both_questions_are_superseded(ask):
     assert set(world.wakes()) == {newer}
 
 
-@pytest.mark.parametrize("ask", ASKS)
-def test_too_many_repeats__the_oldest_is_told_that_it_was_superseded(ask):
+@pytest.mark.parametrize("command", COMMANDS)
+def test_too_many_duplicates__the_oldest_is_superseded(command):
     world = World(sessions=2, level=2)
     world.token(1)
     for _ in range(limits.WAITER_REQUESTS_MAX):
-        assert world.do(ask()) == PENDING
+        assert world.do(command()) == PENDING
     oldest = world.index - limits.WAITER_REQUESTS_MAX + 1
     assert world.wakes() == {}
-    world.do(ask())
+    world.do(command())
     [wake] = world.wakes().values()
     assert (wake.index, wake.body["code"]) == (oldest, "superseded")
 
 
-@pytest.mark.parametrize("ask", ASKS)
+@pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize("which", [0, 1])
-def test_node_of_one_question_stops__the_other_goes_on_in_its_place(ask, which):
+def test_node_of_one_duplicate_stops__the_other_keeps_waiting(command, which):
     world = World(sessions=3, level=2)
     token = world.token(1)
-    world.do(ask())
-    world.do(ask())
-    questions = [world.index - 1, world.index]
+    world.do(command())
+    world.do(command())
+    requests = [world.index - 1, world.index]
     world.wait(3)
-    world.do(Withdraw([(questions[which], 0)]))
+    world.do(Withdraw([(requests[which], 0)]))
     [stopped] = world.wakes().values()
-    assert (stopped.index, stopped.status) == (questions[which], 503)
+    assert (stopped.index, stopped.status) == (requests[which], 503)
     world.reload()
     world.release(1, token)
-    assert set(world.wakes()) == {questions[1 - which]}
+    assert set(world.wakes()) == {requests[1 - which]}
 
 
-@pytest.mark.parametrize("ask", ASKS)
-def test_nodes_of_both_questions_stop__the_place_is_kept_and_the_request_is_carried_out_anew(ask):
+@pytest.mark.parametrize("command", COMMANDS)
+def test_nodes_of_both_duplicates_stop__position_is_reserved_and_a_retry_is_executed(command):
     world = World(sessions=2, level=2)
     token = world.token(1)
-    world.do(ask())
-    world.do(ask())
+    world.do(command())
+    world.do(command())
     both = [world.index - 1, world.index]
     world.do(Withdraw([(at, 0) for at in both]))
     assert [wake.status for wake in world.wakes().values()] == [503, 503]
     assert world.machine.waiting == 0
-    assert world.do(ask()) == PENDING
+    assert world.do(command()) == PENDING
     again = world.index
     world.release(1, token)
     assert world.wakes()[again].status == 200
 
 
-@pytest.mark.parametrize("ask", ASKS)
-def test_client_gone_from_one_node__its_repeat_at_another_waits_on(ask):
+@pytest.mark.parametrize("command", COMMANDS)
+def test_client_disconnects_from_one_node__its_retry_at_another_keeps_waiting(command):
     world = World(sessions=2, level=2)
     token = world.token(1)
-    world.do(ask())
-    world.do(ask())
+    world.do(command())
+    world.do(command())
     second = world.index
     assert world.do(Cancel(sid(2), "a", before_ms=1_000)) == (200, {"cancelled": False})
     world.release(1, token)
     assert world.wakes()[second].status == 200
 
 
-@pytest.mark.parametrize("ask", ASKS)
-def test_client_gone_for_good__its_wait_ends_and_a_later_repeat_is_carried_out_anew(ask):
+@pytest.mark.parametrize("command", COMMANDS)
+def test_client_disconnects__its_wait_ends_and_a_later_retry_is_executed(command):
     world = World(sessions=2, level=2)
     token = world.token(1)
-    world.do(ask())
+    world.do(command())
     assert world.do(Cancel(sid(2), "a", before_ms=1_000)) == (200, {"cancelled": True})
     [wake] = world.wakes().values()
     assert (wake.status, wake.body["code"]) == (503, "client_gone")
-    assert world.do(ask()) == PENDING
+    assert world.do(command()) == PENDING
     again = world.index
     world.release(1, token)
     assert world.wakes()[again].status == 200
@@ -226,7 +226,7 @@ def test_client_gone_for_good__its_wait_ends_and_a_later_repeat_is_carried_out_a
 # --- bounds -------------------------------------------------------------------------------
 
 
-def test_waits_of_all__are_bounded_in_bytes_and_one_that_ends_makes_room(monkeypatch):
+def test_total_size_of_waits__is_bounded_and_freed_when_one_ends(monkeypatch):
     monkeypatch.setattr("dss.core.locks.wait_queues.WAITS_BYTES_MAX", 60_000)
     world = World(sessions=4, level=2)
     world.token(1, NAMES[0])
@@ -237,13 +237,13 @@ def test_waits_of_all__are_bounded_in_bytes_and_one_that_ends_makes_room(monkeyp
     assert (full[0], full[1]["code"]) == (429, "overloaded")
     world.reload()
     assert world.acquire(4, NAMES[0], wait_ms=1_000) == full, "a restored one as well"
-    assert world.acquire(4, "free")[0] == 200, "what need not wait is served"
+    assert world.acquire(4, "free")[0] == 200, "an acquire that need not wait succeeds"
     world.later(1_000)
     assert world.machine.waits_bytes == 0
     assert world.acquire(4, NAMES[0], wait_ms=1_000) == PENDING
 
 
-def test_holders_of_all__are_bounded(monkeypatch):
+def test_total_number_of_holds__is_bounded(monkeypatch):
     monkeypatch.setattr("dss.core.locks.wait_queues.HOLDS_MAX", 2)
     world = World(sessions=3, level=2)
     world.token(1, mode="shared")
@@ -252,14 +252,14 @@ def test_holders_of_all__are_bounded(monkeypatch):
     assert world.acquire(1, mode="shared")[0] == 200, "once more for the same holder"
 
 
-def test_below_level_2__nothing_of_this_is_so(monkeypatch):
+def test_below_level_2__the_new_limits_and_rules_do_not_apply(monkeypatch):
     monkeypatch.setattr("dss.core.locks.wait_queues.WAITS_BYTES_MAX", 0)
     monkeypatch.setattr("dss.core.locks.wait_queues.HOLDS_MAX", 0)
     world = World(sessions=2)
     token = world.token(1)
-    ask = Acquire(sid(2), "a", "exclusive", 5_000, seq=1)
-    world.do(ask)
-    world.do(ask)
+    command = Acquire(sid(2), "a", "exclusive", 5_000, seq=1)
+    world.do(command)
+    world.do(command)
     [wake] = world.wakes().values()
     assert (wake.index, wake.body["code"]) == (world.index - 1, "superseded")
     assert world.do(Cancel(sid(2), "a", before_ms=1_000)) == (200, {"cancelled": True})

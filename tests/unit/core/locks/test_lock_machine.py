@@ -20,7 +20,7 @@ from dss.core.machine import PENDING
 # --- sessions -----------------------------------------------------------------------------
 
 
-def test_session_created__answers_its_id_and_ttl():
+def test_session_created__returns_its_id_and_ttl():
     world = World()
     assert world.create(1, 5_000) == (201, {"session": sid(1), "ttl_ms": 5_000})
 
@@ -46,7 +46,7 @@ def test_session_without_keepalive__ends_after_its_ttl_and_releases_its_locks():
     assert world.keepalive(1)[1]["code"] == "session_expired"
 
 
-def test_keepalive__moves_the_end_by_a_full_ttl():
+def test_keepalive__restarts_the_ttl():
     world = World(sessions=1, ttl_ms=1_000)
     world.later(900)
     assert world.keepalive(1) == (200, {"session": sid(1), "ttl_ms": 1_000})
@@ -66,7 +66,7 @@ def test_expiry_proposed_before_a_keepalive__does_nothing_after_it():
     assert world.keepalive(1)[0] == 200
 
 
-def test_expiry_of_an_old_leader__does_nothing_when_the_new_one_gave_the_full_ttl():
+def test_expiry_of_an_old_leader__does_nothing_after_the_new_one_restarted_the_ttl():
     world = World(sessions=1, ttl_ms=1_000)
     world.now_ms = 1_000
     [late] = world.machine.due(world.now_ms)
@@ -92,7 +92,7 @@ def test_leader_changed__every_session_has_its_own_full_ttl_again():
     assert world.machine.sessions == 0
 
 
-def test_expiry_lost_on_its_way__is_proposed_again_but_not_at_once():
+def test_expiry_proposal_lost__is_proposed_again_after_a_delay():
     world = World(sessions=1, ttl_ms=1_000)
     assert len(world.machine.due(1_000)) == 1  # and never applied
     assert world.machine.due(1_001) == []
@@ -122,7 +122,7 @@ def test_many_sessions_due_at_once__end_in_bounded_batches():
     assert machine.next_due_ms() is None
 
 
-def test_session_ended__waits_answer_and_locks_pass_on():
+def test_session_ended__its_waits_fail_and_its_locks_go_to_the_next_waiter():
     world = World(sessions=3)
     world.token(1, "a")
     world.token(2, "b")
@@ -145,7 +145,7 @@ def test_session_ended__is_not_granted_a_lock_by_its_own_release():
 
 
 @pytest.mark.parametrize("op", ["acquire", "release", "keepalive", "end"])
-def test_unknown_session__every_op_answers_session_expired(op):
+def test_unknown_session__every_op_returns_session_expired(op):
     world = World()
     args = (1, 1) if op == "release" else (1,)
     status, body = getattr(world, op)(*args)
@@ -159,7 +159,7 @@ def test_session_created_without_an_id_in_the_log__is_refused_not_guessed():
 # --- grants and releases ------------------------------------------------------------------
 
 
-def test_free_lock__granted_at_once_with_what_is_left_of_the_session():
+def test_free_lock__granted_immediately_with_the_remaining_ttl():
     world = World(sessions=1, ttl_ms=10_000)
     world.now_ms = 4_000
     assert world.acquire(1) == (200, {"token": 1, "mode": "exclusive", "expires_in_ms": 6_000})
@@ -175,7 +175,7 @@ def test_busy_lock_without_wait__lock_timeout_that_names_the_holder():
     assert body["message"] == 'lock "a": busy. Held by worker-7 for 12 s (token 1).'
 
 
-def test_wait_runs_out__message_says_who_holds_it_and_the_place_in_the_line():
+def test_wait_times_out__message_names_the_holder_and_the_queue_position():
     world = World(sessions=5, ttl_ms=60_000)
     world.create(9, 60_000, name="worker-7")
     world.token(9)
@@ -331,7 +331,7 @@ def test_release_of_exclusive__grants_all_readers_in_front_of_the_next_writer():
     assert behind not in wakes
 
 
-def test_waiting_writer_gives_up__readers_behind_it_are_granted():
+def test_waiting_writer_times_out__readers_behind_it_are_granted():
     world = World(sessions=3)
     world.token(1, mode="shared")
     writer = world.wait(2, wait_ms=1_000)
@@ -342,7 +342,7 @@ def test_waiting_writer_gives_up__readers_behind_it_are_granted():
     assert wakes[reader].status == 200
 
 
-def test_exclusive_waiters__are_served_in_the_order_they_came():
+def test_exclusive_waiters__are_served_in_fifo_order():
     world = World(sessions=20)
     token = world.token(1)
     line = [world.wait(number) for number in range(2, 21)]
@@ -375,7 +375,7 @@ def test_wait_expiry_of_an_extended_wait__does_nothing():
     assert world.wakes()[joined].body["code"] == "lock_timeout"
 
 
-def test_repeated_acquire_that_still_waits__joins_its_own_waiter_and_keeps_its_place():
+def test_retried_acquire_that_still_waits__takes_over_its_wait_and_keeps_its_position():
     world = World(sessions=3)
     token = world.token(1)
     first = world.wait(2)
@@ -388,7 +388,7 @@ def test_repeated_acquire_that_still_waits__joins_its_own_waiter_and_keeps_its_p
     assert list(world.wakes()) == [again]
 
 
-def test_repeated_acquire_without_wait__ends_the_older_wait_and_its_own():
+def test_retried_acquire_without_wait__ends_the_older_wait_and_its_own():
     world = World(sessions=2)
     world.token(1)
     first = world.wait(2)
@@ -397,7 +397,7 @@ def test_repeated_acquire_without_wait__ends_the_older_wait_and_its_own():
     assert world.machine.waiting == 0
 
 
-def test_repeated_acquire_in_another_mode__goes_to_the_end_of_the_line():
+def test_retried_acquire_in_another_mode__goes_to_the_back_of_the_queue():
     world = World(sessions=4)
     token = world.token(1)
     world.wait(2)
@@ -408,7 +408,7 @@ def test_repeated_acquire_in_another_mode__goes_to_the_end_of_the_line():
     assert list(world.wakes()) == [other]
 
 
-def test_acquire_in_shared_mode_instead_of_its_wait__may_be_granted_at_once():
+def test_wait_replaced_by_a_shared_acquire__may_be_granted_immediately():
     world = World(sessions=2)
     world.token(1, mode="shared")
     writer = world.wait(2)
@@ -504,7 +504,7 @@ def test_list__pages_by_name_and_prefix():
     assert second["next"] is None
 
 
-def test_describe_session__what_is_left_and_what_it_holds():
+def test_describe_session__shows_the_remaining_ttl_and_the_holds():
     world = World(sessions=1, ttl_ms=10_000)
     world.token(1, "x")
     found = world.machine.describe_session(sid(1), 4_000)
@@ -532,7 +532,7 @@ def test_check_invariants__notices_a_planted_second_holder():
         world.machine.check_invariants()
 
 
-def test_sessions_with_many_locks_end__few_of_them_in_one_entry():
+def test_sessions_with_many_locks_expire__few_per_entry():
     world = World(sessions=10, ttl_ms=1_000)
     for number in range(1, 11):
         world.entry(*[Acquire(sid(number), f"{number}/{n}") for n in range(1_000)])

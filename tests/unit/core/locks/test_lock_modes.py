@@ -15,7 +15,7 @@ from dss.core.machine import PENDING
 # --- semaphores ---------------------------------------------------------------------------
 
 
-def test_semaphore__grants_while_permits_are_left_and_wakes_when_they_come_back():
+def test_semaphore__grants_while_permits_remain_and_wakes_waiters_on_release():
     world = World(sessions=4)
     two = world.share(1, 2)[1]["token"]
     assert world.share(2, 1)[0] == 200
@@ -28,7 +28,7 @@ def test_semaphore__grants_while_permits_are_left_and_wakes_when_they_come_back(
     assert (wake.status, wake.body["mode"]) == (200, "semaphore")
 
 
-def test_big_share_first_in_line__small_ones_do_not_pass_it():
+def test_large_semaphore_request_at_the_head__small_ones_do_not_overtake_it():
     world = World(sessions=4)
     one = world.share(1, 2)[1]["token"]
     assert world.share(2, 3, wait_ms=5_000) == PENDING
@@ -50,7 +50,7 @@ def test_semaphore_with_another_limit__is_refused_while_it_is_held():
     assert world.share(2, limit=5)[0] == 200
 
 
-def test_semaphore_again_by_its_holder__same_token_no_further_permits():
+def test_semaphore_reacquired_by_its_holder__same_token_and_no_extra_permits():
     world = World(sessions=2)
     token = world.share(1, 2)[1]["token"]
     assert world.share(1, 2)[1]["token"] == token
@@ -83,7 +83,7 @@ def test_upgrade_of_the_only_reader__at_once_under_a_larger_token():
     assert world.release(1, body["token"]) == (200, {})
 
 
-def test_upgrade__waits_for_the_other_readers_before_all_who_wait():
+def test_upgrade__waits_for_the_other_readers_ahead_of_all_waiters():
     world = World(sessions=4)
     mine = world.token(1, mode="shared")
     other = world.token(2, mode="shared")
@@ -98,7 +98,7 @@ def test_upgrade__waits_for_the_other_readers_before_all_who_wait():
     assert list(world.wakes()) == [writer]
 
 
-def test_two_upgrades_of_one_lock__the_later_one_is_told_of_the_deadlock():
+def test_two_upgrades_of_one_lock__the_later_one_gets_deadlock():
     world = World(sessions=2)
     first, second = world.token(1, mode="shared"), world.token(2, mode="shared")
     assert world.upgrade(1, first, wait_ms=5_000) == PENDING
@@ -133,7 +133,7 @@ def test_reentrant_hold__stays_reentrant_through_upgrade_and_downgrade():
     assert world.machine.held == 0
 
 
-def test_downgrade__lets_the_readers_at_the_front_in():
+def test_downgrade__grants_the_readers_at_the_head_of_the_queue():
     world = World(sessions=4)
     token = world.token(1)
     reader = world.wait(2, mode="shared")
@@ -155,7 +155,7 @@ def test_upgrade_and_downgrade_of_a_semaphore__wrong_mode():
 # --- priority -----------------------------------------------------------------------------
 
 
-def test_higher_priority__goes_first_among_those_who_came_about_then():
+def test_higher_priority__overtakes_waiters_that_arrived_shortly_before():
     world = World(sessions=5)
     token = world.token(1)
     low, low_too = world.wait(2), world.wait(3)
@@ -217,7 +217,7 @@ def test_one_busy_lock__none_is_taken_until_all_are_free():
     assert [each["name"] for each in world.wakes()[waiting].body["locks"]] == ["a", "b", "c"]
 
 
-def test_later_request_for_one_of_them__stands_behind_even_while_it_is_free():
+def test_later_request_for_one_of_several_locks__queues_even_while_it_is_free():
     world = World(sessions=4)
     token = world.token(1, "b")
     world.acquire_all(2, "ab", 5_000)
@@ -231,7 +231,7 @@ def test_later_request_for_one_of_them__stands_behind_even_while_it_is_free():
     assert list(world.wakes()) == [single]
 
 
-def test_several_locks_by_many_in_any_order__all_get_theirs_without_a_deadlock():
+def test_multi_lock_requests_in_any_order__all_are_granted_without_a_deadlock():
     world = World(sessions=6, ttl_ms=100_000)
     first = world.acquire_all(1, "abc")[1]["locks"]
     waits = {}
@@ -252,7 +252,7 @@ def test_several_locks_by_many_in_any_order__all_get_theirs_without_a_deadlock()
     assert (world.machine.deadlocks, world.machine.locks) == (0, 0)
 
 
-def test_several_locks_with_one_that_it_holds__reentrant_there():
+def test_multi_lock_request_including_a_held_lock__is_reentrant_for_that_lock():
     world = World(sessions=1)
     token = world.token(1, "b")
     body = world.acquire_all(1, "ab")[1]
@@ -263,7 +263,7 @@ def test_several_locks_with_one_that_it_holds__reentrant_there():
     assert world.acquire_all(1, "ac")[1]["code"] == "deadlock"
 
 
-def test_several_locks_give_up__those_behind_move_up_everywhere():
+def test_multi_lock_wait_ends__waiters_behind_it_advance_in_every_queue():
     world = World(sessions=4)
     world.token(1, "b")
     world.acquire_all(2, "ab", 1_000)
@@ -287,7 +287,7 @@ def test_bounds_of_several_locks__429_and_nothing_changes(monkeypatch):
 # --- confirmation, cancel, break ----------------------------------------------------------
 
 
-def test_grant_without_confirmation__passes_on_and_the_client_is_told_when_it_confirms():
+def test_unconfirmed_grant__is_revoked_and_a_late_confirm_fails():
     world = World(sessions=2)
     _, body = world.acquire(1, confirm_ms=300)
     assert body["confirm_in_ms"] == 300
@@ -310,7 +310,7 @@ def test_confirmed_grant__stays_and_a_late_expiry_does_nothing():
     assert world.machine.held == 1
 
 
-def test_waiter_with_confirmation__its_time_begins_with_the_grant():
+def test_waiter_with_confirm_ms__the_deadline_starts_at_the_grant():
     world = World(sessions=2, ttl_ms=60_000)
     token = world.token(1)
     waiting = world.wait(2, confirm_ms=300)
@@ -322,7 +322,7 @@ def test_waiter_with_confirmation__its_time_begins_with_the_grant():
     assert world.machine.held == 0
 
 
-def test_cancel__ends_the_wait_unless_its_client_came_back_since():
+def test_cancel__ends_the_wait_unless_its_client_has_reconnected():
     world = World(sessions=3)
     world.token(1)
     waiting = world.wait(2)
@@ -336,7 +336,7 @@ def test_cancel__ends_the_wait_unless_its_client_came_back_since():
     assert world.do(Cancel(sid(3), "a")) == (200, {"cancelled": False})
 
 
-def test_break__takes_it_from_all_holders_and_stands_in_the_history():
+def test_break__revokes_all_holds_and_is_recorded_in_the_history():
     world = World(sessions=3)
     for number in (1, 2):
         world.token(number, mode="shared")
@@ -363,7 +363,7 @@ def test_history__is_bounded_per_lock_and_in_all_and_survives_a_snapshot(monkeyp
     def tokens(name):
         return [each["token"] for each in world.machine.history(name, 0)["items"]]
 
-    # Thinned at ten: the busy lock keeps three, so that the rare one is still known.
+    # Compaction runs at ten holds. The busy lock keeps three, so the rare lock's hold survives.
     assert [tokens(name) for name in ("a", "b", "rare", "old")] == [[9, 8, 7], [10], [2], []]
     before = world.machine.history("b", 9)
     world.reload()
@@ -373,7 +373,7 @@ def test_history__is_bounded_per_lock_and_in_all_and_survives_a_snapshot(monkeyp
     assert tokens("c") == [19, 18, 17]
 
 
-def test_verify__good_while_held_and_the_newest_that_is_remembered():
+def test_verify__valid_while_held_and_reports_the_newest_known_token():
     world = World(sessions=2)
     assert world.machine.verify("a", 1) == {"valid": False, "newest": None}
     token = world.token(1)
@@ -384,7 +384,7 @@ def test_verify__good_while_held_and_the_newest_that_is_remembered():
     assert world.machine.verify("a", token) == {"valid": False, "newest": token + 1}
 
 
-def test_explain__who_holds_it_what_they_wait_for_and_who_blocks_whom():
+def test_explain__shows_holders_their_waits_and_each_waiters_blockers():
     world = World(ttl_ms=60_000)
     for number, name in enumerate(("ann", "bob", "cy", "dee"), start=1):
         world.create(number, 60_000, name)
@@ -407,17 +407,20 @@ def test_explain__who_holds_it_what_they_wait_for_and_who_blocks_whom():
     ]
 
 
-# --- the snapshot of the release before ---------------------------------------------------
+# --- snapshot versions --------------------------------------------------------------------
 
 VERSION_1 = (
     b"eNqbxsjMxDBl6k0FA/zAcFG54Vl1ASBiIKzYaFG5EdGKjReVG4MV6zESVmyyqNwEavKkKQsTD08iwuWEVTByMRHh"
     b"KcIqmLgYJ81gJOxjwioOiZwVnsPMMIOJcIgszD8scla8hZlxysKkQxOnUsN2ZjnGCQDH9XwW"
 )
-"""zlib, base64: `a` held shared by sessions 1 (twice) and 2, waited for by 3 (exclusive) and 4
-(shared, owner `o`); `b` held by 3. Written by the code before this version."""
+"""A version 1 snapshot, compressed with zlib and encoded as base64.
+
+Sessions 1 (twice) and 2 hold `a` shared. Sessions 3 (exclusive) and 4 (shared, owner `o`) wait for
+it. Session 3 holds `b`.
+"""
 
 
-def test_snapshot_of_version_1__goes_on_where_it_stopped():
+def test_snapshot_of_version_1__restores_holds_and_waits():
     world = World()
     world.machine.restore(decompress(b64decode(VERSION_1)))
     world.machine.check_invariants()
@@ -439,7 +442,7 @@ def test_snapshot_of_version_1__goes_on_where_it_stopped():
 
 
 @pytest.mark.parametrize("version", [0, 4, 77])
-def test_snapshot_of_another_version__is_refused_by_its_number(version):
+def test_snapshot_of_an_unknown_version__is_refused_naming_the_version(version):
     data = bytearray(World(sessions=1).machine.snapshot())
     assert data[1] == 2
     data[1] = version

@@ -1,4 +1,4 @@
-"""Random work on the machine and on a naive model: equal answers, also across snapshots."""
+"""Random commands give the same results on the machine and on a naive model, across snapshots."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ NAMES = ["a", "b", "c"]
 
 
 @pytest.fixture(autouse=True)
-def small_memories(monkeypatch):
+def small_limits(monkeypatch):
     monkeypatch.setattr(keys_module, "IDEMPOTENCY_KEEP_MS", lock_model.KEY_MS)
     monkeypatch.setattr(once_module, "SEQUENCE_WINDOW", lock_model.WINDOW)
-    monkeypatch.setattr(once_module, "WAITER_REQUESTS_MAX", lock_model.TOGETHER)
-    monkeypatch.setattr(lines_module, "SAVED_POSITION_TTL_MS", lock_model.PLACE_MS)
-    monkeypatch.setattr(machine_module, "SAVED_POSITION_TTL_MS", lock_model.PLACE_MS)
+    monkeypatch.setattr(once_module, "WAITER_REQUESTS_MAX", lock_model.DUPLICATES_MAX)
+    monkeypatch.setattr(lines_module, "SAVED_POSITION_TTL_MS", lock_model.RESERVATION_MS)
+    monkeypatch.setattr(machine_module, "SAVED_POSITION_TTL_MS", lock_model.RESERVATION_MS)
 
 
 class Run:
@@ -62,14 +62,14 @@ class Run:
         self.model = Model()
         self.index = 0
         self.now_ms = 0
-        self.answered: dict[tuple[int, int], Any] = {}
+        self.completed: dict[tuple[int, int], Any] = {}
         self.tokens: list[tuple[str, str, str, int]] = []
         self.newest: dict[str, int] = {}
         self.fresh: list[tuple[str, int]] = []
         self.last_seq: dict[str, int] = {}
         self.sent: dict[tuple[str, int], Any] = {}
-        self.repeatable: list[Any] = []
-        # A run likes some kinds of locks more than others, so that each gets crowded.
+        self.retryable: list[Any] = []
+        # Each run favours some lock modes, so that every mode sees contention.
         self.modes = self.random.choice(
             [["exclusive"], ["exclusive", "shared"], ["exclusive", "shared", "semaphore"]]
         )
@@ -77,25 +77,27 @@ class Run:
 
     def command(self) -> Any:
         rand = self.random
-        if self.repeatable and rand.random() < 0.06:
-            again = rand.choice(self.repeatable[-8:])
+        if self.retryable and rand.random() < 0.06:
+            again = rand.choice(self.retryable[-8:])
             if isinstance(again, Keyed) or self.sent[again.session, again.seq] is again:
                 return again
         command = self.plain_command()
         roll = rand.random()
         client = self.model.sessions.get(getattr(command, "session", ""))
         if roll < 0.12 and hasattr(command, "seq") and client is not None:
-            seq = max(client.floor, self.last_seq.get(command.session, 0), *client.answers, 0) + 1
+            seq = (
+                max(client.acked_seq, self.last_seq.get(command.session, 0), *client.results, 0) + 1
+            )
             ack = max(0, seq - rand.randrange(1, 9))
             command = msgspec.structs.replace(command, seq=seq, ack=ack)
             self.last_seq[command.session] = seq
             self.sent[command.session, seq] = command
-            self.repeatable.append(command)
+            self.retryable.append(command)
         elif roll < 0.2 and type(command) in KEYED_CODEC._names:
             _, op, args = LOG_CODEC.split(join_items(1, [LOG_CODEC.encode_item(1, command)]))[0]
             key = f"k{rand.randrange(30)}"
             command = Keyed(key, blake2b(op.encode() + bytes(args)).digest()[:16], op, args)
-            self.repeatable.append(command)
+            self.retryable.append(command)
         return command
 
     def plain_command(self) -> Any:
@@ -150,7 +152,7 @@ class Run:
             expected = self.model.apply(request, self.now_ms, command)
             assert (expected is None) == (result == PENDING), (command, expected, result)
             if expected is None:
-                self.answered[request] = command
+                self.completed[request] = command
             else:
                 self.compare(command, expected, *result)
         self.compare_wakes()
@@ -182,7 +184,7 @@ class Run:
 
     def granted(self, command: Any, name: str, token: int) -> None:
         holder = (command.session, command.owner, name, token)
-        if holder not in self.tokens:  # else re-entrant, or a repeat
+        if holder not in self.tokens:  # otherwise re-entrant, or a retry
             assert (name, token) not in self.fresh, "one token, two holders"
             self.fresh.append((name, token))
         self.tokens.append(holder)
@@ -192,15 +194,15 @@ class Run:
         assert self.follower.take_wakes() == wakes
         late, self.model.late = self.model.late, {}
         assert {(wake.index, wake.position) for wake in wakes} == set(late)
-        assert len(wakes) == len(late), "answered twice"
+        assert len(wakes) == len(late), "completed twice"
         for wake in wakes:
             request = (wake.index, wake.position)
-            self.compare(self.answered.pop(request), late[request], wake.status, wake.body)
+            self.compare(self.completed.pop(request), late[request], wake.status, wake.body)
             if request in self.model.cycles:
                 stuck = self.model.cycles.pop(request)
                 for step in wake.body["cycle"]:
                     assert (step["session"], step["owner"], tuple(step["names"])) in stuck
-        # Late grants of an entry may precede direct ones: per entry, all are newer than before.
+        # Deferred grants may precede immediate ones, so compare tokens only between entries.
         for name, token in self.fresh:
             assert token > self.newest.get(name, 0), "a token went back"
         for name, token in self.fresh:
@@ -208,7 +210,7 @@ class Run:
         self.fresh.clear()
 
     def expire(self) -> None:
-        """The leader proposes what is due; the model is told the order, not whether."""
+        """Apply the expiries that are due. The model takes their order and checks their timing."""
         commands = self.machine.due(self.now_ms)
         if not commands:
             return
@@ -246,8 +248,8 @@ class Run:
 
 
 @pytest.mark.parametrize("seed", slow_after(15, range(60)))
-def test_random_work_with_restores_and_leader_changes__answers_as_the_model(seed):
-    """A third at the base level, a third at level 2, a third raised on the way."""
+def test_random_commands_with_restores_and_leader_changes__results_match_the_model(seed):
+    """A third of the seeds run at the base level, a third at level 2, and a third switch midway."""
     run = Run(seed)
     raised_at = (-1, 0, ENTRIES // 2)[seed % 3]
     for entry in range(ENTRIES):
@@ -258,18 +260,18 @@ def test_random_work_with_restores_and_leader_changes__answers_as_the_model(seed
             run.expire()
         run.maybe_disturb()
     assert run.machine.snapshot() == run.follower.snapshot()
-    # In the end everything runs out by itself: nobody is forgotten.
+    # Finally, every session, wait and hold must expire by itself.
     for _ in range(50):
         run.now_ms += 1_000
         run.expire()
     assert not run.model.overdue(run.now_ms)
     assert (run.machine.sessions, run.machine.locks, run.machine.waiting) == (0, 0, 0)
-    assert not run.answered
+    assert not run.completed
     assert run.machine.next_due_ms() is None
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_any_state_begun_anew__nothing_is_left_but_history(seed):
+def test_any_state_reset_for_a_restored_cluster__only_the_history_remains(seed):
     run = Run(seed)
     for _ in range(100):
         run.step()

@@ -1,5 +1,8 @@
-"""Two replicas of the lock machine, one of them restored from a snapshot now and then: they never
-differ, in answers, late answers or bytes; and every wait gets exactly one answer."""
+"""A lock replica that is repeatedly restored from snapshots never diverges from another replica.
+
+Their results, deferred results and snapshot bytes must match, and every wait gets exactly one
+result.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ KINDS = {
 
 
 class Client:
-    """Draws commands; some are sequenced, some carry a key, some repeat an older one."""
+    """Generates random commands: some with a `seq`, some with a key, and some that are retries."""
 
     def __init__(self, rng: random.Random, machine: LockMachine) -> None:
         self.rng = rng
@@ -68,7 +71,7 @@ class Client:
         self.newest[session] = max(newest, seq)
         return {"seq": seq, "ack": max(0, seq - rng.randrange(1, 6)) if rng.random() < 0.5 else 0}
 
-    def _asked(self, session: str) -> dict[str, Any]:
+    def _acquire_fields(self, session: str) -> dict[str, Any]:
         rng = self.rng
         return {
             "owner": rng.choice(["", "p", "q"]),
@@ -96,7 +99,7 @@ class Client:
 
     def _acquire(self, session: str) -> Acquire:
         rng = self.rng
-        args = self._asked(session) | {"confirm_ms": rng.choice([0, 0, 200])}
+        args = self._acquire_fields(session) | {"confirm_ms": rng.choice([0, 0, 200])}
         mode = rng.choice(["exclusive", "shared", "semaphore"])
         if mode == "semaphore":
             args["limit"] = rng.choice([2, 2, 3])
@@ -105,7 +108,7 @@ class Client:
 
     def _many(self, session: str) -> AcquireMany:
         names = self.rng.sample(NAMES, self.rng.randrange(1, 4))
-        return AcquireMany(session, names, **self._asked(session))
+        return AcquireMany(session, names, **self._acquire_fields(session))
 
     def _release(self, session: str) -> Release:
         return Release(session, **self._held(session), **self._numbers(session))
@@ -133,7 +136,7 @@ class Client:
 
 
 def from_the_log(command: Any) -> Any:
-    """As a follower sees it."""
+    """Encode and decode `command`, as a follower receives it."""
     item = LOG_CODEC.encode_item(1, command)
     [(_, op, args)] = LOG_CODEC.split(b"\x91" + item)
     return LOG_CODEC.decode_args(op, args)
@@ -159,10 +162,10 @@ def test_replica_restored_at_any_point__never_differs_and_every_wait_ends_once(s
             commands = [client.draw() for _ in range(rng.choice([1, 1, 2, 5]))]
             if rng.random() < 0.4:
                 commands += leader.due(now_ms)
-            answers = leader.apply(index, now_ms, commands)
-            assert follower.apply(index, now_ms, list(map(from_the_log, commands))) == answers
-            for position, answer in enumerate(answers):
-                if answer == PENDING:
+            results = leader.apply(index, now_ms, commands)
+            assert follower.apply(index, now_ms, list(map(from_the_log, commands))) == results
+            for position, result in enumerate(results):
+                if result == PENDING:
                     waiting.add((index, position))
         wakes = leader.take_wakes()
         assert follower.take_wakes() == wakes

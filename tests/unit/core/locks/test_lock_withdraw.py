@@ -1,4 +1,4 @@
-"""A node that stops withdraws its clients' waits: nothing was done, and their places are kept."""
+"""A node that shuts down withdraws its clients' waits, and their queue positions are reserved."""
 
 import pytest
 from keyed_commands import keyed
@@ -13,7 +13,7 @@ def withdraw(world, *indexes):
     return world.wakes()
 
 
-def test_withdrawn__told_to_ask_again_and_stands_before_those_who_came_later():
+def test_withdrawn__gets_503_and_its_retry_is_ahead_of_later_waiters():
     world = World(sessions=4)
     token = world.token(1)
     mine = world.wait(2)
@@ -47,7 +47,7 @@ def test_wait_that_another_node_took_over__is_left_alone():
     assert world.machine.waiting == 0
 
 
-def test_first_leaves_and_lets_the_second_in__the_second_is_granted_not_withdrawn():
+def test_withdrawing_the_head_unblocks_the_second__the_second_is_granted_not_withdrawn():
     world = World(sessions=3)
     world.token(1, mode="shared")
     writer = world.wait(2)
@@ -57,21 +57,21 @@ def test_first_leaves_and_lets_the_second_in__the_second_is_granted_not_withdraw
 
 
 @pytest.mark.parametrize(
-    "ask",
+    "command",
     [
         lambda **more: Acquire(sid(2), "a", "exclusive", 5_000, **more),
         lambda **more: AcquireMany(sid(2), ["a", "b"], 5_000, **more),
     ],
 )
-@pytest.mark.parametrize("how", ["seq", "key"])
-def test_same_number_or_key_again__is_carried_out_anew(ask, how):
+@pytest.mark.parametrize("dedup", ["seq", "key"])
+def test_retry_with_the_same_seq_or_key__is_executed_again(command, dedup):
     world = World(sessions=2)
     token = world.token(1)
-    again = ask(seq=1) if how == "seq" else keyed("k", ask())
+    again = command(seq=1) if dedup == "seq" else keyed("k", command())
     assert world.do(again) == PENDING
     mine = world.index
     assert withdraw(world, mine)[mine].status == 503
-    assert world.do(again) == PENDING, "the answer 503 was not kept"
+    assert world.do(again) == PENDING, "the 503 result was not stored"
     second = world.index
     world.release(1, token)
     assert world.wakes()[second].status == 200
@@ -79,7 +79,7 @@ def test_same_number_or_key_again__is_carried_out_anew(ask, how):
     assert world.machine.describe("a", 0)["holders"][0]["count"] == 1
 
 
-def test_client_cancels_instead__its_place_is_given_up():
+def test_client_cancels_instead_of_retrying__its_reservation_is_dropped():
     world = World(sessions=3)
     token = world.token(1)
     mine = world.wait(2)
@@ -106,6 +106,6 @@ def test_upgrade_is_withdrawn__the_shared_hold_stays():
     assert world.wakes()[again].status == 200
 
 
-def test_unknown_places__nothing_happens():
+def test_unknown_requests__nothing_happens():
     world = World(sessions=1)
     assert withdraw(world, 77) == {}

@@ -1,4 +1,4 @@
-"""A list's `next`, there and back; and what is none."""
+"""Pagination cursors: round trips, and the rejection of invalid cursors."""
 
 import pytest
 
@@ -9,13 +9,13 @@ from dss.services.locks.reads import CHECKED_CURSORS_LEVEL, _resolve_cursor
 
 
 @pytest.mark.parametrize("name", ["a", "orders/42", "ü~ ?&%", "x" * 256])
-def test_cursor__means_its_name_and_is_safe_in_a_url(name: str) -> None:
+def test_cursor__round_trips_and_is_url_safe(name: str) -> None:
     cursor = encode_cursor(name)
     assert decode_cursor(cursor) == name
     assert cursor.replace("-", "").replace("_", "").isalnum()
 
 
-def test_what_no_page_gave__is_refused_once_all_nodes_know_cursors() -> None:
+def test_invalid_cursor__is_refused_once_all_nodes_support_checksums() -> None:
     machine = LockMachine()
     assert _resolve_cursor(machine, "zzz") == "zzz"
     machine.set_level(0, 0, CHECKED_CURSORS_LEVEL)

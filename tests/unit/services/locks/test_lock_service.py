@@ -17,7 +17,7 @@ from dss.core.locks.commands import (
     SessionKeepalive,
 )
 from dss.observe.metrics import Registry
-from dss.services.locks import disconnects as gone_module
+from dss.services.locks import disconnects as disconnects_module
 from dss.services.locks.service import LockService, register_metrics
 
 
@@ -28,17 +28,17 @@ def service(consensus=None, transport=None):
 # --- streams ------------------------------------------------------------------------------
 
 
-def test_message_of_valid_writes__its_own_bytes_become_the_logs():
+def test_message_of_valid_writes__is_proposed_without_reencoding():
     consensus, sink = FakeConsensus(), ListSink()
     payload = pack([create(5, 1), acquire(9, 1)])
     service(consensus).submit_stream(sink, payload)
     assert consensus.submitted == [payload[1:]]
-    assert sink.answers[5] == (201, {"session": sid(1), "ttl_ms": 10_000})
-    assert sink.answers[9][1]["token"] == 1
+    assert sink.responses[5] == (201, {"session": sid(1), "ttl_ms": 10_000})
+    assert sink.responses[9][1]["token"] == 1
     assert len(sink.flushed) == 1
 
 
-def test_invalid_items__answered_one_by_one_while_the_valid_ones_go_on():
+def test_invalid_items__are_rejected_individually_and_the_valid_ones_proposed():
     consensus, sink = FakeConsensus(), ListSink()
     items = [
         create(1, 1),
@@ -50,10 +50,10 @@ def test_invalid_items__answered_one_by_one_while_the_valid_ones_go_on():
         acquire(7, 1),
     ]
     service(consensus).submit_stream(sink, pack(items))
-    answers = sink.answers
-    assert [answers[rid][0] for rid in range(1, 8)] == [201, 422, 422, 422, 422, 422, 200]
-    assert "wait_ms" in answers[2][1]["message"]
-    assert "unknown op" in answers[4][1]["message"]
+    responses = sink.responses
+    assert [responses[rid][0] for rid in range(1, 8)] == [201, 422, 422, 422, 422, 422, 200]
+    assert "wait_ms" in responses[2][1]["message"]
+    assert "unknown op" in responses[4][1]["message"]
     [items_logged] = consensus.submitted
     assert b"nonsense" not in items_logged
     assert b"expire" not in items_logged
@@ -63,14 +63,14 @@ def test_message_of_only_invalid_items__nothing_is_submitted():
     consensus, sink = FakeConsensus(), ListSink()
     service(consensus).submit_stream(sink, pack([[1, "nonsense", {}]]))
     assert consensus.submitted == []
-    assert sink.answers[1][0] == 422
+    assert sink.responses[1][0] == 422
 
 
 def test_session_created_without_an_id__gets_one_of_128_bits():
     consensus, sink = FakeConsensus(), ListSink()
     message = [[1, "session.create", {}], [2, "session.create", {"ttl_ms": 500}]]
     service(consensus).submit_stream(sink, pack(message))
-    first, second = sink.answers[1][1], sink.answers[2][1]
+    first, second = sink.responses[1][1], sink.responses[2][1]
     assert len(bytes.fromhex(first["session"])) == 16
     assert first["session"] != second["session"]
     assert second["ttl_ms"] == 500
@@ -84,23 +84,23 @@ def test_payload_that_is_not_the_protocol__invalid(payload):
         service().submit_stream(ListSink(), payload)
 
 
-def test_beyond_the_streams_room__429_for_the_rest_only():
-    consensus, sink = FakeConsensus(), ListSink(room=2)
+def test_beyond_the_in_flight_limit__429_for_the_excess_only():
+    consensus, sink = FakeConsensus(), ListSink(capacity=2)
     service(consensus).submit_stream(sink, pack([create(1, 1), create(2, 2), create(3, 3)]))
-    assert [sink.answers[rid][0] for rid in (1, 2, 3)] == [201, 201, 429]
-    assert sink.answers[3][1]["retry_after_ms"] > 0
+    assert [sink.responses[rid][0] for rid in (1, 2, 3)] == [201, 201, 429]
+    assert sink.responses[3][1]["retry_after_ms"] > 0
 
 
-def test_waiting_acquire__answers_when_the_lock_is_released_elsewhere():
+def test_waiting_acquire__completes_when_the_lock_is_released_elsewhere():
     consensus = FakeConsensus()
     locks = service(consensus)
     first, second = ListSink(), ListSink()
     locks.submit_stream(first, pack([create(1, 1), acquire(2, 1)]))
     locks.submit_stream(second, pack([create(1, 2), acquire(2, 2, wait_ms=5_000)]))
-    assert 2 not in second.answers
-    args = {"session": sid(1), "name": "a", "token": first.answers[2][1]["token"]}
+    assert 2 not in second.responses
+    args = {"session": sid(1), "name": "a", "token": first.responses[2][1]["token"]}
     locks.submit_stream(first, pack([[3, "release", args]]))
-    assert second.answers[2][1]["token"] == 2
+    assert second.responses[2][1]["token"] == 2
 
 
 def test_reads_in_a_message__one_round_for_all_of_them():
@@ -117,12 +117,12 @@ def test_reads_in_a_message__one_round_for_all_of_them():
         ]
         locks.submit_stream(sink, pack(message))
         await asyncio.sleep(0.01)
-        answers = sink.answers
-        assert answers[3][1]["state"] == "held"
-        assert [item["name"] for item in answers[4][1]["items"]] == ["a"]
-        assert answers[5][1]["held"] == 1
-        assert answers[6][0] == 404
-        assert answers[7][0] == 200
+        responses = sink.responses
+        assert responses[3][1]["state"] == "held"
+        assert [item["name"] for item in responses[4][1]["items"]] == ["a"]
+        assert responses[5][1]["held"] == 1
+        assert responses[6][0] == 404
+        assert responses[7][0] == 200
         assert consensus.reads == 1
 
     asyncio.run(scenario())
@@ -140,7 +140,7 @@ def pair():
     return leader, follower, service(leader, one), service(follower, two), two
 
 
-def test_read_on_a_follower__asks_the_leader():
+def test_read_on_a_follower__is_forwarded_to_the_leader():
     async def scenario():
         leader, _, at_leader, at_follower, _ = pair()
         await at_leader.start()
@@ -163,7 +163,7 @@ def test_read_while_the_leader_changes__succeeds_once_there_is_one():
         follower.leader = None
         read = asyncio.ensure_future(at_follower.read(GetLock("a")))
         await asyncio.sleep(0.06)
-        follower.leader = "other"  # known here before it is ready there
+        follower.leader = "other"  # the follower learns of the leader before it is ready
         await asyncio.sleep(0.06)
         assert not read.done()
         assert transport.calls > 0
@@ -185,12 +185,12 @@ def test_read_without_a_leader__no_quorum_within_the_timeout(leader):
         sink = ListSink()
         locks.submit_stream(sink, pack([[1, "get", {"name": "a"}], [2, "get", {"name": "b"}]]))
         await asyncio.sleep(0.2)
-        assert [sink.answers[rid][0] for rid in (1, 2)] == [503, 503]
+        assert [sink.responses[rid][0] for rid in (1, 2)] == [503, 503]
 
     asyncio.run(scenario())
 
 
-def test_stop__cancels_reads_under_way():
+def test_stop__cancels_reads_in_flight():
     async def scenario():
         locks = LockService(FakeConsensus(leader=None), FakeTransport(), read_timeout_ms=60_000)
         locks.submit_stream(ListSink(), pack([[1, "get", {"name": "a"}]]))
@@ -201,10 +201,10 @@ def test_stop__cancels_reads_under_way():
     asyncio.run(scenario())
 
 
-# --- the rest -----------------------------------------------------------------------------
+# --- single requests, status and metrics --------------------------------------------------
 
 
-def test_single_requests__a_session_from_birth_to_end():
+def test_single_requests__a_whole_session_lifecycle():
     async def scenario():
         locks = service()
         _, session = await locks.write(SessionCreate(5_000))
@@ -234,12 +234,12 @@ def test_command_that_a_follower_could_not_decode__never_reaches_the_log(session
 def test_readiness_and_status__say_what_is_missing():
     consensus = FakeConsensus(leader=None)
     locks = service(consensus)
-    assert locks.readiness() is None  # never a matter of leaders (docs/decisions/0004)
+    assert locks.readiness() is None  # does not need a leader (docs/decisions/0004)
     consensus.leader = "lock-1"
     assert locks.readiness() is None
     assert locks.status()["sessions"] == 0
-    consensus.founded = False
-    assert "founded" in (locks.readiness() or "")
+    consensus.bootstrapped = False
+    assert "bootstrapped" in (locks.readiness() or "")
     assert locks.status() == {"leader": None}
 
 
@@ -253,27 +253,27 @@ def test_metrics__count_what_was_applied():
     assert "dss_lock_grants_total 1.0" in text
     assert "dss_lock_timeouts_total 1.0" in text
     assert "dss_lock_sessions 2.0" in text
-    consensus.founded = False
+    consensus.bootstrapped = False
     assert "dss_lock_sessions 2.0" not in registry.render().decode()
 
 
-# --- clients that go, nodes that go -----------------------------------------------------------
+# --- disconnects and shutdown -------------------------------------------------------------
 
 
 def waiting(consensus, sink, locks, **more):
-    """Session 1 holds `a`, session 2 waits for it as request 4."""
+    """Make session 1 hold `a` and session 2 wait for it, as request 4."""
     items = [create(1, 1), acquire(2, 1), create(3, 2), acquire(4, 2, wait_ms=30_000, **more)]
     locks.submit_stream(sink, pack(items))
     assert consensus.lock_machine.waiting == 1
 
 
-def test_node_stops__its_waits_are_answered_503_stopping_and_nothing_waits():
+def test_node_stops__its_waits_get_503_stopping_and_none_remains():
     async def scenario():
         consensus, sink = FakeConsensus(), ListSink()
         locks = service(consensus)
         waiting(consensus, sink, locks)
         await locks.end_waits()
-        status, body = sink.answers[4]
+        status, body = sink.responses[4]
         assert (status, body["code"], body["waiting"]) == (503, "stopping", True)
         assert consensus.lock_machine.waiting == 0
         assert not consensus.waits
@@ -289,23 +289,23 @@ def test_node_stops_without_a_quorum__gives_up_in_time():
         consensus.held = []
         async with asyncio.timeout(60):
             await locks.end_waits()
-        assert 4 not in sink.answers
+        assert 4 not in sink.responses
 
     asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("comes_back", [True, False])
 def test_stream_breaks__the_wait_ends_unless_another_node_took_it_over(comes_back, monkeypatch):
-    monkeypatch.setattr(gone_module, "RECONNECT_GRACE_MS", 20)
+    monkeypatch.setattr(disconnects_module, "RECONNECT_GRACE_MS", 20)
 
     async def scenario():
         consensus, sink = FakeConsensus(), ListSink()
         locks = service(consensus)
-        unanswered = sink.noted
+        unanswered = sink.tracked_waits
         waiting(consensus, sink, locks, seq=1)
         if comes_back:  # before this node notices that the stream is broken
             locks.submit_stream(ListSink(), pack([acquire(1, 2, wait_ms=30_000, seq=1)]))
-            assert sink.answers[4][1]["code"] == "superseded"
+            assert sink.responses[4][1]["code"] == "superseded"
         consensus.now_ms = 500
         locks.stream_ended(sink, unanswered)
         if comes_back:

@@ -1,4 +1,4 @@
-"""Exactly once: sequenced commands of a session, idempotency keys of HTTP."""
+"""Exactly-once execution: deduplication by session sequence number and by idempotency key."""
 
 import msgspec
 import pytest
@@ -19,18 +19,18 @@ from dss.core.machine import PENDING
 # --- sequences ----------------------------------------------------------------------------
 
 
-def test_repeated_acquire__same_token_and_one_release_is_enough():
+def test_retried_acquire__same_token_and_one_release_is_enough():
     world = World(sessions=1)
-    ask = Acquire(sid(1), "a", seq=1)
-    first = world.do(ask)
-    assert world.do(ask) == first
+    request = Acquire(sid(1), "a", seq=1)
+    first = world.do(request)
+    assert world.do(request) == first
     world.reload()
-    assert world.do(ask) == first
+    assert world.do(request) == first
     assert world.do(Release(sid(1), "a", first[1]["token"], seq=2)) == (200, {})
     assert world.machine.held == 0
 
 
-def test_repeated_release__is_answered_as_the_first_and_releases_nobody_else():
+def test_retried_release__gets_the_stored_result_and_releases_nothing_else():
     world = World(sessions=2)
     token = world.token(1)
     world.token(1)
@@ -39,44 +39,44 @@ def test_repeated_release__is_answered_as_the_first_and_releases_nobody_else():
     assert world.machine.describe("a", 0)["holders"][0]["count"] == 1
 
 
-def test_repeated_acquire_that_waits__joins_its_own_wait_and_keeps_its_time_limit():
+def test_retried_acquire_that_waits__joins_its_own_wait_and_keeps_its_deadline():
     world = World(sessions=2)
     token = world.token(1)
-    ask = Acquire(sid(2), "a", "exclusive", 1_000, seq=1)
-    assert world.do(ask) == PENDING
+    request = Acquire(sid(2), "a", "exclusive", 1_000, seq=1)
+    assert world.do(request) == PENDING
     first = world.index
     world.now_ms = 900
-    assert world.do(ask) == PENDING
+    assert world.do(request) == PENDING
     again = world.index
     assert world.machine.waiting == 1
     assert world.wakes()[first].body["code"] == "superseded"
     world.release(1, token)
     wake = world.wakes()[again]
-    assert world.do(ask) == (wake.status, wake.body)
+    assert world.do(request) == (wake.status, wake.body)
 
 
-def test_answer_of_a_wait_that_failed__is_kept_too():
+def test_result_of_a_failed_wait__is_stored_too():
     world = World(sessions=2)
     world.token(1)
-    ask = Acquire(sid(2), "a", "exclusive", 1_000, seq=1)
-    world.do(ask)
+    request = Acquire(sid(2), "a", "exclusive", 1_000, seq=1)
+    world.do(request)
     world.later(1_000)
     world.reload()
-    assert world.do(ask)[1]["code"] == "lock_timeout"
+    assert world.do(request)[1]["code"] == "lock_timeout"
     assert world.machine.waiting == 0
 
 
-def test_acknowledged_answers__are_forgotten_and_their_repeats_refused():
+def test_acknowledged_results__are_dropped_and_their_retries_refused():
     world = World(sessions=1)
     for seq in range(1, 6):
         world.do(Acquire(sid(1), "a", seq=seq))
     world.do(Acquire(sid(1), "a", seq=6, ack=5))
     session = world.machine.find_session(sid(1))
-    assert list(session.answers) == [6]
+    assert list(session.results) == [6]
     assert world.do(Acquire(sid(1), "a", seq=3))[1]["code"] == "sequence_too_old"
 
 
-def test_window__is_bounded_until_answers_are_acknowledged():
+def test_window__is_bounded_until_results_are_acknowledged():
     world = World(sessions=1)
     too_far = limits.SEQUENCE_WINDOW + 1
     assert world.do(Acquire(sid(1), "a", seq=too_far))[1]["code"] == "overloaded"
@@ -84,16 +84,16 @@ def test_window__is_bounded_until_answers_are_acknowledged():
     assert world.do(Acquire(sid(1), "a", seq=too_far, ack=1))[0] == 200
 
 
-def test_refusal_that_says_come_again__is_not_kept(monkeypatch):
+def test_retryable_rejection__is_not_stored(monkeypatch):
     world = World(sessions=1)
     monkeypatch.setattr("dss.core.locks.acquires.SESSION_HOLDS_MAX", 0)
-    ask = Acquire(sid(1), "a", seq=1)
-    assert world.do(ask)[0] == 429
+    request = Acquire(sid(1), "a", seq=1)
+    assert world.do(request)[0] == 429
     monkeypatch.undo()
-    assert world.do(ask)[0] == 200
+    assert world.do(request)[0] == 200
 
 
-def test_one_number_for_two_requests__is_noticed_while_the_first_waits():
+def test_sequence_number_reused__is_detected_while_the_first_request_waits():
     world = World(sessions=2)
     world.token(1)
     world.do(Acquire(sid(2), "a", "exclusive", 1_000, seq=1))
@@ -102,15 +102,15 @@ def test_one_number_for_two_requests__is_noticed_while_the_first_waits():
 
 def test_several_locks_and_upgrade__are_sequenced_as_well():
     world = World(sessions=2)
-    ask = AcquireMany(sid(1), ["a", "b"], seq=1)
-    assert world.do(ask) == world.do(ask)
+    request = AcquireMany(sid(1), ["a", "b"], seq=1)
+    assert world.do(request) == world.do(request)
     assert world.machine.held == 2
     token = world.token(2, "r", mode="shared")
     up = Upgrade(sid(2), "r", token, seq=1)
     assert world.do(up) == world.do(up)
 
 
-def test_large_answers__a_session_keeps_no_more_than_its_budget_until_it_acknowledges():
+def test_large_results__a_session_stores_no_more_than_its_budget_until_it_acknowledges():
     world = World(sessions=2, ttl_ms=limits.SESSION_TTL_MS_MAX)
     empty = len(world.machine.snapshot())
     first = world.do(AcquireMany(sid(1), NAMES, seq=1))
@@ -132,7 +132,7 @@ def test_large_answers__a_session_keeps_no_more_than_its_budget_until_it_acknowl
     assert world.do(AcquireMany(sid(1), NAMES, seq=seq + 1, ack=1))[0] == 200
 
 
-def test_answers_of_all_sessions__are_bounded_and_one_that_ends_makes_room(monkeypatch):
+def test_results_of_all_sessions__are_bounded_and_freed_when_a_session_ends(monkeypatch):
     monkeypatch.setattr("dss.core.locks.deduplication.RESULTS_BYTES_MAX", 50_000)
     world = World(sessions=3)
     assert world.do(AcquireMany(sid(1), NAMES, seq=1))[0] == 200
@@ -148,11 +148,11 @@ def test_answers_of_all_sessions__are_bounded_and_one_that_ends_makes_room(monke
     assert world.machine.results_bytes == 0
 
 
-def test_answer_of_a_wait__has_its_room_set_aside_and_given_back_in_every_way():
+def test_result_of_a_wait__its_space_is_reserved_and_freed_however_the_wait_ends():
     world = World(sessions=3)
     token = world.token(1, NAMES[0])
-    ask = AcquireMany(sid(2), NAMES, 1_000, seq=1)
-    assert world.do(ask) == PENDING
+    request = AcquireMany(sid(2), NAMES, 1_000, seq=1)
+    assert world.do(request) == PENDING
     aside = world.machine.results_bytes
     assert aside > 25_000
     world.reload()
@@ -164,14 +164,14 @@ def test_answer_of_a_wait__has_its_room_set_aside_and_given_back_in_every_way():
     assert aside < world.machine.results_bytes < aside + 2_000, "a refusal is short"
     world.reload()
     assert world.do(AcquireMany(sid(3), NAMES, 1_000, seq=2, ack=1)) == PENDING
-    world.acquire(3, "z", seq=3, ack=2)  # it says that it had an answer that never was
+    world.acquire(3, "z", seq=3, ack=2)  # acknowledges a result that does not exist
     assert world.machine.results_bytes == aside + limits.RESULT_BYTES
     world.reload()
     world.later(2_000)
     assert world.machine.results_bytes == aside + limits.RESULT_BYTES
 
 
-def test_count_of_an_answer__is_never_below_what_a_snapshot_holds():
+def test_size_estimate_of_a_result__is_never_below_its_size_in_a_snapshot():
     world = World(sessions=3)
     names = ["é" * 128, "a", NAMES[0]]
     found = [
@@ -182,23 +182,23 @@ def test_count_of_an_answer__is_never_below_what_a_snapshot_holds():
         world.do(Release(sid(3), "nothing", 1, seq=2)),
     ]
     assert [status for status, _ in found] == [200, 200, 409, 200, 409]
-    for answer in found:
-        assert len(msgspec.msgpack.encode((2**53, *answer))) <= size_of(answer)
+    for result in found:
+        assert len(msgspec.msgpack.encode((2**53, *result))) <= size_of(result)
 
 
 # --- keys ---------------------------------------------------------------------------------
 
 
-def test_key__same_answer_for_ten_minutes_of_log_time_then_forgotten():
+def test_key__same_result_for_ten_minutes_of_log_time_then_expires():
     world = World(sessions=1, ttl_ms=limits.SESSION_TTL_MS_MAX)
-    ask = keyed("k", Acquire(sid(1), "a"))
-    first = world.do(ask)
+    request = keyed("k", Acquire(sid(1), "a"))
+    first = world.do(request)
     world.reload()
     world.now_ms = limits.IDEMPOTENCY_KEEP_MS - 1
-    assert world.do(ask) == first
+    assert world.do(request) == first
     assert world.machine.describe("a", 0)["holders"][0]["count"] == 1
     world.now_ms += 1
-    assert world.do(ask)[0] == 200
+    assert world.do(request)[0] == 200
     assert world.machine.describe("a", 0)["holders"][0]["count"] == 2
 
 
@@ -223,40 +223,40 @@ def test_keys_full__429_and_none_is_dropped_early(monkeypatch):
     assert world.do(keyed("k3", Acquire(sid(1), "c")))[0] == 200
 
 
-def test_large_answers_of_keys__are_bounded_and_time_makes_room(monkeypatch):
+def test_large_results_of_keys__are_bounded_and_freed_on_expiry(monkeypatch):
     monkeypatch.setattr("dss.core.locks.idempotency_keys.IDEMPOTENCY_KEYS_BYTES_MAX", 50_000)
     world = World(sessions=1, ttl_ms=limits.SESSION_TTL_MS_MAX)
-    asks = [keyed(f"k{at}", AcquireMany(sid(1), NAMES), b"same") for at in range(3)]
-    first = world.do(asks[0])
-    assert world.do(asks[1])[0] == 200
-    full = world.do(asks[2])
+    requests = [keyed(f"k{at}", AcquireMany(sid(1), NAMES), b"same") for at in range(3)]
+    first = world.do(requests[0])
+    assert world.do(requests[1])[0] == 200
+    full = world.do(requests[2])
     assert (full[0], full[1]["code"]) == (429, "overloaded")
     world.reload()
-    assert world.do(asks[2]) == full
-    assert world.do(asks[0]) == first
+    assert world.do(requests[2]) == full
+    assert world.do(requests[0]) == first
     world.now_ms = limits.IDEMPOTENCY_KEEP_MS
-    assert world.do(asks[2])[0] == 200
+    assert world.do(requests[2])[0] == 200
     assert world.machine.keys.bytes < 50_000
 
 
-def test_key_of_a_wait__the_repeat_joins_and_both_ways_of_ending_are_kept():
+def test_key_of_a_wait__the_retry_joins_it_and_either_outcome_is_stored():
     world = World(sessions=2)
     token = world.token(1)
-    ask = keyed("k", Acquire(sid(2), "a", "exclusive", 1_000))
-    assert world.do(ask) == PENDING
+    request = keyed("k", Acquire(sid(2), "a", "exclusive", 1_000))
+    assert world.do(request) == PENDING
     first = world.index
     world.reload()
-    assert world.do(ask) == PENDING
+    assert world.do(request) == PENDING
     again = world.index
     wakes = world.wakes()
     assert wakes[first].body["code"] == "superseded"
     world.release(1, token)
     wake = world.wakes()[again]
-    assert world.do(ask) == (wake.status, wake.body)
+    assert world.do(request) == (wake.status, wake.body)
     assert world.machine.held == 1
 
 
-def test_wait_that_outlives_its_key__ends_as_it_should(monkeypatch):
+def test_wait_that_outlives_its_key__ends_normally(monkeypatch):
     monkeypatch.setattr("dss.core.locks.idempotency_keys.IDEMPOTENCY_KEEP_MS", 100)
     world = World(sessions=2)
     token = world.token(1)
@@ -268,7 +268,7 @@ def test_wait_that_outlives_its_key__ends_as_it_should(monkeypatch):
     assert world.wakes()[waiting].status == 200
 
 
-def test_key_with_args_that_no_node_can_decode__422_and_kept_from_the_state():
+def test_key_with_undecodable_args__422_and_the_key_is_not_stored():
     world = World(sessions=1)
     bad = Keyed("k", b"", "acquire", msgspec.Raw(msgspec.msgpack.encode({"session": 1})))
     status, body = world.do(bad)
@@ -277,7 +277,7 @@ def test_key_with_args_that_no_node_can_decode__422_and_kept_from_the_state():
 
 
 @pytest.mark.parametrize("op", ["expire_waits", "keyed", "nonsense"])
-def test_key__carries_only_what_a_client_may_ask_for(op):
+def test_key__wraps_only_client_commands(op):
     world = World()
     bad = Keyed("k", b"", op, msgspec.Raw(b"\x80"))
     assert world.do(bad)[0] == 422

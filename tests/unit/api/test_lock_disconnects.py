@@ -1,4 +1,4 @@
-"""Clients that hang up before their grant: it goes back, unless the request can be repeated."""
+"""A grant to a disconnected client is released, unless a retry of the request can still get it."""
 
 import asyncio
 
@@ -24,20 +24,20 @@ from dss.services.locks.service import LockService
 
 
 @pytest.fixture(autouse=True)
-def little_patience(monkeypatch):
+def short_grace_period(monkeypatch):
     monkeypatch.setattr(disconnects, "RECONNECT_GRACE_MS", 50)
     monkeypatch.setattr(api, "DISCONNECT_POLL_INTERVAL_S", 0.02)
 
 
 async def hang_up_while_waiting(http, consensus, path, body, key=""):
-    """The node notices; what happens to the wait then is up to the test."""
+    """Send a request, disconnect while it waits, and let the node notice the disconnect."""
     async with aiohttp.ClientSession(http._base_url) as other:
-        ask = keyed(other, path, body, key) if key else post(other, path, body)
-        asked = asyncio.create_task(ask)
+        send_request = keyed(other, path, body, key) if key else post(other, path, body)
+        request = asyncio.create_task(send_request)
         await until(lambda: consensus.lock_machine.waiting)
-        asked.cancel()
+        request.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await asked
+            await request
 
 
 def run_with_server(test):
@@ -48,30 +48,30 @@ def run_with_server(test):
     run(inside())
 
 
-@pytest.mark.parametrize("how", ["plain", "key", "seq"])
-def test_granted_after_its_client_hung_up__goes_back_unless_a_repeat_may_come(how):
+@pytest.mark.parametrize("dedup", ["plain", "key", "seq"])
+def test_granted_after_its_client_disconnected__is_released_unless_a_retry_may_come(dedup):
     async def test(consensus, http):
         one, two = await session_of(http), await session_of(http)
         _, held = await post(http, "/v1/locks/a/acquire", {"session": one})
-        body = {"session": two, "wait_ms": 30_000} | ({"seq": 1} if how == "seq" else {})
-        key = "k" if how == "key" else ""
+        body = {"session": two, "wait_ms": 30_000} | ({"seq": 1} if dedup == "seq" else {})
+        key = "k" if dedup == "key" else ""
         await hang_up_while_waiting(http, consensus, "/v1/locks/a/acquire", body, key)
-        # Granted at once, before the client's place is given up.
+        # The lock is granted before the grace period ends and the wait is cancelled.
         await post(http, "/v1/locks/a/release", {"session": one, "token": held["token"]})
         assert consensus.lock_machine.held == 1
-        if how == "plain":
+        if dedup == "plain":
             await until(lambda: not consensus.lock_machine.held)
             return
         await asyncio.sleep(0.3)
         assert consensus.lock_machine.held == 1
-        again = await keyed(http, "/v1/locks/a/acquire", body, key or "x" * (how != "seq"))
+        again = await keyed(http, "/v1/locks/a/acquire", body, key or "x" * (dedup != "seq"))
         assert again[0] == 200
         assert consensus.lock_machine.describe("a", 0)["holders"][0]["count"] == 1
 
     run_with_server(test)
 
 
-def test_client_comes_back_to_a_grant_that_goes_back__its_own_hold_stays():
+def test_client_reacquires_before_the_cleanup__its_new_hold_stays():
     async def test(consensus, http):
         one, two = await session_of(http), await session_of(http)
         _, held = await post(http, "/v1/locks/a/acquire", {"session": one})
@@ -89,7 +89,7 @@ def test_client_comes_back_to_a_grant_that_goes_back__its_own_hold_stays():
     run_with_server(test)
 
 
-def test_several_locks_granted_to_nobody__all_go_back():
+def test_undelivered_multi_lock_grant__all_locks_are_released():
     async def test(consensus, http):
         one, two = await session_of(http), await session_of(http)
         _, held = await post(http, "/v1/locks/a/acquire", {"session": one})
@@ -102,7 +102,7 @@ def test_several_locks_granted_to_nobody__all_go_back():
     run_with_server(test)
 
 
-def test_upgrade_granted_to_nobody__stays_with_its_session():
+def test_undelivered_upgrade__stays_with_its_session():
     async def test(consensus, http):
         one, two = await session_of(http), await session_of(http)
         shared = {"mode": "shared"}
@@ -118,14 +118,14 @@ def test_upgrade_granted_to_nobody__stays_with_its_session():
     run_with_server(test)
 
 
-def test_grant_at_once_whose_client_is_gone_by_then__goes_back():
+def test_immediate_grant_to_a_disconnected_client__is_released():
     async def test(consensus, http):
         me = await session_of(http)
         consensus.held = []
         async with aiohttp.ClientSession(http._base_url) as other:
-            asked = asyncio.create_task(post(other, "/v1/locks/a/acquire", {"session": me}))
+            request = asyncio.create_task(post(other, "/v1/locks/a/acquire", {"session": me}))
             await until(lambda: consensus.held)
-            asked.cancel()
+            request.cancel()
         await asyncio.sleep(0.05)
         consensus.release_held()
         assert consensus.lock_machine.held == 1
@@ -134,20 +134,20 @@ def test_grant_at_once_whose_client_is_gone_by_then__goes_back():
     run_with_server(test)
 
 
-def test_undoing__what_was_granted_and_nothing_else():
+def test_releases_for__undo_the_grant_and_nothing_else():
     me = sid(1)
     granted = {"token": 7}
     assert releases_for(Acquire(me, "a", owner="o"), granted) == [Release(me, "a", 7, "o")]
-    assert releases_for(Upgrade(me, "a", 5), granted) == [], "who came back may rely on it"
+    assert releases_for(Upgrade(me, "a", 5), granted) == [], "a reconnected client may rely on it"
     confirmed = Acquire(me, "a", owner="o", confirm_ms=5_000)
-    assert releases_for(confirmed, granted) == [], "it passes on by itself, unless it is confirmed"
+    assert releases_for(confirmed, granted) == [], "it expires by itself unless confirmed"
     many = {"locks": [{"name": "a", "token": 7}, {"name": "b", "token": 8}]}
     wanted = AcquireMany(me, ["a", "b"])
     assert releases_for(wanted, many) == [Release(me, "a", 7), Release(me, "b", 8)]
 
 
 @pytest.mark.parametrize("seq", [0, 1])
-def test_stream_breaks_before_its_grant__it_goes_back_unless_it_is_numbered(seq):
+def test_stream_breaks_before_its_grant__it_is_released_unless_it_has_a_seq(seq):
     async def scenario():
         consensus = FakeConsensus()
         service = LockService(consensus, FakeTransport(), read_timeout_ms=50)
@@ -155,7 +155,7 @@ def test_stream_breaks_before_its_grant__it_goes_back_unless_it_is_numbered(seq)
         service.submit_stream(holder, pack([create(1, 1), acquire(2, 1), create(3, 2)]))
         stream.submit(pack([acquire(4, 2, wait_ms=30_000, seq=seq)]))
         stream.end()
-        token = holder.answers[2][1]["token"]
+        token = holder.responses[2][1]["token"]
         release = {"session": sid(1), "name": "a", "token": token}
         service.submit_stream(holder, pack([[5, "release", release]]))
         assert consensus.lock_machine.held == 1
@@ -166,7 +166,7 @@ def test_stream_breaks_before_its_grant__it_goes_back_unless_it_is_numbered(seq)
     asyncio.run(scenario())
 
 
-def test_give_back_that_finds_no_quorum__is_tried_again(monkeypatch):
+def test_release_without_a_quorum__is_retried(monkeypatch):
     monkeypatch.setattr(disconnects, "RELEASE_BACKOFF_S", (0.0, 0.01, 0.01))
     tried = []
 
@@ -182,5 +182,5 @@ def test_give_back_that_finds_no_quorum__is_tried_again(monkeypatch):
     asyncio.run(scenario())
     [first, *others] = tried
     assert first[0] == Release(sid(1), "a", 3)
-    assert others == [first, first], "under one key, so that it is carried out once"
+    assert others == [first, first], "retries use one key, so it is executed once"
     assert len(first[1]) == 32

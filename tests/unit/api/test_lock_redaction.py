@@ -1,4 +1,4 @@
-"""Whole session ids are told to nobody but their own client and administrators."""
+"""Redaction of session ids from everyone but their client and administrators; incremental reads."""
 
 import asyncio
 from hashlib import sha256
@@ -28,7 +28,7 @@ TOKENS = [
 
 
 @pytest.mark.parametrize("token", ["", "app", "ops"])
-def test_http__others_see_a_handle_and_an_administrator_the_whole_id(token):
+def test_http__other_clients_see_a_short_id_and_an_administrator_the_full_id(token):
     async def run():
         guard = Guard(TOKENS) if token else None
         async with asyncio.timeout(60), server(guard) as (consensus, http, _):
@@ -36,8 +36,8 @@ def test_http__others_see_a_handle_and_an_administrator_the_whole_id(token):
                 http.headers["Authorization"] = f"Bearer {token}"
             one, two = await session_of(http), await session_of(http)
             await post(http, "/v1/locks/a/acquire", {"session": one})
-            asked = {"session": two, "owner": "task", "wait_ms": 900}
-            waiting = asyncio.create_task(post(http, "/v1/locks/a/acquire", asked))
+            request = {"session": two, "owner": "task", "wait_ms": 900}
+            waiting = asyncio.create_task(post(http, "/v1/locks/a/acquire", request))
             await until(lambda: consensus.lock_machine.waiting)
             whole = token == "ops"
             for path in ("/v1/locks/a", "/v1/locks/a/explain"):
@@ -51,7 +51,7 @@ def test_http__others_see_a_handle_and_an_administrator_the_whole_id(token):
             for path in ("/v1/locks", "/v1/locks/a/history"):
                 assert one not in str(await get(http, path))
             status, mine = await get(http, f"/v1/sessions/{one}")
-            assert (status, mine["session"]) == (200, one), "who knows it may ask about it"
+            assert (status, mine["session"]) == (200, one), "the full id gives access"
             await post(http, "/v1/locks/a/cancel", {"session": two, "owner": "task"})
             await waiting
 
@@ -59,7 +59,7 @@ def test_http__others_see_a_handle_and_an_administrator_the_whole_id(token):
 
 
 def deadlocked():
-    """Sessions 1 and 2 hold `a` and `b`, 1 waits for `b`; what 2 is told that asks for `a`."""
+    """Deadlock sessions 1 and 2 on locks `a` and `b`, with session 2 as the victim."""
     world = World(sessions=2)
     world.token(1, "a")
     world.token(2, "b")
@@ -67,9 +67,9 @@ def deadlocked():
     return world, Acquire(sid(2), "a", "exclusive", 5_000, seq=1)
 
 
-def test_deadlock__its_cycle_names_handles_and_the_kept_answer_stays_as_it_is():
-    world, ask = deadlocked()
-    world.do(ask)
+def test_deadlock__its_cycle_is_redacted_and_the_stored_result_is_unchanged():
+    world, send_request = deadlocked()
+    world.do(send_request)
     wake = world.wakes()[world.index]
     status, body = redact_result((wake.status, wake.body))
     assert (status, body["code"]) == (409, "deadlock")
@@ -78,30 +78,30 @@ def test_deadlock__its_cycle_names_handles_and_the_kept_answer_stays_as_it_is():
         (sid(1)[:8], ""),
     ]
     assert sid(1) not in str(body)
-    assert world.do(ask) == (wake.status, wake.body)
+    assert world.do(send_request) == (wake.status, wake.body)
     assert wake.body["cycle"][1]["session"] == sid(1)
     assert redact_result((200, {"cycle": 1})) == (200, {"cycle": 1})
 
 
-def test_stream__deadlocks_and_descriptions_tell_handles():
+def test_stream__deadlocks_and_descriptions_show_short_ids():
     async def scenario():
         service = LockService(FakeConsensus(), FakeTransport(), read_timeout_ms=50)
         sink = ListSink()
         stream = LockStream(service, sink)
         stream.submit(pack([create(1, 1), create(2, 2), acquire(3, 1), acquire(4, 2, "b")]))
         stream.submit(pack([acquire(5, 1, "b", wait_ms=5_000), acquire(6, 2, wait_ms=5_000)]))
-        assert sink.answers[6][1]["code"] == "deadlock"
-        assert sid(1) not in str(sink.answers[6])
+        assert sink.responses[6][1]["code"] == "deadlock"
+        assert sid(1) not in str(sink.responses[6])
         stream.submit(pack([[7, "get", {"name": "a"}], [8, "explain", {"name": "b"}]]))
         await asyncio.sleep(0.01)
-        assert sink.answers[7][1]["holders"][0]["session"] == sid(1)[:8]
-        assert sid(2) not in str(sink.answers[8])
+        assert sink.responses[7][1]["holders"][0]["session"] == sid(1)[:8]
+        assert sid(2) not in str(sink.responses[8])
         await service.stop()
 
     asyncio.run(scenario())
 
 
-def test_self_deadlock_by_http__names_its_own_handle():
+def test_self_deadlock_by_http__shows_its_own_short_id():
     async def run():
         async with asyncio.timeout(60), server() as (_, http, _app):
             me = await session_of(http)
@@ -118,7 +118,7 @@ def test_self_deadlock_by_http__names_its_own_handle():
 # --- reads in steps -----------------------------------------------------------------------
 
 
-def test_list_in_steps__a_page_of_what_was_held_all_the_while(monkeypatch):
+def test_list_in_steps__includes_every_lock_held_throughout(monkeypatch):
     monkeypatch.setattr("dss.core.locks.views.LIST_STEP_NAMES", 3)
     monkeypatch.setattr("dss.core.locks.views.LIST_STEP_ITEMS", 2)
     world = World(sessions=1)
@@ -128,7 +128,7 @@ def test_list_in_steps__a_page_of_what_was_held_all_the_while(monkeypatch):
     world.release(1, tokens["02"], "02")
     world.token(1, "00a")
     *between, page = steps
-    assert between == [None] * 5, "three steps to look, two to describe"
+    assert between == [None] * 5, "three steps to scan, two to describe"
     assert [item["name"] for item in page["items"]] == ["00", "01", "03", "04"]
     assert page["next"] == "04"
     rest = world.machine.list("", 100, page["next"], 0)
@@ -138,7 +138,7 @@ def test_list_in_steps__a_page_of_what_was_held_all_the_while(monkeypatch):
     assert LockMachine().list("", 5, "", 0) == {"items": [], "next": None}
 
 
-def test_history_that_is_read_now_and_then__is_what_a_look_through_all_of_it_gives(monkeypatch):
+def test_lazily_indexed_history__matches_a_full_scan(monkeypatch):
     monkeypatch.setattr("dss.core.locks.history.HISTORY_MAX", 60)
     world = World(sessions=1)
     for at in range(200):
@@ -155,7 +155,7 @@ def test_history_that_is_read_now_and_then__is_what_a_look_through_all_of_it_giv
             world.reload()
 
 
-def test_many_reads_in_one_message__others_have_their_turn_in_between(monkeypatch):
+def test_many_reads_in_one_message__yield_to_the_event_loop(monkeypatch):
     monkeypatch.setattr("dss.services.locks.reads.TIME_SLICE_S", 0.0)
 
     async def scenario():
@@ -163,13 +163,13 @@ def test_many_reads_in_one_message__others_have_their_turn_in_between(monkeypatc
         service.submit_stream(sink, pack([create(1, 1), acquire(2, 1)]))
         reads = [[rid, "verify", {"name": "a", "token": 1}] for rid in range(10, 30)]
         service.submit_stream(sink, msgspec.msgpack.encode([*reads, [30, "list", {}]]))
-        turns = 0
-        while 30 not in sink.answers:
-            turns += 1
+        iterations = 0
+        while 30 not in sink.responses:
+            iterations += 1
             await asyncio.sleep(0)
-        assert turns > 20
-        assert sink.answers[29] == (200, {"valid": True, "newest": 1})
-        assert sink.answers[30][1]["items"][0]["name"] == "a"
+        assert iterations > 20
+        assert sink.responses[29] == (200, {"valid": True, "newest": 1})
+        assert sink.responses[30][1]["items"][0]["name"] == "a"
         await service.stop()
 
     asyncio.run(scenario())
