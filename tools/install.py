@@ -1,15 +1,16 @@
 """`python3 tools/install.py VENV [EXTRA…]`: install this checkout and the named extras into VENV.
 
-The Makefile runs it before everything else, so it returns at once when all is there. Whatever a
-run that was cut off has left behind (kill -9, a full disk, a closed laptop) the next one mends:
+The Makefile runs this script before every target, so it returns immediately if the installation is
+up to date. It also repairs an interrupted installation (kill -9, a full disk, a power loss):
 
-* `VENV/.installed-EXTRA` is written last, and taken away before anything changes. It holds what was
-  installed from; when that differs today, it is installed again.
-* A package that is there in part is one whose RECORD is missing or names a file that is missing or
-  has another size. It is forgotten, and so installed again over what is there.
-* One installation at a time: a lock on pyproject.toml, which a pip that outlives us holds on.
+* The stamp file `VENV/.installed-EXTRA` is deleted before any change and written last. It holds a
+  fingerprint of the source, and a different fingerprint triggers a reinstall.
+* A package is partially installed if its RECORD is missing, or lists a file that is missing or has
+  the wrong size. Its metadata is deleted, so that pip reinstalls it.
+* A lock on pyproject.toml allows one installation at a time. pip inherits the lock, and keeps it if
+  this script is killed.
 
-Standard library only: nothing is installed yet.
+The script uses only the standard library, because nothing is installed yet.
 """
 
 from __future__ import annotations
@@ -33,21 +34,24 @@ from typing import IO
 
 ROOT = Path(__file__).resolve().parent.parent
 FORMER_NAME = "dss"
-"""The distribution's name up to now: another project has it on the public index."""
+"""The distribution's previous name, which belongs to another project on PyPI."""
 BASE = "base"
 """The stamp for the package and its required dependencies, which every installation includes."""
 ROOM_BYTES = 50 * 1024 * 1024
-"""Half of what an installation needs: some failures on a full disk do not name it."""
+"""The free space below which a failure is blamed on a full disk: half an installation's size.
+
+Some failures on a full disk do not mention the cause.
+"""
 TELL_S = 10
-"""Between two lines about the progress, where a line cannot be replaced."""
+"""The interval between progress lines when the output is not a terminal."""
 
 
 class Failed(Exception):
-    """What went wrong and what to do, for the user."""
+    """The installation failed. The message tells the user why, and what to do next."""
 
 
 class Progress:
-    """One line that changes on a terminal; elsewhere a line every few seconds."""
+    """Shows progress: one updating line on a terminal, or else a new line every few seconds."""
 
     def __init__(self) -> None:
         self._began = self._told = time.monotonic()
@@ -63,23 +67,23 @@ class Progress:
             print(f"  {now - self._began:.0f} s  {doing}", flush=True)
 
     def end(self) -> float:
-        """Clears the line; the seconds since the start."""
+        """Clear the progress line, and return the elapsed time in seconds."""
         if self._terminal:
             print("\r\x1b[K", end="")
         return time.monotonic() - self._began
 
 
 class Venv:
-    """A virtual environment, whole or not."""
+    """A virtual environment, which may be missing or only partially installed."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.python = path / "bin/python"
 
     def version(self) -> str:
-        """Of its Python, like 3.12; "" while the environment does not work.
+        """Return the environment's Python version, such as "3.12", or "" if it is broken.
 
-        One without its pyvenv.cfg is not asked: its Python would install for the whole machine.
+        An environment without pyvenv.cfg counts as broken, since its pip would install system-wide.
         """
         program = "import sys; print(sys.prefix); print('%d.%d' % sys.version_info[:2])"
         try:
@@ -90,15 +94,15 @@ class Venv:
         return version if Path(prefix).resolve() == self.path.resolve() else ""
 
     def source(self) -> str:
-        """What an installation of today is made from; "" while the environment does not work."""
+        """Return a hash of the installation's inputs, or "" if the environment is broken."""
         version = self.version()
         parts = [version.encode(), (ROOT / "pyproject.toml").read_bytes()]
-        if not os.access(ROOT, os.W_OK):  # then the code is copied, see requirement()
+        if not os.access(ROOT, os.W_OK):  # a read-only checkout is copied; see install_source()
             parts += [file.read_bytes() for file in sorted(ROOT.glob("[no]*/**/*.py"))]
         return version and hashlib.sha256(b"\0".join(parts)).hexdigest()
 
     def has(self) -> set[str]:
-        """The extras that are installed, whole and from today's source."""
+        """Return the extras that are fully installed and up to date."""
         source = self.source()
         stamps = self.path.glob(".installed-*")
         return {
@@ -108,14 +112,14 @@ class Venv:
         }
 
     def mend(self) -> bool:
-        """Forget packages that are there in part; whether the environment and its pip work."""
+        """Remove the remains of interrupted installs. Return True if Python and pip are usable."""
         for site in self.path.glob("lib/python*/site-packages"):
-            for left in site.glob("~*"):  # pip's name for what it is about to remove
+            for left in site.glob("~*"):  # pip renames files to ~* before it deletes them
                 remove(left)
             for info in site.glob("*.dist-info"):
                 if not whole(info):
                     remove(info)
-            if not self.former():  # else pip takes these away, too
+            if not self.former():  # otherwise `pip uninstall` removes them
                 for left in site.glob(f"__editable__*{FORMER_NAME}[-_]0*"):
                     remove(left)
         version = self.version()
@@ -125,20 +129,20 @@ class Venv:
         return any(self.path.glob(f"lib/python{version}/site-packages/pip-*.dist-info"))
 
     def former(self) -> bool:
-        """This project is there under its former name."""
+        """Return True if this project is installed under its previous distribution name."""
         found = self.path.glob(f"lib/python*/site-packages/{FORMER_NAME}-*.dist-info")
         return any("dss.cli.main" in (info / "entry_points.txt").read_text()
                    for info in found if (info / "entry_points.txt").is_file())  # fmt: skip
 
 
 def whole(info: Path) -> bool:
-    """Whether every file that a package's RECORD lists is there, with its size."""
+    """Return True if every file in a package's RECORD exists and has the recorded size."""
     try:
         with open(info / "RECORD", newline="", encoding="utf-8") as record:
             rows = [row for row in csv.reader(record) if row and not row[0].endswith(".pyc")]
         for name, _, size in rows:
             found = (info.parent / name).stat().st_size
-            # A script outside of site-packages may have been given another first line.
+            # Scripts outside site-packages can differ in size, because pip rewrites the shebang.
             if size and (not found if name.startswith("..") else found != int(size)):
                 return False
         return bool(rows)
@@ -154,7 +158,10 @@ def remove(path: Path) -> None:
 
 
 def requirement(folder: Path) -> tuple[list[str], Path]:
-    """pip's words for this checkout; from a copy in `folder` where it cannot be written."""
+    """Return the pip options and the path that install this checkout.
+
+    A writable checkout is installed in editable mode. A read-only one is copied to `folder` first.
+    """
     if os.access(ROOT, os.W_OK):
         return ["-e"], ROOT
     for name in ("pyproject.toml", "README.md", "LICENSE"):
@@ -165,7 +172,7 @@ def requirement(folder: Path) -> tuple[list[str], Path]:
 
 
 def run(words: list[str], lock: IO[bytes], progress: Progress) -> None:
-    """One command, its last line shown as the progress. Raises Failed with what it said."""
+    """Run a command, and show its latest output line as progress. Raises Failed on an error."""
     environ = os.environ | {"PYTHONUNBUFFERED": "1", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
     process = subprocess.Popen(
         words, cwd=ROOT, env=environ, pass_fds=[lock.fileno()],
@@ -219,7 +226,7 @@ def install(venv: Venv, extras: list[str], lock: IO[bytes], progress: Progress) 
 
 
 def base_python(venv: Venv) -> str:
-    """The Python to make the environment with: never one that is inside it."""
+    """Return the interpreter that creates the environment. It is never inside the environment."""
     python = str(getattr(sys, "_base_executable", sys.executable))
     inside = Path(python).absolute().is_relative_to(venv.path)
     return os.path.realpath(python) if inside else python
@@ -227,7 +234,7 @@ def base_python(venv: Venv) -> str:
 
 @contextlib.contextmanager
 def locked() -> Iterator[IO[bytes]]:
-    """The lock, as soon as no other installation from this checkout is under way."""
+    """Hold this checkout's installation lock, after waiting for any other installation to end."""
     with open(ROOT / "pyproject.toml", "rb") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -236,13 +243,13 @@ def locked() -> Iterator[IO[bytes]]:
                 "another installation from this folder is under way: waiting for it …", flush=True
             )
             fcntl.flock(lock, fcntl.LOCK_EX)
-        except OSError:  # a network file system without locks
+        except OSError:  # some network file systems do not support locks
             pass
         yield lock
 
 
 def nearest(path: Path) -> Path:
-    """The first of `path` and its parents that exists."""
+    """Return `path` if it exists, or else its closest existing parent."""
     return next(each for each in (path, *path.parents) if each.exists())
 
 
@@ -258,7 +265,7 @@ def main(path: Path, extras: list[str]) -> None:
         )
     progress = Progress()
     with locked() as lock:
-        if {BASE, *extras} <= venv.has():  # the other one has done it
+        if {BASE, *extras} <= venv.has():  # a concurrent installation did the work
             return
         shown = min(str(path), os.path.relpath(path), key=len)
         print(f"installing into {shown} …", flush=True)

@@ -1,10 +1,11 @@
-"""Backups outside the nodes: written, checked, pruned, and put into a data directory.
+"""Creates, verifies, prunes and restores backups. This code runs outside the nodes.
 
-Everything here blocks. A node's part is in `consensus/export.py` and `consensus/seeding.py`.
+All I/O here is blocking. The `dss.consensus` package has the node side: exporting a group's state,
+and bootstrapping from a restored one.
 
-* `locations.py`: where backups are kept; a folder
-* `s3.py`: a bucket
-* `archive.py`: one backup written and read back
-* `retention.py`: which older backups may be deleted
-* `restore.py`: a backup becomes a node's seed
+* `locations.py`: the storage interface, and its implementation for local folders
+* `s3.py`: the implementation for S3 buckets
+* `archive.py`: writes and verifies one backup
+* `retention.py`: decides which older backups to delete
+* `restore.py`: copies a backup into a node's data directory
 """

@@ -1,7 +1,7 @@
-"""One backup, written and read back.
+"""Writes and verifies one backup: a state file per Raft group, and a manifest.
 
-The manifest is written last and removed first: a backup that has one is complete. One group's state
-is in memory at a time, and nothing is kept in temporary files elsewhere.
+The manifest is written last and deleted first, so a backup that has a manifest is complete. Only
+one group's state is in memory at a time, and no temporary files are created outside the backup.
 """
 
 from __future__ import annotations
@@ -33,21 +33,25 @@ from dss.storage.manifest import (
 )
 
 Fetch = Callable[[int], tuple[Part, bytes]]
-"""fetch(group): its state, with all that was acknowledged before the call."""
+"""A function that takes a Raft group id and returns the group's manifest entry and state.
+
+The state must include every write that was acknowledged before the call.
+"""
 
 _STAMP = r"-\d{8}T\d{6}Z-[0-9a-f]{6}"
 
 
 class Backup(Manifest, frozen=True, kw_only=True):
-    """A manifest with the fields that identify the cluster's incarnation (see retention.py).
+    """A manifest with extra fields that tell a cluster from a recreated one with the same id.
 
-    Nodes and earlier releases ignore these fields, and backups of earlier releases lack them.
+    Retention uses these fields. Nodes and earlier releases ignore them, and backups of earlier
+    releases lack them.
     """
 
     lock_disks: tuple[str, ...] = ()
-    """The incarnations of the lock nodes' data directories. Empty: unknown."""
+    """The ids (incarnations) of the lock nodes' data directories. Empty if they are unknown."""
     queue_disks: tuple[str, ...] = ()
-    """The incarnations of the data directories that hold partitions."""
+    """The ids (incarnations) of the queue nodes' data directories that hold partitions."""
 
 
 class _ManifestFile(msgspec.Struct):
@@ -55,7 +59,7 @@ class _ManifestFile(msgspec.Struct):
 
 
 class _Contents(msgspec.Struct):
-    """What the manifest says of the states."""
+    """The manifest fields that are computed from the groups' states, such as the message count."""
 
     floor: int = 0
     counter_max: int = 0
@@ -66,7 +70,12 @@ class _Contents(msgspec.Struct):
     queue_disks: tuple[str, ...] = ()
 
     def add(self, group: int, data: bytes) -> None:
-        """Load a state as a node would. Raises CorruptData, or ConfigProblem for a newer one."""
+        """Load a group's state as a node would, check its invariants, and add it to the totals.
+
+        Raises:
+            CorruptData: the state cannot be loaded.
+            ConfigProblem: the state needs a newer release.
+        """
         try:
             with loaded(group, data) as machine:
                 self._count(group, machine)
@@ -100,11 +109,11 @@ def take(
     has_queues: bool = True,
     lock_disks: Callable[[], Set[str]] = frozenset,
 ) -> Backup:
-    """Make a backup below `location`. One that fails removes its files, where it can.
+    """Create a backup in a new folder under `location`. On failure, try to remove its files.
 
     Args:
-        has_queues: the cluster has queue nodes.
-        lock_disks: returns the incarnations of the lock nodes' data directories.
+        has_queues: True if the cluster has queue nodes.
+        lock_disks: returns the ids of the lock nodes' data directories.
     """
     created = datetime.now(UTC)
     name = f"{_flat(cluster_id)}-{created:%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
@@ -130,20 +139,26 @@ def take(
             release=dss.__version__,
             cluster_id=cluster_id,
             parts=tuple(parts),
-            # A cluster that was recreated during the backup leaves no common disk.
+            # If the cluster was recreated during the backup, this intersection is empty.
             lock_disks=tuple(sorted(disks_before & lock_disks())),
             **msgspec.structs.asdict(contents),
         )
         folder.write(MANIFEST_NAME, encode_manifest(manifest))
         return read_manifest(folder)
     except BaseException:
-        with contextlib.suppress(DssError):  # the first failure is the one to tell
+        with contextlib.suppress(DssError):  # a cleanup error must not hide the original one
             folder.remove([MANIFEST_NAME, *(part.file for part in parts)])
         raise
 
 
 def read_manifest(folder: Location) -> Backup:
-    """Raises NotFound, and as `decode_manifest` does."""
+    """Read and validate a backup's manifest.
+
+    Raises:
+        NotFound: the folder has no manifest.
+        CorruptData: the manifest is damaged.
+        ConfigProblem: the manifest's format is not supported.
+    """
     data = folder.read(MANIFEST_NAME)
     if data is None:
         below = [name for name in folder.folders() if re.fullmatch(f".+{_STAMP}", name)]
@@ -154,12 +169,12 @@ def read_manifest(folder: Location) -> Backup:
 
 
 def read_part(folder: Location, part: Part) -> bytes:
-    """Raises CorruptData."""
+    """Read one group's state file. Raises CorruptData if it is missing or fails its checksum."""
     return part.verify(folder.read(part.file), folder.where)
 
 
 def verify(folder: Location) -> Manifest:
-    """Read all of a backup, and load each state."""
+    """Check that every state file of a backup is intact and loads, and return the manifest."""
     manifest = read_manifest(folder)
     for part in manifest.parts:
         _Contents().add(part.group, read_part(folder, part))

@@ -1,4 +1,4 @@
-"""Where backups are kept: a folder, or a prefix in a bucket."""
+"""The storage interface for backups, and its implementation for local folders."""
 
 from __future__ import annotations
 
@@ -13,30 +13,35 @@ from dss.storage.files import OsFiles
 
 
 class Location(Protocol):
-    """Files, and further locations below. It need not exist. Failures are StorageFailed."""
+    """A folder or an S3 prefix, which need not exist yet. I/O errors raise StorageFailed."""
 
     where: str
 
     def below(self, name: str) -> Location: ...
 
     def folders(self) -> list[str]:
-        """The names of the locations below."""
+        """Return the names of the direct subfolders, sorted."""
 
     def sizes(self) -> dict[str, int]:
-        """Of its files, by name."""
+        """Return the size in bytes of each file, by name."""
 
     def read(self, name: str) -> bytes | None:
-        """None: there is no such file."""
+        """Return a file's contents, or None if the file does not exist."""
 
     def write(self, name: str, data: bytes) -> None:
-        """Whole or not at all; durable when this returns."""
+        """Write a file atomically. The file is durable when this method returns."""
 
     def remove(self, names: Iterable[str]) -> None:
-        """These files, in this order, and no others."""
+        """Delete the named files in the given order. Other files are never deleted."""
 
 
 def open_location(text: str, environ: Mapping[str, str]) -> Location:
-    """Of a path or `s3://bucket/prefix`. Raises Invalid or ConfigProblem."""
+    """Return the Location for a local path or an `s3://bucket/prefix` URL.
+
+    Raises:
+        Invalid: `text` is neither.
+        ConfigProblem: S3 support is not installed or not configured.
+    """
     if text.startswith("s3://"):
         try:
             from dss.backup.s3 import open_bucket
@@ -51,7 +56,7 @@ def open_location(text: str, environ: Mapping[str, str]) -> Location:
 
 
 class Folder:
-    """Implements Location. What it makes is its owner's alone."""
+    """A Location on the local file system. New folders are private to their owner."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -101,7 +106,7 @@ class Folder:
 
 @contextlib.contextmanager
 def file_errors(path: Path) -> Iterator[None]:
-    """An OSError within becomes StorageFailed."""
+    """Convert an OSError in the `with` block to StorageFailed, naming `path` and the user id."""
     try:
         yield
     except OSError as error:
@@ -110,6 +115,7 @@ def file_errors(path: Path) -> Iterator[None]:
 
 
 def _make(path: Path) -> None:
+    """Create a directory and its missing parents, and fsync each new directory entry."""
     if not path.is_dir():
         _make(path.parent)
         path.mkdir(mode=0o700, exist_ok=True)
@@ -117,7 +123,7 @@ def _make(path: Path) -> None:
 
 
 def _forget_cached(path: Path) -> None:
-    """So that reading it back asks the disk."""
+    """Evict a file from the page cache, so that verification reads it from the disk."""
     if hasattr(os, "posix_fadvise"):
         with path.open("rb") as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

@@ -1,4 +1,7 @@
-"""A backup becomes the seed of one node (storage/seed.py). It may be killed anywhere."""
+"""Copies a backup into a node's data directory as its seed: the state to bootstrap from.
+
+The copy is staged in a temporary folder and then renamed, so a crash at any point is safe.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +23,9 @@ from dss.topology.nodes import NodeConfig
 
 
 def plant(source: Location, config: NodeConfig) -> Manifest:
-    """Copy what this node's role needs of the backup at `source` into its empty data directory.
+    """Copy the parts of a backup that this node's role needs into its empty data directory.
 
-    A queue node gets every partition: which ones it carries is the lock nodes' decision.
+    A queue node gets every partition, because the lock nodes assign the partitions only later.
     """
     manifest = read_manifest(source)
     check_fit(manifest, config)
@@ -37,14 +40,17 @@ def plant(source: Location, config: NodeConfig) -> Manifest:
 
 
 def give_up(config: NodeConfig) -> None:
-    """Remove what `plant` has begun, so that the node starts empty."""
+    """Delete an unfinished restore, so that the node starts with an empty data directory."""
     with _emptied(config):
         pass
 
 
 @contextlib.contextmanager
 def _emptied(config: NodeConfig) -> Iterator[Path]:
-    """The data directory, locked, without an unfinished seed; synced afterwards."""
+    """Lock the empty data directory, delete any unfinished seed, and yield the path.
+
+    The directory is synced after the block. Raises ConfigProblem if it already has data.
+    """
     path = Path(config.data_dir)
     with (
         file_errors(path),

@@ -23,14 +23,19 @@ class Pruned(msgspec.Struct, frozen=True):
     """The result of `prune`."""
 
     deleted: Sequence[str] = ()
-    """Names, oldest first."""
+    """The names of the deleted backups, oldest first."""
     previous: Sequence[Backup] = ()
-    """The last backup of each other incarnation, newest first. Backups that record no disks are
-    listed as one incarnation."""
+    """The newest backup of each earlier cluster with the same id, newest first.
+
+    All backups that record no disk ids count as one cluster.
+    """
 
 
 def prune(location: Location, newest: Backup, keep: int) -> Pruned:
-    """Delete the backups of `newest`'s incarnation, except it and the `keep` - 1 before it."""
+    """Delete all but the latest `keep` backups of the cluster that `newest` was taken from.
+
+    Backups that are incomplete, later than `newest`, or from another incarnation are kept.
+    """
     assert keep >= 1
     found = (_complete(location, name) for name in names_of(location, newest.cluster_id))
     older = [
@@ -61,7 +66,7 @@ def _incarnations(backups: Sequence[Backup]) -> list[list[Backup]]:
 
 
 def _continues(newer: Backup, older: Backup) -> bool:
-    """Return True if `newer` provably saves a later state of the cluster that `older` saves."""
+    """Return True if `newer` provably holds a later state of the same cluster as `older`."""
     return (
         not set(newer.lock_disks).isdisjoint(older.lock_disks)
         and (not older.queue_disks or not set(newer.queue_disks).isdisjoint(older.queue_disks))
@@ -71,6 +76,7 @@ def _continues(newer: Backup, older: Backup) -> bool:
 
 
 def _complete(location: Location, name: str) -> Backup | None:
+    """Return the manifest of backup `name` if all its files have the right size, else None."""
     folder = location.below(name)
     try:
         manifest = read_manifest(folder)

@@ -1,4 +1,4 @@
-"""A prefix in an S3 bucket as a location, by botocore (the extra `s3`)."""
+"""Stores backups in an S3 bucket. Requires botocore, from the `s3` extra."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _CONNECT_S: Final = 10
 
 
 def open_bucket(url: str, environ: Mapping[str, str]) -> Bucket:
-    """Keys come from the environment alone: no instance metadata service is ever asked."""
+    """Return the Location for an `s3://bucket/prefix` URL.
+
+    Credentials come only from `environ`. The instance metadata service is never queried.
+    """
     bucket, _, prefix = url.removeprefix("s3://").partition("/")
     if not bucket:
         raise Invalid(f"expected s3://bucket/prefix, got {url!r}")
@@ -33,7 +36,7 @@ def open_bucket(url: str, environ: Mapping[str, str]) -> Bucket:
         connect_timeout=_CONNECT_S,
         read_timeout=BACKUP_IDLE_MS_MAX / 1_000,
         s3={"addressing_style": "path" if endpoint else "auto"},
-        # Not every server knows Amazon's newer checksums, and the manifest has its own.
+        # Not every server supports Amazon's newer checksums, and the manifest has its own.
         request_checksum_calculation="when_required",
         response_checksum_validation="when_required",
     )
@@ -54,7 +57,7 @@ def open_bucket(url: str, environ: Mapping[str, str]) -> Bucket:
 
 
 class Bucket:
-    """Implements locations.Location. `prefix` is empty, or ends with a slash."""
+    """A Location in an S3 bucket. `prefix` is empty or ends with a slash."""
 
     def __init__(self, client: Any, bucket: str, prefix: str) -> None:
         self._client = client
@@ -80,7 +83,7 @@ class Bucket:
         return None
 
     def write(self, name: str, data: bytes) -> None:
-        # A bucket with Object Lock refuses an upload without a checksum. Every server knows MD5.
+        # A bucket with Object Lock rejects uploads without a checksum. All servers support MD5.
         md5 = base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
         with self._errors(name):
             self._client.put_object(

@@ -1,37 +1,46 @@
-"""The `dss` command: parse, ask a node over HTTP, print.
+"""The `dss` command: parses arguments, calls the nodes over HTTP and prints the result.
 
-Exit codes: 0 done, 1 failed, 2 wrong usage, 69 unreachable, 75 try again (no quorum, lock busy,
-lock lost), 78 bad configuration. Results on standard output, errors as one line on standard error.
-Every import beyond the standard library happens in the subcommand that needs it: `dss node` must
-not pay for tables.
+Exit codes: 0 success, 1 failure, 2 usage error, 69 no node reachable, 75 temporary failure (no
+quorum, lock busy or lock lost), 78 invalid configuration. Results go to standard output. An error
+is one line on standard error.
 
-* `main.py`: the tree of subcommands, and how failures become exit codes
-* `options.py`: what options are made of
-* `locks.py`: `dss lock`
-* `acquisition.py`: a lock for a session that outlives the command
-* `hold.py`: `dss lock run`: a command that must not outlive its lock
-* `wait_notice.py`: who waits on a terminal is told for whom
-* `queue_options.py`: the subcommands of `dss queue`
-* `queues.py`: those that make queues and move messages
-* `queue_input.py`: how arguments and lines become message bodies
-* `json_bodies.py`: JSON that keeps its numbers exact
-* `queue_lines.py`: a message for each line of standard input
-* `queue_upkeep.py`: those that look at queues and clear them up
-* `queue_nodes.py`: how both ask
-* `cache.py`: `dss cache`
-* `cluster.py`: `dss status`, `dss partitions`
-* `cache_homes.py`: who serves the keys of each cache node
-* `ring.py`: `dss ring`: who carries what, as a picture
+Each subcommand imports its own third-party dependencies, so that `dss node` does not load the table
+library into every node process.
+
+Shared modules:
+
+* `main.py`: the entry point, the command tree, and the mapping from errors to exit codes
+* `options.py`: argparse helpers, command aliases and argument types
+* `connect.py`: creates clients from the options and the environment
+* `http.py`: a blocking HTTP client that finds a node of the required role
+* `output.py`: JSON, plain-text and terminal output
+* `live.py`: a table that is redrawn in place
+* `suggestions.py`: formats the commands that hints suggest
+* `json_bodies.py`: JSON encoding and decoding that preserves numbers exactly
+
+Commands:
+
+* `processes.py`: `dss up`, `dss node` and `dss config check`
+* `cluster.py`: `dss status` and `dss partitions`
+* `cache_homes.py`: reports cache failover for `dss status`
+* `ring.py`: `dss ring`
+* `doctor.py`: `dss doctor`
+* `remedies.py`: the actions of `dss doctor --fix`
 * `members.py`: `dss members`
-* `backup.py`: `dss backup`, `dss restore`
-* `group_states.py`: each group's state, from its leader
-* `doctor.py`: `dss doctor`: what is wrong with elections
-* `remedies.py`: what it does with `--fix`
-* `processes.py`: `dss up`, `dss node`, `dss config check`
-* `kube/`: `kubectl dss`
-* `connect.py`: endpoints, token and Host header, from options and the environment
-* `http.py`: a small client that finds a node of the right role
-* `output.py`: results for programs and for people
-* `live.py`: a table that is drawn again in place
-* `suggestions.py`: commands that the user is told to type
+* `rebalance.py`: `dss members` for queue nodes
+* `backup.py`: `dss backup` and `dss restore`
+* `group_states.py`: downloads each Raft group's state for a backup
+* `locks.py`: `dss lock`
+* `acquisition.py`: the long poll behind `dss lock acquire`
+* `lock_run.py`: supervises the child process of `dss lock run`
+* `wait_notice.py`: shows the user what is blocking a lock request
+* `queue_options.py`: the argument parsers of `dss queue`
+* `queues.py`: commands that configure queues, and send, receive and settle messages
+* `queue_admin.py`: commands that inspect and clean up queues
+* `queue_input.py`: converts arguments and input lines to message bodies
+* `queue_stdin.py`: sends standard input in batches, one message per line
+* `queue_nodes.py`: the HTTP client that the queue commands share
+* `cache_options.py`: the argument parsers of `dss cache`
+* `cache.py`: `dss cache`
+* `kube/`: the `kubectl dss` plugin, and programs that run in pods
 """

@@ -1,4 +1,8 @@
-"""`dss lock acquire`: a lock over HTTP, for a session that outlives the command."""
+"""Acquires a lock over HTTP for `dss lock acquire`, whose session outlives the command.
+
+A node waits at most WAIT_MS_MAX per request, so a longer wait is a series of overlapping long
+polls. Each request supersedes the previous one and inherits its position in the wait queue.
+"""
 
 from __future__ import annotations
 
@@ -14,26 +18,30 @@ from dss.cli.connect import session_label
 from dss.cli.http import CliError, Nodes, Problem, segment
 
 _ASK_AGAIN_S: Final = 20.0
-"""Asked again before the node's own limit, the same owner keeps its place in line."""
+"""How often a waiting request is renewed.
+
+This is below WAIT_MS_MAX, so the request never times out and loses its place in the wait queue.
+"""
 
 
 def open_session(client: Nodes, ttl_s: float) -> str:
-    """A session that others see as `host:pid`."""
+    """Create a lock session named `host:pid`, and return its id."""
     body = {"ttl_ms": round(ttl_s * 1000), "name": session_label()}
     return str(client.ask("lock", "POST", "/v1/sessions", body).json()["session"])
 
 
 def end_session(client: Nodes, session: str) -> None:
-    """Give back all that the session holds; a session that cannot be reached ends by its TTL."""
+    """Close a session, which releases its locks. If this fails, the session expires by its TTL."""
     with contextlib.suppress(CliError):
         client.ask("lock", "DELETE", f"/v1/sessions/{segment(session)}")
 
 
 class Acquisition:
-    """One lock for one session.
+    """A request to acquire one lock for one session, which may span several long polls.
 
     Args:
-        ttl_s: of a session made for it, which is kept alive while it waits; else None.
+        ttl_s: the session's TTL if this command created the session and must keep it alive while it
+            waits. None if the user supplied the session.
     """
 
     def __init__(
@@ -49,7 +57,11 @@ class Acquisition:
         self._asked_s = 0.0
 
     def wait(self, wait_s: float) -> dict[str, Any]:
-        """`{token, mode, expires_in_ms}`. Problem when it is busy for all of that time."""
+        """Wait up to `wait_s` for the lock, and return the grant: `{token, mode, expires_in_ms}`.
+
+        Raises:
+            CliError: the lock was not granted in time, or the request failed.
+        """
         began_s = time.monotonic()
         until_s = began_s + wait_s
         granted: dict[str, Any] | None = None
@@ -63,7 +75,7 @@ class Acquisition:
                     refusal = answer
             elif granted is None:
                 granted = answer
-            else:  # asked again just as it was granted: it counts twice
+            else:  # two overlapping requests were both granted: release the extra hold
                 body = {"session": self._session, "token": answer["token"]}
                 self._client.ask("lock", "POST", f"{self._path}/release", body)
         if granted is None:
@@ -73,7 +85,7 @@ class Acquisition:
         return granted
 
     def _next(self, until_s: float, granted: bool) -> dict[str, Any] | CliError:
-        """The next answer; meanwhile the session is kept alive, and the place in line."""
+        """Wait for the next response, and meanwhile send keepalives and renew the request."""
         while True:
             pause_s = _ASK_AGAIN_S if self._ttl_s is None else min(_ASK_AGAIN_S, self._ttl_s / 3)
             try:
@@ -92,6 +104,7 @@ class Acquisition:
                 self._client.ask("lock", "POST", path, {})
 
     def _ask(self, until_s: float) -> None:
+        """Start an acquire request in a background thread, which queues its response or error."""
         self._open += 1
         self._asked_s = time.monotonic()
         wait_ms = min(WAIT_MS_MAX, max(0, round((until_s - self._asked_s) * 1000)))

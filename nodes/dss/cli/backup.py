@@ -1,4 +1,4 @@
-"""`dss backup` and `dss restore`."""
+"""The `dss backup` and `dss restore` commands."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from dss.topology.nodes import NodeConfig
 
 
 def backup(args: argparse.Namespace) -> int:
-    """Make a backup, read it back, and only then delete older ones."""
+    """Create and verify a backup, and only then delete the older backups beyond --keep."""
     location = open_location(args.to, os.environ)
     nodes = connect.nodes(args)
     states = GroupStates(nodes, args.wait)
@@ -69,7 +69,7 @@ def backup(args: argparse.Namespace) -> int:
 
 
 def _lock_disks(nodes: Nodes) -> frozenset[str]:
-    """Return the incarnations of the lock nodes' data directories; none if no node can tell."""
+    """Return the ids of the lock nodes' data directories, or an empty set if the request fails."""
     try:
         groups = nodes.ask("lock", "GET", "/v1/raft/members").json()["groups"]
     except CliError:
@@ -78,7 +78,7 @@ def _lock_disks(nodes: Nodes) -> frozenset[str]:
 
 
 def restore(args: argparse.Namespace) -> int:
-    """Into one node's data directory, into that of `dss up`, or nowhere."""
+    """Restore a backup for one node (--node) or for `dss up` (--data-dir), or just verify it."""
     if args.node:
         print(_restore_node(args.source, load_node_config(os.environ)))
         return 0
@@ -101,7 +101,8 @@ def restore(args: argparse.Namespace) -> int:
 
 
 def _restore_node(source: str, config: NodeConfig) -> str:
-    from dss.backup.restore import give_up, plant  # needs POSIX, too
+    """Seed one node's data directory from a backup if it is empty, and return a status line."""
+    from dss.backup.restore import give_up, plant  # also needs POSIX
 
     me, path = config.node_id, Path(config.data_dir)
     if config.role == "cache":
@@ -112,7 +113,8 @@ def _restore_node(source: str, config: NodeConfig) -> str:
     try:
         manifest = plant(open_location(source, os.environ), config)
     except DssError as error:
-        # A year on, the backup is deleted and a node loses its disk: it must start all the same.
+        # This runs before every start of the node. A node that loses its disk long after the backup
+        # was deleted must still start, so that it can rejoin the running cluster.
         if not _is_founded(config):
             raise
         give_up(config)
@@ -121,7 +123,7 @@ def _restore_node(source: str, config: NodeConfig) -> str:
 
 
 def _is_founded(config: NodeConfig) -> bool:
-    """Whether a lock node is ready. No seed is used from then on that was not there before."""
+    """Return True if another lock node is ready, so the cluster no longer needs the backup."""
     from dss.api.cluster import node_url
 
     urls = [node_url(peer) for peer in config.raft_peers if peer.id != config.node_id]
@@ -134,7 +136,7 @@ def _is_founded(config: NodeConfig) -> bool:
 
 @contextlib.contextmanager
 def _sigterm_interrupts() -> Iterator[None]:
-    """As Ctrl-C does: an unfinished backup removes its files."""
+    """Make SIGTERM raise KeyboardInterrupt, so that an unfinished backup removes its files."""
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield

@@ -1,4 +1,4 @@
-"""`dss cache …`."""
+"""The `dss cache` commands."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dss.cli.output import Output, duration
 
 
 def get(args: argparse.Namespace) -> int:
-    """Print the value as it is; with --json more of it. A missing key is exit code 1."""
+    """Print a value's raw bytes, or the value and its metadata with --json. A miss exits with 1."""
     answer = nodes(args).ask("cache", "GET", _value(args.key))
     if not args.json:
         Output(False).raw(answer.body)
@@ -49,7 +49,7 @@ def put(args: argparse.Namespace) -> int:
 
 
 def get_many(args: argparse.Namespace) -> int:
-    """A missing key is no failure."""
+    """Print the values of several keys. Missing keys are omitted and are not an error."""
     found = _each(nodes(args), "get", "keys", args.keys)
     rows = [[one["key"], _cell(one)] for one in found]
     items = [one | {"version": str(one["version"])} for one in found]
@@ -66,7 +66,7 @@ def _cell(result: dict[str, Any]) -> str:
 
 
 def put_many(args: argparse.Namespace) -> int:
-    """Where one key fails, others may be written."""
+    """Set several keys. This is not atomic: if one key fails, others may have been written."""
     if len(args.pairs) % 2:
         why = f'"{args.pairs[-1]}" has no value: give KEY VALUE KEY VALUE …'
         raise CliError(why, EXIT_USAGE, "invalid")
@@ -113,7 +113,7 @@ def ls(args: argparse.Namespace) -> int:
 
 
 def rm(args: argparse.Namespace) -> int:
-    """What is not there any more is no failure."""
+    """Delete values by key, prefix or tag. Missing keys are not an error."""
     if (bool(args.keys), args.prefix is not None, bool(args.tag)).count(True) != 1:
         raise CliError("give keys, or --prefix, or --tag: one of them", EXIT_USAGE, "invalid")
     client = nodes(args)
@@ -142,7 +142,10 @@ def _rm_prefix(client: Nodes, prefix: str) -> int:
 
 
 def _each(client: Nodes, verb: str, field: str, items: list[Any]) -> list[dict[str, Any]]:
-    """The results of a batch route, but for keys without a value. Raises the first failure."""
+    """Call a batch route in chunks, and return the results of the successful items.
+
+    Missing keys are skipped. Any other failed item raises CliError.
+    """
     done = []
     for start in range(0, len(items), BATCH_ITEMS_MAX):
         body = {field: items[start : start + BATCH_ITEMS_MAX]}
@@ -161,7 +164,7 @@ def delete(args: argparse.Namespace) -> int:
 
 
 def line(args: argparse.Namespace) -> int:
-    """The line as every reachable cache node sees it: that is what MESI is about."""
+    """Print a key's MESI coherence state on every reachable cache node."""
     client, path = nodes(args), f"/v1/cache/{segment(args.key)}/line"
     if has_dot_segment(args.key):
         path = "/v1/cache:line" + query(key=args.key)
@@ -174,7 +177,7 @@ def line(args: argparse.Namespace) -> int:
 
 
 def stats(args: argparse.Namespace) -> int:
-    """Each reachable cache node's counters."""
+    """Print the counters of every reachable cache node."""
     client, path = nodes(args), "/v1/cache:stats"
     found = client.ask_each("cache", path) or [client.ask("cache", "GET", path).json()]
     views = sorted({view["node"]: view for view in found}.values(), key=_node)
@@ -194,7 +197,11 @@ def _node(view: dict[str, Any]) -> str:
 
 
 def _value(key: str, **more: object) -> str:
-    """A path does not carry every key safely; and there, older nodes would ignore tags."""
+    """Return the URL path and query for a key's value.
+
+    The key goes into the query if URL normalization would alter it (`.` or `..` segments). Tagged
+    writes use that route too, because older nodes silently ignore tags on the other one.
+    """
     if has_dot_segment(key) or more.get("tag"):
         return "/v1/cache:value" + query(key=key, **more)
     return f"/v1/cache/{segment(key)}" + query(**more)

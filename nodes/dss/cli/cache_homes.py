@@ -1,4 +1,4 @@
-"""For `dss status`: who serves the keys of each cache node."""
+"""Reports cache failover for `dss status`: which node serves each cache node's keys."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from dss.cli.http import CliError, Nodes
 def look_at_homes(
     client: Nodes, caches: Sequence[dict[str, Any]], seen: Mapping[str, Any]
 ) -> list[str]:
-    """A line for each node that does not serve its own keys.
+    """Return a problem line for each cache node that is not serving its own keys.
 
     Args:
-        caches: the cache nodes' views. Each gets `served_by`: a node, empty for nobody, or None
-            where that cannot be seen from here.
-        seen: what the nodes that answer have said of themselves.
+        caches: the status entries of the cache nodes. This function sets `served_by` in each: a
+            node id, "" if no node serves the keys, or None if that is unknown.
+        probes: the probe result of each node that responded, by node id.
     """
     answering = [view for view in caches if seen.get(view["id"])]
     sound = {view["id"] for view in answering if not view["problem"]}
     missed = {node for view in answering for node in seen[view["id"]]["misses"]}
-    # For its stats a node walks all its copies: so it is not asked while all is well.
+    # Stats are expensive, since a node scans all its entries. Skip them if all nodes are healthy.
     stats = _stats(client, answering) if len(sound - missed) < len(caches) else {}
     stand_ins = {home: node for node, its in stats.items() for home in its.get("stands_in_for", ())}
     homes = {home for node in sound & stats.keys() for home in stats[node].get("homes", ())}
@@ -37,7 +37,7 @@ def look_at_homes(
         elif name in sound:
             view["served_by"] = name
         elif not view["problem"] or (homes and name not in homes):
-            continue  # it cannot be asked from here, or has no keys yet
+            continue  # the node is unreachable from this machine, or owns no keys yet
         elif all_asked:
             view["served_by"] = ""
             lines.append(f"the keys of {name} are served by nobody: they are refused with 503")

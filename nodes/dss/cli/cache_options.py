@@ -1,4 +1,4 @@
-"""The subcommands of `dss cache`."""
+"""The argument parsers of the `dss cache` commands."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _COMMANDS = {
 
 
 def add_cache(commands: Commands) -> None:
-    """`dss cache …`."""
+    """Add `dss cache` and its subcommands."""
     cache = add_group(commands, "cache", "read and write cached values")
     leaves = {
         name: add_leaf(cache, name, summary, f"dss.cli.cache:{name.replace('-', '_')}")

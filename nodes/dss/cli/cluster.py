@@ -1,4 +1,4 @@
-"""`dss status`, `dss partitions`: the cluster on one screen, what is wrong first."""
+"""The `dss status` and `dss partitions` commands."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from dss.cli.output import Output
 from dss.local.carried import carries
 
 _MISSING_LEVEL: Final = 3
-"""From which on queue nodes say which copies of their partitions are missing."""
+"""The feature level from which queue nodes report the missing replicas of their partitions."""
 _NO_LEADER: Final = "no leader among the lock nodes that answer: locks are refused with 503"
 
 
 def status(args: argparse.Namespace) -> int:
-    """All nodes; exit code 1 when something is wrong."""
+    """Print the cluster's problems and every node's state. Exit with 1 if there is a problem."""
     if args.watch:
         return _watch(args)
     summary = _look_at_all(nodes(args))
@@ -37,13 +37,13 @@ def status(args: argparse.Namespace) -> int:
 
 
 def _watch(args: argparse.Namespace) -> int:
-    """Again and again until Ctrl-C: in place on a terminal, else one after another."""
+    """Print the status repeatedly until Ctrl-C. On a terminal, redraw it in place."""
     live = None if args.json or not sys.stdout.isatty() else LiveOutput()
     with live or contextlib.nullcontext():
         while True:
             try:
                 summary = _look_at_all(nodes(args))
-            except CliError as error:  # nobody answers now: that is what there is to see
+            except CliError as error:  # keep watching, and show the outage as a problem
                 summary = {"problems": [str(error)], "leader": None, "term": None, "nodes": []}
             if args.json:
                 print(json.dumps(summary, ensure_ascii=False), flush=True)
@@ -56,6 +56,7 @@ def _watch(args: argparse.Namespace) -> int:
 
 
 def _look_at_all(client: Nodes) -> dict[str, Any]:
+    """Probe every node and return the status summary, which is also the --json document."""
     cluster = client.ask("any", "GET", "/v1/cluster").json()
     with ThreadPoolExecutor(max_workers=8) as pool:
         seen = dict(pool.map(lambda url: _look(client, url), _urls(client)))
@@ -74,7 +75,8 @@ def _look_at_all(client: Nodes) -> dict[str, Any]:
     wrong += look_at_homes(client, caches, seen)
     locks = [view for view in views if view["role"] == "lock"]
     leader = _leader(locks, seen)
-    # Through a port-forward to a queue or cache node, their links are all that is known.
+    # Through a port-forward to a queue or cache node, no lock node can be probed. If that node is
+    # connected to a majority of them, the leader is unknown rather than missing.
     linked = sum(view["state"] == "linked" for view in locks)
     unknown = 2 * linked > len(locks) and not any(seen.get(view["id"]) for view in locks)
     if leader is None and not unknown:
@@ -89,7 +91,10 @@ def _look_at_all(client: Nodes) -> dict[str, Any]:
 
 
 def _leader(locks: Sequence[dict[str, Any]], seen: dict[str, Any]) -> dict[str, Any] | None:
-    """Who says that it leads; else whom a lock node follows that cannot be asked from here."""
+    """Return the leader of the lock group, or None if no leader is known.
+
+    If the leader cannot be probed from this machine, use the leader that its followers report.
+    """
     for view in locks:
         if view["state"] == "leader":
             return view
@@ -104,8 +109,10 @@ def _leader(locks: Sequence[dict[str, Any]], seen: dict[str, Any]) -> dict[str, 
 
 
 def _placed(client: Nodes, answering: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The partitions, as far as possible as their leaders describe them; none where all queue
-    nodes are of an older release, which has nothing to add."""
+    """Return one entry per partition, preferring the entry reported by the partition's leader.
+
+    Return [] if all queue nodes run a release that does not report missing replicas.
+    """
     if max((view["supports_level"] or 0 for view in answering), default=0) < _MISSING_LEVEL:
         return []
 
@@ -117,7 +124,8 @@ def _placed(client: Nodes, answering: Sequence[dict[str, Any]]) -> list[dict[str
 
     with ThreadPoolExecutor(max_workers=8) as pool:
         rows = [row for items in pool.map(ask, answering) for row in items]
-    # A node tells of all partitions, and which copies are missing of those that it leads.
+    # Every node lists all partitions, but only the leader's entry has `missing`. Sort those entries
+    # last, so that they win.
     rows.sort(key=lambda row: "missing" in row)
     return list({row["partition"]: row for row in rows}.values())
 
@@ -126,7 +134,7 @@ _HEADER = ("node", "role", "url", "state", "level")
 
 
 def _lines(summary: dict[str, Any]) -> list[str]:
-    """What is wrong, then who leads."""
+    """Return the lines above the status table: problems first, then the leader."""
     lines = list(summary["problems"])
     if summary["leader"] is not None:
         lines.append(f"leader {summary['leader']}, term {summary['term']}")
@@ -148,7 +156,7 @@ def _rows(summary: dict[str, Any]) -> list[tuple[str, ...]]:
 
 
 def _level(view: dict[str, Any]) -> str:
-    """The feature level of its groups, and what it could go up to: `1 of 2`."""
+    """Format a node's feature level. `1 of 2` means that it runs level 1 and supports level 2."""
     level, supports = view["feature_level"], view["supports_level"]
     if level is None:
         return ""
@@ -163,13 +171,13 @@ def _print(output: Output, summary: dict[str, Any]) -> None:
 
 
 def _urls(client: Nodes) -> list[str]:
-    """The endpoints and what the cluster lists: from outside only one kind may be reachable."""
+    """Return the configured endpoints and the advertised URLs. Either set may be unreachable."""
     urls = client.endpoints + [node["url"] for node in client.cluster()]
     return list(dict.fromkeys(urls))
 
 
 def _look(client: Nodes, url: str) -> tuple[str, dict[str, Any] | None]:
-    """(node id, what it says about itself); ("", None) when nobody answers there."""
+    """Return the id and self-reported state of the node at `url`, or ("", None) if that fails."""
     try:
         answer = client.ask_one(url, "/v1/cluster")
         if answer is None:
@@ -186,14 +194,14 @@ def _look(client: Nodes, url: str) -> tuple[str, dict[str, Any] | None]:
         if answer is not None:
             raft = answer.json()
             found["groups"] = raft["groups"]
-            found["supports"] = raft.get("feature_level")  # a release without levels says none
+            found["supports"] = raft.get("feature_level")  # absent before feature levels
     except (CliError, KeyError, TypeError):
         return "", None
     return node_id, found
 
 
 def _merge(node: dict[str, Any], seen: dict[str, Any] | None) -> dict[str, Any]:
-    """A node as listed, with what it said itself if it could be asked."""
+    """Build a node's status entry from its cluster list entry and its probe result, if any."""
     view = {"id": node["id"], "role": node["role"], "url": node["url"], "term": None}
     view |= {"feature_level": None, "supports_level": None, "missing_copies": None}
     view["served_by"] = None
@@ -205,7 +213,7 @@ def _merge(node: dict[str, Any], seen: dict[str, Any] | None) -> dict[str, Any]:
     view["url"] = seen["url"]
     groups = seen["groups"]
     view["supports_level"] = seen["supports"]
-    here = [group for group in groups if group.get("voters") != []]  # what it has left has none
+    here = [group for group in groups if group.get("voters") != []]  # skip groups that it has left
     if here:
         view["feature_level"] = min(group.get("feature_level", BASE_LEVEL) for group in here)
     state = "ready"
@@ -224,7 +232,7 @@ def partitions(args: argparse.Namespace) -> int:
 
 
 def table_of(args: argparse.Namespace, path: str, empty: str) -> int:
-    """A document with one list of entries: its other members first, then the list as a table."""
+    """GET a document from a queue node. Print its scalar fields, then its list as a table."""
     document = nodes(args).ask("queue", "GET", path).json()
     output = Output(args.json)
     entries: list[dict[str, Any]] = []

@@ -1,4 +1,4 @@
-"""From the command line and the environment to `Nodes`: endpoints, token, Host header."""
+"""Creates the clients that commands use, from the command line and the environment."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def nodes(args: argparse.Namespace) -> Nodes:
-    """The nodes to ask: --endpoints, else DSS_ENDPOINTS, else the local ports."""
+    """Return an HTTP client for --endpoints, else DSS_ENDPOINTS, else the ports of `dss up`."""
     return Nodes(
         _endpoints(args) or DEFAULT_ENDPOINTS,
         host_header=os.environ.get("DSS_HOST_HEADER", ""),
@@ -22,7 +22,7 @@ def nodes(args: argparse.Namespace) -> Nodes:
 
 
 def sdk(args: argparse.Namespace) -> Client:
-    """The same with the SDK, for what keeps a session; others see it as `host:pid`."""
+    """Return a blocking SDK client for the same endpoints. Its session is named `host:pid`."""
     from dss.client.sync import connect
 
     host = os.environ.get("DSS_HOST_HEADER", "")
@@ -34,7 +34,7 @@ def sdk(args: argparse.Namespace) -> Client:
 
 
 def session_label() -> str:
-    """What others see of this command's session."""
+    """Return `host:pid`, the name under which other users see this command's lock session."""
     return f"{socket.gethostname()[:64]}:{os.getpid()}"
 
 

@@ -1,8 +1,10 @@
-"""`dss doctor`: watches the lock nodes, says what is wrong, and with --fix helps.
+"""`dss doctor`: diagnoses stuck elections among the lock nodes, and repairs them with --fix.
 
-The same `diagnose` and `decide` as the operator's, over HTTP from this machine; history lives as
-long as the command. Exit codes: 0 healthy; 1 stuck, or a node is missing; 69 no lock node answers;
-75 no leader yet, or not to be seen why.
+The command samples each lock node's Raft status over HTTP and runs the same `diagnose` and `decide`
+functions as the operator. The history of its actions is kept only while it runs.
+
+Exit codes: 0 healthy; 1 an election is stuck or a node is down; 69 no lock node responds; 75 there
+is no leader yet, or the cause is unknown.
 """
 
 from __future__ import annotations
@@ -39,16 +41,16 @@ from dss.remediation import (
 )
 
 _ANSWER_S: Final = 2.0
-"""A node that needs longer for its status is not to be counted on."""
+"""The timeout for a status request. A slower node counts as unresponsive."""
 _SAMPLES_A_WINDOW: Final = 10
 _INTERVAL_S_MIN: Final = 0.2
 _RECOVERY_S: Final = 60.0
-"""Beside two windows: for a container that stops and starts."""
+"""The time allowed for a container to restart after a fix, on top of two observation windows."""
 _GROUPS: Final[dict[int, str]] = {META_GROUP: "metadata", LOCK_GROUP: "locks"}
 
 
 def doctor(args: argparse.Namespace) -> int:
-    """Watch, judge, and with --fix act, until there is a verdict (--watch: until Ctrl-C)."""
+    """Observe the lock nodes until there is a verdict, or until Ctrl-C with --watch."""
     client = nodes(args)
     mode = "Enforce" if args.fix else "DryRun" if args.watch else "Off"
     policy = msgspec.convert({"mode": mode, "window_ms": int(args.window * 1000)}, Policy)
@@ -60,7 +62,7 @@ def _name(group_id: int) -> str:
 
 
 class _Teller:
-    """Standard output: lines for people, or with --json one document a line."""
+    """Prints the doctor's events: as text, or with --json as one document per line."""
 
     def __init__(self, as_json: bool) -> None:
         self._as_json = as_json
@@ -85,8 +87,11 @@ class _Teller:
 
 
 class _LockNodes:
-    """Asks the lock nodes: from outside only the endpoints may be reachable, from inside only what
-    the cluster lists, so each member is looked for at both."""
+    """Samples the Raft status of every lock node.
+
+    Each node is searched for at the configured endpoints and at its advertised URL, because either
+    may be unreachable from this machine.
+    """
 
     def __init__(self, client: Nodes) -> None:
         self._client = client
@@ -97,11 +102,11 @@ class _LockNodes:
         if not self.members:
             raise CliError("the cluster lists no lock nodes. Check --endpoints")
         self.urls: dict[str, str] = {}
-        """Where each member has answered."""
+        """The URL at which each member has responded, by member id."""
         self._pool = ThreadPoolExecutor(max_workers=16)
 
     def ask(self) -> list[Sample]:
-        """One sample of each member, all asked at once."""
+        """Query all members concurrently, and return one sample for each."""
         at_ms = time.monotonic_ns() // 1_000_000
         missing = [member for member in self.members if member not in self.urls]
         urls = [*self.urls.values(), *(self._unknown if missing else [])]
@@ -116,7 +121,7 @@ class _LockNodes:
         member = str(body.get("node_id"))
         if member in self.members:
             self.urls.setdefault(member, url)
-        if url in self._unknown:  # it has answered: known, or nobody we look for
+        if url in self._unknown:  # this URL is now identified, so stop probing it
             self._unknown.remove(url)
 
     def _sample(self, member: str, answers: dict[str, dict[str, Any] | str], at_ms: int) -> Sample:
@@ -127,7 +132,7 @@ class _LockNodes:
         return parse_status(member, body, at_ms)
 
     def _status(self, url: str) -> dict[str, Any] | str:
-        """The body of its Raft status, or why there is none."""
+        """Return the Raft status of the node at `url`, or an error message."""
         try:
             answer = self._client.ask_one(url, "/v1/raft/status", _ANSWER_S)
             if answer is None:
@@ -143,6 +148,8 @@ class _LockNodes:
 
 
 class _Doctor:
+    """One run of `dss doctor`: a loop that samples, diagnoses and optionally acts."""
+
     def __init__(
         self, client: Nodes, policy: Policy, args: argparse.Namespace, teller: _Teller
     ) -> None:
@@ -160,7 +167,7 @@ class _Doctor:
 
     def run(self) -> int:
         began = time.monotonic()
-        # One interval more: the oldest sample must be as old as the window.
+        # Run a little longer than the window, so that the samples span all of it.
         until = began + self._window_s + 2 * self._interval_s
         while True:
             for sample in self._nodes.ask():
@@ -171,7 +178,7 @@ class _Doctor:
             if action.kind in TOUCHING and not action.dry_run:
                 until = time.monotonic() + 2 * self._window_s + _RECOVERY_S
             elif self._watch:
-                pass  # until Ctrl-C
+                pass  # --watch runs until Ctrl-C
             elif self._concluded(diagnoses, action) or time.monotonic() >= until:
                 return self._verdict(diagnoses)
             else:
@@ -183,7 +190,7 @@ class _Doctor:
         return diagnose(self._window.samples(), self._nodes.members, self._policy, now_ms)
 
     def _concluded(self, diagnoses: Sequence[Diagnosis], action: Action) -> bool:
-        """Watching on would change nothing."""
+        """Return True if further observation cannot change the verdict."""
         if all(found.state == "Healthy" for found in diagnoses):
             return True
         if self._policy.mode == "Enforce":
@@ -191,6 +198,7 @@ class _Doctor:
         return any(found.state == "ElectionStuck" for found in diagnoses)
 
     def _decide(self, diagnoses: Sequence[Diagnosis]) -> Action:
+        """Choose the next action, and execute it unless this is a dry run."""
         now = time.time()
         action = decide(diagnoses, self._policy, self._record.history, "", now)
         if action.kind == "none":
@@ -204,10 +212,10 @@ class _Doctor:
             self._teller.say("outcome", f"{action.kind} of {action.member}: {outcome}")
         return action
 
-    # --- words ------------------------------------------------------------------------------
+    # --- output -----------------------------------------------------------------------------
 
     def _tell(self, diagnoses: Sequence[Diagnosis]) -> None:
-        """What has changed, a line for each group."""
+        """Print a line for each Raft group whose diagnosis has changed."""
         for found in diagnoses:
             key: tuple[str, ...] = (found.state, found.reason, found.candidate or "")
             if found.state == "Healthy":
@@ -238,6 +246,7 @@ class _Doctor:
         self._teller.progress(f"watching {names}: {passed:.0f} s, window {self._window_s:g} s")
 
     def _verdict(self, diagnoses: Sequence[Diagnosis]) -> int:
+        """Print the final verdict and return its exit code."""
         latest = {member: self._window.latest(member) for member in self._nodes.members}
         missing = {m: s.reason for m, s in latest.items() if s is not None and not s.answered}
         stuck = [found for found in diagnoses if found.state == "ElectionStuck"]

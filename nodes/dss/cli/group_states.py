@@ -1,4 +1,4 @@
-"""Each Raft group's state, from whichever node leads it."""
+"""Downloads each Raft group's state from its leader, for `dss backup`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ _PAUSE_S: Final = 0.2
 
 
 class GroupStates:
-    """See the module. `wait_s`: for how long one group may be without a leader that answers."""
+    """Finds the leader of each Raft group and downloads the group's state from it.
+
+    Args:
+        wait_s: how long to wait for each group to have a reachable leader.
+    """
 
     def __init__(self, nodes: Nodes, wait_s: float) -> None:
         self._nodes = nodes
@@ -25,13 +29,18 @@ class GroupStates:
         listed = [node["url"] for node in nodes_of(cluster) if node["role"] != "cache"]
         self.has_queues = any(node["role"] == "queue" for node in nodes_of(cluster))
         self.cluster_id = str(cluster["cluster_id"])
-        # From outside only the endpoints may be reachable, from inside they may be one balancer.
+        # Try both: outside the cluster only the endpoints may be reachable, and inside it the
+        # endpoint may be a single load balancer.
         self._urls = list(dict.fromkeys([*listed, *nodes.endpoints]))
         self._led: dict[str, list[int] | None] = {}
         self._look()
 
     def fetch(self, group: int) -> tuple[Part, bytes]:
-        """See backup.archive.Fetch. Raises CliError."""
+        """Return a group's manifest entry and state, retrying until its leader responds.
+
+        Raises:
+            CliError: no leader responded in time, or the response failed verification.
+        """
         deadline_s = time.monotonic() + self._wait_s
         while True:
             reason = "no node that answers leads it"
@@ -56,6 +65,7 @@ class GroupStates:
             self._led = dict(zip(self._urls, pool.map(self._led_by, self._urls), strict=True))
 
     def _led_by(self, url: str) -> list[int] | None:
+        """Return the groups that the node at `url` leads, or None if its status is unavailable."""
         try:
             answer = self._nodes.ask_one(url, "/v1/raft/status", _STATUS_S)
         except Problem:
@@ -65,7 +75,7 @@ class GroupStates:
         return [row["group_id"] for row in answer.json()["groups"] if row["role"] == "leader"]
 
     def _ask(self, url: str, group: int) -> Answer | str:
-        """The state, or why another try is needed."""
+        """Request a group's state. Return the response, or the reason for a retryable failure."""
         path = f"/v1/raft/groups/{group}/state"
         try:
             answer = self._nodes.ask_one(url, path, BACKUP_IDLE_MS_MAX / 1_000)
@@ -78,6 +88,7 @@ class GroupStates:
         return answer or f"{url} does not answer"
 
     def _checked(self, group: int, answer: Answer) -> Part:
+        """Check the response's cluster id and checksum, and return its manifest entry."""
         headers, sha256 = answer.headers, digest(answer.body)
         if headers.get("dss-cluster-id") != self.cluster_id:
             raise CliError(

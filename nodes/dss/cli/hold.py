@@ -1,7 +1,7 @@
-"""`dss lock run`: a command that must not outlive its lock.
+"""Runs the child process of `dss lock run`, and stops it if the lock is lost.
 
-The SDK holds the lock; the command is stopped as soon as it is lost, at the latest when the session
-may end on the servers.
+The SDK holds the lock. It reports the loss no later than the moment when the session could expire
+on the lock nodes.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ from dss.client import LockLost
 from dss.client.sync import Held, LockHandle
 
 _KILL_AFTER_S = 5.0
-"""From SIGTERM to SIGKILL for a command whose lock is lost."""
+"""The grace period between SIGTERM and SIGKILL for a child process whose lock was lost."""
 _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
 
 
 def run_holding(handle: LockHandle, held: Held, command: Sequence[str]) -> int:
-    """Run `command`, then give the lock back; its exit code, 128 + n for signal n.
+    """Run `command`, release the lock, and return the exit code (128 + n for signal n).
 
     Raises:
-        CliError: the lock was lost, and the command has been stopped: code 75.
+        CliError: the lock was lost, so the command was stopped or never started (exit code 75).
     """
     changed = threading.Event()
     code = None
     try:
-        # Lost when the command has ended well: it had the lock while it ran.
+        # Ignore a loss that is detected after the command exits: it held the lock while it ran.
         with contextlib.suppress(LockLost), held.guard(on_lost=changed.set):
             code = _run(command, held, changed)
     finally:
-        with contextlib.suppress(DssError):  # its session ends with this process at the latest
+        with contextlib.suppress(DssError):  # closing the session releases the lock anyway
             handle.release()
     if code is None:
         raise _lost(held, f"{command[0]} was not started")
@@ -51,7 +51,7 @@ def _run(command: Sequence[str], held: Held, changed: threading.Event) -> int:
         "DSS_LOCK_TOKEN": str(held.token),
     }
     try:
-        process = subprocess.Popen(command, env=environ)  # noqa: S603 (the user's own command)
+        process = subprocess.Popen(command, env=environ)  # noqa: S603  # the user's own command
     except FileNotFoundError:
         print(f"{command[0]}: command not found", file=sys.stderr)
         return _NOT_FOUND
@@ -94,12 +94,15 @@ def _end(process: subprocess.Popen[bytes]) -> None:
 
 @contextlib.contextmanager
 def _signals_go_to(process: subprocess.Popen[bytes]) -> Iterator[None]:
-    """Ctrl-C reaches the command by the terminal, SIGTERM by us; we end when it ends."""
+    """Forward SIGTERM to the child, and ignore Ctrl-C, which the terminal already sends to it.
+
+    This process therefore keeps running, and holds the lock, until the child exits.
+    """
     old = {
         signal.SIGINT: signal.signal(signal.SIGINT, lambda *_: None),
         signal.SIGTERM: signal.signal(signal.SIGTERM, lambda *_: process.terminate()),
     }
-    if ctrl_break := getattr(signal, "SIGBREAK", None):  # Windows sends it like Ctrl-C
+    if ctrl_break := getattr(signal, "SIGBREAK", None):  # Windows delivers Ctrl-Break like Ctrl-C
         old[ctrl_break] = signal.signal(ctrl_break, lambda *_: None)
     try:
         yield

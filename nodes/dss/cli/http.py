@@ -1,11 +1,11 @@
-"""A small blocking HTTP client that finds a node of the right role among the given endpoints.
+"""A small blocking HTTP client that finds a node of the required role among the endpoints.
 
-An endpoint may be any node (any role) or an ingress. A request goes to one after the other until
-a node of the role answers: 421 `wrong_role` and a refused connection mean "not this one". When
-none of them has the role, the cluster list (`GET /v1/cluster`) names more.
+An endpoint can be a node of any role, or an ingress. The client tries the endpoints in order, and
+skips those that are unreachable or respond with 421 `wrong_role`. If none has the role, it
+discovers more nodes through `GET /v1/cluster`.
 
-A write goes to another endpoint only if the first one cannot have executed it. The module avoids
-aiohttp, whose import takes longer than most commands.
+A write is retried on another endpoint only if the previous one cannot have executed it. The module
+avoids aiohttp, which takes longer to import than most commands take to run.
 """
 
 from __future__ import annotations
@@ -34,13 +34,16 @@ DEFAULT_ENDPOINTS = tuple(
 )
 _CONNECT_AND_READ_S = 10.0
 _READ_ONLY_S = 5.0
-"""A GET can be asked of the next node. Longer than a node without a quorum takes to say so."""
+"""The timeout for a GET, which is short because a GET can safely be retried on the next node.
+
+It must still exceed the time that a node takes to report that it has no quorum.
+"""
 _TRY_AGAIN_CODES = frozenset({"lock_timeout", "deadlock", "no_quorum", "overloaded"})
 _TRY_AGAIN_STATUSES = frozenset({429, 503})
 
 
 class CliError(Exception):
-    """One line for standard error and the exit code that goes with it."""
+    """A failed command: a one-line message, an exit code, and an error code for --json."""
 
     def __init__(self, message: str, exit_code: int = EXIT_FAILED, code: str = "") -> None:
         super().__init__(message)
@@ -49,7 +52,7 @@ class CliError(Exception):
 
 
 class Problem(CliError):
-    """A problem document (RFC 9457) that a node answered."""
+    """An HTTP error response, with its problem details document (RFC 9457)."""
 
     def __init__(self, status: int, document: Mapping[str, Any], where: str) -> None:
         self.status = status
@@ -67,7 +70,7 @@ class Problem(CliError):
 
 
 class Answer:
-    """Status below 300, headers (lower case) and body of one request."""
+    """A successful HTTP response (2xx or 304). Header names are in lower case."""
 
     def __init__(self, status: int, headers: Mapping[str, str], body: bytes, endpoint: str) -> None:
         self.status = status
@@ -76,7 +79,11 @@ class Answer:
         self.endpoint = endpoint
 
     def json(self, *, exact: bool = False) -> Any:
-        """Decode the body. With `exact`, fractions keep their digits and are only for output."""
+        """Decode the body as JSON.
+
+        With `exact`, non-integer numbers stay as raw text, so they print with their original digits
+        but cannot be used in arithmetic.
+        """
         if not self.body:
             return {}
         try:
@@ -89,7 +96,7 @@ class Answer:
 
 
 class Nodes:
-    """The cluster as the command line sees it: endpoints, and who answers for which role."""
+    """Sends HTTP requests to the cluster, and remembers which endpoint serves each role."""
 
     def __init__(self, endpoints: Sequence[str], token: str = "", host_header: str = "") -> None:
         self.endpoints = [endpoint.rstrip("/") for endpoint in endpoints]
@@ -105,12 +112,12 @@ class Nodes:
         if host := require_single_line(host_header, "DSS_HOST_HEADER"):
             given["Host"] = host
         self._headers = {"Accept": "application/json", "User-Agent": "dss-cli"}
-        # http.client writes Latin-1; the nodes read UTF-8.
+        # http.client encodes headers as Latin-1, but the nodes decode them as UTF-8.
         self._headers |= {name: text.encode().decode("latin-1") for name, text in given.items()}
         self._found: dict[str, str] = {}
         self._silent: set[str] = set()
-        """Those that did not answer are asked last from then on."""
-        # No proxies: nodes are addressed directly, as the SDK does.
+        """Endpoints that failed to respond. Later requests try them last."""
+        # Ignore proxy settings and connect to the nodes directly, as the SDK does.
         self._opener = urllib.request.build_opener(
             urllib.request.ProxyHandler({}),
             urllib.request.HTTPSHandler(context=ssl.create_default_context()),
@@ -128,15 +135,16 @@ class Nodes:
         headers: Mapping[str, str] | None = None,
         wait_ms: int = 0,
     ) -> Answer:
-        """One request to a node of `role` (`any` for routes that every node serves).
+        """Send a request to a node of `role`. Use the role `any` for routes that all nodes serve.
 
         Args:
-            body: sent as JSON; None sends no body.
-            raw: sent as it is, instead of `body`.
-            wait_ms: how long the node may hold the answer back on purpose.
+            body: a value to send as JSON, or None for no body.
+            raw: bytes to send unchanged, instead of `body`.
+            wait_ms: how long the node may block before it responds. Added to the timeout.
 
         Raises:
-            Problem: a node refused. CliError: nobody of the role answered (exit code 69).
+            Problem: a node returned an error.
+            CliError: no node of the role responded (exit code 69), or a write's outcome is unknown.
         """
         sent = dict(headers or {})
         data = raw
@@ -173,17 +181,22 @@ class Nodes:
     def ask_one(
         self, endpoint: str, path: str, timeout_s: float = _CONNECT_AND_READ_S
     ) -> Answer | None:
-        """GET from exactly this endpoint; None when it does not answer. Raises Problem."""
+        """GET `path` from one endpoint, without failover. Return None if it does not respond.
+
+        Raises:
+            Problem: the node returned an error.
+        """
         try:
             return self._send(endpoint, "GET", path, None, {}, timeout_s)
         except _NotThere:
             return None
 
     def tell_one(self, endpoint: str, path: str, body: Any) -> Answer | None:
-        """POST JSON to exactly this endpoint; None when it cannot have been carried out.
+        """POST JSON to one endpoint, without failover. Return None if the request was not sent.
 
         Raises:
-            Problem: it was refused. CliError: whether it was carried out is unknown.
+            Problem: the node returned an error.
+            CliError: it is unknown whether the request was executed.
         """
         sent = {"Content-Type": "application/json"}
         data = msgspec.json.encode(body)
@@ -193,10 +206,10 @@ class Nodes:
             return None
 
     def ask_each(self, role: str, path: str) -> list[Any]:
-        """GET `path` from every node of `role` that can be reached; the JSON bodies.
+        """GET `path` from every reachable node of `role`, and return the JSON bodies.
 
-        From outside only the endpoints may be reachable, from inside only what the cluster
-        lists: both are asked. A node that is met twice answers twice.
+        Both the configured endpoints and the nodes' advertised URLs are tried, because either set
+        may be unreachable from this machine. A node that is reachable at two URLs appears twice.
         """
         urls = [*self.endpoints, *self._listed(role)]
 
@@ -211,10 +224,11 @@ class Nodes:
             return [body for body in pool.map(get, dict.fromkeys(urls)) if body is not None]
 
     def cluster(self) -> list[dict[str, Any]]:
-        """`GET /v1/cluster`: every node with id, role and url."""
+        """Return every node of the cluster, with its `id`, `role` and `url`."""
         return nodes_of(self.ask("any", "GET", "/v1/cluster").json())
 
     def _listed(self, role: str) -> list[str]:
+        """Return the advertised URLs of the nodes of `role`, or [] if the lookup fails."""
         try:
             return [str(node["url"]) for node in self.cluster() if node.get("role") == role]
         except CliError:
@@ -243,7 +257,7 @@ class Nodes:
     ) -> Answer:
         if self._only_https and urlsplit(endpoint).scheme != "https":
             raise _NotThere("not asked: it is http://, and all endpoints given are https://")
-        request = urllib.request.Request(  # noqa: S310 (the scheme was checked)
+        request = urllib.request.Request(  # noqa: S310  # the scheme is checked in __init__
             endpoint + path, data=data, method=method, headers={**self._headers, **headers}
         )
         try:
@@ -276,15 +290,17 @@ class Nodes:
 
     @staticmethod
     def _unknown(method: str, endpoint: str, error: object) -> Exception:
-        """The connection broke after the request had left."""
+        """Return the error to raise when the connection breaks after the request was sent."""
         if method == "GET":
             return _NotThere(_plain(error))
         return _indeterminate(f"{endpoint} broke the connection ({_plain(error)})")
 
 
 class _Redirects(urllib.request.HTTPRedirectHandler):
-    """Followed for reading alone, since urllib makes a GET of everything; the token stays behind
-    unless it is the same server, or its https."""
+    """Follows redirects for GET only, because urllib would turn a redirected write into a GET.
+
+    The token and the Host header are forwarded only to the same server, or to its HTTPS address.
+    """
 
     def redirect_request(
         self, req: urllib.request.Request, fp: Any, code: int, msg: str, headers: Any, newurl: str
@@ -303,11 +319,11 @@ class _Redirects(urllib.request.HTTPRedirectHandler):
 
 
 class _NotThere(Exception):
-    """The request cannot have been carried out by this endpoint."""
+    """The endpoint did not respond, and the request can safely be retried on another endpoint."""
 
 
 def nodes_of(cluster: Any) -> list[dict[str, Any]]:
-    """The node list of a `GET /v1/cluster` body, each entry with `id`, `role` and `url`."""
+    """Return the list of nodes in a `GET /v1/cluster` body. Raises CliError if there is none."""
     nodes = cluster.get("nodes") if isinstance(cluster, dict) else None
     if not isinstance(nodes, list):
         raise CliError("the cluster list was not understood. Is it a DSS node? Check --endpoints")
@@ -315,12 +331,15 @@ def nodes_of(cluster: Any) -> list[dict[str, Any]]:
 
 
 def segment(name: str) -> str:
-    """A name as one path segment: everything that means something in a path is encoded."""
+    """Percent-encode `name` as a single URL path segment, including any slashes."""
     return quote(name, safe="")
 
 
 def query(**values: object) -> str:
-    """`?a=1&b=2&b=3` of the values that are not None, a list's one by one; "" of none."""
+    """Build a query string such as `?a=1&b=2&b=3`, or "" if there are no parameters.
+
+    None values are omitted, and a list repeats its parameter.
+    """
     given = {key: value for key, value in values.items() if value is not None}
     return "?" + urlencode(given, doseq=True) if given else ""
 
@@ -335,12 +354,16 @@ def _indeterminate(cause: str) -> CliError:
 
 
 def _is_from_node(document: Mapping[str, Any]) -> bool:
-    """Return whether an error body is a node's. Some gateways send a numeric `code`."""
+    """Return True if an error body comes from a DSS node. Some gateways send a numeric `code`."""
     return isinstance(document.get("code"), str) and "detail" in document
 
 
 def _never_left(reason: object) -> bool:
-    """urllib wraps what fails up to the end of sending; a peer that resets may have read it all."""
+    """Return True if the cause of a URLError proves that the server did not receive the request.
+
+    urllib raises URLError for any failure while connecting or sending. A server that reset the
+    connection may already have read the whole request.
+    """
     return not isinstance(reason, (BrokenPipeError, ConnectionResetError, ConnectionAbortedError))
 
 

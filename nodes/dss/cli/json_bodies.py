@@ -1,4 +1,4 @@
-"""JSON that keeps its numbers: `19.90` and `1234567890.123456789` never pass through a float."""
+"""JSON that preserves numbers exactly: `19.90` is never converted to a float and back."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A table on a terminal that is drawn again in place. rich is imported only when there is one."""
+"""A terminal table that is redrawn in place. rich is imported only when one is created."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dss.cli.output import style_of
 
 
 class LiveOutput:
-    """`with LiveOutput() as live`, then `live.update(...)` as often as there is news."""
+    """A context manager that owns the display. Call `update` to redraw it."""
 
     def __init__(self) -> None:
         from rich.console import Console
@@ -30,7 +30,7 @@ class LiveOutput:
     def update(
         self, lines: Sequence[str], header: Sequence[str], rows: Sequence[Sequence[str]]
     ) -> None:
-        """The lines, the table below, and the time."""
+        """Redraw the display: `lines`, then the table, then the current time."""
         from rich.console import Group
         from rich.table import Table
         from rich.text import Text

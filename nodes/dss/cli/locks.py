@@ -1,4 +1,4 @@
-"""`dss lock …`: one request each; `dss lock run` lives in `hold.py`."""
+"""The `dss lock` commands."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dss.cli.wait_notice import wait_notice
 
 
 def acquire(args: argparse.Namespace) -> int:
-    """Take a lock. A session made for it ends again when the lock cannot be had."""
+    """Acquire a lock. If that fails, close the session that was created for it."""
     client = nodes(args)
     session = args.session or open_session(client, args.ttl)
     try:
@@ -55,7 +55,10 @@ def release(args: argparse.Namespace) -> int:
 
 @contextmanager
 def _whole_session(args: argparse.Namespace) -> Iterator[None]:
-    """A short id names no session: that one has not ended."""
+    """Explain that --session needs the full id if the user passed a shortened one.
+
+    The node reports an unknown id as an expired session, which would be misleading here.
+    """
     try:
         yield
     except Problem as problem:
@@ -71,7 +74,7 @@ def _whole_session(args: argparse.Namespace) -> Iterator[None]:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Hold a lock while a command runs; the command's exit code."""
+    """Hold a lock while a command runs, and return the command's exit code."""
     if not args.command_line:
         raise CliError(
             "no command given: dss lock run NAME -- COMMAND…, for example: "
@@ -134,7 +137,7 @@ def show(args: argparse.Namespace) -> int:
 
 
 def explain(args: argparse.Namespace) -> int:
-    """Why nobody gets a lock, in words."""
+    """Print the node's explanation of what is blocking a lock."""
     found = nodes(args).ask("lock", "GET", f"/v1/locks/{segment(args.name)}/explain").json()
     first, *more = found["summary"]
     if not first.startswith("lock "):
@@ -144,7 +147,7 @@ def explain(args: argparse.Namespace) -> int:
 
 
 def history(args: argparse.Namespace) -> int:
-    """Who held a lock when, newest first."""
+    """Print a lock's recent holders, newest first."""
     found = nodes(args).ask("lock", "GET", f"/v1/locks/{segment(args.name)}/history").json()
     rows = [
         (
@@ -164,7 +167,7 @@ def history(args: argparse.Namespace) -> int:
 
 
 def break_(args: argparse.Namespace) -> int:
-    """Take a lock from whoever holds it; an administrator's."""
+    """Force-release a lock from its current holders. Requires an admin token."""
     path = f"/v1/locks/{segment(args.name)}{query(reason=args.reason or None)}"
     found = nodes(args).ask("lock", "DELETE", path).json()
     lines = [

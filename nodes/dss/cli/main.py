@@ -1,4 +1,4 @@
-"""The entry point `dss`: the tree of subcommands, and how failures become exit codes."""
+"""The `dss` entry point: builds the command tree, runs a command and maps errors to exit codes."""
 
 from __future__ import annotations
 
@@ -53,12 +53,16 @@ _NO_NODES_ON_WINDOWS = (
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command; the process's exit code."""
+    """Run one `dss` command and return the process's exit code."""
     return run_command(build_parser(), argv)
 
 
 def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> int:
-    """Of `dss` or `kubectl dss`: the parser sets `run` to `module:function`."""
+    """Parse `argv`, run the selected command and return its exit code.
+
+    `dss` and `kubectl dss` share this function. The parser must set `run` to a `module:function`
+    string, so that only the selected command's module is imported.
+    """
     _use_any_encoding()
     args, unknown = parser.parse_known_args(argv)
     if unknown:
@@ -80,13 +84,13 @@ def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> 
     except UnicodeEncodeError:
         message = "DSS_TOKEN, DSS_HOST_HEADER and the endpoints: expected ASCII characters alone"
         return _failed(args, message, EXIT_USAGE, "invalid")
-    except BrokenPipeError:  # `dss … | head`
+    except BrokenPipeError:  # the reader closed the pipe, as in `dss … | head`
         _write_nowhere(sys.stdout)
         return EXIT_FAILED
     except Exception as error:
         from dss.cli.http import CliError
 
-        if isinstance(error, OSError) and not _takes_more(sys.stdout):  # `dss … > file`
+        if isinstance(error, OSError) and not _takes_more(sys.stdout):  # such as a full disk
             _write_nowhere(sys.stdout)
             message = f"standard output cannot be written: {error.strerror}"
             return _failed(args, message, EXIT_FAILED, "output_failed")
@@ -97,14 +101,14 @@ def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> 
 
 
 def _needs_posix(args: argparse.Namespace) -> bool:
-    """Return whether the command runs a node or writes a node's data directory."""
+    """Return True if the command runs a node or writes a node's data directory."""
     if args.run == "dss.cli.backup:restore":
         return not args.check
     return args.run in ("dss.cli.processes:up", "dss.cli.processes:node")
 
 
 def _takes_more(stream: TextIO) -> bool:
-    """Whether what was printed has arrived."""
+    """Return True if a newline can still be written and flushed to `stream`."""
     try:
         stream.write("\n")
         stream.flush()
@@ -114,7 +118,7 @@ def _takes_more(stream: TextIO) -> bool:
 
 
 def _write_nowhere(stream: TextIO) -> None:
-    """What is left of it would fail once more when Python ends."""
+    """Redirect a broken stream to the null device, so that the flush at exit cannot fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
@@ -139,9 +143,12 @@ def _use_any_encoding() -> None:
 
 
 def _take_as_text(args: argparse.Namespace) -> str:
-    """Words that the locale has no letters for are read as UTF-8; the first that is none.
+    """Decode as UTF-8, in place, the arguments that the locale's encoding could not decode.
 
-    Paths stay as they are, and so does the command behind `--`.
+    Paths and the child command of `dss lock run` are left unchanged.
+
+    Returns:
+        The first argument that is not valid UTF-8, quoted for an error message, or "".
     """
     for name, value in vars(args).items():
         words = value if isinstance(value, list) else [value]
@@ -157,6 +164,7 @@ def _take_as_text(args: argparse.Namespace) -> str:
 
 
 def _has_bytes(word: str) -> bool:
+    """Return True if `word` has bytes that Python could not decode (surrogate escapes)."""
     return any("\udc80" <= character <= "\udcff" for character in word)
 
 
@@ -179,17 +187,18 @@ def _exit_code(error: DssError) -> int:
 
 
 def _failed(args: argparse.Namespace, message: str, exit_code: int, code: str) -> int:
+    """Print an error to standard error, as JSON with --json, and return `exit_code`."""
     if getattr(args, "json", False):
         message = json.dumps({"code": code or "failed", "message": message}, ensure_ascii=False)
     try:
         print(message, file=sys.stderr)
-    except OSError:  # `dss … > file 2>&1`: the exit code still tells
+    except OSError:  # standard error is broken too; the exit code still reports the failure
         _write_nowhere(sys.stderr)
     return exit_code
 
 
 def build_parser() -> argparse.ArgumentParser:
-    """All subcommands. Each leaf sets `run` to `module:function`."""
+    """Build the parser for all `dss` commands. Each command sets `run` to `module:function`."""
     parser = Parser(prog="dss", description="Distributed locks, queues and a coherent cache.")
     parser.add_argument("--version", action="version", version=f"dss {__version__}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
@@ -355,7 +364,7 @@ def _count(text: str) -> int:
 
 
 def _base_port(text: str) -> int:
-    # The highest peer port is base + 1000 + 29.
+    # The highest port in use is the last cache node's peer port: base + 1000 + 29.
     return whole(text, 1, 65_535 - 1_029)
 
 

@@ -1,5 +1,7 @@
-"""`dss members ls|add|remove|replace`: who belongs to the lock nodes' Raft groups, and which queue
-nodes carry partitions (moves.py)."""
+"""The `dss members` commands, which list and change the cluster's membership.
+
+This module changes the lock nodes' Raft groups. Changes to queue nodes are in `rebalance.py`.
+"""
 
 from __future__ import annotations
 
@@ -21,15 +23,15 @@ _PATH: Final = "/v1/raft/members"
 _QUEUE_PATH: Final = "/v1/queue-nodes"
 _LOOK_EVERY_S: Final = 0.2
 _LINK_WAIT_S: Final = 10.0
-"""The lock nodes look for a node that was away every second or two."""
+"""How long to wait for the lock nodes to reconnect to a node. They retry every second or two."""
 _CHANGE_MS: Final = 30_000
-"""A change may wait for a leader in each group."""
+"""The extra timeout for a membership request, which may wait for a leader in each group."""
 
 
 def ls(args: argparse.Namespace) -> int:
     client = nodes(args)
     view = _view(client)
-    with contextlib.suppress(CliError):  # an older release, or there is no partition table yet
+    with contextlib.suppress(CliError):  # an older release, or no partition table yet
         view["queue_nodes"] = client.ask("lock", "GET", _QUEUE_PATH).json()["nodes"]
     _show(args, view)
     if _for_people() and not args.json and "queue_nodes" in view:
@@ -38,12 +40,12 @@ def ls(args: argparse.Namespace) -> int:
 
 
 def _for_people() -> bool:
-    """A script that reads the table of groups from a pipe finds that alone."""
+    """Return True on a terminal. A pipe gets only the first table, which scripts can parse."""
     return sys.stdout.isatty()
 
 
 def add(args: argparse.Namespace) -> int:
-    """Add it, and wait until it is a voter of every group."""
+    """Add a node, and wait until it is a voter in all of its Raft groups."""
     client = nodes(args)
     if moves.concerns(client, args):
         return moves.add(client, args)
@@ -61,7 +63,7 @@ def remove(args: argparse.Namespace) -> int:
 
 
 def replace(args: argparse.Namespace) -> int:
-    """Remove the incarnation that was lost, add the one that answers now."""
+    """Replace a member that lost its disk: remove its old incarnation, then add the new one."""
     client = nodes(args)
     if moves.concerns(client, args):
         return moves.replace(client, args)
@@ -83,7 +85,7 @@ def replace(args: argparse.Namespace) -> int:
 
 
 def _once_it_answers(client: Nodes, node_id: str, wait_s: float) -> list[dict[str, Any]]:
-    """Its rows as soon as every group's leader has heard from it, or after `wait_s`."""
+    """Wait up to `wait_s` until every group's leader has reached the node. Return its entries."""
     until = time.monotonic() + wait_s
     while True:
         listed = [m for m in _members(_view(client)) if m["node_id"] == node_id]
@@ -131,7 +133,7 @@ def _show(args: argparse.Namespace, view: dict[str, Any]) -> None:
             _state(member),
             member["lag"],
             duration(member["last_contact_ms"]),
-            group.get("feature_level", BASE_LEVEL),  # a release without levels says none
+            group.get("feature_level", BASE_LEVEL),  # absent in older releases
             member.get("supports_level"),
             member["incarnation"][:8],
         )

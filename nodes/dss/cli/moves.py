@@ -1,4 +1,4 @@
-"""`dss members` for queue nodes: what a change moves, then how far it is."""
+"""`dss members` for queue nodes: prints the rebalancing plan and waits until it is complete."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ _PATH: Final = "/v1/queue-nodes"
 _LOOK_EVERY_S: Final = 0.3
 _LINK_WAIT_S: Final = 10.0
 _COPY_S: Final = 0.1
-"""What a copy takes that has little in it: it joins, catches up, votes, and another one goes."""
+"""The estimated fixed cost of moving one replica: join, catch up, promote, remove the old one."""
 _BYTES_PER_S: Final = 20_000_000
-"""How fast larger ones travel, two at a time."""
+"""The estimated transfer rate for replica data, with two moves running at a time."""
 
 
 def concerns(client: Nodes, args: argparse.Namespace) -> bool:
-    """Whether `args.node_id` is a queue node."""
+    """Return True if `args.node_id` is a queue node. Raise CliError for --dry-run on any other."""
     role = next((n.get("role") for n in client.cluster() if n.get("id") == args.node_id), None)
     is_queue_node = role == "queue"
-    if role is None:  # who was asked may not know one that is new
-        with contextlib.suppress(Problem):  # lock nodes of an older release have no such list
+    if role is None:  # the node that responded may not know a new queue node yet
+        with contextlib.suppress(Problem):  # older lock nodes do not have this route
             answer = client.ask("lock", "GET", _PATH).json()
             is_queue_node = args.node_id in (node["node_id"] for node in answer["nodes"])
     if not is_queue_node and getattr(args, "dry_run", False):
@@ -55,7 +55,7 @@ def replace(client: Nodes, args: argparse.Namespace) -> int:
 
 
 def _plan(client: Nodes, args: argparse.Namespace, path: str, body: Any) -> dict[str, Any]:
-    """The lock nodes' answer; again while a node that has just started is not linked to them."""
+    """Submit a change and return its plan. Retry while the lock nodes connect to a new node."""
     until = time.monotonic() + min(args.wait, _LINK_WAIT_S)
     while True:
         try:
@@ -67,7 +67,7 @@ def _plan(client: Nodes, args: argparse.Namespace, path: str, body: Any) -> dict
 
 
 def _follow(client: Nodes, args: argparse.Namespace, plan: dict[str, Any], done: str) -> int:
-    """Say what moves; then wait until it has."""
+    """Print the plan. Unless this is a dry run, wait until every partition has its replicas."""
     output = Output(args.json)
     if getattr(args, "dry_run", False):
         output.show(plan, _in_words(client, plan))
@@ -100,8 +100,11 @@ def _follow(client: Nodes, args: argparse.Namespace, plan: dict[str, Any], done:
 
 
 def _is_in_place(row: dict[str, Any], plan: dict[str, Any]) -> bool:
-    """Exactly those vote that should, as the partition's leader says; the new copies among them: it
-    may not know of the change yet, and a node votes under the same name with its next disk."""
+    """Return True if a partition's voters are its assigned replicas, including the new ones.
+
+    The new replicas are checked separately, because the leader may not have seen the change yet,
+    and because a node with a new disk has the same name as the voter that it replaces.
+    """
     voters = row.get("voters", ())
     new = [copy["to"] for copy in plan["new_copies"] if copy["partition"] == row["partition"]]
     return sorted(voters) == sorted(row["replicas"]) and all(
@@ -132,7 +135,7 @@ def _how_far(in_place: int, count: int, moved: int, spent_s: float) -> str:
 
 
 def _progress(text: str) -> None:
-    """On a terminal, in place."""
+    """Overwrite the progress line on standard error, if that is a terminal."""
     if sys.stderr.isatty():
         sys.stderr.write(f"\r\x1b[K{text}")
         sys.stderr.flush()

@@ -1,4 +1,4 @@
-"""What options are made of: subcommands that ask nodes, and checked numbers."""
+"""Building blocks for the argument parsers: subcommands, aliases and validated argument types."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from dss.base.errors import EXIT_USAGE
 
 _OPERAND: Final = "\0"
-"""Hides the leading dash of a word after `--` from argparse. No real argument contains it."""
+"""A prefix that hides an operand's leading dash from argparse. Arguments cannot contain NUL."""
 _SYNONYMS: Final = {"list": "ls", "set": "put", "del": "delete", "publish": "send"}
 _SIZE: Final = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,9})?) ?(?:([kmgt])(i?))?b?", re.IGNORECASE)
 
 
 class Parser(argparse.ArgumentParser):
-    """Reports wrong usage in one line with exit code 2, and keeps every word after `--`."""
+    """A parser that reports usage errors in one line, and keeps all words after `--`."""
 
     def parse_known_args(  # type: ignore[override]
         self, args: Iterable[str] | None = None, namespace: argparse.Namespace | None = None
@@ -49,7 +49,7 @@ class Parser(argparse.ArgumentParser):
 
 
 def _command_hint(program: str, message: str) -> str:
-    """Return advice if argparse's `message` is about an unknown command, else ""."""
+    """Return a hint if argparse's error `message` is about an unknown command, else ""."""
     found = re.search(r"COMMAND: invalid choice: '(.*?)'.* \(choose from (.*)\)", message)
     if found is None:
         return ""
@@ -71,7 +71,7 @@ if TYPE_CHECKING:
 
 
 def add_leaf(commands: Commands, name: str, summary: str, run: str = "") -> argparse.ArgumentParser:
-    """A subcommand that asks nodes: with --endpoints and --json."""
+    """Add a subcommand that calls the cluster, with the --endpoints and --json options."""
     parser = commands.add_parser(name, help=summary, description=summary)
     parser.add_argument(
         "--endpoints",
@@ -84,13 +84,13 @@ def add_leaf(commands: Commands, name: str, summary: str, run: str = "") -> argp
 
 
 def add_group(commands: Commands, name: str, summary: str) -> Commands:
-    """Subcommands of a subcommand."""
+    """Add a command group such as `dss lock`, and return the object that takes its subcommands."""
     parser = commands.add_parser(name, help=summary, description=summary)
     return parser.add_subparsers(metavar="COMMAND", required=True)
 
 
 def whole(text: str, low: int, high: int) -> int:
-    """A number from `low` to `high`."""
+    """Parse an integer argument between `low` and `high`, inclusive."""
     if not text.isascii() or not text.isdigit() or not low <= int(text) <= high:
         raise argparse.ArgumentTypeError(
             f"expected a whole number from {low} to {high}, got {text}"
@@ -99,7 +99,7 @@ def whole(text: str, low: int, high: int) -> int:
 
 
 def seconds(text: str) -> float:
-    """Up to a year."""
+    """Parse a duration argument in seconds, between zero and one year."""
     try:
         value = float(text)
     except ValueError:
@@ -122,7 +122,7 @@ def size(text: str) -> int:
 
 
 def interval(text: str) -> float:
-    """Between two looks."""
+    """Parse a polling interval in seconds. The minimum is 0.1."""
     value = seconds(text)
     if value < 0.1:
         raise argparse.ArgumentTypeError(f"expected at least 0.1 seconds, got {text}")

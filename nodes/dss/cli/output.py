@@ -1,6 +1,6 @@
-"""How results look: JSON for programs, aligned text for pipes, rich tables for a terminal.
+"""Prints results: JSON for programs, aligned text for pipes, and rich tables for terminals.
 
-rich is imported only when a table goes to a terminal.
+rich is imported only when a table is printed to a terminal.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from dss.cli.json_bodies import dumps
 
 
 class Output:
-    """Standard output of one command. `as_json` turns every result into one JSON document."""
+    """Prints a command's results. With `as_json`, each result is one JSON document."""
 
     def __init__(self, as_json: bool, out: TextIO | None = None) -> None:
         self.as_json = as_json
         self._out = out or sys.stdout
 
     def show(self, data: Any, *lines: str) -> None:
-        """`data` with --json, else the lines."""
+        """Print `data` in JSON mode, and `lines` otherwise."""
         if self.as_json:
             self._write(dumps(data, indent=2))
         else:
@@ -32,7 +32,7 @@ class Output:
     def table(
         self, data: Any, header: Sequence[str], rows: Sequence[Sequence[object]], empty: str
     ) -> None:
-        """`data` with --json, else the rows; `empty` is said when there are none."""
+        """Print `data` in JSON mode, and a table otherwise. Without rows, print `empty`."""
         if self.as_json:
             self.show(data)
             return
@@ -50,7 +50,7 @@ class Output:
                 self._write("  ".join(padded).rstrip())
 
     def raw(self, body: bytes) -> None:
-        """Bytes as they are; a line end follows on a terminal only."""
+        """Write bytes unchanged. On a terminal, add a final newline if there is none."""
         self._out.flush()
         self._out.buffer.write(body)
         if self._out.isatty() and not body.endswith(b"\n"):
@@ -88,19 +88,19 @@ def style_of(cell: str) -> str:
 
 
 def _width(column: Sequence[str]) -> int:
-    """Cells that are longer than most move their own line alone."""
+    """Return a column's width. Very long cells are ignored, so they misalign only their own row."""
     return max((len(cell) for cell in column if len(cell) <= _WIDTH_MAX), default=0)
 
 
 def visible(text: str) -> str:
-    """Line breaks and other control characters as in JSON: a name must not draw on the screen."""
+    """Escape control characters as JSON does, so that user data cannot manipulate the terminal."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in text)
 
 
 def clipped(text: str, length: int) -> str:
-    """At most so long."""
+    """Truncate `text` to at most `length` characters, ending with an ellipsis if it was cut."""
     return text if len(text) <= length else f"{text[: length - 1]}…"
 
 
@@ -109,7 +109,7 @@ def _cell(value: object) -> str:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
-    if isinstance(value, dict):  # zeros say nothing: `S 3`, not `I 0 S 3 E 0 M 0`
+    if isinstance(value, dict):  # omit zero counts: `S 3`, not `I 0 S 3 E 0 M 0`
         return " ".join(f"{name} {_cell(item)}" for name, item in value.items() if item) or "-"
     if isinstance(value, (list, tuple)):
         return " ".join(_cell(item) for item in value) or "-"
@@ -119,7 +119,7 @@ def _cell(value: object) -> str:
 
 
 def duration(ms: float | None) -> str:
-    """`350 ms`, `12 s`, `4 min`, `2 h`: for people; JSON keeps the ms."""
+    """Format milliseconds for people, such as `350 ms`, `12 s`, `4 min` or `2 h`."""
     if ms is None:
         return "-"
     if ms < 1_000:

@@ -1,4 +1,4 @@
-"""`dss up`, `dss node`, `dss config check`: what starts processes or is done before they start."""
+"""The commands that start nodes or check their settings: `up`, `node` and `config check`."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from dss.cli.suggestions import command, program
 
 
 def node(args: argparse.Namespace) -> int:
-    """One node, all from the environment, until SIGTERM."""
+    """Run one node, configured by environment variables, until SIGTERM."""
     from dss.node import run
 
     return run(os.environ)
 
 
 def up(args: argparse.Namespace) -> int:
-    """A whole cluster on this machine, until Ctrl-C."""
+    """Run a whole cluster on this machine until Ctrl-C."""
     from dss.local.options import UpOptions
     from dss.local.up import up as run_cluster
 
@@ -38,7 +38,7 @@ def up(args: argparse.Namespace) -> int:
 
 
 def config_check(args: argparse.Namespace) -> int:
-    """Every problem of a configuration, one line each; exit code 78 when there is any."""
+    """Print every configuration problem on its own line. Return exit code 78 if there is any."""
     from dss.topology.config import Problem, check, report
 
     warnings: list[Problem] = []
@@ -53,7 +53,7 @@ def config_check(args: argparse.Namespace) -> int:
         try:
             env = read_env_file(args.env_file, os.environ)
         except FileNotFoundError:
-            # Only a checkout has the example.
+            # .env.example exists only in a source checkout.
             hint = f". Make one: cp .env.example {what}" if os.path.exists(".env.example") else ""
             raise ConfigProblem(f"{what} does not exist{hint}") from None
         except (OSError, ValueError) as error:

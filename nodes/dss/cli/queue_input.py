@@ -1,4 +1,4 @@
-"""The input of `dss queue send`: how arguments and lines of standard input become bodies."""
+"""Converts the arguments and standard input of `dss queue send` to message bodies."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _ENCODING_OF_BOM: Final = {
     codecs.BOM_UTF16_BE: "utf-16-be",
 }
 _UNDECODABLE: Final = "\udcff"
-"""Replaces bytes that the encoding does not allow, so that the error can name their line."""
+"""A marker that replaces undecodable bytes, so that the error can later name their line."""
 _WARNINGS_MAX: Final = 3
 _STRUCTURED: Final = ("{", "[")
 
@@ -39,14 +39,16 @@ class Bodies:
         self._as_json: bool = args.json
         self._warnings = 0
         self._first_text = ""
-        """The place of the first body that was sent as text without a warning."""
+        """The location, such as "line 7", of the first body that was sent as text without a
+        warning.
+        """
         self._has_records = False
 
     def parse(self, text: str, place: str) -> msgspec.Raw | str:
         """Return `text` as JSON with its digits unchanged, or as a string.
 
         Args:
-            place: names the text in messages, such as "line 7".
+            location: identifies the text in warnings and errors, such as "line 7".
 
         Raises:
             Invalid: the format is `json`, and the text is not JSON.
@@ -141,6 +143,7 @@ def _mark_undecodable(error: UnicodeError) -> tuple[str, int]:
 
 
 def _joined_at_cr(lines: Iterator[str]) -> Iterator[str]:
+    """Rejoin lines that were split at a lone carriage return, which is content in plain text."""
     parts: list[str] = []
     size = 0
     for line in lines:

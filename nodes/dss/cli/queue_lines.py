@@ -1,4 +1,4 @@
-"""`dss queue send QUEUE -`: each line of standard input is a message; many share a request."""
+"""`dss queue send QUEUE -`: sends each line of standard input as a message, in batches."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from dss.client import NewMessage, Result, sync
 _TELL_EVERY_S: Final = 1.0
 
 Batch = Sequence[tuple[int, str]]
-"""Lines of the input, each with its line number."""
+"""A batch of input lines, as (line number, text) pairs."""
 
 
 def send_lines(args: argparse.Namespace) -> int:
-    """In order, until some are refused: the error then says which lines were not sent."""
+    """Send the lines in order. Stop at the first failed batch, and report the unsent lines."""
     lines = _Lines(args)
     try:
         with sdk(args) as client:
             queue = client.queue(args.queue)
             for batch in _batches(stdin_lines(args.format)):
                 lines.sent(batch, _send(queue, lines.messages(batch)))
-    except (KeyboardInterrupt, OSError):  # of standard output, which has no room
+    except (KeyboardInterrupt, OSError):  # OSError: standard output is closed or full
         print(f"lines sent: at least {lines.read:,}", file=sys.stderr)
         raise
     finally:
@@ -41,7 +41,7 @@ def send_lines(args: argparse.Namespace) -> int:
 
 
 class _Lines:
-    """How far it has come, and what the user sees of it."""
+    """Converts input lines to messages, and reports the results and the progress."""
 
     def __init__(self, args: argparse.Namespace) -> None:
         self._args = args
@@ -50,13 +50,13 @@ class _Lines:
         """The number of messages whose outcome is known."""
         self._bodies = Bodies(args)
         self._results: list[dict[str, Any]] = []
-        """For --json, which has one document at the end."""
+        """The results so far. With --json, they are printed as one document at the end."""
         self._silent = args.json or not sys.stdout.isatty()
         self._told_s = time.monotonic()
         self._told = False
 
     def messages(self, batch: Batch) -> list[NewMessage]:
-        """Convert the lines. Raises Invalid or TooLarge, and then none of them must be sent."""
+        """Convert a batch to messages. Raises Invalid or TooLarge, and then none may be sent."""
         args, found = self._args, []
         check_dedup_id(args, self.read + len(batch))
         for number, text in batch:
@@ -78,7 +78,7 @@ class _Lines:
         return found
 
     def sent(self, batch: Batch, results: Sequence[Result]) -> None:
-        """Raises the first refusal, with the lines that it is about."""
+        """Record a batch's results. If any message failed, raise an error that lists the lines."""
         before, self.read = self.read, self.read + len(results)
         more = {"duplicate": True}
         good = [{"id": one.id, **(more if one.duplicate else {})} for one in results if one.ok]
@@ -94,7 +94,7 @@ class _Lines:
         self._tell()
 
     def _tell(self) -> None:
-        """To who sees nothing else of it."""
+        """Show a line counter on the terminal while the results themselves are not shown there."""
         now_s = time.monotonic()
         if self._silent and sys.stderr.isatty() and now_s - self._told_s >= _TELL_EVERY_S:
             self._told_s, self._told = now_s, True
@@ -113,7 +113,7 @@ def _batches(lines: Iterator[tuple[int, str]]) -> Iterator[Batch]:
     batch: list[tuple[int, str]] = []
     size = 0
     for number, text in lines:
-        if batch and len(text) > BODY_BYTES_MAX:  # it is refused; send the lines before it
+        if batch and len(text) > BODY_BYTES_MAX:  # send the lines before the oversized one
             yield batch
             batch = []
         batch.append((number, text))
@@ -126,7 +126,7 @@ def _batches(lines: Iterator[tuple[int, str]]) -> Iterator[Batch]:
 
 
 def _send(queue: sync.Queue, messages: list[NewMessage]) -> list[Result]:
-    """Makes the queue when it is new."""
+    """Send a batch. If the queue does not exist, create it and send the batch again."""
     results = queue.send_many(messages, check=False)
     if not isinstance(results[0].error, NotFound):
         return results

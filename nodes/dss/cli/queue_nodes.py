@@ -1,4 +1,4 @@
-"""Requests of `dss queue` to queue nodes, and their refusals in the words of the command line."""
+"""The HTTP client of the `dss queue` commands, which adapts node errors to the command line."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ _NOT_ALLOWED: Final = 405
 
 
 class OlderNode(CliError):
-    """The node does not know such a request: nothing was done."""
+    """The node runs an older release that lacks this route, so the request was not executed."""
 
 
 class QueueNodes:
-    """The queue nodes that a command asks."""
+    """Sends the requests of one `dss queue` command to the queue nodes."""
 
     def __init__(self, args: argparse.Namespace) -> None:
         self._args = args
@@ -40,10 +40,11 @@ class QueueNodes:
     def ask(
         self, method: str, queue: str, path: str = "", body: Any = None, wait_ms: int = 0
     ) -> Answer:
-        """One request about `queue`, or about all if it is "".
+        """Send a request to `/v1/queues/{queue}{path}`, or to `/v1/queues` if `queue` is "".
 
         Raises:
-            Problem: a node refused; the commands in its message can be typed. OlderNode.
+            Problem: the node returned an error. Its hints are rewritten as runnable commands.
+            UnsupportedRoute: the node is too old for this request.
         """
         route = f"/v1/queues{queue and '/'}{segment(queue)}{path}"
         try:
@@ -60,7 +61,7 @@ class QueueNodes:
 
 
 def in_commands(message: str, args: argparse.Namespace, queue: str) -> str:
-    """A node's message, with the commands that this user can type."""
+    """Rewrite the hints in a node's error message as commands that this user can paste and run."""
     for words in _MAKE_ROOM:
         theirs = f"(dss queue {' '.join(words)} {queue})"
         message = message.replace(theirs, f"({command(args, 'queue', *words, queue)})")
@@ -75,7 +76,7 @@ def announce_created(queue: str) -> None:
 
 
 def body_of(message: dict[str, Any]) -> str:
-    """What was sent, as text."""
+    """Return a message's body as text. A binary body is shown as `base64:…`."""
     if "body" not in message:
         return f"base64:{message.get('body_base64', '')}"
     body = message["body"]

@@ -1,4 +1,4 @@
-"""The subcommands of `dss queue`."""
+"""The argument parsers of the `dss queue` commands."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _IN_SECONDS = {
 
 
 def add_queue(commands: Commands) -> None:
-    """`dss queue …`."""
+    """Add `dss queue` and its subcommands."""
     queue = add_group(commands, "queue", "make queues, send and receive messages, look after them")
     leaves = {
         name: add_leaf(queue, name, summary, f"dss.cli.{module}:{name}")

@@ -1,7 +1,4 @@
-"""`dss queue ls`, `show`, `peek`, `tail`, `redrive`, `drop`, `purge`, `delete`: their upkeep.
-
-None of it takes a message.
-"""
+"""The `dss queue` commands that inspect and clean up queues. None of them leases a message."""
 
 from __future__ import annotations
 
@@ -20,11 +17,11 @@ from dss.cli.suggestions import command
 
 _HELD: Final = ("ready", "leased", "delayed", "behind")
 _DIED_IN: Final = "dss-dead-queue"
-"""The header of a message that came by its death."""
+"""The header that names the source queue of a message in a dead-letter queue."""
 _NOT_DEAD: Final = "the others are no dead letters of this queue (any more)"
 _OLDEST: Final = 100
 _BODY_CHARS: Final = 60
-"""Of a body in a table; --json has all."""
+"""The maximum length of a message body in a table. --json prints the whole body."""
 
 
 def ls(args: argparse.Namespace) -> int:
@@ -61,7 +58,7 @@ def show(args: argparse.Namespace) -> int:
 
 
 def peek(args: argparse.Namespace) -> int:
-    """The oldest messages, the newest, or dead letters."""
+    """Print the oldest messages, the newest messages or the dead letters, without leasing them."""
     if args.dead:
         return _peek_dead(args)
     path = f"/messages{query(limit=args.max, newest='true' if args.newest else None)}"
@@ -89,7 +86,7 @@ def _peek_dead(args: argparse.Namespace) -> int:
 
 
 def tail(args: argparse.Namespace) -> int:
-    """A line for each message, with --json a document, until Ctrl-C."""
+    """Poll for new messages until Ctrl-C, and print each one on its own line."""
     client = QueueNodes(args)
     newest: dict[str, int] = {}
     limit = args.max
@@ -109,7 +106,7 @@ def tail(args: argparse.Namespace) -> int:
 
 
 def _in_order(one: dict[str, Any]) -> tuple[int, int]:
-    """The oldest first; messages of one millisecond as they were sent."""
+    """Return a sort key that orders messages oldest first, then by sequence number."""
     return -one["age_ms"], int(one["id"].partition("-")[2])
 
 
@@ -123,7 +120,7 @@ def _print(args: argparse.Namespace, one: dict[str, Any]) -> None:
 
 
 def redrive(args: argparse.Namespace) -> int:
-    """All dead letters, or the named ones."""
+    """Requeue the dead letters with the given ids, or all of them."""
     body: dict[str, Any] = {"ids": args.id} if args.id else {"all": True}
     if args.to is not None:
         body["to"] = args.to
@@ -140,13 +137,16 @@ def redrive(args: argparse.Namespace) -> int:
 
 
 def _without_origin(args: argparse.Namespace, client: QueueNodes) -> str:
-    """What to do with messages here that died in a queue that is gone; told by the oldest ones."""
+    """Return a hint if the queue holds dead letters whose source queue was deleted, else "".
+
+    Only the oldest messages are checked.
+    """
     try:
         oldest = client.ask("GET", args.queue, f"/messages{query(limit=_OLDEST)}").json()["items"]
         origins = {one.get("headers", {}).get(_DIED_IN) for one in oldest} - {None}
         if origins:
             origins -= {queue["name"] for queue in client.ask("GET", "").json()["items"]}
-    except CliError:  # what was asked for is done
+    except CliError:  # the redrive succeeded, and the hint is optional
         return ""
     if not origins:
         return ""
@@ -156,21 +156,21 @@ def _without_origin(args: argparse.Namespace, client: QueueNodes) -> str:
 
 
 def drop(args: argparse.Namespace) -> int:
-    """The named dead letters."""
+    """Delete the dead letters with the given ids."""
     if _drop(args, {"ids": args.id}) < len(set(args.id)):
         raise CliError(_NOT_DEAD, EXIT_FAILED)
     return 0
 
 
 def _drop(args: argparse.Namespace, which: dict[str, Any]) -> int:
-    """How many dead letters went."""
+    """Delete the selected dead letters, print the result, and return how many were deleted."""
     found = QueueNodes(args).ask("POST", args.queue, "/dead/drop", which).json()
     Output(args.json).show(found, f"{_count(found, 'dead letter')} deleted")
     return int(found["count"])
 
 
 def purge(args: argparse.Namespace) -> int:
-    """Messages that nobody has, or dead letters."""
+    """Delete all messages that are not leased, or all dead letters with --dead."""
     if args.dead:
         _drop(args, {"all": True})
         return 0
@@ -191,7 +191,7 @@ def _count(found: dict[str, Any], what: str) -> str:
 
 
 def _state(one: dict[str, Any]) -> str:
-    """`leased, 12 s`: so long still."""
+    """Format a message's state with the time left in that state, such as `leased, 12 s`."""
     due_ms = one.get("due_ms")
     return str(one["state"]) if due_ms is None else f"{one['state']}, {duration(due_ms)}"
 

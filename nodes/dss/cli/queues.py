@@ -1,4 +1,4 @@
-"""`dss queue create`, `pause`, `send`, `receive`, `stats`, and what becomes of single messages."""
+"""The `dss queue` commands that configure queues, and send, receive and settle messages."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dss.cli.queue_nodes import OlderNode, QueueNodes, announce_created, body_of
 from dss.cli.suggestions import command
 
 _REFUSED: Final = (413, 422, 429)
-"""Too large, wrong, too many: nothing was done."""
+"""The HTTP statuses that prove a send had no effect: too large, invalid, and over a limit."""
 
 
 def create(args: argparse.Namespace) -> int:
@@ -48,14 +48,14 @@ def resume(args: argparse.Namespace) -> int:
 
 def _set_paused(args: argparse.Namespace, paused: bool, done: str) -> int:
     client = QueueNodes(args)
-    client.ask("GET", args.queue)  # PATCH would make a queue of a mistyped name
+    client.ask("GET", args.queue)  # check first, because PATCH would create a mistyped queue
     result = client.ask("PATCH", args.queue, "", {"paused": paused}).json()
     Output(args.json).show(result, f'queue "{args.queue}" {done}')
     return 0
 
 
 def send(args: argparse.Namespace) -> int:
-    """Send every BODY in order; the queue is made when it does not exist."""
+    """Send every BODY in order, and create the queue if it does not exist."""
     if args.body == ["-"]:
         from dss.cli.queue_lines import send_lines
 
@@ -78,7 +78,7 @@ def send(args: argparse.Namespace) -> int:
         for one in _send_all(QueueNodes(args), args.queue, messages):
             sent.append(one)
     except BaseException:
-        if sent:  # before the one that failed
+        if sent:  # report the messages that were sent before the failure
             _show_sent(args, sent)
         raise
     _show_sent(args, sent)
@@ -86,7 +86,7 @@ def send(args: argparse.Namespace) -> int:
 
 
 def check_dedup_id(args: argparse.Namespace, count: int) -> None:
-    """Of `count` messages. Raises Invalid: the queue would keep the first one alone."""
+    """Raise Invalid if --dedup-id is used for several messages: only the first would be kept."""
     if args.dedup_id is not None and count > 1:
         raise Invalid(
             "--dedup-id names one message, and there are several: nothing was sent. "
@@ -97,8 +97,11 @@ def check_dedup_id(args: argparse.Namespace, count: int) -> None:
 def _send_all(
     client: QueueNodes, queue: str, messages: Sequence[dict[str, Any]]
 ) -> Iterator[dict[str, Any]]:
-    """By one request, so that they stay together. Where all are refused nothing was sent, and
-    each goes by itself: as many as there is room for, and its own answer says what is wrong."""
+    """Send the messages in one batch if possible, and yield each message's result.
+
+    If the whole batch is rejected, send the messages one by one. The queue then accepts as many as
+    fit, and the error refers to the specific message that failed.
+    """
     results: list[dict[str, Any]] = []
     if 1 < len(messages) <= BATCH_ITEMS_MAX:
         try:
@@ -124,7 +127,7 @@ def _show_sent(args: argparse.Namespace, sent: list[Any]) -> None:
 
 
 def sent_line(result: dict[str, Any]) -> str:
-    """What became of a message that the queue has taken."""
+    """Return the output line for an accepted message: its id, and whether it was a duplicate."""
     if result.get("duplicate"):
         return f"duplicate of {result['id']}: nothing was added"
     return f"sent {result['id']}"
@@ -142,7 +145,7 @@ def _send(client: QueueNodes, queue: str, message: dict[str, Any]) -> Any:
 
 
 def receive(args: argparse.Namespace) -> int:
-    """Print what came; nothing within --wait is exit code 0 with no message."""
+    """Receive and print messages. Receiving nothing within --wait is not an error."""
     client = QueueNodes(args)
     request = _given(max=min(args.max, BATCH_ITEMS_MAX), visibility_ms=_ms(args.visibility))
     left_ms = round(args.wait * 1000)
@@ -159,7 +162,7 @@ def receive(args: argparse.Namespace) -> int:
     header = ("id", "deliveries", "body", "receipt")
     Output(args.json).table(reply, header, rows, f'queue "{args.queue}": no message')
     if args.ack and messages:
-        sys.stdout.flush()  # what a reader that has gone, or a full disk, does not take comes again
+        sys.stdout.flush()  # if the output fails, skip the ack so that the messages are redelivered
         return _settle(client, args.queue, "ack", {"receipts": [m["receipt"] for m in messages]})
     return 0
 
@@ -183,7 +186,7 @@ def extend(args: argparse.Namespace) -> int:
 def release(args: argparse.Namespace) -> int:
     try:
         return _settle_named(args, "release", "given back")
-    except OlderNode:  # there a message that comes back has had a try
+    except OlderNode:  # older nodes only have nack, which counts as a delivery attempt
         return _settle_named(args, "nack", "given back, as tries,")
 
 
@@ -209,10 +212,10 @@ def stats(args: argparse.Namespace) -> int:
 
 
 def _create(client: QueueNodes, queue: str, given: dict[str, Any]) -> Any:
-    """Make it, or change what is given of it; the rest stays."""
+    """Create the queue, or update the given settings and keep the others."""
     try:
         return client.ask("PATCH", queue, "", given).json()
-    except OlderNode:  # it replaces all settings
+    except OlderNode:  # older nodes only have PUT, which replaces all settings
         pass
     try:
         found = client.ask("GET", queue).json()
@@ -225,7 +228,7 @@ def _create(client: QueueNodes, queue: str, given: dict[str, Any]) -> Any:
 
 
 def _settle_named(args: argparse.Namespace, verb: str, done: str, **more: Any) -> int:
-    """Of the receipts that are typed; `done` says what became of them."""
+    """Apply `verb` to the receipts on the command line. `done` is its past tense for output."""
     body = {"receipts": args.receipt, **_given(**more)}
     return _settle(QueueNodes(args), args.queue, verb, body, Output(args.json), done)
 
@@ -238,6 +241,7 @@ def _settle(
     output: Output | None = None,
     done: str = "",
 ) -> int:
+    """Apply `verb` (ack, nack, …) to a batch of messages. Raise CliError if any of them fails."""
     reply = client.ask("POST", queue, f"/{verb}", body).json()
     results = reply.get("results", [])
     bad = [result for result in results if not result.get("ok", True)]

@@ -1,8 +1,9 @@
-"""Carrying out what `dss doctor --fix` decided: a backoff by HTTP, a restart of one local node.
+"""Executes the actions of `dss doctor --fix`: an election backoff, or a local node restart.
 
-A restart hits the process that was diagnosed or none: its boot id is compared just before. Nodes
-are found by the port of their URL, on this machine alone: a process whose environment says that
-it is this node (`dss up`, `dss node`), else the container that publishes the port (compose).
+A restart must only hit the process that was diagnosed, so the node's boot id is compared just
+beforehand. Only nodes on this machine can be restarted. They are found by the port in their URL:
+either a process whose NODE_ID matches (`dss up`, `dss node`), or else the Compose container that
+publishes the port.
 """
 
 from __future__ import annotations
@@ -27,36 +28,36 @@ from dss.remediation import Action
 _DOCKER_S: Final = 60.0
 _POLL_S: Final = 0.2
 _STOP_S: Final = limits.STOP_GRACE_MS / 1000 + 5
-"""A node ends within its own grace period; the rest is for a busy machine."""
+"""How long to wait for a node to exit: its shutdown grace period, plus slack for a busy host."""
 _RETURN_S: Final = limits.RESTART_DELAY_MS_MAX / 1000 + 30
-"""Until a supervisor has started it again at the latest, and it answers."""
+"""How long to wait for a restarted node to respond: the longest restart backoff, plus startup."""
 _OTHER_SUPERVISOR_S: Final = 5.0
-"""How long somebody unknown (systemd, a shell loop) may take to start it, before we do."""
+"""How long to wait for an external supervisor, such as systemd, before starting the node here."""
 _LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
 
 
 class _Refused(Exception):
-    """Why an action is not carried out, in one sentence."""
+    """An action could not be completed. The message gives the reason in one sentence."""
 
 
 class _Process(msgspec.Struct, frozen=True):
-    """A node's process and how it was started."""
+    """A node's process, with everything needed to start it again."""
 
     pid: int
     argv: list[str]
     env: dict[str, str]
     cwd: str
     log: str
-    """Where its standard output goes, when that is a file; else ""."""
+    """The path of the file that receives its standard output, or "" if that is not a file."""
     supervised: bool
-    """Its parent is a `dss up`, which starts it again."""
+    """True if its parent is `dss up`, which restarts it automatically."""
 
 
 class Remedies:
-    """Acts on one member at a time.
+    """Executes remediation actions, on one member at a time.
 
     Args:
-        say: called with a line for the user when something takes long.
+        report: called with a progress line for the user before each slow step.
     """
 
     def __init__(
@@ -67,10 +68,10 @@ class Remedies:
         self._proc = proc
 
     def carry_out(self, action: Action, url: str) -> str:
-        """`done`, or why it was not carried out.
+        """Execute `action` on the node at `url`. Return "done", or the reason why it failed.
 
         Raises:
-            Problem: the token does not allow it. A harder action is no answer to that.
+            Problem: the token lacks permission. This must not escalate to a restart.
         """
         try:
             if action.kind == "backoff":
@@ -112,7 +113,7 @@ class Remedies:
         self._await_return(member, url, boot_id)
 
     def _boot_id(self, url: str) -> str:
-        """Of the process that answers now; "" when none does."""
+        """Return the boot id of the node at `url`, or "" if it does not respond."""
         try:
             answer = self._client.ask_one(url, "/v1/raft/status", 2.0)
             return str(answer.json().get("boot_id", "")) if answer is not None else ""
@@ -126,10 +127,10 @@ class Remedies:
                 raise _Refused(f"{member} was stopped and does not answer again: see its log")
             time.sleep(_POLL_S)
 
-    # --- a process of this machine ------------------------------------------------------------
+    # --- local processes ----------------------------------------------------------------------
 
     def _process(self, member: str, port: int) -> _Process | None:
-        """The process that listens there, if its environment says that it is this node."""
+        """Return the process that listens on `port`, provided that its NODE_ID is `member`."""
         pid = holder_of(port, self._proc).pid
         if not pid:
             return None
@@ -147,10 +148,11 @@ class Remedies:
                 log=log if log.startswith("/") and Path(log).is_file() else "",
                 supervised=self._is_up(_parent(here)),
             )
-        except OSError:  # another user's, or it has just ended
+        except OSError:  # the process belongs to another user, or has just exited
             return None
 
     def _is_up(self, pid: int) -> bool:
+        """Return True if `pid` is a `dss up` process."""
         try:
             argv = _strings(self._proc / str(pid) / "cmdline")
         except OSError:
@@ -173,7 +175,7 @@ class Remedies:
             _start(process)
 
     def _runs(self, pid: int) -> bool:
-        """A process that has ended but was not waited for by its parent does not run."""
+        """Return True if the process exists and is not a zombie."""
         try:
             stat = (self._proc / str(pid) / "stat").read_text()
         except OSError:
@@ -181,6 +183,7 @@ class Remedies:
         return stat.rpartition(")")[2].split()[0] != "Z"
 
     def _comes_back(self, url: str) -> bool:
+        """Return True if an external supervisor starts a new process on the node's port in time."""
         port = urlsplit(url).port or 0
         end = time.monotonic() + _OTHER_SUPERVISOR_S
         while time.monotonic() < end:
@@ -191,7 +194,7 @@ class Remedies:
 
 
 def _strings(path: Path) -> list[str]:
-    """A file of NUL-ended strings, as /proc has them."""
+    """Read a /proc file that consists of NUL-terminated strings."""
     return path.read_bytes().decode(errors="surrogateescape").rstrip("\0").split("\0")
 
 
@@ -200,10 +203,10 @@ def _parent(here: Path) -> int:
 
 
 def _start(process: _Process) -> None:
-    """As it was started before, in a session of its own: it outlives this command."""
+    """Start the node with its previous command line, detached so that it outlives `dss`."""
     try:
         with open(process.log or os.devnull, "ab") as log:
-            subprocess.Popen(  # noqa: S603 (its own command line)
+            subprocess.Popen(  # noqa: S603  # the node's own command line
                 process.argv,
                 env=process.env,
                 cwd=process.cwd,
@@ -216,11 +219,11 @@ def _start(process: _Process) -> None:
         raise _Refused(f"{process.argv[0]}: {error.strerror}: start the node by hand") from None
 
 
-# --- a container of this machine -----------------------------------------------------------------
+# --- local containers ----------------------------------------------------------------------------
 
 
 def _container(member: str, port: int) -> str | None:
-    """The one container of Compose service `member` that publishes this port."""
+    """Return the container of Compose service `member` that publishes `port`, if it is unique."""
     if shutil.which("docker") is None:
         return None
     label = f"label=com.docker.compose.service={member}"
@@ -232,8 +235,8 @@ def _container(member: str, port: int) -> str | None:
 
 def _docker(*words: str) -> str:
     try:
-        done = subprocess.run(  # noqa: S603 (no shell, fixed words)
-            ["docker", *words],  # noqa: S607 (the user's docker)
+        done = subprocess.run(  # noqa: S603  # no shell, fixed arguments
+            ["docker", *words],  # noqa: S607  # docker from the user's PATH
             capture_output=True,
             text=True,
             timeout=_DOCKER_S,

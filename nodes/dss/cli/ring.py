@@ -1,6 +1,6 @@
-"""`dss ring`: which queue node carries which partitions, as a picture.
+"""`dss ring`: draws a map of the partition replicas and leaders on each queue node.
 
-Programs read the counts of each node, from a pipe or from --json. Beside a pipe the picture
+Scripts read the per-node counts from a pipe or from --json. When standard output is a pipe, the map
 therefore goes to standard error.
 """
 
@@ -20,16 +20,16 @@ from dss.cli.output import Output
 
 _MARKS: Final = ("●", "○", "·")
 _PLAIN_MARKS: Final = ("#", "o", ".")
-"""Where the terminal's encoding lacks the others."""
+"""The marks to use if the terminal's encoding cannot represent `_MARKS`."""
 _GROUP: Final = 8
 _ROW: Final = 32
-"""Partitions side by side: with names and counts they fit 80 columns."""
+"""The number of partitions per row that fits 80 columns, along with node names and counts."""
 _WIDE_ROW: Final = 64
-"""Without counts, where the terminal has room."""
+"""The number of partitions per row on a wide terminal, where the counts are printed separately."""
 _MISSING: Final = "!"
 _NOT_PLACED: Final = "the ring is not placed yet"
 _HEAVY_BYTES: Final = 10_000_000
-"""Below that it does not matter where messages are."""
+"""The size below which a partition is never reported as a hot spot."""
 
 
 def ring(args: argparse.Namespace) -> int:
@@ -47,7 +47,7 @@ def ring(args: argparse.Namespace) -> int:
 
 
 def _draw(placed: Sequence[dict[str, Any]], out: TextIO) -> None:
-    """A line for each node and a mark for each partition; counts beside one row, below several."""
+    """Print the map, with a row per node and a mark per partition, then the legend and warnings."""
     output = Output(False, out)
     leads, carries, other = marks = _marks(out.encoding)
     names = sorted({node for row in placed for node in (*row["replicas"], row["leader"]) if node})
@@ -69,15 +69,18 @@ def _draw(placed: Sequence[dict[str, Any]], out: TextIO) -> None:
 
 
 def placed_by(client: Nodes) -> list[dict[str, Any]]:
-    """The partitions. A node knows who leads those that it carries, so each is asked; the leader
-    also tells `voters` and `missing` copies."""
+    """Return every partition with its current leader, merged from all reachable queue nodes.
+
+    A node knows the leaders only of the partitions that it hosts, and only the leader reports
+    `voters` and `missing`.
+    """
     placed: list[dict[str, Any]] = client.ask("queue", "GET", "/v1/partitions").json()["items"]
     known: dict[int, dict[str, Any]] = {}
     for body in client.ask_each("queue", "/v1/partitions"):
         for row in body["items"]:
             number = row["partition"]
             if "voters" in row or (row["leader"] is not None and number not in known):
-                known[number] = row  # the leader knows best, an older release does not say voters
+                known[number] = row  # prefer the leader's entry; older releases omit `voters`
     return [known.get(row["partition"], {**row, "leader": None}) for row in placed]
 
 
@@ -103,7 +106,7 @@ def _mark(name: str, row: dict[str, Any], marks: tuple[str, str, str]) -> str:
 
 
 def _numbers(placed: Sequence[dict[str, Any]]) -> str:
-    """Of the first partition of each group."""
+    """Return the header row: the number of the first partition in each block of marks."""
     firsts = [str(row["partition"]).ljust(_GROUP) for row in placed[::_GROUP]]
     return " ".join(firsts).rstrip()
 
@@ -113,7 +116,7 @@ def _grouped(cells: Sequence[str]) -> str:
 
 
 def _counts(name: str, placed: Sequence[dict[str, Any]]) -> tuple[int, int]:
-    """How many partitions it leads, and carries."""
+    """Return how many partitions the node leads, and how many it has a replica of."""
     leads = sum(row["leader"] == name for row in placed)
     return leads, sum(name in row["replicas"] for row in placed)
 
@@ -130,7 +133,7 @@ def _wrong(placed: Sequence[dict[str, Any]]) -> Iterator[str]:
 
 
 def _heavy(placed: Sequence[dict[str, Any]]) -> Iterator[str]:
-    """What lies in one partition waits for one leader, whatever the number of nodes."""
+    """Yield a warning if one partition holds most of the data, since its leader is a bottleneck."""
     held = {row["partition"]: row.get("bytes", 0) for row in placed}
     total = sum(held.values())
     partition = max(held, key=held.__getitem__)
@@ -140,7 +143,7 @@ def _heavy(placed: Sequence[dict[str, Any]]) -> Iterator[str]:
 
 
 def short(placed: Sequence[dict[str, Any]]) -> Iterator[str]:
-    """Copies that are missing, by the node that should have them."""
+    """Yield a warning for each node that is missing replicas."""
     missing = Counter(node for row in placed for node in row.get("missing", ()))
     for node, count in sorted(missing.items()):
         yield f"{count} of {len(placed)} partitions have no copy on {node} now"

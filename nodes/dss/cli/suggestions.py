@@ -1,4 +1,4 @@
-"""Commands that the user is told to type: under the name, and for the nodes, typed before."""
+"""Formats the commands that hints suggest, so that the user can paste and run them unchanged."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 
 def program() -> str:
-    """What can be typed to run this program: `.venv/bin/dss`, `dss`, or the full path."""
+    """Return the name that runs this program from the user's shell, such as `.venv/bin/dss`."""
     path = Path(sys.argv[0])
     if path.name != "dss":
         return "dss"
@@ -23,7 +23,7 @@ def program() -> str:
 
 
 def command(args: argparse.Namespace, *words: str) -> str:
-    """`dss WORDS`, for the same nodes as this command."""
+    """Return the shell command `dss WORDS`, with the current command's --endpoints option."""
     endpoints = getattr(args, "endpoints", None)
     more = ("--endpoints", endpoints) if endpoints else ()
     return f"{program()} {shlex.join((*words, *more))}"

@@ -1,4 +1,4 @@
-"""Who waits on a terminal is told for whom, after a second."""
+"""Shows an interactive user what is blocking a lock request that has to wait."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ TELL_AFTER_S: Final = 1.0
 
 @contextlib.contextmanager
 def wait_notice(args: argparse.Namespace) -> Iterator[None]:
-    """While `args.name` is waited for, for up to `args.wait` seconds."""
+    """Print what is blocking the lock `args.name` if the `with` block lasts more than a second.
+
+    Nothing is printed with --json, or if standard error is not a terminal.
+    """
     if args.json or args.wait <= TELL_AFTER_S or not sys.stderr.isatty():
         yield
         return

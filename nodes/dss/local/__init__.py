@@ -1,15 +1,15 @@
-"""`dss up`: the cluster as local processes, without Docker and without Redis.
+"""`dss up`: runs a cluster as local processes, without Docker or Redis.
 
-Nodes are started as `python -P -m dss.cli.main node`.
+Each node is started as `python -P -m dss.cli.main node`.
 
-* `up.py`: `dss up`: all nodes of a cluster, until Ctrl-C
-* `options.py`: its command line
-* `supervisor.py`: one process per node: start, watch, restart, stop
-* `datadir.py`: what it keeps beside the nodes' own data
-* `restore.py`: a data directory out of a backup
-* `carried.py`: what a queue node carries, in words
-* `readiness.py`: how far the nodes are
-* `screen.py`: what it prints
-* `terminal.py`: Ctrl-C under `make`
-* `port_owners.py`: which process has a port
+* `up.py`: starts the cluster, waits until it is ready, and stops it on Ctrl-C
+* `options.py`: the command's options
+* `supervisor.py`: starts, restarts and stops the node processes
+* `datadir.py`: the data directory's lock file, node counts and secret
+* `restore.py`: creates a data directory from a backup
+* `readiness.py`: polls the nodes' readiness
+* `partition_summary.py`: summarizes a queue node's partitions for status tables
+* `screen.py`: prints status lines, progress and tables
+* `terminal.py`: handles Ctrl-C when running under `make`
+* `port_owners.py`: finds the process that listens on a port
 """

@@ -1,4 +1,7 @@
-"""What a queue node carries, in few words. Imports nothing: each `dss` command pays for that."""
+"""Summarizes a queue node's partitions for the tables of `dss up` and `dss status`.
+
+This is a separate module so that `dss status` does not have to import aiohttp.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,11 @@ from typing import Any
 
 
 def carries(name: str, groups: Sequence[Mapping[str, Any]]) -> str:
-    """By its Raft groups, of which one that it has left knows no voters."""
+    """Return how many of its partitions the queue node `name` leads, as text.
+
+    `groups` is the node's Raft status. Groups that the node has left have no voters, and are
+    ignored.
+    """
     carried = [group for group in groups if group.get("voters", True)]
     if not carried:
         return f"carries nothing: dss members add {name}"

@@ -1,14 +1,14 @@
-"""What `dss up` keeps in its data directory besides the nodes' own data.
+"""The data directory of `dss up`.
 
 ```
-.dss/up.lock        held (flock) while a `dss up` runs; holds its pid
-.dss/cluster.json   format and node counts: made by the first start
+.dss/up.lock        locked with flock while `dss up` runs; contains its pid
+.dss/cluster.json   the format version and node counts, written at the first start
 .dss/secret         the cluster secret, mode 0600
-.dss/logs/NODE.log  standard output and error of each node
-.dss/NODE/          the node's DATA_DIR
+.dss/logs/NODE.log  each node's standard output and standard error
+.dss/NODE/          each node's DATA_DIR
 ```
 
-All of it is its owner's alone: it holds cached values and queues' messages.
+Only the owner can read the directory, because it contains cached values and queued messages.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from dss.local.options import UpOptions
 
 _FORMAT = 1
 _SECRET_BYTES = 32
-"""256 bits: as strong as the HMAC it keys."""
+"""The length of the cluster secret: 256 bits, to match the strength of the HMAC that uses it."""
 
 
 class Shape(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What data in this directory belongs to. Queue nodes may come later."""
+    """The contents of `cluster.json`: the number of nodes per role. Only `queue` may grow later."""
 
     lock: int
     queue: int
@@ -43,17 +43,17 @@ class Shape(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AlreadyRunning(DssError):
-    """Another `dss up` works on this data directory."""
+    """Another `dss up` process is using this data directory."""
 
     code = "already_running"
     status = 409
 
 
 class DataDir:
-    """One cluster's directory; used as a context manager it holds the directory's lock.
+    """A local cluster's data directory. As a context manager, it holds the directory's lock.
 
     Args:
-        options: what was typed, for what to type instead.
+        options: the user's options, from which error messages build suggested commands.
     """
 
     def __init__(self, path: Path, options: UpOptions | None = None) -> None:
@@ -92,12 +92,12 @@ class DataDir:
         return self
 
     def _close_to_others(self) -> None:
-        """What an earlier release left readable: cached values, and logs."""
+        """Remove group and world access from files that an earlier release left readable."""
         found = [self.path / "logs", *self.path.glob("logs/*"), *self.path.glob("memory.db*")]
-        if (self.path / "cluster.json").exists():  # else it may be anybody's directory
+        if (self.path / "cluster.json").exists():  # otherwise the directory may not be ours
             found.append(self.path)
         for path in found:
-            with contextlib.suppress(OSError):  # not there, or not this user's
+            with contextlib.suppress(OSError):  # missing, or owned by another user
                 path.chmod(path.stat().st_mode & 0o700)
 
     def __exit__(self, *_: object) -> None:
@@ -108,10 +108,10 @@ class DataDir:
             self._lock = None
 
     def remembered(self) -> Shape | None:
-        """The cluster whose data lies here; None: a fresh directory.
+        """Return the saved node counts, or None if the directory is new.
 
         Raises:
-            ConfigProblem: `cluster.json` cannot be read as one.
+            ConfigProblem: `cluster.json` is invalid or has an unknown format version.
         """
         path = self.path / "cluster.json"
         try:
@@ -133,10 +133,10 @@ class DataDir:
         return shape
 
     def expect(self, lock: int, queue: int, cache: int) -> None:
-        """Refuse counts that the data here was not made for; more queue nodes may be asked for.
+        """Check that the node counts match the existing data. Adding queue nodes is allowed.
 
         Raises:
-            ConfigProblem: names the counts that would work.
+            ConfigProblem: the counts differ. The message suggests the saved counts.
         """
         old, new = self.remembered(), Shape(lock, queue, cache)
         if old is not None and (lock, cache) == (old.lock, old.cache) and queue > old.queue:
@@ -149,14 +149,14 @@ class DataDir:
             )
 
     def remember(self, lock: int, queue: int, cache: int) -> None:
-        """Note the counts, before any node writes the first data."""
+        """Save the node counts. Call this before any node writes data."""
         shape = Shape(lock, queue, cache)
         if self.remembered() != shape:
             text = msgspec.json.format(msgspec.json.encode(shape))
             _write(self.path / "cluster.json", text + b"\n")
 
     def secret(self) -> str:
-        """The cluster secret, made on first use, readable by this user alone."""
+        """Return the cluster secret. On first use, generate it and save it with mode 0600."""
         path = self.path / "secret"
         try:
             found = path.read_text(encoding="ascii").strip()
@@ -170,7 +170,7 @@ class DataDir:
 
 
 def _write(path: Path, content: bytes) -> None:
-    """Durable and all or nothing: a torn file would lock the user out of the data."""
+    """Write a file atomically and durably. A torn file would lock the user out of the data."""
     temporary = path.with_name(path.name + ".new")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:

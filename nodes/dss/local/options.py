@@ -1,4 +1,4 @@
-"""The command line of `dss up`, and how to type it again with something changed."""
+"""The options of `dss up`, and the commands that its error messages suggest."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dss.topology.model import BASE_PORT
 
 
 class UpOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The options; `program` is how the user calls this program, for what to type next."""
+    """The options of `dss up`. `program` is the executable's name in suggested commands."""
 
     program: str = "dss"
     lock: int = 3
@@ -21,27 +21,28 @@ class UpOptions(msgspec.Struct, frozen=True, kw_only=True):
     log_dir: Path | None = None
     base_port: int = BASE_PORT
     memory: str = ""
-    """A MEMORY_URL; empty: a SQLite file in `data_dir`."""
+    """The URL of the cache's backing store (MEMORY_URL). Empty means a SQLite file in `data_dir`.
+    """
     memory_mib: int = 0
-    """Beyond this, that file evicts; 0: it has no bound."""
+    """The size in MiB at which the default SQLite backing store evicts values. 0 means no limit."""
 
     def again(self, **changed: object) -> str:
-        """The command as it was typed, but for what is changed."""
+        """Return the `dss up` command line for these options, with `changed` overriding them."""
         new = msgspec.structs.replace(self, **changed)
         words = [self.program, "up"]
         for field in msgspec.structs.fields(self)[1:]:
             value = getattr(new, field.name)
             if field.name == "memory" and "@" in value:
-                value = "URL"  # it may have a password
+                value = "URL"  # hide the password
             if field.name in changed or value != field.default:
                 words += [f"--{field.encode_name.replace('_', '-')}", str(value)]
         return shlex.join(words)
 
     def beside(self) -> str:
-        """The command for a second cluster."""
+        """Return a command line for a second cluster, with its own data directory and ports."""
         return self.again(data_dir=f"{self.data_dir}-2", base_port=self.other_port())
 
     def other_port(self) -> int:
-        """A base port whose whole range is another one."""
+        """Return a base port whose port range does not overlap this cluster's."""
         higher = self.base_port + 10_000
         return higher if higher + 3_000 < 65_536 else 18_000

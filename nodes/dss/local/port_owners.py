@@ -1,6 +1,7 @@
-"""Which process has a TCP port: `/proc/net/tcp` gives the socket, `/proc/*/fd` its owner.
+"""Finds the process that listens on a TCP port.
 
-Linux only; elsewhere the owner is unknown. Source: proc(5), `struct tcp_info` states: 0A is LISTEN.
+`/proc/net/tcp` maps the port to a socket inode, and `/proc/*/fd` maps the inode to a process; see
+proc(5). On systems other than Linux, the process is reported as unknown.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ _LISTEN = "0A"
 
 
 class Holder(msgspec.Struct, frozen=True):
-    """A process that listens on a port; unknown (0, "") when /proc does not tell."""
+    """A process that listens on a port. `pid` is 0 if the process is unknown."""
 
     pid: int = 0
     name: str = ""
@@ -27,14 +28,14 @@ class Holder(msgspec.Struct, frozen=True):
 
 
 class PortTaken(msgspec.Struct, frozen=True):
-    """A port a node needs and cannot have."""
+    """A port that is already in use, and the process that listens on it."""
 
     port: int
     holder: Holder
 
 
 def first_taken(host: str, ports: Iterable[int]) -> PortTaken | None:
-    """The first of `ports` that cannot be bound on `host`, with its holder; None: all are free."""
+    """Return the first of `ports` that cannot be bound on `host`, or None if all are free."""
     for port in ports:
         if not _bindable(host, port):
             return PortTaken(port, holder_of(port))
@@ -43,7 +44,7 @@ def first_taken(host: str, ports: Iterable[int]) -> PortTaken | None:
 
 def _bindable(host: str, port: int) -> bool:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        # As a server does: a port in TIME_WAIT is free.
+        # Set SO_REUSEADDR as the nodes do, so that a port in TIME_WAIT counts as free.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))
@@ -55,7 +56,7 @@ def _bindable(host: str, port: int) -> bool:
 
 
 def holder_of(port: int, proc: Path = Path("/proc")) -> Holder:
-    """The process that listens on TCP `port`, as far as this user may see it."""
+    """Return the process that listens on TCP `port`. Other users' processes are unknown."""
     inodes = _listening_inodes(port, proc)
     if not inodes:
         return Holder()
@@ -90,7 +91,7 @@ def _processes(proc: Path) -> list[Path]:
 def _has_socket(process: Path, wanted: set[str]) -> bool:
     try:
         descriptors = list((process / "fd").iterdir())
-    except OSError:  # another user's process, or it has just ended
+    except OSError:  # the process belongs to another user, or has just exited
         return False
     for descriptor in descriptors:
         try:

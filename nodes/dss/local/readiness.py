@@ -1,7 +1,4 @@
-"""Asks the nodes over HTTP how far they are, for the progress lines and the table of `dss up`.
-
-A node decides (`/readyz`); this only reports.
-"""
+"""Polls the nodes' `/readyz` and Raft status, for the progress lines and table of `dss up`."""
 
 from __future__ import annotations
 
@@ -17,25 +14,25 @@ from dss.base.ids import LOCK_GROUP
 from dss.local.carried import carries
 
 _TIMEOUT = aiohttp.ClientTimeout(total=2)
-"""A node on this machine that needs longer is not ready."""
+"""The timeout for one probe. A local node that takes longer is treated as not ready."""
 
 
 class NodeView(msgspec.Struct, frozen=True):
-    """One node as seen from outside. `problem` is "" when it is ready, else why it is not."""
+    """The latest probe result for one node. `problem` is why it is not ready, or "" if it is."""
 
     name: str
     role: str
     url: str
     problem: str = "not asked yet"
     groups: tuple[dict[str, Any], ...] = ()
-    """`groups` of its `GET /v1/raft/status`; cache nodes have none."""
+    """The Raft groups from the node's `GET /v1/raft/status`. Empty for cache nodes."""
 
     @property
     def ready(self) -> bool:
         return not self.problem
 
     def state(self) -> str:
-        """The table's last column."""
+        """Return the text for the `state` column of the node table."""
         if self.problem:
             return self.problem
         if self.role == "lock":
@@ -48,7 +45,7 @@ class NodeView(msgspec.Struct, frozen=True):
 
 
 async def look(session: aiohttp.ClientSession, nodes: Sequence[NodeView]) -> list[NodeView]:
-    """All nodes again, asked at once."""
+    """Probe all nodes concurrently, and return their updated views."""
     return list(await asyncio.gather(*(_look_at(session, node) for node in nodes)))
 
 
@@ -63,7 +60,7 @@ async def _look_at(session: aiohttp.ClientSession, node: NodeView) -> NodeView:
             if status == 200 and isinstance(body, dict):
                 groups = tuple(body["groups"])
         return msgspec.structs.replace(node, problem="", groups=groups)
-    except TimeoutError:  # before ClientConnectionError: aiohttp's time-outs are both
+    except TimeoutError:  # must come first: aiohttp's timeouts are also ClientErrors
         return msgspec.structs.replace(node, problem="does not answer")
     except aiohttp.ClientError:
         return msgspec.structs.replace(node, problem="not listening yet")
@@ -79,7 +76,7 @@ async def _get(session: aiohttp.ClientSession, url: str) -> tuple[int, Any]:
 
 
 def _reason(status: int, body: Any) -> str:
-    """Why a node says that it is not ready, in one line."""
+    """Extract a one-line reason from a failed `/readyz` response."""
     if isinstance(body, dict):
         for member in ("detail", "message", "reason", "title"):
             if body.get(member):
@@ -90,7 +87,7 @@ def _reason(status: int, body: Any) -> str:
 
 
 def leader_line(lock_nodes: Sequence[NodeView]) -> str | None:
-    """`leader lock-2, term 1`; None while no node leads the lock group."""
+    """Return text such as `leader lock-2, term 1`, or None if the lock group has no leader."""
     leading = [
         (int(group["term"]), node.name)
         for node in lock_nodes
@@ -99,12 +96,12 @@ def leader_line(lock_nodes: Sequence[NodeView]) -> str | None:
     ]
     if not leading:
         return None
-    term, name = max(leading)  # a deposed leader may not know it yet
+    term, name = max(leading)  # a deposed leader may still claim an older term
     return f"leader {name}, term {term}"
 
 
 def partitions_led(queue_nodes: Sequence[NodeView]) -> int:
-    """How many partitions have a leader."""
+    """Return the number of partitions that have a leader."""
     led = {
         int(group["group_id"])
         for node in queue_nodes

@@ -1,4 +1,4 @@
-"""`dss restore --data-dir`: a data directory from which `dss up` starts with a backup's state."""
+"""`dss restore --data-dir`: creates a data directory for `dss up` from a backup."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from dss.topology.render_local import render_local
 
 
 def restore_all(source: Location, options: UpOptions) -> Manifest:
-    """Give each lock and queue node its seed. One that was cut short may be repeated.
+    """Seed every lock and queue node from the backup. An interrupted restore can be rerun.
 
     Raises:
-        ConfigProblem: the directory holds a cluster, or the backup does not fit.
+        ConfigProblem: the directory already holds a cluster, or the backup is incompatible.
     """
     manifest = read_manifest(source)
     cluster = cluster_of(options.lock, options.queue, options.cache)
@@ -45,5 +45,6 @@ def restore_all(source: Location, options: UpOptions) -> Manifest:
 
 
 def _has(path: Path, manifest: Manifest) -> bool:
+    """Return True if the node directory `path` has already been seeded from this backup."""
     seed = Seed.open(path) if (path / SEED_NAME).exists() else None
     return seed is not None and seed.manifest == manifest

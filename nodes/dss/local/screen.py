@@ -1,6 +1,6 @@
-"""What `dss up` prints: lines that stay, one progress line that does not, the table.
+"""Prints the output of `dss up`: status lines, a temporary progress line and a table.
 
-Plain text on purpose: `dss up` runs for days and must not keep a table library in memory.
+This avoids rich on purpose: `dss up` runs for days and should not keep that library in memory.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ _CLEAR = "\r\x1b[K"
 
 
 class Screen:
-    """Writes to a terminal or a file. Progress and colours only on a terminal."""
+    """Writes to a terminal or a file. Progress lines and colours appear only on a terminal."""
 
     def __init__(self, out: TextIO, environ: Mapping[str, str]) -> None:
         self._out = out
@@ -27,7 +27,7 @@ class Screen:
             self._good, self._bad, self._more = "ok", "!!", "..."
 
     def line(self, text: str = "") -> None:
-        """One line that stays."""
+        """Print a permanent line, replacing the progress line if there is one."""
         if self._open:
             self._out.write(_CLEAR)
             self._open = False
@@ -41,7 +41,7 @@ class Screen:
         self.line(f"{self._paint('31', self._bad)} {text}")
 
     def progress(self, text: str) -> None:
-        """One line that the next one replaces; nothing where lines cannot be replaced."""
+        """Print a temporary line that the next output overwrites. Do nothing outside a terminal."""
         if self._terminal:
             self._out.write(f"{_CLEAR}  {text[:100]}")
             self._out.flush()

@@ -1,16 +1,16 @@
-"""One operating-system process per node: start, watch, restart with back-off, stop.
+"""Runs one process per node, and restarts crashed nodes with exponential backoff.
 
-Three promises:
+The supervisor makes three guarantees:
 
-* A node that dies is started again, the longer it keeps dying the later; the user is told each
-  time. Exit code 78 (bad configuration) is final: starting it again would only loop.
-* `stop()` ends every node: SIGTERM, a grace period, SIGKILL.
-* No orphans. Each child asks the kernel for SIGKILL when this process dies (`PR_SET_PDEATHSIG`,
-  prctl(2)); a killed node loses nothing, its WAL is made for that. Where prctl does not exist
-  (not Linux) nodes outlive a supervisor that is killed with -9; the next start names them by port.
+* A node that exits is restarted, and each restart is reported to the user. The exception is exit
+  code 78 (invalid configuration), because the node would only fail again.
+* `stop()` ends every node: it sends SIGTERM, waits for a grace period, then sends SIGKILL.
+* No orphans. Each child asks the kernel for SIGKILL when the supervisor dies (`PR_SET_PDEATHSIG`,
+  prctl(2)); the WAL makes that safe. Only Linux has prctl. Elsewhere, nodes survive a `kill -9` of
+  the supervisor, and the next `dss up` reports that their ports are in use.
 
-Children run in sessions of their own, so that the terminal's Ctrl-C reaches this process alone
-and it decides about the order.
+Each child runs in its own session, so Ctrl-C reaches only the supervisor, which controls the
+shutdown.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _TAIL_BYTES = 4096
 
 
 class NodeCommand(msgspec.Struct, frozen=True):
-    """How to start one node. `env` is its whole environment."""
+    """The command that starts one node. `env` is its complete environment."""
 
     name: str
     argv: Sequence[str]
@@ -45,7 +45,10 @@ class NodeCommand(msgspec.Struct, frozen=True):
 
 
 class NodeState(msgspec.Struct):
-    """What the supervisor knows of one node; `gave_up` is the last line of a final exit."""
+    """The supervisor's record of one node.
+
+    `fatal_error` is set to the node's last log line when it exits with an invalid configuration.
+    """
 
     command: NodeCommand
     pid: int = 0
@@ -55,7 +58,7 @@ class NodeState(msgspec.Struct):
 
 
 def backoff_s(failures: int) -> float:
-    """Seconds to wait before start number `failures` + 1 of a node that keeps dying."""
+    """Return the restart delay in seconds after `failures` consecutive crashes."""
     ms = limits.RESTART_DELAY_MS_MIN << min(max(failures, 1) - 1, 16)
     return min(ms, limits.RESTART_DELAY_MS_MAX) / 1000
 
@@ -64,8 +67,8 @@ class Supervisor:
     """Keeps the given nodes running until `stop()`.
 
     Args:
-        commands: the nodes.
-        say: called with one line for the user whenever a node ended by itself.
+        commands: the command that starts each node.
+        report: called with a line for the user when a node exits unexpectedly or is killed.
     """
 
     def __init__(self, commands: Sequence[NodeCommand], say: Callable[[str], None]) -> None:
@@ -77,18 +80,18 @@ class Supervisor:
         self._prctl = _load_prctl()
 
     def start(self) -> None:
-        """Start all nodes; returns at once. Order does not matter to nodes."""
+        """Start all nodes in the background. The nodes can start in any order."""
         self._watchers = [
             asyncio.create_task(self._watch(node), name=f"watch {name}")
             for name, node in self.nodes.items()
         ]
 
     def given_up(self) -> list[NodeState]:
-        """Nodes that ended with a bad configuration and stay down."""
+        """Return the nodes that exited with an invalid configuration and will not be restarted."""
         return [node for node in self.nodes.values() if node.gave_up]
 
     async def stop(self, grace_s: float = limits.STOP_GRACE_MS / 1000) -> None:
-        """SIGTERM to all at once, SIGKILL to what is left after `grace_s`. Safe to call twice."""
+        """Send SIGTERM to all nodes, then SIGKILL to any left after `grace_s`. Idempotent."""
         self._stopping.set()
         self._signal_all(signal.SIGTERM)
         if self._watchers:
@@ -100,7 +103,7 @@ class Supervisor:
             await asyncio.gather(*self._watchers)
 
     def kill(self) -> None:
-        """A second Ctrl-C: do not wait for the grace period."""
+        """Kill all nodes immediately, without the grace period. Used for a second Ctrl-C."""
         self._signal_all(signal.SIGKILL)
 
     def _signal_all(self, number: signal.Signals) -> None:
@@ -133,7 +136,7 @@ class Supervisor:
                     await self._stopping.wait()
 
     async def _run_once(self, node: NodeState) -> int:
-        """One life of the node's process; its exit code, negative for a signal."""
+        """Run the node's process until it exits. Return its exit code, or -n for signal n."""
         command = node.command
         try:
             with open_log(command.log) as log:
@@ -144,7 +147,7 @@ class Supervisor:
                     stdout=log,
                     stderr=log,
                     start_new_session=True,
-                    preexec_fn=self._prctl,  # a few async-signal-safe calls
+                    preexec_fn=self._prctl,  # makes only async-signal-safe calls
                 )
         except OSError as error:
             with contextlib.suppress(OSError), open_log(command.log) as log:
@@ -153,7 +156,7 @@ class Supervisor:
         node.pid = process.pid
         node.starts += 1
         self._running[command.name] = process
-        if self._stopping.is_set():  # stop() came while the process was being made
+        if self._stopping.is_set():  # stop() was called while the process was starting
             with contextlib.suppress(ProcessLookupError):
                 process.terminate()
         try:
@@ -164,7 +167,7 @@ class Supervisor:
 
 
 def open_log(path: Path) -> IO[bytes]:
-    """Append to a node's log; one that has grown large becomes `.1` first (at starts only)."""
+    """Open a node's log for appending. If the log is too large, first rotate it to `NAME.1`."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with contextlib.suppress(FileNotFoundError):
         if path.stat().st_size > limits.LOCAL_LOG_BYTES_MAX:
@@ -173,7 +176,7 @@ def open_log(path: Path) -> IO[bytes]:
 
 
 def last_line(log: Path) -> str:
-    """The last non-empty line of a log, without its line end; "" when there is none."""
+    """Return the last non-empty line of a log, or "" if there is none."""
     try:
         with open(log, "rb") as file:
             file.seek(0, os.SEEK_END)
@@ -186,7 +189,7 @@ def last_line(log: Path) -> str:
 
 
 def describe_exit(code: int) -> str:
-    """`ended with exit code 1`, `was ended by SIGKILL`."""
+    """Describe how a process ended, such as `exited with code 1` or `was killed by SIGKILL`."""
     if code >= 0:
         return f"ended with exit code {code}"
     try:
@@ -196,7 +199,7 @@ def describe_exit(code: int) -> str:
 
 
 def _load_prctl() -> Callable[[], None] | None:
-    """What a child runs between fork and exec; None where prctl(2) does not exist."""
+    """Return a `preexec_fn` that makes the child die with this process, or None outside Linux."""
     if not sys.platform.startswith("linux"):
         return None
     prctl = ctypes.CDLL(None, use_errno=True).prctl
@@ -204,7 +207,7 @@ def _load_prctl() -> Callable[[], None] | None:
 
     def die_with_parent() -> None:
         prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        if os.getppid() != parent:  # it died before the call: no signal will come
+        if os.getppid() != parent:  # the parent has already died, so no signal will arrive
             os._exit(1)
 
     return die_with_parent

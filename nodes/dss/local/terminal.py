@@ -1,11 +1,11 @@
-"""The terminal's foreground process group, so that Ctrl-C under `make` ends well.
+"""Takes over the terminal's foreground process group, so that Ctrl-C under `make` exits cleanly.
 
-The terminal sends Ctrl-C to every process of its foreground group: `make up` would get it too,
-print an error and fail, although all nodes stopped cleanly. While `dss up` runs under make it
-therefore moves into a group of its own, makes that the foreground, and gives it back at the end.
-Ctrl-Z is ignored meanwhile: make would wait for a stopped child without a way to continue it.
+The terminal sends Ctrl-C to every process in its foreground group. `make up` would receive it too,
+print an error and fail, even though all nodes stopped cleanly. So under make, `dss up` moves into
+its own process group, makes that the foreground group, and restores the previous one on exit.
+Ctrl-Z is ignored in the meantime, because make would wait forever for a stopped child.
 
-Source: setpgid(2), tcsetpgrp(3).
+See setpgid(2) and tcsetpgrp(3).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from collections.abc import Iterator, Mapping
 
 @contextlib.contextmanager
 def own_foreground(environ: Mapping[str, str]) -> Iterator[None]:
-    """Take the terminal's foreground while the block runs, if make is the parent."""
+    """Make this process the terminal's foreground group during the block, if run by make."""
     if "MAKELEVEL" not in environ or not sys.stdin.isatty():
         yield
         return

@@ -1,7 +1,7 @@
-"""`dss up`: all nodes of a cluster as processes of this machine, until Ctrl-C.
+"""`dss up`: runs all nodes of a cluster as local processes until Ctrl-C.
 
-Exit codes: 0 stopped on request; 1 the data directory or a port is in use; 78 the data belongs to
-other counts, or a node refused its configuration.
+Exit codes: 0 stopped by a signal; 1 the data directory or a port is in use; 78 the node counts do
+not match the existing data, or a node's configuration is invalid.
 """
 
 from __future__ import annotations
@@ -32,29 +32,29 @@ from dss.topology.render_local import HOST, LocalNode, render_local
 from dss.topology.variables import QUEUE_MIB
 
 NODE = (sys.executable, "-P", "-m", "dss.cli.main", "node")
-"""-P: a folder `dss` where the user stands, such as a checkout, is not the package."""
+"""The command that starts a node. -P stops a local `dss` folder from shadowing the package."""
 _POLL_S = 0.2
-"""Between two looks at nodes that are not ready: eight nodes on two cores have better to do."""
+"""The readiness polling interval. Faster polling would slow the nodes' startup on few cores."""
 _ROLES = ("lock", "queue", "cache")
 _TEST_VARIABLES = ("TEST_MODE", "ALLOW_TEST_MODE")
-"""For tests of DSS alone; they are the lock nodes' business."""
+"""Variables that inject election faults in DSS's own tests. Only lock nodes inherit them."""
 
 
 class PortInUse(DssError):
-    """A port that a node needs is taken."""
+    """A port that a node needs is already in use."""
 
     code = "port_in_use"
     status = 409
 
 
 def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
-    """Run the cluster until SIGINT, SIGTERM or SIGHUP; the exit code.
+    """Run the cluster until SIGINT, SIGTERM or SIGHUP, and return the exit code.
 
     Raises:
-        ConfigProblem: counts, data directory or base port cannot work.
-        Invalid: DSS_TOKEN cannot be sent.
-        AlreadyRunning: another `dss up` has the data directory.
-        PortInUse: names the port, its process and a remedy.
+        ConfigProblem: the node counts, data directory or base port are invalid.
+        Invalid: DSS_TOKEN is not a valid header value.
+        AlreadyRunning: another `dss up` is using the data directory.
+        PortInUse: another process listens on one of the nodes' ports.
     """
     if options.lock % 2 == 0:
         raise ConfigProblem(
@@ -95,7 +95,7 @@ def _refuse_taken_ports(nodes: Sequence[LocalNode], options: UpOptions) -> None:
 
 
 class _Cluster:
-    """One run of `dss up`."""
+    """Starts the nodes, reports their progress, and stops them on a signal."""
 
     def __init__(
         self,
@@ -151,7 +151,7 @@ class _Cluster:
             self._supervisor.kill()
 
     async def _wait_ready(self) -> bool:
-        """True once every node is ready; False when asked to stop or a node gave up."""
+        """Return True once every node is ready, or False on a stop signal or a fatal node error."""
         notice_at = self._began + limits.READY_NOTICE_MS / 1000
         async with aiohttp.ClientSession(headers=self._headers) as session:
             for role in _ROLES:
@@ -238,7 +238,7 @@ class _Cluster:
 
 
 def _environment(environ: Mapping[str, str], node: LocalNode) -> dict[str, str]:
-    """The user's environment (PATH, LOG_LEVEL, …) under what the topology has decided."""
+    """Return a node's environment: the user's variables, overridden by the node's own settings."""
     decided = dict(node.env)
     inherited = {
         name: value for name, value in environ.items() if name.removesuffix("_FILE") not in decided
@@ -253,5 +253,5 @@ def _environment(environ: Mapping[str, str], node: LocalNode) -> dict[str, str]:
 
 
 def _shown(path: Path) -> str:
-    """The shorter of the absolute and the relative path."""
+    """Return the absolute or the relative form of `path`, whichever is shorter."""
     return min(str(path), os.path.relpath(path), key=len)

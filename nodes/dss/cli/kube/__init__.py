@@ -1,9 +1,9 @@
-"""Programs for Kubernetes alone.
+"""The `kubectl dss` plugin, and the helper programs that run in Kubernetes pods.
 
-* `main.py`: `kubectl dss`: the tree of subcommands (docs/kubectl-dss.md)
-* `kubectl.py`: kubectl as a child process, and the cluster that is meant
-* `views.py`: `status`, `members`, `logs`, `tokens`
-* `actions.py`: `hand-over`, `replace`, `backup`
-* `job.py`: runs in pods: `dss backup` for a DSSBackup
-* `courier.py`: runs in pods: brings a backup from its claim to the nodes of a new cluster
+* `main.py`: the plugin's entry point and command tree
+* `kubectl.py`: runs kubectl, and selects the target DSSCluster
+* `views.py`: the read-only commands `status`, `members`, `logs` and `tokens`
+* `actions.py`: the commands `hand-over`, `replace` and `backup`
+* `job.py`: runs `dss backup` in the pod of a DSSBackup
+* `courier.py`: copies a backup from its PVC to the nodes of a new cluster
 """

@@ -1,4 +1,4 @@
-"""The subcommands of `kubectl dss` that change something."""
+"""The `kubectl dss` commands that modify a cluster."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from dss.cli.output import Output, visible
 
 LOOK_EVERY_S: Final = 1.0
 _CLUSTER_CHARS_MAX: Final = 29
-"""With date and time behind it, the longest name that a DSSBackup may have."""
+"""How much of the cluster's name fits in a generated DSSBackup name, before the timestamp."""
 
 
 def hand_over(cluster: Cluster, args: argparse.Namespace) -> int:
-    """Every group that a member leads; exit code 1 where one stays with it."""
+    """Transfer leadership of every group that a member leads. Exit with 1 if any transfer fails."""
     member = args.member or leader(cluster)
     voters = [each for each in cluster.pods() if each.startswith(("lock-", "queue-"))]
     for named in filter(None, (member, args.to)):
@@ -42,7 +42,7 @@ def _transfer(node: Nodes, group: Object, to: str | None) -> Object:
     try:
         answer = node.ask("any", "POST", "/v1/raft/transfer", body)
     except Problem as problem:
-        if problem.code == "not_leader":  # it has passed on meanwhile
+        if problem.code == "not_leader":  # leadership has already moved
             return stays | {"leader": problem.document.get("leader")}
         return stays | {"problem": str(problem)}
     return stays | {"leader": answer.json()["leader"]}
@@ -53,7 +53,7 @@ def replace(cluster: Cluster, args: argparse.Namespace) -> int:
 
 
 def backup(cluster: Cluster, args: argparse.Namespace) -> int:
-    """Makes a DSSBackup without a schedule, and waits for its end."""
+    """Create a one-off DSSBackup, and wait for it to finish."""
     now = time.strftime("%Y%m%d-%H%M%S", time.gmtime())
     name = args.name or f"{cluster.name[:_CLUSTER_CHARS_MAX]}-{now}"
     spec = {"to": {"claimName": args.claim}} if args.claim else _like(cluster, args.like)
@@ -74,7 +74,10 @@ def backup(cluster: Cluster, args: argparse.Namespace) -> int:
 
 
 def _like(cluster: Cluster, name: str | None) -> Object:
-    """Place and limits of the DSSBackup that is named, else of the cluster's schedules."""
+    """Return the destination, resources and timeout to copy from an existing DSSBackup.
+
+    Without a `name`, use the cluster's scheduled backups, which must share one destination.
+    """
     specs = {each["metadata"]["name"]: each["spec"] for each in cluster.backups()}
     chosen = [spec for each, spec in specs.items() if (each == name if name else spec["schedule"])]
     if not chosen or any(spec["to"] != chosen[0]["to"] for spec in chosen):

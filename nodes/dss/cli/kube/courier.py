@@ -1,10 +1,10 @@
-"""Brings a backup from its volume claim to the nodes of a new cluster (dss.topology.kube.restore).
+"""Copies a backup from its PVC to the nodes of a new cluster (see dss.topology.kube.restore).
 
-    python -m dss.cli.kube.courier serve FOLDER    in the one pod that mounts the claim
+    python -m dss.cli.kube.courier serve FOLDER    in the one pod that mounts the PVC
     python -m dss.cli.kube.courier restore URL     in each node's init container
 
-Both read CLUSTER_SECRET_FILE: the backup is handed to nobody who does not know the secret. Whether
-it has arrived whole is checked by `dss restore`.
+Both sides read CLUSTER_SECRET_FILE, and the server only accepts clients that know the secret. `dss
+restore` verifies the integrity of the copy.
 """
 
 from __future__ import annotations
@@ -27,13 +27,16 @@ from dss.storage.seed import has_data
 from dss.topology.model import HTTP_PORT
 
 ATTEMPTS_MAX: Final = 30
-"""Both pods start at the same moment. After these the node's pod says what it waits for."""
+"""How many times to try the download, since the server pod may still be starting.
+
+After that the init container fails, so that the pod's status shows what it is waiting for.
+"""
 AGAIN_S: Final = 1.0
 _TIMEOUT: Final = aiohttp.ClientTimeout(connect=3, sock_read=60)
 
 
 def application(folder: Path, secret: bytes) -> web.Application:
-    """`GET /files` lists the backup's files, `GET /files?name=…` is one of them."""
+    """Build the file server: `GET /files` lists the files, and `GET /files?name=…` returns one."""
 
     async def alive(request: web.Request) -> web.Response:
         return web.Response()
@@ -61,12 +64,12 @@ def _names(folder: Path) -> list[str]:
 
 
 def _authorization(secret: bytes) -> str:
-    """Not the secret itself: who reads this on the network cannot pose as a node."""
+    """Derive a bearer token from the secret, so that an eavesdropper cannot impersonate a node."""
     return f"Bearer {hmac.new(secret, b'dss restore', 'sha256').hexdigest()}"
 
 
 async def fetch(url: str, secret: bytes, folder: Path) -> None:
-    """Copies the backup into `folder`. Raises CliError."""
+    """Download the backup at `url` into `folder`, with retries. Raises CliError on failure."""
     headers = {"Authorization": _authorization(secret)}
     async with aiohttp.ClientSession(
         url, headers=headers, timeout=_TIMEOUT, raise_for_status=_check
@@ -101,9 +104,9 @@ def _write(file: Path, content: bytes) -> None:
 
 
 def restore(url: str, secret: bytes) -> int:
-    """`dss restore --node` from what `url` serves; its exit code."""
+    """Download the backup at `url`, run `dss restore --node` on it, and return the exit code."""
     with tempfile.TemporaryDirectory() as folder:
-        # A node that has its data needs no backup, and the claim may be long gone.
+        # A node that already has data needs no backup, and the PVC may have been deleted.
         if not has_data(Path(os.environ["DATA_DIR"])):
             asyncio.run(fetch(url, secret, Path(folder)))
         return dss(["restore", "--node", "--from", folder])

@@ -1,6 +1,7 @@
-"""The program of a DSSBackup's pod: `python -m dss.cli.kube.job OPTIONS-OF-DSS-BACKUP`.
+"""The entry point of a DSSBackup's pod: `python -m dss.cli.kube.job [options of dss backup]`.
 
-It leaves the result in the pod's status, so the operator needs no right to read logs.
+The result is written to the pod's termination message, so the operator does not need permission to
+read logs.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Final
 from dss.cli.main import main as dss
 
 RESULT: Final = Path("/dev/termination-log")
-"""The kubelet keeps 4 KiB of it: too little for a long list of deleted backups."""
+"""The termination message file. The kubelet keeps only 4 KiB, so deleted backups are omitted."""
 PREVIOUS_CLUSTERS_MAX: Final = 10
 
 

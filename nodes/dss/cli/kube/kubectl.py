@@ -1,4 +1,4 @@
-"""kubectl as a child process, with the user's own login; and the DSSCluster that is meant."""
+"""Runs kubectl with the user's credentials, and selects the DSSCluster that a command targets."""
 
 from __future__ import annotations
 
@@ -22,11 +22,14 @@ CLUSTERS: Final = "dssclusters.dss.io"
 BACKUPS: Final = "dssbackups.dss.io"
 _FORWARD_S: Final = 60.0
 _AS_ADMIN: Final = 'read -r DSS_TOKEN; export DSS_TOKEN; exec dss "$@"'
-"""By standard input: a command's words stand in the API server's audit log."""
+"""A shell script that runs `dss` with a token from standard input.
+
+The token must not be an argument, because arguments appear in the API server's audit log.
+"""
 
 
 class Kubectl:
-    """With the options that every call has: kubeconfig, context, namespace."""
+    """Runs kubectl with a fixed set of global options: kubeconfig, context and namespace."""
 
     def __init__(self, command: Sequence[str]) -> None:
         self._command = list(command)
@@ -35,7 +38,7 @@ class Kubectl:
         return Kubectl([*self._command, f"--namespace={namespace}"])
 
     def output(self, *args: str, stdin: str = "") -> str:
-        """What it prints. Raises CliError with its complaint."""
+        """Run kubectl and return its output. If it fails, raise CliError with its error message."""
         done = subprocess.run(  # noqa: S603
             [*self._command, *args], input=stdin.encode(), capture_output=True, check=False
         )
@@ -45,7 +48,7 @@ class Kubectl:
         return done.stdout.decode(errors="replace")
 
     def show(self, *args: str, stdin: str = "") -> int:
-        """It prints to the user; its exit code."""
+        """Run kubectl with its output going directly to the user, and return its exit code."""
         command = [*self._command, *args]
         # Text mode would send CR LF on Windows, and the CR would become part of a token.
         return subprocess.run(command, input=stdin.encode(), check=False).returncode  # noqa: S603
@@ -58,7 +61,7 @@ class Kubectl:
 
     @contextlib.contextmanager
     def forwarded(self, pod: str) -> Iterator[str]:
-        """The URL of a pod's HTTP port, on a free port of this machine."""
+        """Forward a free local port to the pod's HTTP port, and yield the local URL."""
         args = ["port-forward", "--address=127.0.0.1", f"pod/{pod}", f":{HTTP_PORT}"]
         command = [*self._command, *args]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:  # noqa: S603
@@ -79,7 +82,7 @@ class Kubectl:
 
 @dataclass(frozen=True)
 class Cluster:
-    """A DSSCluster, and a kubectl for its namespace."""
+    """A DSSCluster resource, with a kubectl that is bound to its namespace."""
 
     kubectl: Kubectl
     resource: Object
@@ -97,7 +100,7 @@ class Cluster:
         return f"dss.io/cluster={self.name}"
 
     def pods(self) -> dict[str, Object]:
-        """By the member's id, such as lock-1."""
+        """Return the cluster's pods by member id, such as `lock-1`."""
         found = self.kubectl.items("pods", f"--selector={self.selector}")
         return {pod["metadata"]["name"].removeprefix(f"{self.name}-"): pod for pod in found}
 
@@ -113,20 +116,20 @@ class Cluster:
         }
 
     def admin_token(self) -> str:
-        """Empty where the cluster asks for none."""
+        """Return the cluster's admin token, or "" if authentication is disabled."""
         if not self.resource["spec"]["auth"]["enabled"]:
             return ""
         return self.secret(f"{self.name}-tokens")["admin"]
 
     @contextlib.contextmanager
     def node(self, member: str) -> Iterator[Nodes]:
-        """One member, asked as an administrator."""
+        """Yield an HTTP client for one member, through a port-forward and with the admin token."""
         token = self.admin_token()
         with self.kubectl.forwarded(f"{self.name}-{member}") as url:
             yield Nodes([url], token)
 
     def dss(self, *args: str) -> int:
-        """Runs `dss` in a lock node's pod, from where all nodes can be reached; its exit code."""
+        """Run `dss` in a lock node's pod, which can reach every node, and return the exit code."""
         running = [
             pod
             for member, pod in self.pods().items()
@@ -142,10 +145,12 @@ class Cluster:
 
 
 def find(kubectl: Kubectl, namespace: str, name: str) -> Cluster:
-    """The only cluster that fits: of the context's namespace, else of any. Never a guess.
+    """Return the one DSSCluster that matches `namespace` and `name`. Either may be empty.
+
+    Without a namespace, search the context's namespace first, and then all namespaces.
 
     Raises:
-        CliError: there is none, or there are several.
+        CliError: no cluster matches, or more than one does.
     """
 
     def fitting(*where: str) -> list[Object]:
@@ -155,7 +160,7 @@ def find(kubectl: Kubectl, namespace: str, name: str) -> Cluster:
     found = fitting(f"--namespace={namespace}") if namespace else fitting()
     where = f"the namespace {namespace or 'of the context'}"
     if not found and not namespace:
-        with contextlib.suppress(CliError):  # not everybody may list them
+        with contextlib.suppress(CliError):  # the user may lack cluster-wide permissions
             found, where = fitting("--all-namespaces"), "any namespace"
     if not found:
         raise CliError(f"there is no {f'DSSCluster {name}'.strip()} in {where}")

@@ -1,4 +1,4 @@
-"""The entry point `kubectl-dss`, which kubectl runs for `kubectl dss`. Exit codes as of `dss`."""
+"""The `kubectl-dss` entry point, which kubectl runs for `kubectl dss`. Exit codes match `dss`."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ _WHERE: Final = {
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command; the process's exit code."""
+    """Run one `kubectl dss` command and return the process's exit code."""
     return run_command(build_parser(), argv)
 
 
 def on_cluster(args: argparse.Namespace) -> int:
-    """Finds the cluster that is meant, and runs the subcommand on it."""
+    """Find the target cluster and run the selected subcommand on it."""
     program = shutil.which("kubectl")
     if program is None:
         raise CliError("kubectl is not on PATH")
@@ -70,7 +70,7 @@ def _leaf(
     commands: Commands, act: Callable[[Cluster, argparse.Namespace], int], summary: str
 ) -> argparse.ArgumentParser:
     parser = commands.add_parser(act.__name__.replace("_", "-"), help=summary, description=summary)
-    _add_where(parser, argparse.SUPPRESS)  # what stood before the subcommand stays
+    _add_where(parser, argparse.SUPPRESS)  # keep values given before the subcommand
     if act is not views.logs:
         parser.add_argument("--json", action="store_true", help="print JSON")
     parser.set_defaults(act=act)

@@ -1,5 +1,7 @@
-"""The subcommands of `kubectl dss` that change nothing. They ask the API server alone, so they
-answer while no node does."""
+"""The read-only `kubectl dss` commands.
+
+Except for `status --live`, they query only the API server, so they work while all nodes are down.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +16,12 @@ from dss.cli.output import Output
 from dss.topology.kube.secrets import TOKENS
 
 _STREAMS_MAX: Final = 64
-"""kubectl follows five logs unless it is told more; nine nodes of each role have 45 containers."""
+"""The limit on concurrent log streams. kubectl's default is 5; a cluster has up to 45 containers.
+"""
 
 
 def status(cluster: Cluster, args: argparse.Namespace) -> int:
-    """Exit code 1 unless it is Ready and not Degraded."""
+    """Print the cluster's status. Exit with 1 if it is not Ready, or if it is Degraded."""
     if args.live:
         return cluster.dss("status", *(["--json"] if args.json else []))
     said, backups, output = cluster.status, _backups(cluster), Output(args.json)
@@ -82,7 +85,7 @@ def logs(cluster: Cluster, args: argparse.Namespace) -> int:
 
 
 def _whose(cluster: Cluster, word: str) -> str:
-    """The pods of a role, a member, the leader or the backups, as `kubectl logs` takes them."""
+    """Return the `kubectl logs` argument that selects a role, a member, `leader` or `backup`."""
     if word == "backup":
         names = ",".join(each["metadata"]["name"] for each in cluster.backups())
         return f"--selector=dss.io/backup in ({names})"
@@ -106,7 +109,7 @@ def leader(cluster: Cluster) -> str:
 
 
 def tokens(cluster: Cluster, args: argparse.Namespace) -> int:
-    """Their names and roles; a value only where it is asked for by its name."""
+    """List the tokens' names and roles, or print the value of the one named token."""
     auth = cluster.resource["spec"]["auth"]
     if not auth["enabled"]:
         raise CliError(f"{cluster.name} asks for no tokens: spec.auth.enabled is false")
