@@ -37,16 +37,16 @@ FORMER_NAME = "dss"
 """The distribution's previous name, which belongs to another project on PyPI."""
 BASE = "base"
 """The stamp for the package and its required dependencies, which every installation includes."""
-ROOM_BYTES = 50 * 1024 * 1024
+FREE_BYTES_MIN = 50 * 1024 * 1024
 """The free space below which a failure is blamed on a full disk: half an installation's size.
 
 Some failures on a full disk do not mention the cause.
 """
-TELL_S = 10
+PROGRESS_INTERVAL_S = 10
 """The interval between progress lines when the output is not a terminal."""
 
 
-class Failed(Exception):
+class InstallError(Exception):
     """The installation failed. The message tells the user why, and what to do next."""
 
 
@@ -54,17 +54,17 @@ class Progress:
     """Shows progress: one updating line on a terminal, or else a new line every few seconds."""
 
     def __init__(self) -> None:
-        self._began = self._told = time.monotonic()
+        self._began = self._last_line_s = time.monotonic()
         self._terminal = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
 
-    def show(self, doing: str) -> None:
+    def show(self, status: str) -> None:
         now = time.monotonic()
         if self._terminal:
             width = shutil.get_terminal_size().columns - 1
-            print(f"\r\x1b[K{f'  {now - self._began:.0f} s  {doing}'[:width]}", end="", flush=True)
-        elif now - self._told >= TELL_S:
-            self._told = now
-            print(f"  {now - self._began:.0f} s  {doing}", flush=True)
+            print(f"\r\x1b[K{f'  {now - self._began:.0f} s  {status}'[:width]}", end="", flush=True)
+        elif now - self._last_line_s >= PROGRESS_INTERVAL_S:
+            self._last_line_s = now
+            print(f"  {now - self._began:.0f} s  {status}", flush=True)
 
     def end(self) -> float:
         """Clear the progress line, and return the elapsed time in seconds."""
@@ -87,13 +87,13 @@ class Venv:
         """
         program = "import sys; print(sys.prefix); print('%d.%d' % sys.version_info[:2])"
         try:
-            asked = subprocess.run([self.python, "-c", program], capture_output=True, check=True)
+            result = subprocess.run([self.python, "-c", program], capture_output=True, check=True)
         except (OSError, subprocess.CalledProcessError):
             return ""
-        prefix, version = os.fsdecode(asked.stdout).splitlines()
+        prefix, version = os.fsdecode(result.stdout).splitlines()
         return version if Path(prefix).resolve() == self.path.resolve() else ""
 
-    def source(self) -> str:
+    def fingerprint(self) -> str:
         """Return a hash of the installation's inputs, or "" if the environment is broken."""
         version = self.version()
         parts = [version.encode(), (ROOT / "pyproject.toml").read_bytes()]
@@ -101,41 +101,41 @@ class Venv:
             parts += [file.read_bytes() for file in sorted(ROOT.glob("[no]*/**/*.py"))]
         return version and hashlib.sha256(b"\0".join(parts)).hexdigest()
 
-    def has(self) -> set[str]:
+    def installed_extras(self) -> set[str]:
         """Return the extras that are fully installed and up to date."""
-        source = self.source()
+        fingerprint = self.fingerprint()
         stamps = self.path.glob(".installed-*")
         return {
             stamp.name.removeprefix(".installed-")
             for stamp in stamps
-            if source and stamp.read_text().strip() == source
+            if fingerprint and stamp.read_text().strip() == fingerprint
         }
 
-    def mend(self) -> bool:
+    def repair(self) -> bool:
         """Remove the remains of interrupted installs. Return True if Python and pip are usable."""
         for site in self.path.glob("lib/python*/site-packages"):
-            for left in site.glob("~*"):  # pip renames files to ~* before it deletes them
-                remove(left)
+            for leftover in site.glob("~*"):  # pip renames files to ~* before it deletes them
+                remove(leftover)
             for info in site.glob("*.dist-info"):
-                if not whole(info):
+                if not is_complete(info):
                     remove(info)
-            if not self.former():  # otherwise `pip uninstall` removes them
-                for left in site.glob(f"__editable__*{FORMER_NAME}[-_]0*"):
-                    remove(left)
+            if not self.has_former_name():  # otherwise `pip uninstall` removes them
+                for leftover in site.glob(f"__editable__*{FORMER_NAME}[-_]0*"):
+                    remove(leftover)
         version = self.version()
         if not version:
             for link in self.path.glob("bin/python*"):
                 remove(link)
         return any(self.path.glob(f"lib/python{version}/site-packages/pip-*.dist-info"))
 
-    def former(self) -> bool:
+    def has_former_name(self) -> bool:
         """Return True if this project is installed under its previous distribution name."""
         found = self.path.glob(f"lib/python*/site-packages/{FORMER_NAME}-*.dist-info")
         return any("dss.cli.main" in (info / "entry_points.txt").read_text()
                    for info in found if (info / "entry_points.txt").is_file())  # fmt: skip
 
 
-def whole(info: Path) -> bool:
+def is_complete(info: Path) -> bool:
     """Return True if every file in a package's RECORD exists and has the recorded size."""
     try:
         with open(info / "RECORD", newline="", encoding="utf-8") as record:
@@ -157,7 +157,7 @@ def remove(path: Path) -> None:
         path.unlink(missing_ok=True)
 
 
-def requirement(folder: Path) -> tuple[list[str], Path]:
+def install_source(folder: Path) -> tuple[list[str], Path]:
     """Return the pip options and the path that install this checkout.
 
     A writable checkout is installed in editable mode. A read-only one is copied to `folder` first.
@@ -171,30 +171,30 @@ def requirement(folder: Path) -> tuple[list[str], Path]:
     return [], folder
 
 
-def run(words: list[str], lock: IO[bytes], progress: Progress) -> None:
-    """Run a command, and show its latest output line as progress. Raises Failed on an error."""
+def run(arguments: list[str], lock: IO[bytes], progress: Progress) -> None:
+    """Run a command, showing its latest output line as progress. Raises InstallError."""
     environ = os.environ | {"PYTHONUNBUFFERED": "1", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
     process = subprocess.Popen(
-        words, cwd=ROOT, env=environ, pass_fds=[lock.fileno()],
+        arguments, cwd=ROOT, env=environ, pass_fds=[lock.fileno()],
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
     )  # fmt: skip
     assert process.stdout is not None
-    said = b""
+    output = b""
     while True:
-        last = said.decode("utf-8", "replace").rstrip().rpartition("\n")[2].strip()
+        last = output.decode("utf-8", "replace").rstrip().rpartition("\n")[2].strip()
         progress.show(last or "making the environment")
         if select.select([process.stdout], [], [], 1)[0]:
             more = os.read(process.stdout.fileno(), 65_536)
             if not more:
                 break
-            said = (said + more)[-20_000:]
+            output = (output + more)[-20_000:]
     if process.wait():
         progress.end()
-        text = said.decode("utf-8", "replace")
+        text = output.decode("utf-8", "replace")
         print("\n".join(text.splitlines()[-15:]), file=sys.stderr)
-        free = shutil.disk_usage(nearest(Path(sys.argv[1]).absolute())).free
-        full = "No space left on device" in text or free < ROOM_BYTES
-        raise Failed(
+        free = shutil.disk_usage(nearest_existing(Path(sys.argv[1]).absolute())).free
+        full = "No space left on device" in text or free < FREE_BYTES_MIN
+        raise InstallError(
             "the disk is full: make room, then repeat the command"
             if full
             else "the installation failed, see above. Repeat the command to go on from here"
@@ -202,27 +202,27 @@ def run(words: list[str], lock: IO[bytes], progress: Progress) -> None:
 
 
 def install(venv: Venv, extras: list[str], lock: IO[bytes], progress: Progress) -> None:
-    had = venv.has()
+    had = venv.installed_extras()
     venv.path.mkdir(parents=True, exist_ok=True)
     for stamp in venv.path.glob(".installed*"):
         stamp.unlink()
-    if not venv.mend():
+    if not venv.repair():
         if importlib.util.find_spec("ensurepip") is None:
-            raise Failed(
+            raise InstallError(
                 f"{sys.executable} cannot make virtual environments (no ensurepip). "
                 "On Debian and Ubuntu: sudo apt install python3-venv"
             )
         run([base_python(venv), "-m", "venv", str(venv.path)], lock, progress)
     pip = [str(venv.python), "-m", "pip"]
-    if venv.former():
+    if venv.has_former_name():
         run([*pip, "uninstall", "-y", FORMER_NAME], lock, progress)
     with tempfile.TemporaryDirectory() as folder:
-        words, where = requirement(Path(folder))
-        target = f"{where}[{','.join(extras)}]" if extras else str(where)
-        run([*pip, "install", *words, target], lock, progress)
-    source = venv.source()
+        arguments, directory = install_source(Path(folder))
+        target = f"{directory}[{','.join(extras)}]" if extras else str(directory)
+        run([*pip, "install", *arguments, target], lock, progress)
+    fingerprint = venv.fingerprint()
     for extra in {*had, BASE, *extras}:
-        (venv.path / f".installed-{extra}").write_text(f"{source}\n")
+        (venv.path / f".installed-{extra}").write_text(f"{fingerprint}\n")
 
 
 def base_python(venv: Venv) -> str:
@@ -248,24 +248,24 @@ def locked() -> Iterator[IO[bytes]]:
         yield lock
 
 
-def nearest(path: Path) -> Path:
+def nearest_existing(path: Path) -> Path:
     """Return `path` if it exists, or else its closest existing parent."""
     return next(each for each in (path, *path.parents) if each.exists())
 
 
 def main(path: Path, extras: list[str]) -> None:
     venv = Venv(path)
-    if {BASE, *extras} <= venv.has():
+    if {BASE, *extras} <= venv.installed_extras():
         return
-    if not os.access(nearest(path), os.W_OK):
+    if not os.access(nearest_existing(path), os.W_OK):
         home = Path.home()
-        raise Failed(
-            f"{nearest(path)} cannot be written. Have the program and its data elsewhere: "
+        raise InstallError(
+            f"{nearest_existing(path)} cannot be written. Have the program and its data elsewhere: "
             f"make up VENV={home}/dss-venv ARGS='--data-dir {home}/dss-data'"
         )
     progress = Progress()
     with locked() as lock:
-        if {BASE, *extras} <= venv.has():  # a concurrent installation did the work
+        if {BASE, *extras} <= venv.installed_extras():  # a concurrent installation did the work
             return
         shown = min(str(path), os.path.relpath(path), key=len)
         print(f"installing into {shown} …", flush=True)
@@ -281,10 +281,10 @@ if __name__ == "__main__":
         sys.stdout.reconfigure(errors="replace")
     try:
         main(Path(sys.argv[1]).absolute(), sys.argv[2:])
-    except Failed as failed:
+    except InstallError as failed:
         sys.exit(str(failed))
     except OSError as error:
-        what = error.filename or "the installation"
-        sys.exit(f"{what}: {error.strerror}. Mend that, then repeat the command")
+        subject = error.filename or "the installation"
+        sys.exit(f"{subject}: {error.strerror}. Mend that, then repeat the command")
     except KeyboardInterrupt:
         sys.exit("stopped: the same command goes on from here")

@@ -17,7 +17,7 @@ from cluster_process import dss, environment, request
 from node_processes import NodeProcesses
 
 from dss.backup.locations import Folder
-from dss.backup.restore import plant
+from dss.backup.restore import write_seed
 from dss.topology.config import load_node_config
 from dss.topology.model import cluster_of
 from dss.topology.render_local import render_local
@@ -49,7 +49,7 @@ class Nodes(NodeProcesses):
 
     def plant(self, backup: str, *names: str) -> None:
         for name in names or self.all_names():
-            plant(Folder(Path(backup)), load_node_config(self.env_of(name)))
+            write_seed(Folder(Path(backup)), load_node_config(self.env_of(name)))
 
     def lose_disk(self, name: str) -> None:
         self.kill(name)

@@ -32,7 +32,7 @@ from dss.storage.manifest import (
     groups_of,
 )
 
-Fetch = Callable[[int], tuple[Part, bytes]]
+FetchState = Callable[[int], tuple[Part, bytes]]
 """A function that takes a Raft group id and returns the group's manifest entry and state.
 
 The state must include every write that was acknowledged before the call.
@@ -101,10 +101,10 @@ class _Contents(msgspec.Struct):
             self.messages += sum(machine.length(q) + machine.dead(q) for q in machine.queues())
 
 
-def take(
+def create_backup(
     location: Location,
     cluster_id: str,
-    fetch: Fetch,
+    fetch: FetchState,
     *,
     has_queues: bool = True,
     lock_disks: Callable[[], Set[str]] = frozenset,
@@ -116,8 +116,8 @@ def take(
         lock_disks: returns the ids of the lock nodes' data directories.
     """
     created = datetime.now(UTC)
-    name = f"{_flat(cluster_id)}-{created:%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
-    folder = location.below(name)
+    name = f"{_safe_name(cluster_id)}-{created:%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
+    folder = location.child(name)
     contents = _Contents()
     contents.add(META_GROUP, fetch(META_GROUP)[1])
     if has_queues and not contents.partitions:
@@ -161,16 +161,18 @@ def read_manifest(folder: Location) -> Backup:
     """
     data = folder.read(MANIFEST_NAME)
     if data is None:
-        below = [name for name in folder.folders() if re.fullmatch(f".+{_STAMP}", name)]
-        hint = f". Name one of those in it, such as {folder.where}/{below[-1]}" if below else ""
-        raise NotFound(f"{folder.where} is no complete backup: it has no {MANIFEST_NAME}{hint}")
-    decode_manifest(data, folder.where)  # checks the format version and the checksum
+        backups = [name for name in folder.list_folders() if re.fullmatch(f".+{_STAMP}", name)]
+        hint = (
+            f". Name one of those in it, such as {folder.address}/{backups[-1]}" if backups else ""
+        )
+        raise NotFound(f"{folder.address} is no complete backup: it has no {MANIFEST_NAME}{hint}")
+    decode_manifest(data, folder.address)  # checks the format version and the checksum
     return msgspec.json.decode(data, type=_ManifestFile).backup
 
 
 def read_part(folder: Location, part: Part) -> bytes:
     """Read one group's state file. Raises CorruptData if it is missing or fails its checksum."""
-    return part.verify(folder.read(part.file), folder.where)
+    return part.verify(folder.read(part.file), folder.address)
 
 
 def verify(folder: Location) -> Manifest:
@@ -181,11 +183,11 @@ def verify(folder: Location) -> Manifest:
     return manifest
 
 
-def names_of(location: Location, cluster_id: str) -> list[str]:
+def list_backups(location: Location, cluster_id: str) -> list[str]:
     """List the folders that are named like backups of `cluster_id`."""
-    pattern = re.compile(re.escape(_flat(cluster_id)) + _STAMP)
-    return [name for name in location.folders() if pattern.fullmatch(name)]
+    pattern = re.compile(re.escape(_safe_name(cluster_id)) + _STAMP)
+    return [name for name in location.list_folders() if pattern.fullmatch(name)]
 
 
-def _flat(cluster_id: str) -> str:
+def _safe_name(cluster_id: str) -> str:
     return cluster_id.replace("/", "-")

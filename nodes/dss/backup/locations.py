@@ -15,14 +15,14 @@ from dss.storage.files import OsFiles
 class Location(Protocol):
     """A folder or an S3 prefix, which need not exist yet. I/O errors raise StorageFailed."""
 
-    where: str
+    address: str
 
-    def below(self, name: str) -> Location: ...
+    def child(self, name: str) -> Location: ...
 
-    def folders(self) -> list[str]:
+    def list_folders(self) -> list[str]:
         """Return the names of the direct subfolders, sorted."""
 
-    def sizes(self) -> dict[str, int]:
+    def file_sizes(self) -> dict[str, int]:
         """Return the size in bytes of each file, by name."""
 
     def read(self, name: str) -> bytes | None:
@@ -60,17 +60,17 @@ class Folder:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self.where = str(path)
+        self.address = str(path)
 
-    def below(self, name: str) -> Folder:
+    def child(self, name: str) -> Folder:
         return Folder(self._path / name)
 
-    def folders(self) -> list[str]:
+    def list_folders(self) -> list[str]:
         with file_errors(self._path):
             found = self._path.glob("*")
             return sorted(each.name for each in found if each.is_dir() and not each.is_symlink())
 
-    def sizes(self) -> dict[str, int]:
+    def file_sizes(self) -> dict[str, int]:
         with file_errors(self._path):
             found = self._path.glob("*")
             return {each.name: each.stat().st_size for each in found if each.is_file()}
@@ -83,14 +83,14 @@ class Folder:
     def write(self, name: str, data: bytes) -> None:
         temporary = self._path / f"{name}.tmp"
         with file_errors(self._path / name):
-            _make(self._path)
-            files = OsFiles(self.where)
+            _make_dirs(self._path)
+            files = OsFiles(self.address)
             try:
                 with contextlib.closing(files.open(temporary.name, create=True)) as file:
                     file.truncate(0)
                     file.pwrite(data, 0)
                     file.datasync()
-                _forget_cached(temporary)
+                _evict_page_cache(temporary)
                 files.rename(temporary.name, name)
             finally:
                 temporary.unlink(missing_ok=True)
@@ -114,15 +114,15 @@ def file_errors(path: Path) -> Iterator[None]:
         raise StorageFailed(f"{path}: {error.strerror or error}{user}") from error
 
 
-def _make(path: Path) -> None:
+def _make_dirs(path: Path) -> None:
     """Create a directory and its missing parents, and fsync each new directory entry."""
     if not path.is_dir():
-        _make(path.parent)
+        _make_dirs(path.parent)
         path.mkdir(mode=0o700, exist_ok=True)
         OsFiles(str(path.parent)).sync_dir()
 
 
-def _forget_cached(path: Path) -> None:
+def _evict_page_cache(path: Path) -> None:
     """Evict a file from the page cache, so that verification reads it from the disk."""
     if hasattr(os, "posix_fadvise"):
         with path.open("rb") as file:

@@ -22,31 +22,31 @@ from dss.storage.seed import SEED_NAME, STAGING_NAME, has_data
 from dss.topology.nodes import NodeConfig
 
 
-def plant(source: Location, config: NodeConfig) -> Manifest:
+def write_seed(source: Location, config: NodeConfig) -> Manifest:
     """Copy the parts of a backup that this node's role needs into its empty data directory.
 
     A queue node gets every partition, because the lock nodes assign the partitions only later.
     """
     manifest = read_manifest(source)
     check_fit(manifest, config)
-    with _emptied(config) as path:
-        coming = Folder(path / STAGING_NAME)
-        coming.write(MANIFEST_NAME, encode_manifest(manifest))
+    with _empty_data_dir(config) as path:
+        staging = Folder(path / STAGING_NAME)
+        staging.write(MANIFEST_NAME, encode_manifest(manifest))
         for part in manifest.parts:
             if (part.group >= FIRST_PARTITION_GROUP) == (config.role == "queue"):
-                coming.write(part.file, read_part(source, part))
+                staging.write(part.file, read_part(source, part))
         (path / STAGING_NAME).rename(path / SEED_NAME)
     return manifest
 
 
-def give_up(config: NodeConfig) -> None:
+def discard_partial_seed(config: NodeConfig) -> None:
     """Delete an unfinished restore, so that the node starts with an empty data directory."""
-    with _emptied(config):
+    with _empty_data_dir(config):
         pass
 
 
 @contextlib.contextmanager
-def _emptied(config: NodeConfig) -> Iterator[Path]:
+def _empty_data_dir(config: NodeConfig) -> Iterator[Path]:
     """Lock the empty data directory, delete any unfinished seed, and yield the path.
 
     The directory is synced after the block. Raises ConfigProblem if it already has data.

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from dss.backup.archive import Backup, names_of, read_manifest
+from dss.backup.archive import Backup, list_backups, read_manifest
 from dss.backup.locations import Location
 from dss.base.errors import ConfigProblem, CorruptData, NotFound
 from dss.storage.manifest import MANIFEST_NAME
@@ -37,7 +37,9 @@ def prune(location: Location, newest: Backup, keep: int) -> Pruned:
     Backups that are incomplete, later than `newest`, or from another incarnation are kept.
     """
     assert keep >= 1
-    found = (_complete(location, name) for name in names_of(location, newest.cluster_id))
+    found = (
+        _read_if_complete(location, name) for name in list_backups(location, newest.cluster_id)
+    )
     older = [
         each
         for each in found
@@ -47,7 +49,7 @@ def prune(location: Location, newest: Backup, keep: int) -> Pruned:
     own, *others = _incarnations([newest, *older])
     expired = own[keep:][::-1]
     for each in expired:
-        location.below(each.name).remove([MANIFEST_NAME, *(part.file for part in each.parts)])
+        location.child(each.name).remove([MANIFEST_NAME, *(part.file for part in each.parts)])
     previous = [backups[0] for backups in others]
     unknown = [each for each in previous if not each.lock_disks]
     return Pruned([each.name for each in expired], [b for b in previous if b not in unknown[1:]])
@@ -75,13 +77,13 @@ def _continues(newer: Backup, older: Backup) -> bool:
     )
 
 
-def _complete(location: Location, name: str) -> Backup | None:
+def _read_if_complete(location: Location, name: str) -> Backup | None:
     """Return the manifest of backup `name` if all its files have the right size, else None."""
-    folder = location.below(name)
+    folder = location.child(name)
     try:
         manifest = read_manifest(folder)
     except (NotFound, CorruptData, ConfigProblem):
         return None
-    sizes = folder.sizes()
-    is_whole = all(sizes.get(part.file) == part.size for part in manifest.parts)
-    return manifest if is_whole and manifest.name == name else None
+    sizes = folder.file_sizes()
+    is_complete = all(sizes.get(part.file) == part.size for part in manifest.parts)
+    return manifest if is_complete and manifest.name == name else None

@@ -63,22 +63,22 @@ class Bucket:
         self._client = client
         self._bucket = bucket
         self._prefix = prefix
-        self.where = f"s3://{bucket}/{prefix}".removesuffix("/")
+        self.address = f"s3://{bucket}/{prefix}".removesuffix("/")
 
-    def below(self, name: str) -> Bucket:
+    def child(self, name: str) -> Bucket:
         return Bucket(self._client, self._bucket, f"{self._prefix}{name}/")
 
-    def folders(self) -> list[str]:
+    def list_folders(self) -> list[str]:
         rows = self._list("CommonPrefixes")
         return sorted(row["Prefix"][len(self._prefix) : -1] for row in rows)
 
-    def sizes(self) -> dict[str, int]:
+    def file_sizes(self) -> dict[str, int]:
         return {row["Key"][len(self._prefix) :]: row["Size"] for row in self._list("Contents")}
 
     def read(self, name: str) -> bytes | None:
         with self._errors(name), contextlib.suppress(self._client.exceptions.NoSuchKey):
-            answer = self._client.get_object(Bucket=self._bucket, Key=self._prefix + name)
-            data: bytes = answer["Body"].read()
+            response = self._client.get_object(Bucket=self._bucket, Key=self._prefix + name)
+            data: bytes = response["Body"].read()
             return data
         return None
 
@@ -107,4 +107,4 @@ class Bucket:
         try:
             yield
         except (BotoCoreError, ClientError) as error:
-            raise StorageFailed(f"{self.where}/{name}: {' '.join(str(error).split())}") from error
+            raise StorageFailed(f"{self.address}/{name}: {' '.join(str(error).split())}") from error

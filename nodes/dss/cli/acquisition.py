@@ -15,25 +15,25 @@ from typing import Any, Final
 from dss.base.errors import EXIT_TRY_AGAIN
 from dss.base.limits import WAIT_MS_MAX
 from dss.cli.connect import session_label
-from dss.cli.http import CliError, Nodes, Problem, segment
+from dss.cli.http import CliError, HttpClient, Problem, segment
 
-_ASK_AGAIN_S: Final = 20.0
+_RENEW_INTERVAL_S: Final = 20.0
 """How often a waiting request is renewed.
 
 This is below WAIT_MS_MAX, so the request never times out and loses its place in the wait queue.
 """
 
 
-def open_session(client: Nodes, ttl_s: float) -> str:
+def open_session(client: HttpClient, ttl_s: float) -> str:
     """Create a lock session named `host:pid`, and return its id."""
     body = {"ttl_ms": round(ttl_s * 1000), "name": session_label()}
-    return str(client.ask("lock", "POST", "/v1/sessions", body).json()["session"])
+    return str(client.request("lock", "POST", "/v1/sessions", body).json()["session"])
 
 
-def end_session(client: Nodes, session: str) -> None:
+def close_session(client: HttpClient, session: str) -> None:
     """Close a session, which releases its locks. If this fails, the session expires by its TTL."""
     with contextlib.suppress(CliError):
-        client.ask("lock", "DELETE", f"/v1/sessions/{segment(session)}")
+        client.request("lock", "DELETE", f"/v1/sessions/{segment(session)}")
 
 
 class Acquisition:
@@ -45,16 +45,16 @@ class Acquisition:
     """
 
     def __init__(
-        self, client: Nodes, name: str, session: str, shared: bool, ttl_s: float | None
+        self, client: HttpClient, name: str, session: str, shared: bool, ttl_s: float | None
     ) -> None:
         self._client = client
         self._path = f"/v1/locks/{segment(name)}"
         self._session = session
         self._mode = "shared" if shared else "exclusive"
         self._ttl_s = ttl_s
-        self._answers: queue.SimpleQueue[dict[str, Any] | CliError] = queue.SimpleQueue()
-        self._open = 0
-        self._asked_s = 0.0
+        self._responses: queue.SimpleQueue[dict[str, Any] | CliError] = queue.SimpleQueue()
+        self._in_flight = 0
+        self._last_request_s = 0.0
 
     def wait(self, wait_s: float) -> dict[str, Any]:
         """Wait up to `wait_s` for the lock, and return the grant: `{token, mode, expires_in_ms}`.
@@ -62,61 +62,69 @@ class Acquisition:
         Raises:
             CliError: the lock was not granted in time, or the request failed.
         """
-        began_s = time.monotonic()
-        until_s = began_s + wait_s
+        started_s = time.monotonic()
+        deadline_s = started_s + wait_s
         granted: dict[str, Any] | None = None
-        refusal: CliError | None = None
-        self._ask(until_s)
-        while self._open:
-            answer = self._next(until_s, granted is not None)
-            self._open -= 1
-            if isinstance(answer, CliError):
-                if not (isinstance(refusal, Problem) and refusal.code != "superseded"):
-                    refusal = answer
+        failure: CliError | None = None
+        self._start_request(deadline_s)
+        while self._in_flight:
+            response = self._next_response(deadline_s, granted is not None)
+            self._in_flight -= 1
+            if isinstance(response, CliError):
+                if not (isinstance(failure, Problem) and failure.code != "superseded"):
+                    failure = response
             elif granted is None:
-                granted = answer
+                granted = response
             else:  # two overlapping requests were both granted: release the extra hold
-                body = {"session": self._session, "token": answer["token"]}
-                self._client.ask("lock", "POST", f"{self._path}/release", body)
+                body = {"session": self._session, "token": response["token"]}
+                self._client.request("lock", "POST", f"{self._path}/release", body)
         if granted is None:
-            raise refusal or CliError("not granted in time", EXIT_TRY_AGAIN, "lock_timeout")
-        if self._ttl_s is not None and time.monotonic() - began_s > self._ttl_s / 10:
+            raise failure or CliError("not granted in time", EXIT_TRY_AGAIN, "lock_timeout")
+        if self._ttl_s is not None and time.monotonic() - started_s > self._ttl_s / 10:
             self._keep_alive()
         return granted
 
-    def _next(self, until_s: float, granted: bool) -> dict[str, Any] | CliError:
+    def _next_response(self, deadline_s: float, granted: bool) -> dict[str, Any] | CliError:
         """Wait for the next response, and meanwhile send keepalives and renew the request."""
         while True:
-            pause_s = _ASK_AGAIN_S if self._ttl_s is None else min(_ASK_AGAIN_S, self._ttl_s / 3)
+            timeout_s = (
+                _RENEW_INTERVAL_S
+                if self._ttl_s is None
+                else min(_RENEW_INTERVAL_S, self._ttl_s / 3)
+            )
             try:
-                return self._answers.get(timeout=pause_s)
+                return self._responses.get(timeout=timeout_s)
             except queue.Empty:
                 self._keep_alive()
             now_s = time.monotonic()
-            late = until_s <= self._asked_s + WAIT_MS_MAX / 1000
-            if not granted and not late and now_s >= self._asked_s + _ASK_AGAIN_S:
-                self._ask(until_s)
+            covers_deadline = deadline_s <= self._last_request_s + WAIT_MS_MAX / 1000
+            if (
+                not granted
+                and not covers_deadline
+                and now_s >= self._last_request_s + _RENEW_INTERVAL_S
+            ):
+                self._start_request(deadline_s)
 
     def _keep_alive(self) -> None:
         if self._ttl_s is not None:
             with contextlib.suppress(CliError):
                 path = f"/v1/sessions/{segment(self._session)}/keepalive"
-                self._client.ask("lock", "POST", path, {})
+                self._client.request("lock", "POST", path, {})
 
-    def _ask(self, until_s: float) -> None:
+    def _start_request(self, deadline_s: float) -> None:
         """Start an acquire request in a background thread, which queues its response or error."""
-        self._open += 1
-        self._asked_s = time.monotonic()
-        wait_ms = min(WAIT_MS_MAX, max(0, round((until_s - self._asked_s) * 1000)))
+        self._in_flight += 1
+        self._last_request_s = time.monotonic()
+        wait_ms = min(WAIT_MS_MAX, max(0, round((deadline_s - self._last_request_s) * 1000)))
         body = {"session": self._session, "mode": self._mode, "wait_ms": wait_ms}
 
-        def ask() -> None:
-            answer: dict[str, Any] | CliError
+        def send_request() -> None:
+            response: dict[str, Any] | CliError
             try:
                 path = f"{self._path}/acquire"
-                answer = self._client.ask("lock", "POST", path, body, wait_ms=wait_ms).json()
+                response = self._client.request("lock", "POST", path, body, wait_ms=wait_ms).json()
             except CliError as error:
-                answer = error
-            self._answers.put(answer)
+                response = error
+            self._responses.put(response)
 
-        threading.Thread(target=ask, name="acquire", daemon=True).start()
+        threading.Thread(target=send_request, name="acquire", daemon=True).start()

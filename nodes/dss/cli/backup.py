@@ -17,8 +17,8 @@ from dss.backup.locations import file_errors, open_location
 from dss.backup.retention import Pruned, prune
 from dss.base.errors import DssError, StorageFailed
 from dss.cli import connect
-from dss.cli.group_states import GroupStates
-from dss.cli.http import CliError, Nodes
+from dss.cli.group_states import StateFetcher
+from dss.cli.http import CliError, HttpClient
 from dss.cli.suggestions import program
 from dss.local.options import UpOptions
 from dss.storage.manifest import Manifest
@@ -30,21 +30,21 @@ from dss.topology.nodes import NodeConfig
 def backup(args: argparse.Namespace) -> int:
     """Create and verify a backup, and only then delete the older backups beyond --keep."""
     location = open_location(args.to, os.environ)
-    nodes = connect.nodes(args)
-    states = GroupStates(nodes, args.wait)
-    with _sigterm_interrupts():
-        manifest = archive.take(
+    client = connect.http_client(args)
+    states = StateFetcher(client, args.wait)
+    with _interrupt_on_sigterm():
+        manifest = archive.create_backup(
             location,
             states.cluster_id,
             states.fetch,
             has_queues=states.has_queues,
-            lock_disks=partial(_lock_disks, nodes),
+            lock_disks=partial(_lock_disks, client),
         )
-    where = location.below(manifest.name).where
+    address = location.child(manifest.name).address
     try:
         pruned = prune(location, manifest, args.keep) if args.keep else Pruned()
     except StorageFailed as error:
-        message = f"{where} is complete, but older backups were not deleted: {error.message}"
+        message = f"{address} is complete, but older backups were not deleted: {error.message}"
         raise CliError(message, code="retention_failed") from error
     if args.keep and not manifest.lock_disks:
         print(
@@ -53,14 +53,14 @@ def backup(args: argparse.Namespace) -> int:
             file=sys.stderr,
         )
     if args.json:
-        print(_as_json(manifest, where, pruned))
+        print(_as_json(manifest, address, pruned))
         return 0
-    print(f"{where}\nread back and checked: {_in_words(manifest)}")
+    print(f"{address}\nread back and checked: {_summary(manifest)}")
     for name in pruned.deleted:
         print(f"deleted {name}")
     for last in pruned.previous:
         print(
-            f"warning: {last.name} ({_in_words(last)}) is the last backup of a previous cluster "
+            f"warning: {last.name} ({_summary(last)}) is the last backup of a previous cluster "
             "with this id, or of an older DSS release. Retention keeps all such backups: delete "
             "them when you no longer need them",
             file=sys.stderr,
@@ -68,10 +68,10 @@ def backup(args: argparse.Namespace) -> int:
     return 0
 
 
-def _lock_disks(nodes: Nodes) -> frozenset[str]:
+def _lock_disks(client: HttpClient) -> frozenset[str]:
     """Return the ids of the lock nodes' data directories, or an empty set if the request fails."""
     try:
-        groups = nodes.ask("lock", "GET", "/v1/raft/members").json()["groups"]
+        groups = client.request("lock", "GET", "/v1/raft/members").json()["groups"]
     except CliError:
         return frozenset()
     return frozenset(member["incarnation"] for group in groups for member in group["members"])
@@ -84,7 +84,7 @@ def restore(args: argparse.Namespace) -> int:
         return 0
     source = open_location(args.source, os.environ)
     if args.check:
-        print(f"checked: {_in_words(archive.verify(source))}")
+        print(f"checked: {_summary(archive.verify(source))}")
         return 0
     # Imported here because it needs POSIX, and `dss backup` must work on Windows.
     from dss.local.restore import restore_all
@@ -96,46 +96,46 @@ def restore(args: argparse.Namespace) -> int:
         data_dir=args.data_dir,
         program=program(),
     )
-    print(f"restored: {_in_words(restore_all(source, options))}\nStart it: {options.again()}")
+    print(f"restored: {_summary(restore_all(source, options))}\nStart it: {options.command_line()}")
     return 0
 
 
 def _restore_node(source: str, config: NodeConfig) -> str:
     """Seed one node's data directory from a backup if it is empty, and return a status line."""
-    from dss.backup.restore import give_up, plant  # also needs POSIX
+    from dss.backup.restore import discard_partial_seed, write_seed  # also needs POSIX
 
-    me, path = config.node_id, Path(config.data_dir)
+    node_id, path = config.node_id, Path(config.data_dir)
     if config.role == "cache":
-        return f"{me}: nothing to do, a backup has nothing of the cache"
+        return f"{node_id}: nothing to do, a backup has nothing of the cache"
     with file_errors(path):
         if has_data(path):
-            return f"{me}: nothing to do, {path} has data"
+            return f"{node_id}: nothing to do, {path} has data"
     try:
-        manifest = plant(open_location(source, os.environ), config)
+        manifest = write_seed(open_location(source, os.environ), config)
     except DssError as error:
         # This runs before every start of the node. A node that loses its disk long after the backup
         # was deleted must still start, so that it can rejoin the running cluster.
-        if not _is_founded(config):
+        if not _is_bootstrapped(config):
             raise
-        give_up(config)
-        return f"{me}: starts empty, to be let in by its running cluster ({error.message})"
-    return f"{me}: ready to found a cluster from {manifest.name}: {_in_words(manifest)}"
+        discard_partial_seed(config)
+        return f"{node_id}: starts empty, to be let in by its running cluster ({error.message})"
+    return f"{node_id}: ready to found a cluster from {manifest.name}: {_summary(manifest)}"
 
 
-def _is_founded(config: NodeConfig) -> bool:
+def _is_bootstrapped(config: NodeConfig) -> bool:
     """Return True if another lock node is ready, so the cluster no longer needs the backup."""
     from dss.api.cluster import node_url
 
     urls = [node_url(peer) for peer in config.raft_peers if peer.id != config.node_id]
     for url in urls:
         with contextlib.suppress(CliError):
-            if Nodes([url]).ask_one(url, "/readyz") is not None:
+            if HttpClient([url]).get_from(url, "/readyz") is not None:
                 return True
     return False
 
 
 @contextlib.contextmanager
-def _sigterm_interrupts() -> Iterator[None]:
+def _interrupt_on_sigterm() -> Iterator[None]:
     """Make SIGTERM raise KeyboardInterrupt, so that an unfinished backup removes its files."""
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
@@ -144,22 +144,22 @@ def _sigterm_interrupts() -> Iterator[None]:
         signal.signal(signal.SIGTERM, before)
 
 
-def _in_words(manifest: Manifest) -> str:
+def _summary(manifest: Manifest) -> str:
     return (
         f"queues {manifest.queues:,}, messages {manifest.messages:,}, bytes {manifest.size:,}, "
         f"as of {manifest.created:%Y-%m-%d %H:%M:%S} UTC"
     )
 
 
-def _as_json(manifest: Manifest, where: str, pruned: Pruned) -> str:
-    told = ("cluster_id", "partitions", "feature_level", "queues", "messages")
+def _as_json(manifest: Manifest, address: str, pruned: Pruned) -> str:
+    fields = ("cluster_id", "partitions", "feature_level", "queues", "messages")
     return json.dumps(
         {
             "name": manifest.name,
-            "location": where,
+            "location": address,
             "bytes": manifest.size,
             "created": f"{manifest.created:%Y-%m-%dT%H:%M:%SZ}",
-            **{field: getattr(manifest, field) for field in told},
+            **{field: getattr(manifest, field) for field in fields},
             "deleted": pruned.deleted,
             "previous_clusters": [
                 {"name": last.name, "messages": last.messages} for last in pruned.previous

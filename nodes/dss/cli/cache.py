@@ -11,48 +11,48 @@ from dss.base.charsets import decode_text
 from dss.base.errors import EXIT_USAGE
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.base.names import has_dot_segment
-from dss.cli.connect import nodes
-from dss.cli.http import CliError, Nodes, query, segment
+from dss.cli.connect import http_client
+from dss.cli.http import CliError, HttpClient, query, segment
 from dss.cli.output import Output, duration
 
 
 def get(args: argparse.Namespace) -> int:
     """Print a value's raw bytes, or the value and its metadata with --json. A miss exits with 1."""
-    answer = nodes(args).ask("cache", "GET", _value(args.key))
+    response = http_client(args).request("cache", "GET", _value_path(args.key))
     if not args.json:
-        Output(False).raw(answer.body)
+        Output(False).raw(response.body)
         return 0
-    version = answer.headers.get("etag", "").strip('"')
-    kind, left = answer.headers.get("content-type"), answer.headers.get("dss-ttl-ms")
-    text = decode_text(answer.body, kind or "")
+    version = response.headers.get("etag", "").strip('"')
+    content_type, ttl_ms = response.headers.get("content-type"), response.headers.get("dss-ttl-ms")
+    text = decode_text(response.body, content_type or "")
     if text is None:
-        text = answer.body.decode("utf-8", "replace")
-    found = {"key": args.key, "value": text, "version": version, "content_type": kind}
-    Output(True).show(found | {"ttl_ms": int(left) if left else None})
+        text = response.body.decode("utf-8", "replace")
+    found = {"key": args.key, "value": text, "version": version, "content_type": content_type}
+    Output(True).show(found | {"ttl_ms": int(ttl_ms) if ttl_ms else None})
     return 0
 
 
-def put(args: argparse.Namespace) -> int:
+def set_(args: argparse.Namespace) -> int:
     raw = sys.stdin.buffer.read() if args.value == "-" else args.value.encode()
-    headers = {"Content-Type": _type_of(raw)}
+    headers = {"Content-Type": _content_type(raw)}
     if args.if_version == 0:
         headers["If-None-Match"] = "*"
     elif args.if_version is not None:
         headers["If-Match"] = f'"{args.if_version}"'
-    path = _value(args.key, ttl_ms=_ms(args.ttl), tag=args.tag or None)
-    answer = nodes(args).ask("cache", "PUT", path, raw=raw, headers=headers)
-    version = answer.headers.get("etag", "").strip('"')
+    path = _value_path(args.key, ttl_ms=_ms(args.ttl), tag=args.tag or None)
+    response = http_client(args).request("cache", "PUT", path, raw=raw, headers=headers)
+    version = response.headers.get("etag", "").strip('"')
     result = {"key": args.key, "version": version}
-    what = f"written, version {version}" if version else "gone at once, as --ttl 0 says"
-    Output(args.json).show(result, f'"{args.key}" {what}')
+    outcome = f"written, version {version}" if version else "gone at once, as --ttl 0 says"
+    Output(args.json).show(result, f'"{args.key}" {outcome}')
     return 0
 
 
 def get_many(args: argparse.Namespace) -> int:
     """Print the values of several keys. Missing keys are omitted and are not an error."""
-    found = _each(nodes(args), "get", "keys", args.keys)
-    rows = [[one["key"], _cell(one)] for one in found]
-    items = [one | {"version": str(one["version"])} for one in found]
+    found = _batch(http_client(args), "get", "keys", args.keys)
+    rows = [[item["key"], _cell(item)] for item in found]
+    items = [item | {"version": str(item["version"])} for item in found]
     Output(args.json).table({"items": items}, ["key", "value"], rows, "no such key")
     return 0
 
@@ -65,17 +65,17 @@ def _cell(result: dict[str, Any]) -> str:
     return "(no text: see --json)" if text is None else text
 
 
-def put_many(args: argparse.Namespace) -> int:
+def set_many(args: argparse.Namespace) -> int:
     """Set several keys. This is not atomic: if one key fails, others may have been written."""
     if len(args.pairs) % 2:
-        why = f'"{args.pairs[-1]}" has no value: give KEY VALUE KEY VALUE …'
-        raise CliError(why, EXIT_USAGE, "invalid")
+        reason = f'"{args.pairs[-1]}" has no value: give KEY VALUE KEY VALUE …'
+        raise CliError(reason, EXIT_USAGE, "invalid")
     shared: dict[str, Any] = {"tags": args.tag} if args.tag else {}
     if args.ttl is not None:
         shared["ttl_ms"] = _ms(args.ttl)
     values = dict(zip(args.pairs[::2], args.pairs[1::2], strict=True))
     items = [{"key": key, "value": value, **shared} for key, value in values.items()]
-    written = len(_each(nodes(args), "set", "items", items))
+    written = len(_batch(http_client(args), "set", "items", items))
     Output(args.json).show({"written": written}, f"{written} written")
     return 0
 
@@ -86,25 +86,25 @@ def incr(args: argparse.Namespace) -> int:
         body["ttl_ms"] = _ms(args.ttl)
     if args.ttl_from != "now":
         body["ttl_from"] = args.ttl_from
-    result = nodes(args).ask("cache", "POST", "/v1/cache:incr", body).json()
+    result = http_client(args).request("cache", "POST", "/v1/cache:incr", body).json()
     Output(args.json).show({"key": args.key, **result}, str(result["value"]))
     return 0
 
 
 def touch(args: argparse.Namespace) -> int:
     body = {"key": args.key, "ttl_ms": _ms(args.ttl)}
-    result = nodes(args).ask("cache", "POST", "/v1/cache:touch", body).json()
-    life = "has no end now" if args.ttl is None else f"lives for {duration(args.ttl * 1000)} now"
-    Output(args.json).show({"key": args.key, **result}, f'"{args.key}" {life}')
+    result = http_client(args).request("cache", "POST", "/v1/cache:touch", body).json()
+    expiry = "has no end now" if args.ttl is None else f"lives for {duration(args.ttl * 1000)} now"
+    Output(args.json).show({"key": args.key, **result}, f'"{args.key}" {expiry}')
     return 0
 
 
-def ls(args: argparse.Namespace) -> int:
-    client, keys = nodes(args), set[str]()
+def list_(args: argparse.Namespace) -> int:
+    client, keys = http_client(args), set[str]()
     after: str | None = ""
     while after is not None:
         path = "/v1/cache:keys" + query(prefix=args.prefix or None, after=after or None)
-        page = client.ask("cache", "GET", path).json()
+        page = client.request("cache", "GET", path).json()
         keys.update(page["keys"])
         after = page["next"]
     found = sorted(keys)
@@ -112,36 +112,36 @@ def ls(args: argparse.Namespace) -> int:
     return 0
 
 
-def rm(args: argparse.Namespace) -> int:
+def delete_many(args: argparse.Namespace) -> int:
     """Delete values by key, prefix or tag. Missing keys are not an error."""
     if (bool(args.keys), args.prefix is not None, bool(args.tag)).count(True) != 1:
         raise CliError("give keys, or --prefix, or --tag: one of them", EXIT_USAGE, "invalid")
-    client = nodes(args)
+    client = http_client(args)
     if args.tag:
-        client.ask("cache", "POST", "/v1/cache:forget", {"tags": args.tag})
-        said = f"all values with {' or '.join(args.tag)} are forgotten"
-        Output(args.json).show({"forgotten": args.tag}, said)
+        client.request("cache", "POST", "/v1/cache:forget", {"tags": args.tag})
+        message = f"all values with {' or '.join(args.tag)} are forgotten"
+        Output(args.json).show({"forgotten": args.tag}, message)
         return 0
     if args.prefix is None:
-        deleted = len(_each(client, "delete", "keys", args.keys))
+        deleted = len(_batch(client, "delete", "keys", args.keys))
     else:
-        deleted = _rm_prefix(client, args.prefix)
+        deleted = _delete_prefix(client, args.prefix)
     Output(args.json).show({"deleted": deleted}, f"{deleted} deleted")
     return 0
 
 
-def _rm_prefix(client: Nodes, prefix: str) -> int:
+def _delete_prefix(client: HttpClient, prefix: str) -> int:
     deleted = 0
     after: str | None = ""
     while after is not None:
         body = {"prefix": prefix, "after": after}
-        page = client.ask("cache", "POST", "/v1/cache:delete-prefix", body).json()
+        page = client.request("cache", "POST", "/v1/cache:delete-prefix", body).json()
         deleted += int(page["deleted"])
         after = page["next"]
     return deleted
 
 
-def _each(client: Nodes, verb: str, field: str, items: list[Any]) -> list[dict[str, Any]]:
+def _batch(client: HttpClient, verb: str, field: str, items: list[Any]) -> list[dict[str, Any]]:
     """Call a batch route in chunks, and return the results of the successful items.
 
     Missing keys are skipped. Any other failed item raises CliError.
@@ -149,7 +149,7 @@ def _each(client: Nodes, verb: str, field: str, items: list[Any]) -> list[dict[s
     done = []
     for start in range(0, len(items), BATCH_ITEMS_MAX):
         body = {field: items[start : start + BATCH_ITEMS_MAX]}
-        for result in client.ask("cache", "POST", f"/v1/cache:{verb}", body).json()["results"]:
+        for result in client.request("cache", "POST", f"/v1/cache:{verb}", body).json()["results"]:
             if result.pop("ok"):
                 done.append(result)
             elif result["code"] != "not_found":
@@ -158,17 +158,17 @@ def _each(client: Nodes, verb: str, field: str, items: list[Any]) -> list[dict[s
 
 
 def delete(args: argparse.Namespace) -> int:
-    nodes(args).ask("cache", "DELETE", _value(args.key))
+    http_client(args).request("cache", "DELETE", _value_path(args.key))
     Output(args.json).show({"key": args.key, "deleted": True}, f'"{args.key}" deleted')
     return 0
 
 
 def line(args: argparse.Namespace) -> int:
     """Print a key's MESI coherence state on every reachable cache node."""
-    client, path = nodes(args), f"/v1/cache/{segment(args.key)}/line"
+    client, path = http_client(args), f"/v1/cache/{segment(args.key)}/line"
     if has_dot_segment(args.key):
         path = "/v1/cache:line" + query(key=args.key)
-    found = client.ask_each("cache", path) or [client.ask("cache", "GET", path).json()]
+    found = client.get_from_all("cache", path) or [client.request("cache", "GET", path).json()]
     lines = sorted({view["node"]: view for view in found}.values(), key=_node)
     names = ("node", "state", "version", "home", "owner", "sharers", "phase", "epoch")
     rows = [[view.get(name) for name in names] for view in lines]
@@ -178,8 +178,8 @@ def line(args: argparse.Namespace) -> int:
 
 def stats(args: argparse.Namespace) -> int:
     """Print the counters of every reachable cache node."""
-    client, path = nodes(args), "/v1/cache:stats"
-    found = client.ask_each("cache", path) or [client.ask("cache", "GET", path).json()]
+    client, path = http_client(args), "/v1/cache:stats"
+    found = client.get_from_all("cache", path) or [client.request("cache", "GET", path).json()]
     views = sorted({view["node"]: view for view in found}.values(), key=_node)
     counters = [name for name in views[0] if name != "node"]
     rows = [[name, *(view.get(name) for view in views)] for name in counters]
@@ -196,18 +196,18 @@ def _node(view: dict[str, Any]) -> str:
     return str(view["node"])
 
 
-def _value(key: str, **more: object) -> str:
+def _value_path(key: str, **parameters: object) -> str:
     """Return the URL path and query for a key's value.
 
     The key goes into the query if URL normalization would alter it (`.` or `..` segments). Tagged
     writes use that route too, because older nodes silently ignore tags on the other one.
     """
-    if has_dot_segment(key) or more.get("tag"):
-        return "/v1/cache:value" + query(key=key, **more)
-    return f"/v1/cache/{segment(key)}" + query(**more)
+    if has_dot_segment(key) or parameters.get("tag"):
+        return "/v1/cache:value" + query(key=key, **parameters)
+    return f"/v1/cache/{segment(key)}" + query(**parameters)
 
 
-def _type_of(raw: bytes) -> str:
+def _content_type(raw: bytes) -> str:
     try:
         raw.decode()
     except UnicodeDecodeError:

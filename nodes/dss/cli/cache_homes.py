@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from dss.cli.http import CliError, Nodes
+from dss.cli.http import CliError, HttpClient
 
 
-def look_at_homes(
-    client: Nodes, caches: Sequence[dict[str, Any]], seen: Mapping[str, Any]
+def check_cache_homes(
+    client: HttpClient, caches: Sequence[dict[str, Any]], probes: Mapping[str, Any]
 ) -> list[str]:
     """Return a problem line for each cache node that is not serving its own keys.
 
@@ -20,25 +20,31 @@ def look_at_homes(
             node id, "" if no node serves the keys, or None if that is unknown.
         probes: the probe result of each node that responded, by node id.
     """
-    answering = [view for view in caches if seen.get(view["id"])]
-    sound = {view["id"] for view in answering if not view["problem"]}
-    missed = {node for view in answering for node in seen[view["id"]]["misses"]}
+    responding = [view for view in caches if probes.get(view["id"])]
+    healthy = {view["id"] for view in responding if not view["problem"]}
+    disconnected = {node for view in responding for node in probes[view["id"]]["disconnected"]}
     # Stats are expensive, since a node scans all its entries. Skip them if all nodes are healthy.
-    stats = _stats(client, answering) if len(sound - missed) < len(caches) else {}
-    stand_ins = {home: node for node, its in stats.items() for home in its.get("stands_in_for", ())}
-    homes = {home for node in sound & stats.keys() for home in stats[node].get("homes", ())}
-    all_asked = all(view["id"] in stats or view["state"] == "down" for view in caches)
+    stats = _stats(client, responding) if len(healthy - disconnected) < len(caches) else {}
+    failover_homes = {
+        home: node
+        for node, node_stats in stats.items()
+        for home in node_stats.get("stands_in_for", ())
+    }
+    homes = {home for node in healthy & stats.keys() for home in stats[node].get("homes", ())}
+    all_known = all(view["id"] in stats or view["state"] == "down" for view in caches)
     lines = []
     for view in caches:
         name = view["id"]
-        if name in stand_ins:
-            view["served_by"] = stand_ins[name]
-            lines.append(f"the keys of {name} are served by {stand_ins[name]} until it is back")
-        elif name in sound:
+        if name in failover_homes:
+            view["served_by"] = failover_homes[name]
+            lines.append(
+                f"the keys of {name} are served by {failover_homes[name]} until it is back"
+            )
+        elif name in healthy:
             view["served_by"] = name
         elif not view["problem"] or (homes and name not in homes):
             continue  # the node is unreachable from this machine, or owns no keys yet
-        elif all_asked:
+        elif all_known:
             view["served_by"] = ""
             lines.append(f"the keys of {name} are served by nobody: they are refused with 503")
         else:
@@ -46,12 +52,14 @@ def look_at_homes(
     return lines
 
 
-def _stats(client: Nodes, caches: Sequence[dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    def ask(view: dict[str, Any]) -> Any:
+def _stats(client: HttpClient, caches: Sequence[dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    def fetch(view: dict[str, Any]) -> Any:
         with contextlib.suppress(CliError):
-            answer = client.ask_one(view["url"], "/v1/cache:stats")
-            return None if answer is None else answer.json()
+            response = client.get_from(view["url"], "/v1/cache:stats")
+            return None if response is None else response.json()
         return None
 
     with ThreadPoolExecutor(max_workers=8) as pool:
-        return {its["node"]: its for its in pool.map(ask, caches) if its}
+        return {
+            node_stats["node"]: node_stats for node_stats in pool.map(fetch, caches) if node_stats
+        }

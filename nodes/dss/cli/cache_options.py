@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dss.cli.options import add_group, add_leaf, seconds, whole
+from dss.cli.options import add_command, add_group, bounded_int, seconds
 
 if TYPE_CHECKING:
     from dss.cli.options import Commands
@@ -23,13 +23,16 @@ _COMMANDS = {
     "line": "a key's coherence state: MESI, home, owner, sharers",
     "stats": "hits, misses and states of each cache node",
 }
+_HANDLERS = {"put": "set_", "put-many": "set_many", "rm": "delete_many", "ls": "list_"}
 
 
 def add_cache(commands: Commands) -> None:
     """Add `dss cache` and its subcommands."""
     cache = add_group(commands, "cache", "read and write cached values")
     leaves = {
-        name: add_leaf(cache, name, summary, f"dss.cli.cache:{name.replace('-', '_')}")
+        name: add_command(
+            cache, name, summary, f"dss.cli.cache:{_HANDLERS.get(name, name).replace('-', '_')}"
+        )
         for name, summary in _COMMANDS.items()
     }
     for name in ("get", "put", "incr", "touch", "delete", "line"):
@@ -43,7 +46,7 @@ def add_cache(commands: Commands) -> None:
         leaves[name].add_argument("--ttl", type=seconds, metavar="SECONDS",
                                   help="default: for ever")  # fmt: skip
     leaves["put"].add_argument(
-        "--if-version", type=partial(whole, low=0, high=2**63 - 1), metavar="VERSION",
+        "--if-version", type=partial(bounded_int, low=0, high=2**63 - 1), metavar="VERSION",
         help="only while the value has this version; 0: only if there is none",
     )  # fmt: skip
     for name in ("put", "put-many"):

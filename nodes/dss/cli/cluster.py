@@ -15,14 +15,14 @@ from typing import Any, Final
 from dss.base.errors import EXIT_FAILED
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP
 from dss.base.levels import BASE_LEVEL
-from dss.cli.cache_homes import look_at_homes
-from dss.cli.connect import nodes
-from dss.cli.http import CliError, Nodes, Problem
+from dss.cli.cache_homes import check_cache_homes
+from dss.cli.connect import http_client
+from dss.cli.http import CliError, HttpClient, Problem
 from dss.cli.live import LiveOutput
 from dss.cli.output import Output
-from dss.local.carried import carries
+from dss.local.partition_summary import summarize_partitions
 
-_MISSING_LEVEL: Final = 3
+_MISSING_REPLICAS_LEVEL: Final = 3
 """The feature level from which queue nodes report the missing replicas of their partitions."""
 _NO_LEADER: Final = "no leader among the lock nodes that answer: locks are refused with 503"
 
@@ -31,7 +31,7 @@ def status(args: argparse.Namespace) -> int:
     """Print the cluster's problems and every node's state. Exit with 1 if there is a problem."""
     if args.watch:
         return _watch(args)
-    summary = _look_at_all(nodes(args))
+    summary = _collect_status(http_client(args))
     _print(Output(args.json), summary)
     return EXIT_FAILED if summary["problems"] else 0
 
@@ -42,7 +42,7 @@ def _watch(args: argparse.Namespace) -> int:
     with live or contextlib.nullcontext():
         while True:
             try:
-                summary = _look_at_all(nodes(args))
+                summary = _collect_status(http_client(args))
             except CliError as error:  # keep watching, and show the outage as a problem
                 summary = {"problems": [str(error)], "leader": None, "term": None, "nodes": []}
             if args.json:
@@ -55,42 +55,44 @@ def _watch(args: argparse.Namespace) -> int:
             time.sleep(args.watch)
 
 
-def _look_at_all(client: Nodes) -> dict[str, Any]:
+def _collect_status(client: HttpClient) -> dict[str, Any]:
     """Probe every node and return the status summary, which is also the --json document."""
-    cluster = client.ask("any", "GET", "/v1/cluster").json()
+    cluster = client.request("any", "GET", "/v1/cluster").json()
     with ThreadPoolExecutor(max_workers=8) as pool:
-        seen = dict(pool.map(lambda url: _look(client, url), _urls(client)))
-    views = [_merge(node, seen.get(node["id"])) for node in cluster["nodes"]]
-    wrong = [f"{view['id']}: {view['problem']}" for view in views if view["problem"]]
-    placed = _placed(client, [v for v in views if v["role"] == "queue" and seen.get(v["id"])])
-    missing = Counter(node for row in placed for node in row.get("missing", ()))
+        probes = dict(pool.map(lambda url: _probe(client, url), _urls(client)))
+    views = [_merge(node, probes.get(node["id"])) for node in cluster["nodes"]]
+    problems = [f"{view['id']}: {view['problem']}" for view in views if view["problem"]]
+    partition_rows = _collect_partitions(
+        client, [v for v in views if v["role"] == "queue" and probes.get(v["id"])]
+    )
+    missing = Counter(node for row in partition_rows for node in row.get("missing", ()))
     for view in views:
-        if placed and view["role"] == "queue":
+        if partition_rows and view["role"] == "queue":
             view["missing_copies"] = missing[view["id"]]
-    wrong += [
-        f"{count} of {len(placed)} partitions have no copy on {node} now"
+    problems += [
+        f"{count} of {len(partition_rows)} partitions have no copy on {node} now"
         for node, count in sorted(missing.items())
     ]
     caches = [view for view in views if view["role"] == "cache"]
-    wrong += look_at_homes(client, caches, seen)
+    problems += check_cache_homes(client, caches, probes)
     locks = [view for view in views if view["role"] == "lock"]
-    leader = _leader(locks, seen)
+    leader = _leader(locks, probes)
     # Through a port-forward to a queue or cache node, no lock node can be probed. If that node is
     # connected to a majority of them, the leader is unknown rather than missing.
     linked = sum(view["state"] == "linked" for view in locks)
-    unknown = 2 * linked > len(locks) and not any(seen.get(view["id"]) for view in locks)
+    unknown = 2 * linked > len(locks) and not any(probes.get(view["id"]) for view in locks)
     if leader is None and not unknown:
-        wrong.insert(0, _NO_LEADER)
+        problems.insert(0, _NO_LEADER)
     return {
         "cluster_id": cluster.get("cluster_id"),
         "leader": leader and leader["id"],
         "term": leader and leader["term"],
-        "problems": wrong,
+        "problems": problems,
         "nodes": views,
     }
 
 
-def _leader(locks: Sequence[dict[str, Any]], seen: dict[str, Any]) -> dict[str, Any] | None:
+def _leader(locks: Sequence[dict[str, Any]], probes: dict[str, Any]) -> dict[str, Any] | None:
     """Return the leader of the lock group, or None if no leader is known.
 
     If the leader cannot be probed from this machine, use the leader that its followers report.
@@ -102,28 +104,33 @@ def _leader(locks: Sequence[dict[str, Any]], seen: dict[str, Any]) -> dict[str, 
     followed = [
         {"id": group["leader"], "term": group["term"]}
         for view in locks
-        for group in (seen.get(view["id"]) or {}).get("groups", ())
+        for group in (probes.get(view["id"]) or {}).get("groups", ())
         if group["group_id"] == LOCK_GROUP and group.get("leader") in linked
     ]
     return max(followed, key=lambda each: each["term"], default=None)
 
 
-def _placed(client: Nodes, answering: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+def _collect_partitions(
+    client: HttpClient, responding: Sequence[dict[str, Any]]
+) -> list[dict[str, Any]]:
     """Return one entry per partition, preferring the entry reported by the partition's leader.
 
     Return [] if all queue nodes run a release that does not report missing replicas.
     """
-    if max((view["supports_level"] or 0 for view in answering), default=0) < _MISSING_LEVEL:
+    if (
+        max((view["supports_level"] or 0 for view in responding), default=0)
+        < _MISSING_REPLICAS_LEVEL
+    ):
         return []
 
-    def ask(view: dict[str, Any]) -> list[dict[str, Any]]:
+    def fetch(view: dict[str, Any]) -> list[dict[str, Any]]:
         with contextlib.suppress(CliError):
-            answer = client.ask_one(view["url"], "/v1/partitions")
-            return list(answer.json()["items"]) if answer is not None else []
+            response = client.get_from(view["url"], "/v1/partitions")
+            return list(response.json()["items"]) if response is not None else []
         return []
 
     with ThreadPoolExecutor(max_workers=8) as pool:
-        rows = [row for items in pool.map(ask, answering) for row in items]
+        rows = [row for items in pool.map(fetch, responding) for row in items]
     # Every node lists all partitions, but only the leader's entry has `missing`. Sort those entries
     # last, so that they win.
     rows.sort(key=lambda row: "missing" in row)
@@ -170,29 +177,31 @@ def _print(output: Output, summary: dict[str, Any]) -> None:
     output.table(summary, _HEADER, _rows(summary), "no nodes listed")
 
 
-def _urls(client: Nodes) -> list[str]:
+def _urls(client: HttpClient) -> list[str]:
     """Return the configured endpoints and the advertised URLs. Either set may be unreachable."""
-    urls = client.endpoints + [node["url"] for node in client.cluster()]
+    urls = client.endpoints + [node["url"] for node in client.list_nodes()]
     return list(dict.fromkeys(urls))
 
 
-def _look(client: Nodes, url: str) -> tuple[str, dict[str, Any] | None]:
+def _probe(client: HttpClient, url: str) -> tuple[str, dict[str, Any] | None]:
     """Return the id and self-reported state of the node at `url`, or ("", None) if that fails."""
     try:
-        answer = client.ask_one(url, "/v1/cluster")
-        if answer is None:
+        response = client.get_from(url, "/v1/cluster")
+        if response is None:
             return "", None
-        node_id = str(answer.json()["node_id"])
+        node_id = str(response.json()["node_id"])
         found: dict[str, Any] = {"url": url, "groups": [], "problem": "", "supports": None}
-        found["misses"] = [node["id"] for node in answer.json()["nodes"] if not node.get("up")]
+        found["disconnected"] = [
+            node["id"] for node in response.json()["nodes"] if not node.get("up")
+        ]
         try:
-            client.ask_one(url, "/readyz")
+            client.get_from(url, "/readyz")
         except Problem as problem:
             found["problem"] = str(problem)
             return node_id, found
-        answer = client.ask_one(url, "/v1/raft/status")
-        if answer is not None:
-            raft = answer.json()
+        response = client.get_from(url, "/v1/raft/status")
+        if response is not None:
+            raft = response.json()
             found["groups"] = raft["groups"]
             found["supports"] = raft.get("feature_level")  # absent before feature levels
     except (CliError, KeyError, TypeError):
@@ -200,22 +209,24 @@ def _look(client: Nodes, url: str) -> tuple[str, dict[str, Any] | None]:
     return node_id, found
 
 
-def _merge(node: dict[str, Any], seen: dict[str, Any] | None) -> dict[str, Any]:
+def _merge(node: dict[str, Any], probe: dict[str, Any] | None) -> dict[str, Any]:
     """Build a node's status entry from its cluster list entry and its probe result, if any."""
     view = {"id": node["id"], "role": node["role"], "url": node["url"], "term": None}
     view |= {"feature_level": None, "supports_level": None, "missing_copies": None}
     view["served_by"] = None
-    if seen is None:
+    if probe is None:
         up = bool(node.get("up"))
         reason = f" ({node['reason']})" if node.get("reason") else ""
         problem = "" if up else f"does not answer{reason}"
         return {**view, "state": "linked" if up else "down", "problem": problem}
-    view["url"] = seen["url"]
-    groups = seen["groups"]
-    view["supports_level"] = seen["supports"]
-    here = [group for group in groups if group.get("voters") != []]  # skip groups that it has left
-    if here:
-        view["feature_level"] = min(group.get("feature_level", BASE_LEVEL) for group in here)
+    view["url"] = probe["url"]
+    groups = probe["groups"]
+    view["supports_level"] = probe["supports"]
+    active = [
+        group for group in groups if group.get("voters") != []
+    ]  # skip groups that it has left
+    if active:
+        view["feature_level"] = min(group.get("feature_level", BASE_LEVEL) for group in active)
     state = "ready"
     if node["role"] == "lock":
         locks = next((g for g in groups if g["group_id"] == LOCK_GROUP), None)
@@ -223,17 +234,17 @@ def _merge(node: dict[str, Any], seen: dict[str, Any] | None) -> dict[str, Any]:
             state, view["term"] = str(locks["role"]), locks["term"]
     elif node["role"] == "queue":
         partitions = [g for g in groups if g["group_id"] >= FIRST_PARTITION_GROUP]
-        state = "not ready" if seen["problem"] else carries(node["id"], partitions)
-    return {**view, "state": state, "problem": seen["problem"]}
+        state = "not ready" if probe["problem"] else summarize_partitions(node["id"], partitions)
+    return {**view, "state": state, "problem": probe["problem"]}
 
 
 def partitions(args: argparse.Namespace) -> int:
-    return table_of(args, "/v1/partitions", "no partitions placed yet")
+    return print_document(args, "/v1/partitions", "no partitions placed yet")
 
 
-def table_of(args: argparse.Namespace, path: str, empty: str) -> int:
+def print_document(args: argparse.Namespace, path: str, empty: str) -> int:
     """GET a document from a queue node. Print its scalar fields, then its list as a table."""
-    document = nodes(args).ask("queue", "GET", path).json()
+    document = http_client(args).request("queue", "GET", path).json()
     output = Output(args.json)
     entries: list[dict[str, Any]] = []
     for name, value in document.items():

@@ -7,21 +7,21 @@ import os
 import socket
 from typing import TYPE_CHECKING
 
-from dss.cli.http import DEFAULT_ENDPOINTS, Nodes
+from dss.cli.http import DEFAULT_ENDPOINTS, HttpClient
 
 if TYPE_CHECKING:
     from dss.client.sync import Client
 
 
-def nodes(args: argparse.Namespace) -> Nodes:
+def http_client(args: argparse.Namespace) -> HttpClient:
     """Return an HTTP client for --endpoints, else DSS_ENDPOINTS, else the ports of `dss up`."""
-    return Nodes(
+    return HttpClient(
         _endpoints(args) or DEFAULT_ENDPOINTS,
         host_header=os.environ.get("DSS_HOST_HEADER", ""),
     )
 
 
-def sdk(args: argparse.Namespace) -> Client:
+def sdk_client(args: argparse.Namespace) -> Client:
     """Return a blocking SDK client for the same endpoints. Its session is named `host:pid`."""
     from dss.client.sync import connect
 

@@ -22,9 +22,9 @@ import msgspec
 
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_UNREACHABLE
 from dss.base.ids import LOCK_GROUP, META_GROUP
-from dss.cli.connect import nodes
-from dss.cli.http import CliError, Nodes, Problem
-from dss.cli.remedies import Remedies
+from dss.cli.connect import http_client
+from dss.cli.http import CliError, HttpClient, Problem
+from dss.cli.remedies import Remediator
 from dss.cli.suggestions import command
 from dss.remediation import (
     TOUCHING,
@@ -40,9 +40,9 @@ from dss.remediation import (
     unanswered,
 )
 
-_ANSWER_S: Final = 2.0
+_STATUS_TIMEOUT_S: Final = 2.0
 """The timeout for a status request. A slower node counts as unresponsive."""
-_SAMPLES_A_WINDOW: Final = 10
+_SAMPLES_PER_WINDOW: Final = 10
 _INTERVAL_S_MIN: Final = 0.2
 _RECOVERY_S: Final = 60.0
 """The time allowed for a container to restart after a fix, on top of two observation windows."""
@@ -51,24 +51,24 @@ _GROUPS: Final[dict[int, str]] = {META_GROUP: "metadata", LOCK_GROUP: "locks"}
 
 def doctor(args: argparse.Namespace) -> int:
     """Observe the lock nodes until there is a verdict, or until Ctrl-C with --watch."""
-    client = nodes(args)
+    client = http_client(args)
     mode = "Enforce" if args.fix else "DryRun" if args.watch else "Off"
     policy = msgspec.convert({"mode": mode, "window_ms": int(args.window * 1000)}, Policy)
-    return _Doctor(client, policy, args, _Teller(args.json)).run()
+    return _Doctor(client, policy, args, _Reporter(args.json)).run()
 
 
-def _name(group_id: int) -> str:
+def _group_name(group_id: int) -> str:
     return _GROUPS.get(group_id, f"group {group_id}")
 
 
-class _Teller:
+class _Reporter:
     """Prints the doctor's events: as text, or with --json as one document per line."""
 
     def __init__(self, as_json: bool) -> None:
         self._as_json = as_json
         self._progress = not as_json and sys.stderr.isatty()
 
-    def say(self, event: str, text: str, **data: Any) -> None:
+    def emit(self, event: str, text: str, **data: Any) -> None:
         self.clear()
         now = datetime.now(UTC)
         if self._as_json:
@@ -93,27 +93,27 @@ class _LockNodes:
     may be unreachable from this machine.
     """
 
-    def __init__(self, client: Nodes) -> None:
+    def __init__(self, client: HttpClient) -> None:
         self._client = client
-        listed = client.cluster()
-        self._listed = {str(n["id"]): str(n["url"]) for n in listed if n.get("role") == "lock"}
-        self._unknown = list(dict.fromkeys([*client.endpoints, *self._listed.values()]))
-        self.members = list(self._listed)
+        listed = client.list_nodes()
+        self._advertised = {str(n["id"]): str(n["url"]) for n in listed if n.get("role") == "lock"}
+        self._unidentified = list(dict.fromkeys([*client.endpoints, *self._advertised.values()]))
+        self.members = list(self._advertised)
         if not self.members:
             raise CliError("the cluster lists no lock nodes. Check --endpoints")
         self.urls: dict[str, str] = {}
         """The URL at which each member has responded, by member id."""
         self._pool = ThreadPoolExecutor(max_workers=16)
 
-    def ask(self) -> list[Sample]:
+    def sample_all(self) -> list[Sample]:
         """Query all members concurrently, and return one sample for each."""
         at_ms = time.monotonic_ns() // 1_000_000
         missing = [member for member in self.members if member not in self.urls]
-        urls = [*self.urls.values(), *(self._unknown if missing else [])]
-        answers = dict(zip(urls, self._pool.map(self._status, urls), strict=True))
-        for url, body in answers.items():
+        urls = [*self.urls.values(), *(self._unidentified if missing else [])]
+        responses = dict(zip(urls, self._pool.map(self._status, urls), strict=True))
+        for url, body in responses.items():
             self._learn(url, body)
-        return [self._sample(member, answers, at_ms) for member in self.members]
+        return [self._sample(member, responses, at_ms) for member in self.members]
 
     def _learn(self, url: str, body: dict[str, Any] | str) -> None:
         if isinstance(body, str):
@@ -121,12 +121,14 @@ class _LockNodes:
         member = str(body.get("node_id"))
         if member in self.members:
             self.urls.setdefault(member, url)
-        if url in self._unknown:  # this URL is now identified, so stop probing it
-            self._unknown.remove(url)
+        if url in self._unidentified:  # this URL is now identified, so stop probing it
+            self._unidentified.remove(url)
 
-    def _sample(self, member: str, answers: dict[str, dict[str, Any] | str], at_ms: int) -> Sample:
-        url = self.urls.get(member, self._listed[member])
-        body = answers.get(url, "does not answer")
+    def _sample(
+        self, member: str, responses: dict[str, dict[str, Any] | str], at_ms: int
+    ) -> Sample:
+        url = self.urls.get(member, self._advertised[member])
+        body = responses.get(url, "does not answer")
         if isinstance(body, str):
             return unanswered(member, at_ms, f"{body} at {url}")
         return parse_status(member, body, at_ms)
@@ -134,10 +136,10 @@ class _LockNodes:
     def _status(self, url: str) -> dict[str, Any] | str:
         """Return the Raft status of the node at `url`, or an error message."""
         try:
-            answer = self._client.ask_one(url, "/v1/raft/status", _ANSWER_S)
-            if answer is None:
+            response = self._client.get_from(url, "/v1/raft/status", _STATUS_TIMEOUT_S)
+            if response is None:
                 return "does not answer"
-            body = answer.json()
+            body = response.json()
         except Problem as problem:
             if problem.status in (401, 403):
                 raise
@@ -151,38 +153,38 @@ class _Doctor:
     """One run of `dss doctor`: a loop that samples, diagnoses and optionally acts."""
 
     def __init__(
-        self, client: Nodes, policy: Policy, args: argparse.Namespace, teller: _Teller
+        self, client: HttpClient, policy: Policy, args: argparse.Namespace, reporter: _Reporter
     ) -> None:
         self._policy = policy
         self._args = args
         self._watch = args.watch
-        self._teller = teller
+        self._reporter = reporter
         self._window = SampleWindow(policy.window_ms)
         self._record = Record()
-        self._told: dict[int, tuple[str, ...]] = {}
+        self._reported: dict[int, tuple[str, ...]] = {}
         self._nodes = _LockNodes(client)
-        self._remedies = Remedies(client, lambda text: teller.say("progress", text))
+        self._remediator = Remediator(client, lambda text: reporter.emit("progress", text))
         self._window_s = policy.window_ms / 1000
-        self._interval_s = max(self._window_s / _SAMPLES_A_WINDOW, _INTERVAL_S_MIN)
+        self._interval_s = max(self._window_s / _SAMPLES_PER_WINDOW, _INTERVAL_S_MIN)
 
     def run(self) -> int:
-        began = time.monotonic()
+        started = time.monotonic()
         # Run a little longer than the window, so that the samples span all of it.
-        until = began + self._window_s + 2 * self._interval_s
+        deadline = started + self._window_s + 2 * self._interval_s
         while True:
-            for sample in self._nodes.ask():
+            for sample in self._nodes.sample_all():
                 self._window.add(sample)
             diagnoses = self._diagnose()
-            self._tell(diagnoses)
+            self._report_changes(diagnoses)
             action = self._decide(diagnoses)
             if action.kind in TOUCHING and not action.dry_run:
-                until = time.monotonic() + 2 * self._window_s + _RECOVERY_S
+                deadline = time.monotonic() + 2 * self._window_s + _RECOVERY_S
             elif self._watch:
                 pass  # --watch runs until Ctrl-C
-            elif self._concluded(diagnoses, action) or time.monotonic() >= until:
+            elif self._concluded(diagnoses, action) or time.monotonic() >= deadline:
                 return self._verdict(diagnoses)
             else:
-                self._show_progress(began)
+                self._show_progress(started)
             time.sleep(self._interval_s)
 
     def _diagnose(self) -> list[Diagnosis]:
@@ -204,46 +206,46 @@ class _Doctor:
         if action.kind == "none":
             return action
         self._record = self._record.begin(action, now)
-        self._teller.say("action", self._words(action), **msgspec.to_builtins(action))
+        self._reporter.emit("action", self._describe_action(action), **msgspec.to_builtins(action))
         if action.kind in TOUCHING and not action.dry_run:
             url = self._nodes.urls[action.member]
-            outcome = self._remedies.carry_out(action, url)
+            outcome = self._remediator.execute(action, url)
             self._record = self._record.ended(outcome)
-            self._teller.say("outcome", f"{action.kind} of {action.member}: {outcome}")
+            self._reporter.emit("outcome", f"{action.kind} of {action.member}: {outcome}")
         return action
 
     # --- output -----------------------------------------------------------------------------
 
-    def _tell(self, diagnoses: Sequence[Diagnosis]) -> None:
+    def _report_changes(self, diagnoses: Sequence[Diagnosis]) -> None:
         """Print a line for each Raft group whose diagnosis has changed."""
         for found in diagnoses:
             key: tuple[str, ...] = (found.state, found.reason, found.candidate or "")
             if found.state == "Healthy":
                 key = (found.state, found.message)
-            if self._told.get(found.group_id) == key:
+            if self._reported.get(found.group_id) == key:
                 continue
-            self._told[found.group_id] = key
+            self._reported[found.group_id] = key
             stamp = f"{datetime.now():%H:%M:%S}  " if self._watch else ""
-            self._teller.say(
+            self._reporter.emit(
                 "diagnosis",
-                f"{stamp}{_name(found.group_id)}: {found.state}: {found.message}",
+                f"{stamp}{_group_name(found.group_id)}: {found.state}: {found.message}",
                 **msgspec.to_builtins(found),
             )
 
     @staticmethod
-    def _words(action: Action) -> str:
-        name = _name(action.group_id)
+    def _describe_action(action: Action) -> str:
+        name = _group_name(action.group_id)
         if action.kind not in TOUCHING:
             return f"{name}: {action.kind}: {action.message}"
-        what = "give up its candidacy" if action.kind == "backoff" else "restart"
+        remedy = "give up its candidacy" if action.kind == "backoff" else "restart"
         if action.dry_run:
-            return f"{name}: with --fix {action.member} would now be made to {what}"
-        return f"{name}: making {action.member} {what}"
+            return f"{name}: with --fix {action.member} would now be made to {remedy}"
+        return f"{name}: making {action.member} {remedy}"
 
-    def _show_progress(self, began: float) -> None:
-        passed = time.monotonic() - began
+    def _show_progress(self, started: float) -> None:
+        elapsed = time.monotonic() - started
         names = " ".join(self._nodes.members)
-        self._teller.progress(f"watching {names}: {passed:.0f} s, window {self._window_s:g} s")
+        self._reporter.progress(f"watching {names}: {elapsed:.0f} s, window {self._window_s:g} s")
 
     def _verdict(self, diagnoses: Sequence[Diagnosis]) -> int:
         """Print the final verdict and return its exit code."""
@@ -260,12 +262,12 @@ class _Doctor:
             verdict, code, text = "no leader", EXIT_TRY_AGAIN, self._leaderless_text(missing)
         elif missing:
             verdict, code = "degraded", EXIT_FAILED
-            gone = "; ".join(f"{member}: {reason}" for member, reason in missing.items())
-            text = f"degraded: locks are served, but one more failure may stop them. {gone}"
+            details = "; ".join(f"{member}: {reason}" for member, reason in missing.items())
+            text = f"degraded: locks are served, but one more failure may stop them. {details}"
         else:
             verdict, code = "healthy", 0
             text = "healthy: every group of the lock nodes has a leader and all of them answer"
-        self._teller.say("verdict", text, verdict=verdict, exit_code=code)
+        self._reporter.emit("verdict", text, verdict=verdict, exit_code=code)
         return code
 
     def _stuck_text(self, found: Diagnosis) -> str:
@@ -282,9 +284,10 @@ class _Doctor:
 
     def _leaderless_text(self, missing: dict[str, str]) -> str:
         if missing:
-            gone = "; ".join(f"{member}: {reason}" for member, reason in missing.items())
+            details = "; ".join(f"{member}: {reason}" for member, reason in missing.items())
             return (
-                f"no leader, and not all lock nodes can be seen. Start what is down first. {gone}"
+                "no leader, and not all lock nodes can be seen. "
+                f"Start what is down first. {details}"
             )
         watch = command(self._args, "doctor", "--watch")
         return f"no leader yet, and it is no split vote: wait and look again, or: {watch}"

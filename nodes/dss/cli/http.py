@@ -32,8 +32,8 @@ ROLES = ("lock", "queue", "cache")
 DEFAULT_ENDPOINTS = tuple(
     f"http://127.0.0.1:{port}" for port in (8001, 8002, 8003, 8011, 8012, 8013, 8021, 8022)
 )
-_CONNECT_AND_READ_S = 10.0
-_READ_ONLY_S = 5.0
+_WRITE_TIMEOUT_S = 10.0
+_READ_TIMEOUT_S = 5.0
 """The timeout for a GET, which is short because a GET can safely be retried on the next node.
 
 It must still exceed the time that a node takes to report that it has no quorum.
@@ -54,22 +54,22 @@ class CliError(Exception):
 class Problem(CliError):
     """An HTTP error response, with its problem details document (RFC 9457)."""
 
-    def __init__(self, status: int, document: Mapping[str, Any], where: str) -> None:
+    def __init__(self, status: int, document: Mapping[str, Any], endpoint: str) -> None:
         self.status = status
         self.document = dict(document)
         code = str(document.get("code") or "")
         message = str(
-            document.get("detail") or document.get("title") or f"{where} answered HTTP {status}"
+            document.get("detail") or document.get("title") or f"{endpoint} answered HTTP {status}"
         )
         if status == 404 and (not code or message.startswith("no route ")):
             code = "unknown_route"  # a proxy sends no code, and older nodes send that of a miss
-        again = code in _TRY_AGAIN_CODES or status in _TRY_AGAIN_STATUSES
-        usage = status in (413, 422)
-        exit_code = EXIT_TRY_AGAIN if again else EXIT_USAGE if usage else EXIT_FAILED
+        retryable = code in _TRY_AGAIN_CODES or status in _TRY_AGAIN_STATUSES
+        is_usage_error = status in (413, 422)
+        exit_code = EXIT_TRY_AGAIN if retryable else EXIT_USAGE if is_usage_error else EXIT_FAILED
         super().__init__(message, exit_code, code)
 
 
-class Answer:
+class Response:
     """A successful HTTP response (2xx or 304). Header names are in lower case."""
 
     def __init__(self, status: int, headers: Mapping[str, str], body: bytes, endpoint: str) -> None:
@@ -95,7 +95,7 @@ class Answer:
             ) from None
 
 
-class Nodes:
+class HttpClient:
     """Sends HTTP requests to the cluster, and remembers which endpoint serves each role."""
 
     def __init__(self, endpoints: Sequence[str], token: str = "", host_header: str = "") -> None:
@@ -108,23 +108,25 @@ class Nodes:
                     EXIT_USAGE,
                 )
         self._only_https = all(urlsplit(url).scheme == "https" for url in self.endpoints)
-        given = authorization(token)
+        extra_headers = authorization(token)
         if host := require_single_line(host_header, "DSS_HOST_HEADER"):
-            given["Host"] = host
+            extra_headers["Host"] = host
         self._headers = {"Accept": "application/json", "User-Agent": "dss-cli"}
         # http.client encodes headers as Latin-1, but the nodes decode them as UTF-8.
-        self._headers |= {name: text.encode().decode("latin-1") for name, text in given.items()}
-        self._found: dict[str, str] = {}
-        self._silent: set[str] = set()
+        self._headers |= {
+            name: text.encode().decode("latin-1") for name, text in extra_headers.items()
+        }
+        self._endpoint_by_role: dict[str, str] = {}
+        self._unresponsive: set[str] = set()
         """Endpoints that failed to respond. Later requests try them last."""
         # Ignore proxy settings and connect to the nodes directly, as the SDK does.
         self._opener = urllib.request.build_opener(
             urllib.request.ProxyHandler({}),
             urllib.request.HTTPSHandler(context=ssl.create_default_context()),
-            _Redirects(),
+            _RedirectHandler(),
         )
 
-    def ask(
+    def request(
         self,
         role: str,
         method: str,
@@ -134,7 +136,7 @@ class Nodes:
         raw: bytes | None = None,
         headers: Mapping[str, str] | None = None,
         wait_ms: int = 0,
-    ) -> Answer:
+    ) -> Response:
         """Send a request to a node of `role`. Use the role `any` for routes that all nodes serve.
 
         Args:
@@ -146,41 +148,41 @@ class Nodes:
             Problem: a node returned an error.
             CliError: no node of the role responded (exit code 69), or a write's outcome is unknown.
         """
-        sent = dict(headers or {})
+        request_headers = dict(headers or {})
         data = raw
         if body is not None:
             data = msgspec.json.encode(body)
-            sent.setdefault("Content-Type", "application/json")
-        timeout_s = (_READ_ONLY_S if method == "GET" else _CONNECT_AND_READ_S) + wait_ms / 1000
-        refused: list[str] = []
+            request_headers.setdefault("Content-Type", "application/json")
+        timeout_s = (_READ_TIMEOUT_S if method == "GET" else _WRITE_TIMEOUT_S) + wait_ms / 1000
+        failures: list[str] = []
         tried: set[str] = set()
-        listed = False
-        queue = [e for e in (self._found.get(role), *self.endpoints) if e]
-        queue.sort(key=lambda endpoint: endpoint in self._silent)
-        while queue:
-            endpoint = queue.pop(0)
+        discovered = False
+        candidates = [e for e in (self._endpoint_by_role.get(role), *self.endpoints) if e]
+        candidates.sort(key=lambda endpoint: endpoint in self._unresponsive)
+        while candidates:
+            endpoint = candidates.pop(0)
             if endpoint in tried:
                 continue
             tried.add(endpoint)
             try:
-                answer = self._send(endpoint, method, path, data, sent, timeout_s)
-            except _NotThere as error:
-                self._silent.add(endpoint)
-                refused.append(f"{endpoint}: {error}")
+                response = self._send(endpoint, method, path, data, request_headers, timeout_s)
+            except _NoResponse as error:
+                self._unresponsive.add(endpoint)
+                failures.append(f"{endpoint}: {error}")
             except Problem as problem:
                 if problem.code != "wrong_role":
                     raise
             else:
-                self._found[role] = endpoint
-                return answer
-            if not queue and not listed and role in ROLES:
-                listed = True
-                queue = [e for e in self._listed(role) if e not in tried]
-        raise CliError(self._nobody(role, refused), EXIT_UNREACHABLE, "unreachable")
+                self._endpoint_by_role[role] = endpoint
+                return response
+            if not candidates and not discovered and role in ROLES:
+                discovered = True
+                candidates = [e for e in self._discover(role) if e not in tried]
+        raise CliError(self._unreachable_message(role, failures), EXIT_UNREACHABLE, "unreachable")
 
-    def ask_one(
-        self, endpoint: str, path: str, timeout_s: float = _CONNECT_AND_READ_S
-    ) -> Answer | None:
+    def get_from(
+        self, endpoint: str, path: str, timeout_s: float = _WRITE_TIMEOUT_S
+    ) -> Response | None:
         """GET `path` from one endpoint, without failover. Return None if it does not respond.
 
         Raises:
@@ -188,61 +190,61 @@ class Nodes:
         """
         try:
             return self._send(endpoint, "GET", path, None, {}, timeout_s)
-        except _NotThere:
+        except _NoResponse:
             return None
 
-    def tell_one(self, endpoint: str, path: str, body: Any) -> Answer | None:
+    def post_to(self, endpoint: str, path: str, body: Any) -> Response | None:
         """POST JSON to one endpoint, without failover. Return None if the request was not sent.
 
         Raises:
             Problem: the node returned an error.
             CliError: it is unknown whether the request was executed.
         """
-        sent = {"Content-Type": "application/json"}
+        request_headers = {"Content-Type": "application/json"}
         data = msgspec.json.encode(body)
         try:
-            return self._send(endpoint, "POST", path, data, sent, _CONNECT_AND_READ_S)
-        except _NotThere:
+            return self._send(endpoint, "POST", path, data, request_headers, _WRITE_TIMEOUT_S)
+        except _NoResponse:
             return None
 
-    def ask_each(self, role: str, path: str) -> list[Any]:
+    def get_from_all(self, role: str, path: str) -> list[Any]:
         """GET `path` from every reachable node of `role`, and return the JSON bodies.
 
         Both the configured endpoints and the nodes' advertised URLs are tried, because either set
         may be unreachable from this machine. A node that is reachable at two URLs appears twice.
         """
-        urls = [*self.endpoints, *self._listed(role)]
+        urls = [*self.endpoints, *self._discover(role)]
 
         def get(url: str) -> Any:
             try:
-                answer = self.ask_one(url, path)
-                return answer.json() if answer is not None else None
+                response = self.get_from(url, path)
+                return response.json() if response is not None else None
             except CliError:
                 return None
 
         with ThreadPoolExecutor(max_workers=8) as pool:
             return [body for body in pool.map(get, dict.fromkeys(urls)) if body is not None]
 
-    def cluster(self) -> list[dict[str, Any]]:
+    def list_nodes(self) -> list[dict[str, Any]]:
         """Return every node of the cluster, with its `id`, `role` and `url`."""
-        return nodes_of(self.ask("any", "GET", "/v1/cluster").json())
+        return parse_node_list(self.request("any", "GET", "/v1/cluster").json())
 
-    def _listed(self, role: str) -> list[str]:
+    def _discover(self, role: str) -> list[str]:
         """Return the advertised URLs of the nodes of `role`, or [] if the lookup fails."""
         try:
-            return [str(node["url"]) for node in self.cluster() if node.get("role") == role]
+            return [str(node["url"]) for node in self.list_nodes() if node.get("role") == role]
         except CliError:
             return []
 
-    def _nobody(self, role: str, refused: list[str]) -> str:
-        what = "node" if role not in ROLES else f"{role} node"
-        if refused and all("refused" in reason for reason in refused):
+    def _unreachable_message(self, role: str, failures: list[str]) -> str:
+        target = "node" if role not in ROLES else f"{role} node"
+        if failures and all("refused" in reason for reason in failures):
             reason = "connection refused"
         else:
-            reason = "; ".join(refused[:2]) or "the endpoints belong to other roles"
+            reason = "; ".join(failures[:2]) or "the endpoints belong to other roles"
         shown = ", ".join(self.endpoints[:3]) + (", …" if len(self.endpoints) > 3 else "")
         return (
-            f"no {what} answers at {shown} ({reason}). "
+            f"no {target} answers at {shown} ({reason}). "
             f"Start a cluster with: {program()} up, or name one with --endpoints"
         )
 
@@ -254,49 +256,51 @@ class Nodes:
         data: bytes | None,
         headers: Mapping[str, str],
         timeout_s: float,
-    ) -> Answer:
+    ) -> Response:
         if self._only_https and urlsplit(endpoint).scheme != "https":
-            raise _NotThere("not asked: it is http://, and all endpoints given are https://")
+            raise _NoResponse("not asked: it is http://, and all endpoints given are https://")
         request = urllib.request.Request(  # noqa: S310  # the scheme is checked in __init__
             endpoint + path, data=data, method=method, headers={**self._headers, **headers}
         )
         try:
-            with self._opener.open(request, timeout=timeout_s) as reply:
-                return Answer(reply.status, dict(reply.headers.items()), reply.read(), endpoint)
+            with self._opener.open(request, timeout=timeout_s) as response:
+                return Response(
+                    response.status, dict(response.headers.items()), response.read(), endpoint
+                )
         except urllib.error.HTTPError as error:
             text = b""
             with error, contextlib.suppress(OSError, http.client.HTTPException):
                 text = error.read()
             if error.code == 304:
-                return Answer(304, dict(error.headers.items()), b"", endpoint)
-            if place := error.headers.get("Location"):
-                url = urlsplit(place)
-                where = f"{url.scheme}://{url.netloc.rpartition('@')[2]}"
+                return Response(304, dict(error.headers.items()), b"", endpoint)
+            if location := error.headers.get("Location"):
+                url = urlsplit(location)
+                origin = f"{url.scheme}://{url.netloc.rpartition('@')[2]}"
                 raise CliError(
-                    f"{endpoint} redirects {method} to {where}; nothing was done. "
-                    f"Ask there: --endpoints {where}"
+                    f"{endpoint} redirects {method} to {origin}; nothing was done. "
+                    f"Ask there: --endpoints {origin}"
                 ) from None
-            document = _document(text)
+            document = _parse_problem(text)
             # A proxy also answers 502 or 503 when the node died after it executed the request.
             if error.code >= 500 and method != "GET" and not _is_from_node(document):
                 raise _indeterminate(f"{endpoint} answered HTTP {error.code}") from None
             raise Problem(error.code, document, endpoint) from None
         except urllib.error.URLError as error:
-            if _never_left(error.reason):
-                raise _NotThere(_plain(error.reason)) from None
-            raise self._unknown(method, endpoint, error.reason) from None
+            if _failed_before_send(error.reason):
+                raise _NoResponse(_describe(error.reason)) from None
+            raise self._connection_lost(method, endpoint, error.reason) from None
         except (OSError, http.client.HTTPException) as error:
-            raise self._unknown(method, endpoint, error) from None
+            raise self._connection_lost(method, endpoint, error) from None
 
     @staticmethod
-    def _unknown(method: str, endpoint: str, error: object) -> Exception:
+    def _connection_lost(method: str, endpoint: str, error: object) -> Exception:
         """Return the error to raise when the connection breaks after the request was sent."""
         if method == "GET":
-            return _NotThere(_plain(error))
-        return _indeterminate(f"{endpoint} broke the connection ({_plain(error)})")
+            return _NoResponse(_describe(error))
+        return _indeterminate(f"{endpoint} broke the connection ({_describe(error)})")
 
 
-class _Redirects(urllib.request.HTTPRedirectHandler):
+class _RedirectHandler(urllib.request.HTTPRedirectHandler):
     """Follows redirects for GET only, because urllib would turn a redirected write into a GET.
 
     The token and the Host header are forwarded only to the same server, or to its HTTPS address.
@@ -318,11 +322,11 @@ class _Redirects(urllib.request.HTTPRedirectHandler):
         return new
 
 
-class _NotThere(Exception):
+class _NoResponse(Exception):
     """The endpoint did not respond, and the request can safely be retried on another endpoint."""
 
 
-def nodes_of(cluster: Any) -> list[dict[str, Any]]:
+def parse_node_list(cluster: Any) -> list[dict[str, Any]]:
     """Return the list of nodes in a `GET /v1/cluster` body. Raises CliError if there is none."""
     nodes = cluster.get("nodes") if isinstance(cluster, dict) else None
     if not isinstance(nodes, list):
@@ -340,8 +344,8 @@ def query(**values: object) -> str:
 
     None values are omitted, and a list repeats its parameter.
     """
-    given = {key: value for key, value in values.items() if value is not None}
-    return "?" + urlencode(given, doseq=True) if given else ""
+    parameters = {key: value for key, value in values.items() if value is not None}
+    return "?" + urlencode(parameters, doseq=True) if parameters else ""
 
 
 def _indeterminate(cause: str) -> CliError:
@@ -358,7 +362,7 @@ def _is_from_node(document: Mapping[str, Any]) -> bool:
     return isinstance(document.get("code"), str) and "detail" in document
 
 
-def _never_left(reason: object) -> bool:
+def _failed_before_send(reason: object) -> bool:
     """Return True if the cause of a URLError proves that the server did not receive the request.
 
     urllib raises URLError for any failure while connecting or sending. A server that reset the
@@ -367,7 +371,7 @@ def _never_left(reason: object) -> bool:
     return not isinstance(reason, (BrokenPipeError, ConnectionResetError, ConnectionAbortedError))
 
 
-def _plain(error: object) -> str:
+def _describe(error: object) -> str:
     if isinstance(error, ConnectionRefusedError):
         return "connection refused"
     if isinstance(error, TimeoutError):
@@ -377,7 +381,7 @@ def _plain(error: object) -> str:
     return str(error) or type(error).__name__
 
 
-def _document(text: bytes) -> dict[str, Any]:
+def _parse_problem(text: bytes) -> dict[str, Any]:
     try:
         document = json.loads(text)
     except ValueError:

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 
-def checked(text: str) -> msgspec.Raw:
+def validate(text: str) -> msgspec.Raw:
     """Validate JSON text and remove its whitespace.
 
     Raises:

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from dss.base.errors import EXIT_USAGE
 from dss.base.limits import LIST_ITEMS_MAX
 from dss.base.session_ids import SHORT_ID_CHARS, is_short_id
-from dss.cli.acquisition import Acquisition, end_session, open_session
-from dss.cli.connect import nodes, sdk
+from dss.cli.acquisition import Acquisition, close_session, open_session
+from dss.cli.connect import http_client, sdk_client
 from dss.cli.http import CliError, Problem, query, segment
 from dss.cli.output import Output, duration
 from dss.cli.suggestions import command
@@ -19,15 +19,15 @@ from dss.cli.wait_notice import wait_notice
 
 def acquire(args: argparse.Namespace) -> int:
     """Acquire a lock. If that fails, close the session that was created for it."""
-    client = nodes(args)
+    client = http_client(args)
     session = args.session or open_session(client, args.ttl)
     try:
         ttl_s = None if args.session else args.ttl
-        with wait_notice(args), _whole_session(args):
+        with wait_notice(args), _require_full_session_id(args):
             granted = Acquisition(client, args.name, session, args.shared, ttl_s).wait(args.wait)
     except CliError:
         if not args.session:
-            end_session(client, session)
+            close_session(client, session)
         raise
     result = {"name": args.name, "session": session, **granted}
     release = (
@@ -47,14 +47,14 @@ def acquire(args: argparse.Namespace) -> int:
 def release(args: argparse.Namespace) -> int:
     path = f"/v1/locks/{segment(args.name)}/release"
     body = {"session": args.session, "token": args.token}
-    with _whole_session(args):
-        result = nodes(args).ask("lock", "POST", path, body).json()
+    with _require_full_session_id(args):
+        result = http_client(args).request("lock", "POST", path, body).json()
     Output(args.json).show(result, f'lock "{args.name}" released')
     return 0
 
 
 @contextmanager
-def _whole_session(args: argparse.Namespace) -> Iterator[None]:
+def _require_full_session_id(args: argparse.Namespace) -> Iterator[None]:
     """Explain that --session needs the full id if the user passed a shortened one.
 
     The node reports an unknown id as an expired session, which would be misleading here.
@@ -81,20 +81,20 @@ def run(args: argparse.Namespace) -> int:
             "dss lock run demo -- sleep 5",
             exit_code=2,
         )
-    from dss.cli.hold import run_holding
+    from dss.cli.lock_run import run_with_lock
 
-    with sdk(args) as client:
+    with sdk_client(args) as client:
         with wait_notice(args):
             handle = client.lock(args.name, ttl=args.ttl, wait=args.wait, shared=args.shared)
             held = handle.acquire()
-        return run_holding(handle, held, args.command_line)
+        return run_with_lock(handle, held, args.command_line)
 
 
-def ls(args: argparse.Namespace) -> int:
-    client, items, cursor = nodes(args), [], None
+def list_(args: argparse.Namespace) -> int:
+    client, items, cursor = http_client(args), [], None
     while True:
         parameters = query(prefix=args.prefix or None, limit=LIST_ITEMS_MAX, cursor=cursor)
-        page = client.ask("lock", "GET", f"/v1/locks{parameters}").json()
+        page = client.request("lock", "GET", f"/v1/locks{parameters}").json()
         items += page["items"]
         cursor = page.get("next")
         if not cursor:
@@ -118,7 +118,7 @@ def ls(args: argparse.Namespace) -> int:
 
 
 def show(args: argparse.Namespace) -> int:
-    lock = nodes(args).ask("lock", "GET", f"/v1/locks/{segment(args.name)}").json()
+    lock = http_client(args).request("lock", "GET", f"/v1/locks/{segment(args.name)}").json()
     rows = [
         ("holds", h["label"], h["session"], lock["mode"], h["token"], duration(h["held_ms"]))
         for h in lock["holders"]
@@ -138,7 +138,9 @@ def show(args: argparse.Namespace) -> int:
 
 def explain(args: argparse.Namespace) -> int:
     """Print the node's explanation of what is blocking a lock."""
-    found = nodes(args).ask("lock", "GET", f"/v1/locks/{segment(args.name)}/explain").json()
+    found = (
+        http_client(args).request("lock", "GET", f"/v1/locks/{segment(args.name)}/explain").json()
+    )
     first, *more = found["summary"]
     if not first.startswith("lock "):
         first = f'lock "{args.name}" is {first}'
@@ -148,7 +150,9 @@ def explain(args: argparse.Namespace) -> int:
 
 def history(args: argparse.Namespace) -> int:
     """Print a lock's recent holders, newest first."""
-    found = nodes(args).ask("lock", "GET", f"/v1/locks/{segment(args.name)}/history").json()
+    found = (
+        http_client(args).request("lock", "GET", f"/v1/locks/{segment(args.name)}/history").json()
+    )
     rows = [
         (
             past["token"],
@@ -169,7 +173,7 @@ def history(args: argparse.Namespace) -> int:
 def break_(args: argparse.Namespace) -> int:
     """Force-release a lock from its current holders. Requires an admin token."""
     path = f"/v1/locks/{segment(args.name)}{query(reason=args.reason or None)}"
-    found = nodes(args).ask("lock", "DELETE", path).json()
+    found = http_client(args).request("lock", "DELETE", path).json()
     lines = [
         f'lock "{args.name}" was taken from {past["holder"]}, who held it for '
         f"{duration(past['held_ms'])} with token {past['token']}"

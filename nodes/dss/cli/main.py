@@ -37,7 +37,7 @@ from dss.base.limits import (
     SESSION_TTL_MS_MIN,
 )
 from dss.cli.cache_options import add_cache
-from dss.cli.options import Parser, add_group, add_leaf, interval, seconds, whole
+from dss.cli.options import Parser, add_command, add_group, bounded_int, interval, seconds
 from dss.cli.queue_options import add_queue
 
 if TYPE_CHECKING:
@@ -63,40 +63,40 @@ def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> 
     `dss` and `kubectl dss` share this function. The parser must set `run` to a `module:function`
     string, so that only the selected command's module is imported.
     """
-    _use_any_encoding()
+    _configure_encoding()
     args, unknown = parser.parse_known_args(argv)
     if unknown:
-        parser.error(_not_understood(args, unknown))
+        parser.error(_unknown_arguments_message(args, unknown))
     if _needs_posix(args) and not hasattr(os, "fork"):
-        return _failed(args, _NO_NODES_ON_WINDOWS, EXIT_FAILED, "unsupported_platform")
-    if bad := _take_as_text(args):
+        return _report_error(args, _NO_NODES_ON_WINDOWS, EXIT_FAILED, "unsupported_platform")
+    if bad := _decode_arguments(args):
         message = f"{bad} is not UTF-8 text, as names, keys and values are"
-        return _failed(args, message, EXIT_USAGE, "invalid")
+        return _report_error(args, message, EXIT_USAGE, "invalid")
     module_name, _, function_name = args.run.partition(":")
     try:
         run = getattr(importlib.import_module(module_name), function_name)
         code = int(run(args))
         sys.stdout.flush()
     except DssError as error:
-        return _failed(args, error.message, _exit_code(error), error.code)
+        return _report_error(args, error.message, _exit_code(error), error.code)
     except KeyboardInterrupt:
         return _INTERRUPTED
     except UnicodeEncodeError:
         message = "DSS_TOKEN, DSS_HOST_HEADER and the endpoints: expected ASCII characters alone"
-        return _failed(args, message, EXIT_USAGE, "invalid")
+        return _report_error(args, message, EXIT_USAGE, "invalid")
     except BrokenPipeError:  # the reader closed the pipe, as in `dss … | head`
-        _write_nowhere(sys.stdout)
+        _redirect_to_devnull(sys.stdout)
         return EXIT_FAILED
     except Exception as error:
         from dss.cli.http import CliError
 
-        if isinstance(error, OSError) and not _takes_more(sys.stdout):  # such as a full disk
-            _write_nowhere(sys.stdout)
+        if isinstance(error, OSError) and not _is_writable(sys.stdout):  # such as a full disk
+            _redirect_to_devnull(sys.stdout)
             message = f"standard output cannot be written: {error.strerror}"
-            return _failed(args, message, EXIT_FAILED, "output_failed")
+            return _report_error(args, message, EXIT_FAILED, "output_failed")
         if not isinstance(error, CliError):
             raise
-        return _failed(args, str(error), error.exit_code, error.code)
+        return _report_error(args, str(error), error.exit_code, error.code)
     return code
 
 
@@ -107,7 +107,7 @@ def _needs_posix(args: argparse.Namespace) -> bool:
     return args.run in ("dss.cli.processes:up", "dss.cli.processes:node")
 
 
-def _takes_more(stream: TextIO) -> bool:
+def _is_writable(stream: TextIO) -> bool:
     """Return True if a newline can still be written and flushed to `stream`."""
     try:
         stream.write("\n")
@@ -117,12 +117,12 @@ def _takes_more(stream: TextIO) -> bool:
     return True
 
 
-def _write_nowhere(stream: TextIO) -> None:
+def _redirect_to_devnull(stream: TextIO) -> None:
     """Redirect a broken stream to the null device, so that the flush at exit cannot fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
-def _use_any_encoding() -> None:
+def _configure_encoding() -> None:
     """Write characters that the output's encoding lacks as JSON escapes, so --json stays valid.
 
     On Windows, files and pipes default to a legacy code page, which would garble JSON in UTF-8.
@@ -142,7 +142,7 @@ def _use_any_encoding() -> None:
             stream.reconfigure(errors="json")
 
 
-def _take_as_text(args: argparse.Namespace) -> str:
+def _decode_arguments(args: argparse.Namespace) -> str:
     """Decode as UTF-8, in place, the arguments that the locale's encoding could not decode.
 
     Paths and the child command of `dss lock run` are left unchanged.
@@ -154,21 +154,21 @@ def _take_as_text(args: argparse.Namespace) -> str:
         words = value if isinstance(value, list) else [value]
         if name == "command_line" or not all(isinstance(word, str) for word in words):
             continue
-        raw = [os.fsencode(word) if _has_bytes(word) else word.encode() for word in words]
+        raw = [os.fsencode(word) if _has_undecoded_bytes(word) else word.encode() for word in words]
         try:
-            read = [word.decode() for word in raw]
+            decoded = [word.decode() for word in raw]
         except UnicodeDecodeError as error:
             return repr(error.object)[1:]
-        setattr(args, name, read if isinstance(value, list) else read[0])
+        setattr(args, name, decoded if isinstance(value, list) else decoded[0])
     return ""
 
 
-def _has_bytes(word: str) -> bool:
+def _has_undecoded_bytes(word: str) -> bool:
     """Return True if `word` has bytes that Python could not decode (surrogate escapes)."""
     return any("\udc80" <= character <= "\udcff" for character in word)
 
 
-def _not_understood(args: argparse.Namespace, unknown: Sequence[str]) -> str:
+def _unknown_arguments_message(args: argparse.Namespace, unknown: Sequence[str]) -> str:
     words = " ".join(unknown)
     if args.run == "dss.cli.locks:run" and not args.command_line and not unknown[0].startswith("-"):
         return f"the command stands behind --: dss lock run {args.name} -- {words}"
@@ -182,18 +182,18 @@ def _exit_code(error: DssError) -> int:
         return EXIT_UNREACHABLE
     if isinstance(error, Invalid | TooLarge):
         return EXIT_USAGE
-    again = isinstance(error, (NoQuorum, Overloaded)) or error.code in _TRY_AGAIN_CODES
-    return EXIT_TRY_AGAIN if again else EXIT_FAILED
+    retryable = isinstance(error, (NoQuorum, Overloaded)) or error.code in _TRY_AGAIN_CODES
+    return EXIT_TRY_AGAIN if retryable else EXIT_FAILED
 
 
-def _failed(args: argparse.Namespace, message: str, exit_code: int, code: str) -> int:
+def _report_error(args: argparse.Namespace, message: str, exit_code: int, code: str) -> int:
     """Print an error to standard error, as JSON with --json, and return `exit_code`."""
     if getattr(args, "json", False):
         message = json.dumps({"code": code or "failed", "message": message}, ensure_ascii=False)
     try:
         print(message, file=sys.stderr)
     except OSError:  # standard error is broken too; the exit code still reports the failure
-        _write_nowhere(sys.stderr)
+        _redirect_to_devnull(sys.stderr)
     return exit_code
 
 
@@ -204,10 +204,17 @@ def build_parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     _add_up(commands)
     _add_node(commands)
-    status = add_leaf(commands, "status", "all nodes on one screen: roles, leader, what is wrong")
-    status.add_argument("--watch", type=interval, nargs="?", const=2.0, metavar="SECONDS",
-                        help="look again every so often (default 2) until Ctrl-C; with --json a "
-                        "document a line")  # fmt: skip
+    status = add_command(
+        commands, "status", "all nodes on one screen: roles, leader, what is wrong"
+    )
+    status.add_argument(
+        "--watch",
+        type=interval,
+        nargs="?",
+        const=2.0,
+        metavar="SECONDS",
+        help="look again every so often (default 2) until Ctrl-C; with --json a document a line",
+    )
     _add_doctor(commands)
     _add_members(commands)
     _add_backup(commands)
@@ -215,37 +222,53 @@ def build_parser() -> argparse.ArgumentParser:
     _add_lock(commands)
     add_queue(commands)
     add_cache(commands)
-    add_leaf(commands, "ring", "which queue node carries and leads which partitions",
-             "dss.cli.ring:ring")  # fmt: skip
-    add_leaf(commands, "partitions", "the partition table: who should carry what")
+    add_command(
+        commands, "ring", "which queue node carries and leads which partitions", "dss.cli.ring:ring"
+    )
+    add_command(commands, "partitions", "the partition table: who should carry what")
     return parser
 
 
 def _add_counts(parser: argparse.ArgumentParser) -> None:
     for role, default in (("lock", 3), ("queue", 3), ("cache", 2)):
         parser.add_argument(
-            f"--{role}", type=_count, default=default, metavar="N",
+            f"--{role}",
+            type=_count,
+            default=default,
+            metavar="N",
             help=f"number of {role} nodes, {'odd, ' if role == 'lock' else ''}"
             f"1 to {NODES_PER_ROLE_MAX} (default {default})",
-        )  # fmt: skip
+        )
 
 
 def _add_up(commands: Commands) -> None:
     up = commands.add_parser("up", help="run a whole cluster on this machine until Ctrl-C")
     _add_counts(up)
     up.add_argument(
-        "--base-port", type=_base_port, default=8_000, metavar="PORT",
+        "--base-port",
+        type=_base_port,
+        default=8_000,
+        metavar="PORT",
         help="lock-1 listens on PORT + 1, queue-1 on + 11, cache-1 on + 21; peers 1000 above "
         "(default 8000)",
-    )  # fmt: skip
+    )
     up.add_argument("--data-dir", type=Path, default=Path(".dss"), help="default .dss")
     up.add_argument("--log-dir", type=Path, help="default DATA_DIR/logs")
-    up.add_argument("--memory", type=_memory, metavar="URL",
-                    help="the cache's main memory, such as redis://127.0.0.1:6379/0 (default: a "
-                    "file in DATA_DIR)")  # fmt: skip
-    up.add_argument("--memory-mib", type=lambda text: whole(text, MEMORY_MIB_MIN, MEMORY_MIB_MAX),
-                    default=0, metavar="MIB", help="beyond this size, that file gives up the "
-                    "values that were written longest ago (default: no bound)")  # fmt: skip
+    up.add_argument(
+        "--memory",
+        type=_memory,
+        metavar="URL",
+        help="the cache's main memory, such as redis://127.0.0.1:6379/0 (default: a "
+        "file in DATA_DIR)",
+    )
+    up.add_argument(
+        "--memory-mib",
+        type=lambda text: bounded_int(text, MEMORY_MIB_MIN, MEMORY_MIB_MAX),
+        default=0,
+        metavar="MIB",
+        help="beyond this size, that file gives up the "
+        "values that were written longest ago (default: no bound)",
+    )
     up.set_defaults(run="dss.cli.processes:up")
 
 
@@ -260,30 +283,45 @@ def _add_node(commands: Commands) -> None:
 
 
 def _add_doctor(commands: Commands) -> None:
-    doctor = add_leaf(commands, "doctor", "is an election stuck? --fix helps it out",
-                      "dss.cli.doctor:doctor")  # fmt: skip
-    doctor.add_argument("--fix", action="store_true",
-                        help="ask a competing candidate to back off, else restart it")  # fmt: skip
+    doctor = add_command(
+        commands, "doctor", "is an election stuck? --fix helps it out", "dss.cli.doctor:doctor"
+    )
+    doctor.add_argument(
+        "--fix", action="store_true", help="ask a competing candidate to back off, else restart it"
+    )
     doctor.add_argument("--watch", action="store_true", help="go on until Ctrl-C")
-    doctor.add_argument("--window", type=_window, default=20.0, metavar="SECONDS",
-                        help="how long to watch before an election counts as stuck: at least ten "
-                        "times ELECTION_MAX_MS (default 20)")  # fmt: skip
+    doctor.add_argument(
+        "--window",
+        type=_window,
+        default=20.0,
+        metavar="SECONDS",
+        help="how long to watch before an election counts as stuck: at least ten "
+        "times ELECTION_MAX_MS (default 20)",
+    )
 
 
 def _add_members(commands: Commands) -> None:
     members = add_group(commands, "members", "lock and queue nodes that come, go, or lost a disk")
-    add_leaf(members, "ls", "members, voters or learners, as the leaders see them",
-             "dss.cli.members:ls")  # fmt: skip
+    add_command(
+        members,
+        "ls",
+        "members, voters or learners, as the leaders see them",
+        "dss.cli.members:list_",
+    )
     for name, summary in (
         ("add", "add an empty lock node, or give a queue node its share of the partitions"),
         ("remove", "take a lock node out, or bring a queue node's partitions to the others"),
         ("replace", "let a lock or queue node in again whose disk was lost"),
     ):
-        leaf = add_leaf(members, name, summary, f"dss.cli.members:{name}")
+        leaf = add_command(members, name, summary, f"dss.cli.members:{name}")
         leaf.add_argument("node_id", metavar="NODE")
-        leaf.add_argument("--wait", type=seconds, default=60.0, metavar="SECONDS",
-                          help="for how long to wait until all is in place (default 60); "
-                          "it goes on by itself")  # fmt: skip
+        leaf.add_argument(
+            "--wait",
+            type=seconds,
+            default=60.0,
+            metavar="SECONDS",
+            help="for how long to wait until all is in place (default 60); it goes on by itself",
+        )
         if name != "replace":
             leaf.add_argument(
                 "--dry-run",
@@ -293,21 +331,41 @@ def _add_members(commands: Commands) -> None:
 
 
 def _add_backup(commands: Commands) -> None:
-    backup = add_leaf(commands, "backup", "save locks' history and queues while the cluster serves",
-                      "dss.cli.backup:backup")  # fmt: skip
-    backup.add_argument("--to", required=True, metavar="LOCATION",
-                        help="a folder, or s3://bucket/prefix")  # fmt: skip
-    backup.add_argument("--keep", type=lambda text: whole(text, 1, BACKUPS_KEPT_MAX), metavar="N",
-                        help="then delete this cluster's backups but the newest N")  # fmt: skip
-    backup.add_argument("--wait", type=seconds, default=60.0, metavar="SECONDS",
-                        help="how long to wait for a group's leader (default 60)")  # fmt: skip
+    backup = add_command(
+        commands,
+        "backup",
+        "save locks' history and queues while the cluster serves",
+        "dss.cli.backup:backup",
+    )
+    backup.add_argument(
+        "--to", required=True, metavar="LOCATION", help="a folder, or s3://bucket/prefix"
+    )
+    backup.add_argument(
+        "--keep",
+        type=lambda text: bounded_int(text, 1, BACKUPS_KEPT_MAX),
+        metavar="N",
+        help="then delete this cluster's backups but the newest N",
+    )
+    backup.add_argument(
+        "--wait",
+        type=seconds,
+        default=60.0,
+        metavar="SECONDS",
+        help="how long to wait for a group's leader (default 60)",
+    )
     summary = "prepare a new cluster that begins with a backup"
     restore = commands.add_parser("restore", help=summary, description=summary)
-    restore.add_argument("--from", dest="source", required=True, metavar="LOCATION/NAME",
-                         help="what dss backup has printed")  # fmt: skip
+    restore.add_argument(
+        "--from",
+        dest="source",
+        required=True,
+        metavar="LOCATION/NAME",
+        help="what dss backup has printed",
+    )
     into = restore.add_mutually_exclusive_group(required=True)
-    into.add_argument("--node", action="store_true",
-                      help="for the node of this environment, unless it has data")  # fmt: skip
+    into.add_argument(
+        "--node", action="store_true", help="for the node of this environment, unless it has data"
+    )
     into.add_argument("--data-dir", type=Path, help="for dss up, with the counts below")
     into.add_argument("--check", action="store_true", help="only read and check the backup")
     _add_counts(restore)
@@ -328,44 +386,63 @@ def _add_config(commands: Commands) -> None:
 
 def _add_lock(commands: Commands) -> None:
     lock = add_group(commands, "lock", "take, give back and look at locks")
-    acquire = add_leaf(lock, "acquire", "take a lock; it lasts as long as its session",
-                       "dss.cli.locks:acquire")  # fmt: skip
-    run = add_leaf(lock, "run", "hold a lock while a command runs: dss lock run NAME -- COMMAND…",
-                   "dss.cli.locks:run")  # fmt: skip
+    acquire = add_command(
+        lock, "acquire", "take a lock; it lasts as long as its session", "dss.cli.locks:acquire"
+    )
+    run = add_command(
+        lock,
+        "run",
+        "hold a lock while a command runs: dss lock run NAME -- COMMAND…",
+        "dss.cli.locks:run",
+    )
     run.set_defaults(command_line=[])
     for leaf, ttl in ((acquire, 60.0), (run, 10.0)):
         leaf.add_argument("name", metavar="NAME")
         leaf.add_argument("--shared", action="store_true", help="beside other shared holders")
-        leaf.add_argument("--ttl", type=_ttl, default=ttl, metavar="SECONDS",
-                          help=f"the session's time to live (default {ttl:g})")  # fmt: skip
-        leaf.add_argument("--wait", type=seconds, default=0.0, metavar="SECONDS",
-                          help="how long to wait for the lock (default 0)")  # fmt: skip
+        leaf.add_argument(
+            "--ttl",
+            type=_ttl,
+            default=ttl,
+            metavar="SECONDS",
+            help=f"the session's time to live (default {ttl:g})",
+        )
+        leaf.add_argument(
+            "--wait",
+            type=seconds,
+            default=0.0,
+            metavar="SECONDS",
+            help="how long to wait for the lock (default 0)",
+        )
     acquire.add_argument("--session", help="take it for this session (default: a new one)")
-    release = add_leaf(lock, "release", "give a lock back", "dss.cli.locks:release")
+    release = add_command(lock, "release", "give a lock back", "dss.cli.locks:release")
     release.add_argument("name", metavar="NAME")
     release.add_argument("--session", required=True)
     release.add_argument("--token", type=int, required=True)
-    ls = add_leaf(lock, "ls", "the locks that are held", "dss.cli.locks:ls")
+    ls = add_command(lock, "ls", "the locks that are held", "dss.cli.locks:list_")
     ls.add_argument("prefix", nargs="?", default="", metavar="PREFIX")
-    broken = add_leaf(lock, "break", "take a lock from whoever holds it (administrators; audited)",
-                      "dss.cli.locks:break_")  # fmt: skip
+    broken = add_command(
+        lock,
+        "break",
+        "take a lock from whoever holds it (administrators; audited)",
+        "dss.cli.locks:break_",
+    )
     broken.add_argument("--reason", help="for the lock's history")
     for leaf in (
         broken,
-        add_leaf(lock, "show", "one lock: holders and waiters", "dss.cli.locks:show"),
-        add_leaf(lock, "explain", "who blocks whom, in words", "dss.cli.locks:explain"),
-        add_leaf(lock, "history", "who held it when, with which token", "dss.cli.locks:history"),
+        add_command(lock, "show", "one lock: holders and waiters", "dss.cli.locks:show"),
+        add_command(lock, "explain", "who blocks whom, in words", "dss.cli.locks:explain"),
+        add_command(lock, "history", "who held it when, with which token", "dss.cli.locks:history"),
     ):
         leaf.add_argument("name", metavar="NAME")
 
 
 def _count(text: str) -> int:
-    return whole(text, 1, NODES_PER_ROLE_MAX)
+    return bounded_int(text, 1, NODES_PER_ROLE_MAX)
 
 
 def _base_port(text: str) -> int:
     # The highest port in use is the last cache node's peer port: base + 1000 + 29.
-    return whole(text, 1, 65_535 - 1_029)
+    return bounded_int(text, 1, 65_535 - 1_029)
 
 
 def _memory(text: str) -> str:

@@ -13,61 +13,61 @@ from typing import Any, Final
 
 from dss.base.errors import EXIT_TRY_AGAIN
 from dss.base.levels import BASE_LEVEL
-from dss.cli import moves
-from dss.cli.connect import nodes
-from dss.cli.http import CliError, Nodes, segment
+from dss.cli import rebalance
+from dss.cli.connect import http_client
+from dss.cli.http import CliError, HttpClient, segment
 from dss.cli.output import Output, duration
 from dss.cli.suggestions import command
 
 _PATH: Final = "/v1/raft/members"
 _QUEUE_PATH: Final = "/v1/queue-nodes"
-_LOOK_EVERY_S: Final = 0.2
+_POLL_INTERVAL_S: Final = 0.2
 _LINK_WAIT_S: Final = 10.0
 """How long to wait for the lock nodes to reconnect to a node. They retry every second or two."""
-_CHANGE_MS: Final = 30_000
+_CHANGE_WAIT_MS: Final = 30_000
 """The extra timeout for a membership request, which may wait for a leader in each group."""
 
 
-def ls(args: argparse.Namespace) -> int:
-    client = nodes(args)
+def list_(args: argparse.Namespace) -> int:
+    client = http_client(args)
     view = _view(client)
     with contextlib.suppress(CliError):  # an older release, or no partition table yet
-        view["queue_nodes"] = client.ask("lock", "GET", _QUEUE_PATH).json()["nodes"]
+        view["queue_nodes"] = client.request("lock", "GET", _QUEUE_PATH).json()["nodes"]
     _show(args, view)
-    if _for_people() and not args.json and "queue_nodes" in view:
+    if _is_interactive() and not args.json and "queue_nodes" in view:
         _show_queue_nodes(view["queue_nodes"])
     return 0
 
 
-def _for_people() -> bool:
+def _is_interactive() -> bool:
     """Return True on a terminal. A pipe gets only the first table, which scripts can parse."""
     return sys.stdout.isatty()
 
 
 def add(args: argparse.Namespace) -> int:
     """Add a node, and wait until it is a voter in all of its Raft groups."""
-    client = nodes(args)
-    if moves.concerns(client, args):
-        return moves.add(client, args)
-    client.ask("lock", "POST", _PATH, {"node_id": args.node_id}, wait_ms=_CHANGE_MS)
-    _show(args, _until_voter(client, args))
+    client = http_client(args)
+    if rebalance.is_queue_node(client, args):
+        return rebalance.add(client, args)
+    client.request("lock", "POST", _PATH, {"node_id": args.node_id}, wait_ms=_CHANGE_WAIT_MS)
+    _show(args, _wait_until_voter(client, args))
     return 0
 
 
 def remove(args: argparse.Namespace) -> int:
-    client = nodes(args)
-    if moves.concerns(client, args):
-        return moves.remove(client, args)
+    client = http_client(args)
+    if rebalance.is_queue_node(client, args):
+        return rebalance.remove(client, args)
     _show(args, _remove(client, args.node_id))
     return 0
 
 
 def replace(args: argparse.Namespace) -> int:
     """Replace a member that lost its disk: remove its old incarnation, then add the new one."""
-    client = nodes(args)
-    if moves.concerns(client, args):
-        return moves.replace(client, args)
-    listed = _once_it_answers(client, args.node_id, min(args.wait, _LINK_WAIT_S))
+    client = http_client(args)
+    if rebalance.is_queue_node(client, args):
+        return rebalance.replace(client, args)
+    listed = _wait_until_reachable(client, args.node_id, min(args.wait, _LINK_WAIT_S))
     if listed and all(member["up"] for member in listed):
         raise CliError(
             f"{args.node_id} has the disk that the groups know: there is nothing to replace"
@@ -84,44 +84,46 @@ def replace(args: argparse.Namespace) -> int:
     return add(args)
 
 
-def _once_it_answers(client: Nodes, node_id: str, wait_s: float) -> list[dict[str, Any]]:
+def _wait_until_reachable(client: HttpClient, node_id: str, wait_s: float) -> list[dict[str, Any]]:
     """Wait up to `wait_s` until every group's leader has reached the node. Return its entries."""
-    until = time.monotonic() + wait_s
+    deadline = time.monotonic() + wait_s
     while True:
         listed = [m for m in _members(_view(client)) if m["node_id"] == node_id]
-        if all(m["lost_disk"] or m["up"] for m in listed) or time.monotonic() >= until:
+        if all(m["lost_disk"] or m["up"] for m in listed) or time.monotonic() >= deadline:
             return listed
-        time.sleep(_LOOK_EVERY_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
-def _remove(client: Nodes, node_id: str) -> dict[str, Any]:
-    answer = client.ask("lock", "DELETE", f"{_PATH}/{segment(node_id)}", wait_ms=_CHANGE_MS)
-    return dict(answer.json())
+def _remove(client: HttpClient, node_id: str) -> dict[str, Any]:
+    response = client.request(
+        "lock", "DELETE", f"{_PATH}/{segment(node_id)}", wait_ms=_CHANGE_WAIT_MS
+    )
+    return dict(response.json())
 
 
-def _view(client: Nodes) -> dict[str, Any]:
-    return dict(client.ask("lock", "GET", _PATH, wait_ms=_CHANGE_MS).json())
+def _view(client: HttpClient) -> dict[str, Any]:
+    return dict(client.request("lock", "GET", _PATH, wait_ms=_CHANGE_WAIT_MS).json())
 
 
 def _members(view: dict[str, Any]) -> list[dict[str, Any]]:
     return [member for group in view["groups"] for member in group["members"]]
 
 
-def _until_voter(client: Nodes, args: argparse.Namespace) -> dict[str, Any]:
-    node_id, until = args.node_id, time.monotonic() + args.wait
+def _wait_until_voter(client: HttpClient, args: argparse.Namespace) -> dict[str, Any]:
+    node_id, deadline = args.node_id, time.monotonic() + args.wait
     while True:
         view = _view(client)
-        mine = [m for m in _members(view) if m["node_id"] == node_id]
-        if len(mine) == len(view["groups"]) and all(m["role"] == "voter" for m in mine):
+        entries = [m for m in _members(view) if m["node_id"] == node_id]
+        if len(entries) == len(view["groups"]) and all(m["role"] == "voter" for m in entries):
             return view
-        if time.monotonic() >= until:
+        if time.monotonic() >= deadline:
             raise CliError(
                 f"{node_id} is a learner, not a voter yet: it becomes one when it has caught up. "
                 f"Look again with: {command(args, 'members', 'ls')}",
                 EXIT_TRY_AGAIN,
                 "catching_up",
             )
-        time.sleep(_LOOK_EVERY_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _show(args: argparse.Namespace, view: dict[str, Any]) -> None:

@@ -40,8 +40,8 @@ class Parser(argparse.ArgumentParser):
             _OPERAND + word if re.match(r"-(?![0-9]+\Z)", word) else word for word in operands
         ]
         parsed, unknown = self.parse_known_intermixed_args(words, namespace or argparse.Namespace())
-        vars(parsed).update({name: _unmasked(value) for name, value in vars(parsed).items()})
-        return parsed, _unmasked(unknown)
+        vars(parsed).update({name: _unmask(value) for name, value in vars(parsed).items()})
+        return parsed, _unmask(unknown)
 
     def error(self, message: str) -> NoReturn:
         hint = _command_hint(self.prog, message) or f"Try: {self.prog} --help"
@@ -60,9 +60,9 @@ def _command_hint(program: str, message: str) -> str:
     return f"Did you mean: {program} {close[0]}" if close else ""
 
 
-def _unmasked(value: Any) -> Any:
+def _unmask(value: Any) -> Any:
     if isinstance(value, list):
-        return [_unmasked(item) for item in value]
+        return [_unmask(item) for item in value]
     return value.removeprefix(_OPERAND) if isinstance(value, str) else value
 
 
@@ -70,7 +70,9 @@ if TYPE_CHECKING:
     Commands = argparse._SubParsersAction[Parser]
 
 
-def add_leaf(commands: Commands, name: str, summary: str, run: str = "") -> argparse.ArgumentParser:
+def add_command(
+    commands: Commands, name: str, summary: str, run: str = ""
+) -> argparse.ArgumentParser:
     """Add a subcommand that calls the cluster, with the --endpoints and --json options."""
     parser = commands.add_parser(name, help=summary, description=summary)
     parser.add_argument(
@@ -89,7 +91,7 @@ def add_group(commands: Commands, name: str, summary: str) -> Commands:
     return parser.add_subparsers(metavar="COMMAND", required=True)
 
 
-def whole(text: str, low: int, high: int) -> int:
+def bounded_int(text: str, low: int, high: int) -> int:
     """Parse an integer argument between `low` and `high`, inclusive."""
     if not text.isascii() or not text.isdigit() or not low <= int(text) <= high:
         raise argparse.ArgumentTypeError(

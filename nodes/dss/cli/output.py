@@ -27,7 +27,7 @@ class Output:
             self._write(dumps(data, indent=2))
         else:
             for line in lines:
-                self._write(visible(line))
+                self._write(escape_controls(line))
 
     def table(
         self, data: Any, header: Sequence[str], rows: Sequence[Sequence[object]], empty: str
@@ -38,9 +38,9 @@ class Output:
             return
         cells = [[_cell(value) for value in row] for row in rows]
         if not cells:
-            self._write(visible(empty))
+            self._write(escape_controls(empty))
             return
-        header = [visible(name) for name in header]
+        header = [escape_controls(name) for name in header]
         if self._out.isatty():
             self._rich(header, cells)
         else:
@@ -92,14 +92,14 @@ def _width(column: Sequence[str]) -> int:
     return max((len(cell) for cell in column if len(cell) <= _WIDTH_MAX), default=0)
 
 
-def visible(text: str) -> str:
+def escape_controls(text: str) -> str:
     """Escape control characters as JSON does, so that user data cannot manipulate the terminal."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in text)
 
 
-def clipped(text: str, length: int) -> str:
+def truncate(text: str, length: int) -> str:
     """Truncate `text` to at most `length` characters, ending with an ellipsis if it was cut."""
     return text if len(text) <= length else f"{text[: length - 1]}…"
 
@@ -114,7 +114,9 @@ def _cell(value: object) -> str:
     if isinstance(value, (list, tuple)):
         return " ".join(_cell(item) for item in value) or "-"
     return (
-        visible(value or "-") if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+        escape_controls(value or "-")
+        if isinstance(value, str)
+        else json.dumps(value, ensure_ascii=False)
     )
 
 

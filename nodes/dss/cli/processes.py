@@ -44,20 +44,20 @@ def config_check(args: argparse.Namespace) -> int:
     warnings: list[Problem] = []
     if args.env_file is None:
         problems = check(os.environ)
-        what = "the environment"
+        source = "the environment"
     else:
         from dss.topology.envfile import read_env_file
         from dss.topology.stack import check_env_file, env_file_warnings
 
-        what = str(args.env_file)
+        source = str(args.env_file)
         try:
             env = read_env_file(args.env_file, os.environ)
         except FileNotFoundError:
             # .env.example exists only in a source checkout.
-            hint = f". Make one: cp .env.example {what}" if os.path.exists(".env.example") else ""
-            raise ConfigProblem(f"{what} does not exist{hint}") from None
+            hint = f". Make one: cp .env.example {source}" if os.path.exists(".env.example") else ""
+            raise ConfigProblem(f"{source} does not exist{hint}") from None
         except (OSError, ValueError) as error:
-            raise ConfigProblem(f"{what}: {getattr(error, 'strerror', None) or error}") from None
+            raise ConfigProblem(f"{source}: {getattr(error, 'strerror', None) or error}") from None
         problems = check_env_file(env, os.environ)
         warnings = env_file_warnings(env, os.environ)
     if args.json:
@@ -71,7 +71,7 @@ def config_check(args: argparse.Namespace) -> int:
     if problems:
         print(report(problems), file=sys.stderr)
     else:
-        print(f"{what}: no problems found", flush=True)
+        print(f"{source}: no problems found", flush=True)
     if problems and args.env_file is None and "NODE_ID" not in os.environ:
         words = command(args, "config", "check", "--env-file", ".env")
         print(f"This is no node's environment. For the compose stack's: {words}", file=sys.stderr)

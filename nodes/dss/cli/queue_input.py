@@ -15,7 +15,7 @@ import msgspec
 
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
-from dss.cli.json_bodies import checked
+from dss.cli.json_bodies import validate
 
 _BOM: Final = "\ufeff"
 _ENCODING_OF_BOM: Final = {
@@ -31,7 +31,7 @@ _WARNINGS_MAX: Final = 3
 _STRUCTURED: Final = ("{", "[")
 
 
-class Bodies:
+class BodyParser:
     """Converts text to message bodies as `--format` says, and warns about likely mistakes."""
 
     def __init__(self, args: argparse.Namespace) -> None:
@@ -44,7 +44,7 @@ class Bodies:
         """
         self._has_records = False
 
-    def parse(self, text: str, place: str) -> msgspec.Raw | str:
+    def parse(self, text: str, location: str) -> msgspec.Raw | str:
         """Return `text` as JSON with its digits unchanged, or as a string.
 
         Args:
@@ -57,16 +57,16 @@ class Bodies:
             return text
         structured = text.lstrip().lstrip(_BOM).startswith(_STRUCTURED)
         try:
-            body = checked(text)
+            body = validate(text)
         except ValueError as error:
             if self._format == "json":
-                raise Invalid(f"{place} is not JSON: {error}") from None
+                raise Invalid(f"{location} is not JSON: {error}") from None
             if structured:
-                self._warn(f"{place} looks like JSON but is not: {error}")
+                self._warn(f"{location} looks like JSON but is not: {error}")
             elif self._has_records:
-                self._warn(f"{place} is not JSON, but other messages are")
+                self._warn(f"{location} is not JSON, but other messages are")
             else:
-                self._first_text = self._first_text or place
+                self._first_text = self._first_text or location
             return text
         if structured and not self._has_records:
             self._has_records = True
@@ -111,14 +111,14 @@ def stdin_lines(body_format: str) -> Iterator[tuple[int, str]]:
             if text.strip() or len(text) > BODY_BYTES_MAX:
                 yield number, text
     else:
-        for number, line in enumerate(_joined_at_cr(lines), 1):
+        for number, line in enumerate(_rejoin_at_cr(lines), 1):
             yield number, line.removesuffix("\n").removesuffix("\r")
 
 
-def check_decoded(text: str, place: str) -> None:
+def check_decoded(text: str, location: str) -> None:
     """Raise Invalid if a line of `stdin_lines` had bytes that its encoding does not allow."""
     if _UNDECODABLE in text:
-        raise Invalid(f"{place} of standard input is not {sys.stdin.encoding} text")
+        raise Invalid(f"{location} of standard input is not {sys.stdin.encoding} text")
 
 
 def _decoded_lines() -> Iterator[str]:
@@ -142,7 +142,7 @@ def _mark_undecodable(error: UnicodeError) -> tuple[str, int]:
     return _UNDECODABLE, error.end
 
 
-def _joined_at_cr(lines: Iterator[str]) -> Iterator[str]:
+def _rejoin_at_cr(lines: Iterator[str]) -> Iterator[str]:
     """Rejoin lines that were split at a lone carriage return, which is content in plain text."""
     parts: list[str] = []
     size = 0
@@ -158,7 +158,7 @@ def _joined_at_cr(lines: Iterator[str]) -> Iterator[str]:
 
 def _is_json(text: str) -> bool:
     try:
-        checked(text)
+        validate(text)
     except ValueError:
         return False
     return True

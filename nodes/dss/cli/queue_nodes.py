@@ -8,10 +8,10 @@ import sys
 from typing import Any, Final
 
 from dss.base.errors import EXIT_FAILED
-from dss.cli.connect import nodes
-from dss.cli.http import Answer, CliError, Problem, segment
+from dss.cli.connect import http_client
+from dss.cli.http import CliError, Problem, Response, segment
 from dss.cli.json_bodies import dumps
-from dss.cli.output import visible
+from dss.cli.output import escape_controls
 from dss.cli.suggestions import command
 
 _CREATE: Final = re.compile(r"create it with PUT /v1/queues/(.*)", re.DOTALL)
@@ -26,20 +26,20 @@ _NO_SUCH_ROUTE: Final = ("not_found", "unknown_route")
 _NOT_ALLOWED: Final = 405
 
 
-class OlderNode(CliError):
+class UnsupportedRoute(CliError):
     """The node runs an older release that lacks this route, so the request was not executed."""
 
 
-class QueueNodes:
+class QueueClient:
     """Sends the requests of one `dss queue` command to the queue nodes."""
 
     def __init__(self, args: argparse.Namespace) -> None:
         self._args = args
-        self._nodes = nodes(args)
+        self._nodes = http_client(args)
 
-    def ask(
+    def request(
         self, method: str, queue: str, path: str = "", body: Any = None, wait_ms: int = 0
-    ) -> Answer:
+    ) -> Response:
         """Send a request to `/v1/queues/{queue}{path}`, or to `/v1/queues` if `queue` is "".
 
         Raises:
@@ -48,10 +48,10 @@ class QueueNodes:
         """
         route = f"/v1/queues{queue and '/'}{segment(queue)}{path}"
         try:
-            return self._nodes.ask("queue", method, route, body, wait_ms=wait_ms)
+            return self._nodes.request("queue", method, route, body, wait_ms=wait_ms)
         except Problem as problem:
             if problem.status == _NOT_ALLOWED or problem.code in _NO_SUCH_ROUTE:
-                raise OlderNode(
+                raise UnsupportedRoute(
                     f"{problem}: the queue node is of an older release. Upgrade it first",
                     EXIT_FAILED,
                     problem.code,
@@ -72,7 +72,7 @@ def in_commands(message: str, args: argparse.Namespace, queue: str) -> str:
 def announce_created(queue: str) -> None:
     """Tell a user at a terminal that a send created the queue, which reveals a mistyped name."""
     if sys.stderr.isatty():
-        print(visible(f'created queue "{queue}"'), file=sys.stderr)
+        print(escape_controls(f'created queue "{queue}"'), file=sys.stderr)
 
 
 def body_of(message: dict[str, Any]) -> str:

@@ -6,14 +6,14 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from dss.base.limits import LIST_ITEMS_MAX
-from dss.cli.options import add_group, add_leaf, interval, seconds, size, whole
+from dss.cli.options import add_command, add_group, bounded_int, interval, seconds, size
 
 if TYPE_CHECKING:
     from dss.cli.options import Commands
 
 _COMMANDS = {
-    "ls": ("all queues: what waits, and dead letters", "queue_upkeep"),
-    "show": ("one queue: what is in it, and its settings", "queue_upkeep"),
+    "ls": ("all queues: what waits, and dead letters", "queue_admin"),
+    "show": ("one queue: what is in it, and its settings", "queue_admin"),
     "create": ("make a queue, or change settings of it: others stay", "queues"),
     "pause": ("deliver nothing until resume; sending goes on", "queues"),
     "resume": ("deliver again after a pause", "queues"),
@@ -25,13 +25,13 @@ _COMMANDS = {
     "release": ("give back what was not begun, by receipt: that is no try", "queues"),
     "extend": ("lease messages for longer, by receipt", "queues"),
     "withdraw": ("take messages back that nobody has, by id", "queues"),
-    "peek": ("look at the oldest messages; none is taken", "queue_upkeep"),
+    "peek": ("look at the oldest messages; none is taken", "queue_admin"),
     "tail": ("the newest messages, then those that come, until Ctrl-C; none is taken, and what is "
-             "gone at once is not seen", "queue_upkeep"),
-    "redrive": ("send dead letters again", "queue_upkeep"),
-    "drop": ("delete dead letters by id; purge --dead deletes all", "queue_upkeep"),
-    "purge": ("delete all messages that nobody has", "queue_upkeep"),
-    "delete": ("delete a queue and all that is in it", "queue_upkeep"),
+             "gone at once is not seen", "queue_admin"),
+    "redrive": ("send dead letters again", "queue_admin"),
+    "drop": ("delete dead letters by id; purge --dead deletes all", "queue_admin"),
+    "purge": ("delete all messages that nobody has", "queue_admin"),
+    "delete": ("delete a queue and all that is in it", "queue_admin"),
     "stats": ("depth and deliveries; of all queues without NAME", "queues"),
 }  # fmt: skip
 _IN_SECONDS = {
@@ -48,7 +48,9 @@ def add_queue(commands: Commands) -> None:
     """Add `dss queue` and its subcommands."""
     queue = add_group(commands, "queue", "make queues, send and receive messages, look after them")
     leaves = {
-        name: add_leaf(queue, name, summary, f"dss.cli.{module}:{name}")
+        name: add_command(
+            queue, name, summary, f"dss.cli.{module}:{'list_' if name == 'ls' else name}"
+        )
         for name, (summary, module) in _COMMANDS.items()
     }
     for name, parser in leaves.items():
@@ -100,7 +102,7 @@ def add_queue(commands: Commands) -> None:
     )  # fmt: skip
 
     for name, what in (("peek", "how many"), ("tail", "how many to begin with")):
-        leaves[name].add_argument("--max", type=partial(whole, low=1, high=LIST_ITEMS_MAX),
+        leaves[name].add_argument("--max", type=partial(bounded_int, low=1, high=LIST_ITEMS_MAX),
                                   default=10, metavar="N", help=f"{what} (default 10)")  # fmt: skip
     leaves["peek"].add_argument("--newest", action="store_true", help="the newest ones instead")
     leaves["peek"].add_argument("--dead", action="store_true", help="dead letters instead")

@@ -12,16 +12,16 @@ from dss.base.errors import EXIT_FAILED, Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, WAIT_MS_MAX
 from dss.cli.http import CliError, Problem
 from dss.cli.output import Output
-from dss.cli.queue_input import Bodies
-from dss.cli.queue_nodes import OlderNode, QueueNodes, announce_created, body_of
+from dss.cli.queue_input import BodyParser
+from dss.cli.queue_nodes import QueueClient, UnsupportedRoute, announce_created, body_of
 from dss.cli.suggestions import command
 
-_REFUSED: Final = (413, 422, 429)
+_REJECTED_STATUSES: Final = (413, 422, 429)
 """The HTTP statuses that prove a send had no effect: too large, invalid, and over a limit."""
 
 
 def create(args: argparse.Namespace) -> int:
-    given = _given(
+    given = _without_none(
         visibility_ms=_ms(args.visibility),
         max_deliveries=args.max_deliveries,
         max_length=args.max_length,
@@ -33,7 +33,7 @@ def create(args: argparse.Namespace) -> int:
         expires_ms="" if args.expires == "" else _ms(args.expires),
     )
     settings = {name: None if value == "" else value for name, value in given.items()}
-    result = _create(QueueNodes(args), args.queue, settings)
+    result = _create(QueueClient(args), args.queue, settings)
     Output(args.json).show(result, f'queue "{args.queue}" is there')
     return 0
 
@@ -47,9 +47,9 @@ def resume(args: argparse.Namespace) -> int:
 
 
 def _set_paused(args: argparse.Namespace, paused: bool, done: str) -> int:
-    client = QueueNodes(args)
-    client.ask("GET", args.queue)  # check first, because PATCH would create a mistyped queue
-    result = client.ask("PATCH", args.queue, "", {"paused": paused}).json()
+    client = QueueClient(args)
+    client.request("GET", args.queue)  # check first, because PATCH would create a mistyped queue
+    result = client.request("PATCH", args.queue, "", {"paused": paused}).json()
     Output(args.json).show(result, f'queue "{args.queue}" {done}')
     return 0
 
@@ -57,26 +57,26 @@ def _set_paused(args: argparse.Namespace, paused: bool, done: str) -> int:
 def send(args: argparse.Namespace) -> int:
     """Send every BODY in order, and create the queue if it does not exist."""
     if args.body == ["-"]:
-        from dss.cli.queue_lines import send_lines
+        from dss.cli.queue_stdin import send_lines
 
         return send_lines(args)
     check_dedup_id(args, len(args.body))
-    options = _given(
+    options = _without_none(
         key=args.key,
         delay_ms=_ms(args.delay),
         ttl_ms=_ms(args.ttl),
         priority=args.priority,
         dedup_id=args.dedup_id,
     )
-    bodies = Bodies(args)
+    bodies = BodyParser(args)
     messages = [
         {"body": bodies.parse(text, f"body {number}"), **options}
         for number, text in enumerate(args.body, 1)
     ]
     sent: list[Any] = []
     try:
-        for one in _send_all(QueueNodes(args), args.queue, messages):
-            sent.append(one)
+        for result in _send_all(QueueClient(args), args.queue, messages):
+            sent.append(result)
     except BaseException:
         if sent:  # report the messages that were sent before the failure
             _show_sent(args, sent)
@@ -95,7 +95,7 @@ def check_dedup_id(args: argparse.Namespace, count: int) -> None:
 
 
 def _send_all(
-    client: QueueNodes, queue: str, messages: Sequence[dict[str, Any]]
+    client: QueueClient, queue: str, messages: Sequence[dict[str, Any]]
 ) -> Iterator[dict[str, Any]]:
     """Send the messages in one batch if possible, and yield each message's result.
 
@@ -107,9 +107,9 @@ def _send_all(
         try:
             results = _send(client, queue, {"messages": messages})["results"]
         except Problem as problem:
-            if problem.status not in _REFUSED:
+            if problem.status not in _REJECTED_STATUSES:
                 raise
-    if all(result.get("status") in _REFUSED for result in results):
+    if all(result.get("status") in _REJECTED_STATUSES for result in results):
         for message in messages:
             yield _send(client, queue, message)
         return
@@ -133,34 +133,34 @@ def sent_line(result: dict[str, Any]) -> str:
     return f"sent {result['id']}"
 
 
-def _send(client: QueueNodes, queue: str, message: dict[str, Any]) -> Any:
+def _send(client: QueueClient, queue: str, message: dict[str, Any]) -> Any:
     try:
-        return client.ask("POST", queue, "/messages", message).json()
+        return client.request("POST", queue, "/messages", message).json()
     except Problem as problem:
         if problem.status != 404:
             raise
     _create(client, queue, {})
     announce_created(queue)
-    return client.ask("POST", queue, "/messages", message).json()
+    return client.request("POST", queue, "/messages", message).json()
 
 
 def receive(args: argparse.Namespace) -> int:
     """Receive and print messages. Receiving nothing within --wait is not an error."""
-    client = QueueNodes(args)
-    request = _given(max=min(args.max, BATCH_ITEMS_MAX), visibility_ms=_ms(args.visibility))
+    client = QueueClient(args)
+    request = _without_none(max=min(args.max, BATCH_ITEMS_MAX), visibility_ms=_ms(args.visibility))
     left_ms = round(args.wait * 1000)
     deadline_s = time.monotonic() + args.wait
     while True:  # a node waits at most WAIT_MS_MAX for each request
         wait_ms = min(WAIT_MS_MAX, left_ms)
         body = {**request, "wait_ms": wait_ms}
-        reply = client.ask("POST", args.queue, "/receive", body, wait_ms).json(exact=True)
-        messages = reply["messages"]
+        response = client.request("POST", args.queue, "/receive", body, wait_ms).json(exact=True)
+        messages = response["messages"]
         if messages or wait_ms == left_ms:
             break
         left_ms = max(0, round((deadline_s - time.monotonic()) * 1000))
     rows = [(m["id"], m.get("deliveries"), body_of(m), m["receipt"]) for m in messages]
     header = ("id", "deliveries", "body", "receipt")
-    Output(args.json).table(reply, header, rows, f'queue "{args.queue}": no message')
+    Output(args.json).table(response, header, rows, f'queue "{args.queue}": no message')
     if args.ack and messages:
         sys.stdout.flush()  # if the output fails, skip the ack so that the messages are redelivered
         return _settle(client, args.queue, "ack", {"receipts": [m["receipt"] for m in messages]})
@@ -168,41 +168,41 @@ def receive(args: argparse.Namespace) -> int:
 
 
 def ack(args: argparse.Namespace) -> int:
-    return _settle_named(args, "ack", "acknowledged")
+    return _settle_receipts(args, "ack", "acknowledged")
 
 
 def nack(args: argparse.Namespace) -> int:
-    return _settle_named(args, "nack", "failed", delay_ms=_ms(args.delay), reason=args.reason)
+    return _settle_receipts(args, "nack", "failed", delay_ms=_ms(args.delay), reason=args.reason)
 
 
 def reject(args: argparse.Namespace) -> int:
-    return _settle_named(args, "reject", "rejected", reason=args.reason)
+    return _settle_receipts(args, "reject", "rejected", reason=args.reason)
 
 
 def extend(args: argparse.Namespace) -> int:
-    return _settle_named(args, "extend", "extended", visibility_ms=_ms(args.visibility))
+    return _settle_receipts(args, "extend", "extended", visibility_ms=_ms(args.visibility))
 
 
 def release(args: argparse.Namespace) -> int:
     try:
-        return _settle_named(args, "release", "given back")
-    except OlderNode:  # older nodes only have nack, which counts as a delivery attempt
-        return _settle_named(args, "nack", "given back, as tries,")
+        return _settle_receipts(args, "release", "given back")
+    except UnsupportedRoute:  # older nodes only have nack, which counts as a delivery attempt
+        return _settle_receipts(args, "nack", "given back, as tries,")
 
 
 def withdraw(args: argparse.Namespace) -> int:
     body = {"ids": args.id}
-    return _settle(QueueNodes(args), args.queue, "withdraw", body, Output(args.json), "withdrawn")
+    return _settle(QueueClient(args), args.queue, "withdraw", body, Output(args.json), "withdrawn")
 
 
 def stats(args: argparse.Namespace) -> int:
-    client = QueueNodes(args)
+    client = QueueClient(args)
     if args.queue:
-        result = client.ask("GET", args.queue, "/stats").json()
+        result = client.request("GET", args.queue, "/stats").json()
         rows = [(name, value) for name, value in result.items() if name != "name"]
         Output(args.json).table(result, ("", args.queue), rows, "nothing known")
         return 0
-    listed = client.ask("GET", "").json()
+    listed = client.request("GET", "").json()
     items = listed["items"]
     names = list(dict.fromkeys(name for item in items for name in item))
     rows = [[item.get(name) for name in names] for item in items]  # type: ignore[misc]
@@ -211,30 +211,30 @@ def stats(args: argparse.Namespace) -> int:
     return 0
 
 
-def _create(client: QueueNodes, queue: str, given: dict[str, Any]) -> Any:
+def _create(client: QueueClient, queue: str, given: dict[str, Any]) -> Any:
     """Create the queue, or update the given settings and keep the others."""
     try:
-        return client.ask("PATCH", queue, "", given).json()
-    except OlderNode:  # older nodes only have PUT, which replaces all settings
+        return client.request("PATCH", queue, "", given).json()
+    except UnsupportedRoute:  # older nodes only have PUT, which replaces all settings
         pass
     try:
-        found = client.ask("GET", queue).json()
+        found = client.request("GET", queue).json()
     except Problem as problem:
         if problem.status != 404:
             raise
         found = {}
     present = {name: found[name] for name in found if name not in ("name", "version")}
-    return client.ask("PUT", queue, "", {**present, **given}).json()
+    return client.request("PUT", queue, "", {**present, **given}).json()
 
 
-def _settle_named(args: argparse.Namespace, verb: str, done: str, **more: Any) -> int:
+def _settle_receipts(args: argparse.Namespace, verb: str, done: str, **more: Any) -> int:
     """Apply `verb` to the receipts on the command line. `done` is its past tense for output."""
-    body = {"receipts": args.receipt, **_given(**more)}
-    return _settle(QueueNodes(args), args.queue, verb, body, Output(args.json), done)
+    body = {"receipts": args.receipt, **_without_none(**more)}
+    return _settle(QueueClient(args), args.queue, verb, body, Output(args.json), done)
 
 
 def _settle(
-    client: QueueNodes,
+    client: QueueClient,
     queue: str,
     verb: str,
     body: dict[str, Any],
@@ -242,18 +242,18 @@ def _settle(
     done: str = "",
 ) -> int:
     """Apply `verb` (ack, nack, …) to a batch of messages. Raise CliError if any of them fails."""
-    reply = client.ask("POST", queue, f"/{verb}", body).json()
-    results = reply.get("results", [])
+    response = client.request("POST", queue, f"/{verb}", body).json()
+    results = response.get("results", [])
     bad = [result for result in results if not result.get("ok", True)]
     if output is not None:
         count = len(body.get("receipts") or body["ids"])
-        output.show(reply, f"{done} {count - len(bad)} of {count}")
+        output.show(response, f"{done} {count - len(bad)} of {count}")
     if bad:
         raise CliError(str(bad[0].get("message", f"{verb}: refused")), EXIT_FAILED)
     return 0
 
 
-def _given(**values: Any) -> dict[str, Any]:
+def _without_none(**values: Any) -> dict[str, Any]:
     return {name: value for name, value in values.items() if value is not None}
 
 

@@ -21,22 +21,22 @@ from urllib.parse import urlsplit
 import msgspec
 
 from dss.base import limits
-from dss.cli.http import CliError, Nodes, Problem
+from dss.cli.http import CliError, HttpClient, Problem
 from dss.local.port_owners import holder_of
 from dss.remediation import Action
 
-_DOCKER_S: Final = 60.0
-_POLL_S: Final = 0.2
-_STOP_S: Final = limits.STOP_GRACE_MS / 1000 + 5
+_DOCKER_TIMEOUT_S: Final = 60.0
+_POLL_INTERVAL_S: Final = 0.2
+_STOP_TIMEOUT_S: Final = limits.STOP_GRACE_MS / 1000 + 5
 """How long to wait for a node to exit: its shutdown grace period, plus slack for a busy host."""
-_RETURN_S: Final = limits.RESTART_DELAY_MS_MAX / 1000 + 30
+_RESTART_TIMEOUT_S: Final = limits.RESTART_DELAY_MS_MAX / 1000 + 30
 """How long to wait for a restarted node to respond: the longest restart backoff, plus startup."""
 _OTHER_SUPERVISOR_S: Final = 5.0
 """How long to wait for an external supervisor, such as systemd, before starting the node here."""
 _LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
 
 
-class _Refused(Exception):
+class _ActionFailed(Exception):
     """An action could not be completed. The message gives the reason in one sentence."""
 
 
@@ -53,7 +53,7 @@ class _Process(msgspec.Struct, frozen=True):
     """True if its parent is `dss up`, which restarts it automatically."""
 
 
-class Remedies:
+class Remediator:
     """Executes remediation actions, on one member at a time.
 
     Args:
@@ -61,13 +61,13 @@ class Remedies:
     """
 
     def __init__(
-        self, client: Nodes, say: Callable[[str], None], proc: Path = Path("/proc")
+        self, client: HttpClient, report: Callable[[str], None], proc: Path = Path("/proc")
     ) -> None:
         self._client = client
-        self._say = say
+        self._report = report
         self._proc = proc
 
-    def carry_out(self, action: Action, url: str) -> str:
+    def execute(self, action: Action, url: str) -> str:
         """Execute `action` on the node at `url`. Return "done", or the reason why it failed.
 
         Raises:
@@ -78,7 +78,7 @@ class Remedies:
                 self._backoff(action, url)
             else:
                 self._restart(action, url)
-        except (_Refused, CliError) as error:
+        except (_ActionFailed, CliError) as error:
             if isinstance(error, Problem) and error.status in (401, 403):
                 raise
             return str(error)
@@ -86,72 +86,76 @@ class Remedies:
 
     def _backoff(self, action: Action, url: str) -> None:
         body = {"group_id": action.group_id, "boot_id": action.boot_id}
-        if self._client.tell_one(url, "/v1/raft/backoff", body) is None:
-            raise _Refused(f"{action.member} does not answer")
+        if self._client.post_to(url, "/v1/raft/backoff", body) is None:
+            raise _ActionFailed(f"{action.member} does not answer")
 
     def _restart(self, action: Action, url: str) -> None:
         member, parts = action.member, urlsplit(url)
         if parts.hostname not in _LOOPBACK or parts.port is None:
-            raise _Refused(f"{member} at {url} is not on this machine: restart it there by hand")
-        process = self._process(member, parts.port)
-        container = None if process is not None else _container(member, parts.port)
+            raise _ActionFailed(
+                f"{member} at {url} is not on this machine: restart it there by hand"
+            )
+        process = self._find_process(member, parts.port)
+        container = None if process is not None else _find_container(member, parts.port)
         if process is None and container is None:
-            raise _Refused(
+            raise _ActionFailed(
                 f"neither a process nor a container of this user has {url}: restart {member} by "
                 "hand"
             )
         boot_id = self._boot_id(url)
         if not boot_id:
-            raise _Refused(f"{member} does not answer: what runs there may be another process")
+            raise _ActionFailed(f"{member} does not answer: what runs there may be another process")
         if boot_id != action.boot_id:
-            raise _Refused(f"{member} has been restarted since it was diagnosed")
+            raise _ActionFailed(f"{member} has been restarted since it was diagnosed")
         if process is not None:
             self._restart_process(member, url, process)
         else:
-            self._say(f"docker restart {container} ({member})")
+            self._report(f"docker restart {container} ({member})")
             _docker("restart", str(container))
-        self._await_return(member, url, boot_id)
+        self._wait_for_restart(member, url, boot_id)
 
     def _boot_id(self, url: str) -> str:
         """Return the boot id of the node at `url`, or "" if it does not respond."""
         try:
-            answer = self._client.ask_one(url, "/v1/raft/status", 2.0)
-            return str(answer.json().get("boot_id", "")) if answer is not None else ""
+            response = self._client.get_from(url, "/v1/raft/status", 2.0)
+            return str(response.json().get("boot_id", "")) if response is not None else ""
         except CliError:
             return ""
 
-    def _await_return(self, member: str, url: str, old: str) -> None:
-        end = time.monotonic() + _RETURN_S
+    def _wait_for_restart(self, member: str, url: str, old: str) -> None:
+        deadline = time.monotonic() + _RESTART_TIMEOUT_S
         while self._boot_id(url) in ("", old):
-            if time.monotonic() >= end:
-                raise _Refused(f"{member} was stopped and does not answer again: see its log")
-            time.sleep(_POLL_S)
+            if time.monotonic() >= deadline:
+                raise _ActionFailed(f"{member} was stopped and does not answer again: see its log")
+            time.sleep(_POLL_INTERVAL_S)
 
     # --- local processes ----------------------------------------------------------------------
 
-    def _process(self, member: str, port: int) -> _Process | None:
+    def _find_process(self, member: str, port: int) -> _Process | None:
         """Return the process that listens on `port`, provided that its NODE_ID is `member`."""
         pid = holder_of(port, self._proc).pid
         if not pid:
             return None
-        here = self._proc / str(pid)
+        proc_dir = self._proc / str(pid)
         try:
-            env = dict(entry.split("=", 1) for entry in _strings(here / "environ") if "=" in entry)
+            env = dict(
+                entry.split("=", 1) for entry in _strings(proc_dir / "environ") if "=" in entry
+            )
             if env.get("NODE_ID") != member:
                 return None
-            log = os.readlink(here / "fd/1")
+            log = os.readlink(proc_dir / "fd/1")
             return _Process(
                 pid=pid,
-                argv=_strings(here / "cmdline"),
+                argv=_strings(proc_dir / "cmdline"),
                 env=env,
-                cwd=os.readlink(here / "cwd"),
+                cwd=os.readlink(proc_dir / "cwd"),
                 log=log if log.startswith("/") and Path(log).is_file() else "",
-                supervised=self._is_up(_parent(here)),
+                supervised=self._is_dss_up(_parent(proc_dir)),
             )
         except OSError:  # the process belongs to another user, or has just exited
             return None
 
-    def _is_up(self, pid: int) -> bool:
+    def _is_dss_up(self, pid: int) -> bool:
         """Return True if `pid` is a `dss up` process."""
         try:
             argv = _strings(self._proc / str(pid) / "cmdline")
@@ -160,21 +164,23 @@ class Remedies:
         return "up" in argv and any("dss" in word for word in argv)
 
     def _restart_process(self, member: str, url: str, process: _Process) -> None:
-        self._say(f"SIGTERM to {member} (pid {process.pid})")
+        self._report(f"SIGTERM to {member} (pid {process.pid})")
         try:
             os.kill(process.pid, signal.SIGTERM)
         except OSError as error:
-            raise _Refused(f"{member} (pid {process.pid}): {error.strerror}") from None
-        end = time.monotonic() + _STOP_S
-        while self._runs(process.pid):
-            if time.monotonic() >= end:
-                raise _Refused(f"{member} (pid {process.pid}) does not stop on SIGTERM")
-            time.sleep(_POLL_S)
-        if not process.supervised and not self._comes_back(url):
-            self._say(f"nothing started {member} again within {_OTHER_SUPERVISOR_S:g} s: starting")
+            raise _ActionFailed(f"{member} (pid {process.pid}): {error.strerror}") from None
+        deadline = time.monotonic() + _STOP_TIMEOUT_S
+        while self._is_running(process.pid):
+            if time.monotonic() >= deadline:
+                raise _ActionFailed(f"{member} (pid {process.pid}) does not stop on SIGTERM")
+            time.sleep(_POLL_INTERVAL_S)
+        if not process.supervised and not self._restarted_externally(url):
+            self._report(
+                f"nothing started {member} again within {_OTHER_SUPERVISOR_S:g} s: starting"
+            )
             _start(process)
 
-    def _runs(self, pid: int) -> bool:
+    def _is_running(self, pid: int) -> bool:
         """Return True if the process exists and is not a zombie."""
         try:
             stat = (self._proc / str(pid) / "stat").read_text()
@@ -182,14 +188,14 @@ class Remedies:
             return False
         return stat.rpartition(")")[2].split()[0] != "Z"
 
-    def _comes_back(self, url: str) -> bool:
+    def _restarted_externally(self, url: str) -> bool:
         """Return True if an external supervisor starts a new process on the node's port in time."""
         port = urlsplit(url).port or 0
-        end = time.monotonic() + _OTHER_SUPERVISOR_S
-        while time.monotonic() < end:
+        deadline = time.monotonic() + _OTHER_SUPERVISOR_S
+        while time.monotonic() < deadline:
             if holder_of(port, self._proc).pid:
                 return True
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
         return False
 
 
@@ -198,8 +204,8 @@ def _strings(path: Path) -> list[str]:
     return path.read_bytes().decode(errors="surrogateescape").rstrip("\0").split("\0")
 
 
-def _parent(here: Path) -> int:
-    return int((here / "stat").read_text().rpartition(")")[2].split()[1])
+def _parent(proc_dir: Path) -> int:
+    return int((proc_dir / "stat").read_text().rpartition(")")[2].split()[1])
 
 
 def _start(process: _Process) -> None:
@@ -216,13 +222,15 @@ def _start(process: _Process) -> None:
                 start_new_session=True,
             )
     except OSError as error:
-        raise _Refused(f"{process.argv[0]}: {error.strerror}: start the node by hand") from None
+        raise _ActionFailed(
+            f"{process.argv[0]}: {error.strerror}: start the node by hand"
+        ) from None
 
 
 # --- local containers ----------------------------------------------------------------------------
 
 
-def _container(member: str, port: int) -> str | None:
+def _find_container(member: str, port: int) -> str | None:
     """Return the container of Compose service `member` that publishes `port`, if it is unique."""
     if shutil.which("docker") is None:
         return None
@@ -233,18 +241,18 @@ def _container(member: str, port: int) -> str | None:
     return found[0] if len(found) == 1 else None
 
 
-def _docker(*words: str) -> str:
+def _docker(*arguments: str) -> str:
     try:
         done = subprocess.run(  # noqa: S603  # no shell, fixed arguments
-            ["docker", *words],  # noqa: S607  # docker from the user's PATH
+            ["docker", *arguments],  # noqa: S607  # docker from the user's PATH
             capture_output=True,
             text=True,
-            timeout=_DOCKER_S,
+            timeout=_DOCKER_TIMEOUT_S,
             check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise _Refused(f"docker {words[0]}: {error}") from None
+        raise _ActionFailed(f"docker {arguments[0]}: {error}") from None
     if done.returncode:
         reason = (done.stderr.strip().splitlines() or ["failed"])[-1]
-        raise _Refused(f"docker {words[0]}: {reason}")
+        raise _ActionFailed(f"docker {arguments[0]}: {reason}")
     return done.stdout

@@ -13,9 +13,9 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, TextIO
 
-from dss.cli.cluster import table_of
-from dss.cli.connect import nodes
-from dss.cli.http import Nodes
+from dss.cli.cluster import print_document
+from dss.cli.connect import http_client
+from dss.cli.http import HttpClient
 from dss.cli.output import Output
 
 _MARKS: Final = ("●", "○", "·")
@@ -28,60 +28,66 @@ _WIDE_ROW: Final = 64
 """The number of partitions per row on a wide terminal, where the counts are printed separately."""
 _MISSING: Final = "!"
 _NOT_PLACED: Final = "the ring is not placed yet"
-_HEAVY_BYTES: Final = 10_000_000
+_HOT_SPOT_BYTES_MIN: Final = 10_000_000
 """The size below which a partition is never reported as a hot spot."""
 
 
 def ring(args: argparse.Namespace) -> int:
     piped = not sys.stdout.isatty()
     if args.json or piped:
-        table_of(args, "/v1/ring", _NOT_PLACED)
+        print_document(args, "/v1/ring", _NOT_PLACED)
         sys.stdout.flush()
     if args.json:
         return 0
-    if placed := placed_by(nodes(args)):
-        _draw(placed, sys.stderr if piped else sys.stdout)
+    if partitions := fetch_partitions(http_client(args)):
+        _draw(partitions, sys.stderr if piped else sys.stdout)
     elif not piped:
         print(_NOT_PLACED)
     return 0
 
 
-def _draw(placed: Sequence[dict[str, Any]], out: TextIO) -> None:
+def _draw(partitions: Sequence[dict[str, Any]], out: TextIO) -> None:
     """Print the map, with a row per node and a mark per partition, then the legend and warnings."""
     output = Output(False, out)
-    leads, carries, other = marks = _marks(out.encoding)
-    names = sorted({node for row in placed for node in (*row["replicas"], row["leader"]) if node})
-    if len(placed) <= _ROW:
-        lines = [(name, _line(name, placed, marks), *_counts(name, placed)) for name in names]
-        output.table(None, ("node", _numbers(placed), "leads", "carries"), lines, "")
+    leads, replica, other = marks = _marks(out.encoding)
+    names = sorted(
+        {node for row in partitions for node in (*row["replicas"], row["leader"]) if node}
+    )
+    if len(partitions) <= _ROW:
+        lines = [
+            (name, _line(name, partitions, marks), *_counts(name, partitions)) for name in names
+        ]
+        output.table(None, ("node", _header(partitions), "leads", "carries"), lines, "")
     else:
         columns = max(map(len, names)) + len("  ") + len(_grouped([other] * _WIDE_ROW))
         length = _WIDE_ROW if columns <= shutil.get_terminal_size().columns else _ROW
-        for begin in range(0, len(placed), length):
-            shown = placed[begin : begin + length]
+        for begin in range(0, len(partitions), length):
+            shown = partitions[begin : begin + length]
             rows = [(name, _line(name, shown, marks)) for name in names]
-            output.table(None, ("node", _numbers(shown)), rows, "")
+            output.table(None, ("node", _header(shown)), rows, "")
         output.show(None, "")
-        counts = [(name, *_counts(name, placed)) for name in names]
+        counts = [(name, *_counts(name, partitions)) for name in names]
         output.table(None, ("node", "leads", "carries"), counts, "")
-    legend = f"{leads} leads the partition  {carries} has a copy  {other} has none"
-    output.show(None, "", f"{legend}  {_MISSING} its copy is missing", *_wrong(placed))
+    legend = f"{leads} leads the partition  {replica} has a copy  {other} has none"
+    output.show(None, "", f"{legend}  {_MISSING} its copy is missing", *_warnings(partitions))
 
 
-def placed_by(client: Nodes) -> list[dict[str, Any]]:
+def fetch_partitions(client: HttpClient) -> list[dict[str, Any]]:
     """Return every partition with its current leader, merged from all reachable queue nodes.
 
     A node knows the leaders only of the partitions that it hosts, and only the leader reports
     `voters` and `missing`.
     """
-    placed: list[dict[str, Any]] = client.ask("queue", "GET", "/v1/partitions").json()["items"]
+    partitions: list[dict[str, Any]] = client.request("queue", "GET", "/v1/partitions").json()[
+        "items"
+    ]
     known: dict[int, dict[str, Any]] = {}
-    for body in client.ask_each("queue", "/v1/partitions"):
+    for body in client.get_from_all("queue", "/v1/partitions"):
         for row in body["items"]:
             number = row["partition"]
             if "voters" in row or (row["leader"] is not None and number not in known):
                 known[number] = row  # prefer the leader's entry; older releases omit `voters`
-    return [known.get(row["partition"], {**row, "leader": None}) for row in placed]
+    return [known.get(row["partition"], {**row, "leader": None}) for row in partitions]
 
 
 def _marks(encoding: str) -> tuple[str, str, str]:
@@ -92,22 +98,22 @@ def _marks(encoding: str) -> tuple[str, str, str]:
     return _MARKS
 
 
-def _line(name: str, placed: Sequence[dict[str, Any]], marks: tuple[str, str, str]) -> str:
-    return _grouped([_mark(name, row, marks) for row in placed])
+def _line(name: str, partitions: Sequence[dict[str, Any]], marks: tuple[str, str, str]) -> str:
+    return _grouped([_mark(name, row, marks) for row in partitions])
 
 
 def _mark(name: str, row: dict[str, Any], marks: tuple[str, str, str]) -> str:
-    leads, carries, other = marks
+    leads, replica, other = marks
     if row["leader"] == name:
         return leads
     if name in row.get("missing", ()):
         return _MISSING
-    return carries if name in row["replicas"] else other
+    return replica if name in row["replicas"] else other
 
 
-def _numbers(placed: Sequence[dict[str, Any]]) -> str:
+def _header(partitions: Sequence[dict[str, Any]]) -> str:
     """Return the header row: the number of the first partition in each block of marks."""
-    firsts = [str(row["partition"]).ljust(_GROUP) for row in placed[::_GROUP]]
+    firsts = [str(row["partition"]).ljust(_GROUP) for row in partitions[::_GROUP]]
     return " ".join(firsts).rstrip()
 
 
@@ -115,35 +121,35 @@ def _grouped(cells: Sequence[str]) -> str:
     return " ".join("".join(cells[at : at + _GROUP]) for at in range(0, len(cells), _GROUP))
 
 
-def _counts(name: str, placed: Sequence[dict[str, Any]]) -> tuple[int, int]:
+def _counts(name: str, partitions: Sequence[dict[str, Any]]) -> tuple[int, int]:
     """Return how many partitions the node leads, and how many it has a replica of."""
-    leads = sum(row["leader"] == name for row in placed)
-    return leads, sum(name in row["replicas"] for row in placed)
+    leads = sum(row["leader"] == name for row in partitions)
+    return leads, sum(name in row["replicas"] for row in partitions)
 
 
-def _wrong(placed: Sequence[dict[str, Any]]) -> Iterator[str]:
-    alone = [str(row["partition"]) for row in placed if row["leader"] is None]
-    if alone:
-        yield f"no leader: partition {', '.join(alone)}"
-    moved = sum(row["leader"] not in (None, row["preferred_leader"]) for row in placed)
+def _warnings(partitions: Sequence[dict[str, Any]]) -> Iterator[str]:
+    leaderless = [str(row["partition"]) for row in partitions if row["leader"] is None]
+    if leaderless:
+        yield f"no leader: partition {', '.join(leaderless)}"
+    moved = sum(row["leader"] not in (None, row["preferred_leader"]) for row in partitions)
     if moved:
         yield f"{moved} led by another node than planned; that evens out by itself"
-    yield from short(placed)
-    yield from _heavy(placed)
+    yield from _missing_replica_warnings(partitions)
+    yield from _hot_spot_warning(partitions)
 
 
-def _heavy(placed: Sequence[dict[str, Any]]) -> Iterator[str]:
+def _hot_spot_warning(partitions: Sequence[dict[str, Any]]) -> Iterator[str]:
     """Yield a warning if one partition holds most of the data, since its leader is a bottleneck."""
-    held = {row["partition"]: row.get("bytes", 0) for row in placed}
-    total = sum(held.values())
-    partition = max(held, key=held.__getitem__)
-    if len(placed) > 1 and held[partition] > max(_HEAVY_BYTES, total // 2):
-        share = 100 * held[partition] // total
+    bytes_by_partition = {row["partition"]: row.get("bytes", 0) for row in partitions}
+    total = sum(bytes_by_partition.values())
+    partition = max(bytes_by_partition, key=bytes_by_partition.__getitem__)
+    if len(partitions) > 1 and bytes_by_partition[partition] > max(_HOT_SPOT_BYTES_MIN, total // 2):
+        share = 100 * bytes_by_partition[partition] // total
         yield f"partition {partition} holds {share} % of all bytes: most messages have one key"
 
 
-def short(placed: Sequence[dict[str, Any]]) -> Iterator[str]:
+def _missing_replica_warnings(partitions: Sequence[dict[str, Any]]) -> Iterator[str]:
     """Yield a warning for each node that is missing replicas."""
-    missing = Counter(node for row in placed for node in row.get("missing", ()))
+    missing = Counter(node for row in partitions for node in row.get("missing", ()))
     for node, count in sorted(missing.items()):
-        yield f"{count} of {len(placed)} partitions have no copy on {node} now"
+        yield f"{count} of {len(partitions)} partitions have no copy on {node} now"

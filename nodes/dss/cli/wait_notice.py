@@ -9,11 +9,11 @@ import threading
 from collections.abc import Iterator
 from typing import Final
 
-from dss.cli.connect import nodes
+from dss.cli.connect import http_client
 from dss.cli.http import CliError, segment
 from dss.cli.output import duration
 
-TELL_AFTER_S: Final = 1.0
+NOTICE_DELAY_S: Final = 1.0
 
 
 @contextlib.contextmanager
@@ -22,24 +22,24 @@ def wait_notice(args: argparse.Namespace) -> Iterator[None]:
 
     Nothing is printed with --json, or if standard error is not a terminal.
     """
-    if args.json or args.wait <= TELL_AFTER_S or not sys.stderr.isatty():
+    if args.json or args.wait <= NOTICE_DELAY_S or not sys.stderr.isatty():
         yield
         return
-    over = threading.Event()
+    finished = threading.Event()
 
-    def tell() -> None:
-        if over.wait(TELL_AFTER_S):
+    def print_notice() -> None:
+        if finished.wait(NOTICE_DELAY_S):
             return
         path = f"/v1/locks/{segment(args.name)}/explain"
         with contextlib.suppress(CliError):
-            summary = nodes(args).ask("lock", "GET", path).json()["summary"]
-            if not over.is_set():
+            summary = http_client(args).request("lock", "GET", path).json()["summary"]
+            if not finished.is_set():
                 wait = duration(1_000 * args.wait)
                 print(f'waiting up to {wait} for lock "{args.name}":', file=sys.stderr)
                 print("\n".join(f"  {line}" for line in summary), file=sys.stderr)
 
-    threading.Thread(target=tell, name="wait_notice", daemon=True).start()
+    threading.Thread(target=print_notice, name="wait_notice", daemon=True).start()
     try:
         yield
     finally:
-        over.set()
+        finished.set()

@@ -30,7 +30,7 @@ _SECRET_BYTES = 32
 """The length of the cluster secret: 256 bits, to match the strength of the HMAC that uses it."""
 
 
-class Shape(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class NodeCounts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The contents of `cluster.json`: the number of nodes per role. Only `queue` may grow later."""
 
     lock: int
@@ -38,7 +38,7 @@ class Shape(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cache: int
     format: int = _FORMAT
 
-    def counts(self) -> str:
+    def as_options(self) -> str:
         return f"--lock {self.lock} --queue {self.queue} --cache {self.cache}"
 
 
@@ -71,7 +71,7 @@ class DataDir:
             home = Path.home() / "dss-data"
             raise ConfigProblem(
                 f"--data-dir {self.path}: cannot be written ({error.strerror}). "
-                f"Choose another one, for example: {self._options.again(data_dir=home)}"
+                f"Choose another one, for example: {self._options.command_line(data_dir=home)}"
             ) from error
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -81,17 +81,17 @@ class DataDir:
             lock.close()
             raise AlreadyRunning(
                 f"a dss up (pid {pid}) already runs on {self.path}. Stop it with Ctrl-C or "
-                f"kill {pid}, or start a second cluster: {self._options.beside()}"
+                f"kill {pid}, or start a second cluster: {self._options.second_cluster_command()}"
             ) from None
         lock.truncate(0)
         lock.write(f"{os.getpid()}\n")
         lock.flush()
         self._lock = lock
         self._umask = os.umask(0o077)  # the nodes inherit it
-        self._close_to_others()
+        self._restrict_permissions()
         return self
 
-    def _close_to_others(self) -> None:
+    def _restrict_permissions(self) -> None:
         """Remove group and world access from files that an earlier release left readable."""
         found = [self.path / "logs", *self.path.glob("logs/*"), *self.path.glob("memory.db*")]
         if (self.path / "cluster.json").exists():  # otherwise the directory may not be ours
@@ -107,7 +107,7 @@ class DataDir:
             self._lock.close()
             self._lock = None
 
-    def remembered(self) -> Shape | None:
+    def saved_counts(self) -> NodeCounts | None:
         """Return the saved node counts, or None if the directory is new.
 
         Raises:
@@ -119,41 +119,42 @@ class DataDir:
         except FileNotFoundError:
             return None
         try:
-            shape = msgspec.json.decode(raw, type=Shape)
+            counts = msgspec.json.decode(raw, type=NodeCounts)
         except msgspec.DecodeError as error:
             raise ConfigProblem(
                 f"{path}: {error}. It says which cluster the data belongs to; restore it, or "
                 "start over without the old data: make clean"
             ) from None
-        if shape.format != _FORMAT:
+        if counts.format != _FORMAT:
             raise ConfigProblem(
-                f"{path}: format {shape.format}, this dss knows {_FORMAT}. "
+                f"{path}: format {counts.format}, this dss knows {_FORMAT}. "
                 "Use the dss version that wrote it, or another --data-dir"
             )
-        return shape
+        return counts
 
-    def expect(self, lock: int, queue: int, cache: int) -> None:
+    def check_counts(self, lock: int, queue: int, cache: int) -> None:
         """Check that the node counts match the existing data. Adding queue nodes is allowed.
 
         Raises:
             ConfigProblem: the counts differ. The message suggests the saved counts.
         """
-        old, new = self.remembered(), Shape(lock, queue, cache)
+        old, new = self.saved_counts(), NodeCounts(lock, queue, cache)
         if old is not None and (lock, cache) == (old.lock, old.cache) and queue > old.queue:
             return
         if old is not None and old != new:
-            again = self._options.again(lock=old.lock, queue=old.queue, cache=old.cache)
+            retry = self._options.command_line(lock=old.lock, queue=old.queue, cache=old.cache)
             raise ConfigProblem(
-                f"{self.path} holds a cluster of {old.counts()}, asked for: {new.counts()}. "
-                f"Over existing data only --queue can grow: {again}, or another --data-dir"
+                f"{self.path} holds a cluster of {old.as_options()}, "
+                f"asked for: {new.as_options()}. "
+                f"Over existing data only --queue can grow: {retry}, or another --data-dir"
             )
 
-    def remember(self, lock: int, queue: int, cache: int) -> None:
+    def save_counts(self, lock: int, queue: int, cache: int) -> None:
         """Save the node counts. Call this before any node writes data."""
-        shape = Shape(lock, queue, cache)
-        if self.remembered() != shape:
-            text = msgspec.json.format(msgspec.json.encode(shape))
-            _write(self.path / "cluster.json", text + b"\n")
+        counts = NodeCounts(lock, queue, cache)
+        if self.saved_counts() != counts:
+            text = msgspec.json.format(msgspec.json.encode(counts))
+            _write_atomically(self.path / "cluster.json", text + b"\n")
 
     def secret(self) -> str:
         """Return the cluster secret. On first use, generate it and save it with mode 0600."""
@@ -164,12 +165,12 @@ class DataDir:
             found = ""
         if not found:
             found = secrets.token_hex(_SECRET_BYTES)
-            _write(path, found.encode() + b"\n")
+            _write_atomically(path, found.encode() + b"\n")
         path.chmod(0o600)
         return found
 
 
-def _write(path: Path, content: bytes) -> None:
+def _write_atomically(path: Path, content: bytes) -> None:
     """Write a file atomically and durably. A torn file would lock the user out of the data."""
     temporary = path.with_name(path.name + ".new")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)

@@ -26,7 +26,7 @@ class UpOptions(msgspec.Struct, frozen=True, kw_only=True):
     memory_mib: int = 0
     """The size in MiB at which the default SQLite backing store evicts values. 0 means no limit."""
 
-    def again(self, **changed: object) -> str:
+    def command_line(self, **changed: object) -> str:
         """Return the `dss up` command line for these options, with `changed` overriding them."""
         new = msgspec.structs.replace(self, **changed)
         words = [self.program, "up"]
@@ -38,9 +38,9 @@ class UpOptions(msgspec.Struct, frozen=True, kw_only=True):
                 words += [f"--{field.encode_name.replace('_', '-')}", str(value)]
         return shlex.join(words)
 
-    def beside(self) -> str:
+    def second_cluster_command(self) -> str:
         """Return a command line for a second cluster, with its own data directory and ports."""
-        return self.again(data_dir=f"{self.data_dir}-2", base_port=self.other_port())
+        return self.command_line(data_dir=f"{self.data_dir}-2", base_port=self.other_port())
 
     def other_port(self) -> int:
         """Return a base port whose port range does not overlap this cluster's."""

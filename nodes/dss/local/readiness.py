@@ -11,7 +11,7 @@ import aiohttp
 import msgspec
 
 from dss.base.ids import LOCK_GROUP
-from dss.local.carried import carries
+from dss.local.partition_summary import summarize_partitions
 
 _TIMEOUT = aiohttp.ClientTimeout(total=2)
 """The timeout for one probe. A local node that takes longer is treated as not ready."""
@@ -40,16 +40,16 @@ class NodeView(msgspec.Struct, frozen=True):
                 (str(g["role"]) for g in self.groups if g["group_id"] == LOCK_GROUP), "ready"
             )
         if self.role == "queue":
-            return carries(self.name, self.groups)
+            return summarize_partitions(self.name, self.groups)
         return "ready"
 
 
-async def look(session: aiohttp.ClientSession, nodes: Sequence[NodeView]) -> list[NodeView]:
+async def probe_all(session: aiohttp.ClientSession, nodes: Sequence[NodeView]) -> list[NodeView]:
     """Probe all nodes concurrently, and return their updated views."""
-    return list(await asyncio.gather(*(_look_at(session, node) for node in nodes)))
+    return list(await asyncio.gather(*(_probe(session, node) for node in nodes)))
 
 
-async def _look_at(session: aiohttp.ClientSession, node: NodeView) -> NodeView:
+async def _probe(session: aiohttp.ClientSession, node: NodeView) -> NodeView:
     try:
         status, body = await _get(session, f"{node.url}/readyz")
         if status != 200:
@@ -67,12 +67,12 @@ async def _look_at(session: aiohttp.ClientSession, node: NodeView) -> NodeView:
 
 
 async def _get(session: aiohttp.ClientSession, url: str) -> tuple[int, Any]:
-    async with session.get(url, timeout=_TIMEOUT) as answer:
-        text = await answer.text()
+    async with session.get(url, timeout=_TIMEOUT) as response:
+        text = await response.text()
         try:
-            return answer.status, json.loads(text)
+            return response.status, json.loads(text)
         except ValueError:
-            return answer.status, text
+            return response.status, text
 
 
 def _reason(status: int, body: Any) -> str:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from dss.backup.archive import read_manifest
 from dss.backup.locations import Location
-from dss.backup.restore import plant
+from dss.backup.restore import write_seed
 from dss.base.errors import ConfigProblem
 from dss.local.datadir import DataDir
 from dss.local.options import UpOptions
@@ -32,19 +32,19 @@ def restore_all(source: Location, options: UpOptions) -> Manifest:
             f"PARTITIONS={manifest.partitions}"
         )
     with DataDir(options.data_dir, options) as data:
-        if data.remembered() is not None:
+        if data.saved_counts() is not None:
             raise ConfigProblem(
                 f"{data.path} holds a cluster, and a restore makes a new one: move it away, or "
                 "choose another --data-dir. Nothing was changed"
             )
         for node in render_local(cluster, data.path, cluster_secret=data.secret()):
-            if node.role != "cache" and not _has(data.path / node.id, manifest):
-                plant(source, load_node_config(node.env))
-        data.remember(options.lock, options.queue, options.cache)
+            if node.role != "cache" and not _is_seeded(data.path / node.id, manifest):
+                write_seed(source, load_node_config(node.env))
+        data.save_counts(options.lock, options.queue, options.cache)
     return manifest
 
 
-def _has(path: Path, manifest: Manifest) -> bool:
+def _is_seeded(path: Path, manifest: Manifest) -> bool:
     """Return True if the node directory `path` has already been seeded from this backup."""
     seed = Seed.open(path) if (path / SEED_NAME).exists() else None
     return seed is not None and seed.manifest == manifest

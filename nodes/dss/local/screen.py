@@ -18,34 +18,34 @@ class Screen:
         self._out = out
         self._terminal = out.isatty() and environ.get("TERM") != "dumb"
         self._colour = self._terminal and not environ.get("NO_COLOR")
-        self._open = False
+        self._progress_shown = False
         encoding = getattr(out, "encoding", None) or "utf-8"
         try:
             "✔✘…".encode(encoding)
-            self._good, self._bad, self._more = "✔", "✘", "…"
+            self._success_mark, self._failure_mark, self._ellipsis = "✔", "✘", "…"
         except (UnicodeEncodeError, LookupError):
-            self._good, self._bad, self._more = "ok", "!!", "..."
+            self._success_mark, self._failure_mark, self._ellipsis = "ok", "!!", "..."
 
     def line(self, text: str = "") -> None:
         """Print a permanent line, replacing the progress line if there is one."""
-        if self._open:
+        if self._progress_shown:
             self._out.write(_CLEAR)
-            self._open = False
-        self._out.write(text.replace("…", self._more) + "\n")
+            self._progress_shown = False
+        self._out.write(text.replace("…", self._ellipsis) + "\n")
         self._out.flush()
 
-    def good(self, text: str) -> None:
-        self.line(f"{self._paint('32', self._good)} {text}")
+    def success(self, text: str) -> None:
+        self.line(f"{self._paint('32', self._success_mark)} {text}")
 
-    def bad(self, text: str) -> None:
-        self.line(f"{self._paint('31', self._bad)} {text}")
+    def failure(self, text: str) -> None:
+        self.line(f"{self._paint('31', self._failure_mark)} {text}")
 
     def progress(self, text: str) -> None:
         """Print a temporary line that the next output overwrites. Do nothing outside a terminal."""
         if self._terminal:
             self._out.write(f"{_CLEAR}  {text[:100]}")
             self._out.flush()
-            self._open = True
+            self._progress_shown = True
 
     def table(self, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         widths = [max(map(len, column)) for column in zip(header, *rows, strict=True)]

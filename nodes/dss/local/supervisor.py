@@ -54,7 +54,7 @@ class NodeState(msgspec.Struct):
     pid: int = 0
     starts: int = 0
     exit_code: int | None = None
-    gave_up: str = ""
+    fatal_error: str = ""
 
 
 def backoff_s(failures: int) -> float:
@@ -71,9 +71,9 @@ class Supervisor:
         report: called with a line for the user when a node exits unexpectedly or is killed.
     """
 
-    def __init__(self, commands: Sequence[NodeCommand], say: Callable[[str], None]) -> None:
+    def __init__(self, commands: Sequence[NodeCommand], report: Callable[[str], None]) -> None:
         self.nodes = {command.name: NodeState(command) for command in commands}
-        self._say = say
+        self._report = report
         self._stopping = asyncio.Event()
         self._watchers: list[asyncio.Task[None]] = []
         self._running: dict[str, asyncio.subprocess.Process] = {}
@@ -86,9 +86,9 @@ class Supervisor:
             for name, node in self.nodes.items()
         ]
 
-    def given_up(self) -> list[NodeState]:
+    def failed_nodes(self) -> list[NodeState]:
         """Return the nodes that exited with an invalid configuration and will not be restarted."""
-        return [node for node in self.nodes.values() if node.gave_up]
+        return [node for node in self.nodes.values() if node.fatal_error]
 
     async def stop(self, grace_s: float = limits.STOP_GRACE_MS / 1000) -> None:
         """Send SIGTERM to all nodes, then SIGKILL to any left after `grace_s`. Idempotent."""
@@ -98,7 +98,7 @@ class Supervisor:
             _, late = await asyncio.wait(self._watchers, timeout=grace_s)
             if late:
                 names = " ".join(self._running)
-                self._say(f"{names} did not stop within {grace_s:g} s: killed")
+                self._report(f"{names} did not stop within {grace_s:g} s: killed")
                 self._signal_all(signal.SIGKILL)
             await asyncio.gather(*self._watchers)
 
@@ -121,13 +121,13 @@ class Supervisor:
                 return
             last = last_line(node.command.log)
             if code == EXIT_CONFIG:
-                node.gave_up = last or "no message"
-                self._say(f"{node.command.name} refused its configuration: {node.gave_up}")
+                node.fatal_error = last or "no message"
+                self._report(f"{node.command.name} refused its configuration: {node.fatal_error}")
                 return
             steady = time.monotonic() - began >= limits.RESTART_STEADY_MS / 1000
             failures = 1 if steady else failures + 1
             delay_s = backoff_s(failures)
-            self._say(
+            self._report(
                 f"{node.command.name} {describe_exit(code)}; starting it again in {delay_s:g} s. "
                 f"Last log line: {last or '(none)'}"
             )

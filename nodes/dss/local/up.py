@@ -23,7 +23,7 @@ from dss.base.errors import EXIT_CONFIG, ConfigProblem, DssError
 from dss.local import port_owners
 from dss.local.datadir import DataDir
 from dss.local.options import UpOptions
-from dss.local.readiness import NodeView, leader_line, look, partitions_led
+from dss.local.readiness import NodeView, leader_line, partitions_led, probe_all
 from dss.local.screen import Screen
 from dss.local.supervisor import NodeCommand, Supervisor
 from dss.local.terminal import own_foreground
@@ -33,7 +33,7 @@ from dss.topology.variables import QUEUE_MIB
 
 NODE = (sys.executable, "-P", "-m", "dss.cli.main", "node")
 """The command that starts a node. -P stops a local `dss` folder from shadowing the package."""
-_POLL_S = 0.2
+_POLL_INTERVAL_S = 0.2
 """The readiness polling interval. Faster polling would slow the nodes' startup on few cores."""
 _ROLES = ("lock", "queue", "cache")
 _TEST_VARIABLES = ("TEST_MODE", "ALLOW_TEST_MODE")
@@ -59,7 +59,7 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
     if options.lock % 2 == 0:
         raise ConfigProblem(
             f"--lock {options.lock}: expected an odd number, because an even one tolerates no more "
-            f"failures than one node less. Try: {options.again(lock=options.lock + 1)}"
+            f"failures than one node less. Try: {options.command_line(lock=options.lock + 1)}"
         )
     if options.memory and options.memory_mib:
         raise ConfigProblem(
@@ -69,7 +69,7 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
     headers = authorization()
     cluster = cluster_of(options.lock, options.queue, options.cache)
     with DataDir(options.data_dir, options) as data:
-        data.expect(options.lock, options.queue, options.cache)
+        data.check_counts(options.lock, options.queue, options.cache)
         nodes = render_local(
             cluster,
             data.path,
@@ -78,19 +78,19 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
             memory_url=options.memory,
             memory_mib=options.memory_mib,
         )
-        _refuse_taken_ports(nodes, options)
-        data.remember(options.lock, options.queue, options.cache)
+        _check_ports_free(nodes, options)
+        data.save_counts(options.lock, options.queue, options.cache)
         log_dir = options.log_dir or data.path / "logs"
         screen = Screen(out, environ)
         with own_foreground(environ):
             return asyncio.run(_Cluster(options, nodes, screen, environ, headers, log_dir).run())
 
 
-def _refuse_taken_ports(nodes: Sequence[LocalNode], options: UpOptions) -> None:
+def _check_ports_free(nodes: Sequence[LocalNode], options: UpOptions) -> None:
     taken = port_owners.first_taken(HOST, [port for node in nodes for port in node.ports])
     if taken is None:
         return
-    other = options.again(base_port=options.other_port())
+    other = options.command_line(base_port=options.other_port())
     raise PortInUse(f"port {taken.port} is taken by {taken.holder}. Stop it, or: {other}")
 
 
@@ -118,7 +118,7 @@ class _Cluster:
                 NodeCommand(node.id, NODE, _environment(environ, node), log_dir / f"{node.id}.log")
                 for node in nodes
             ],
-            self._screen.bad,
+            self._screen.failure,
         )
         self._stop = asyncio.Event()
         self._signals = 0
@@ -129,20 +129,22 @@ class _Cluster:
             loop.add_signal_handler(number, self._on_signal)
         self._began = time.monotonic()
         if mode := self._environ.get("TEST_MODE"):
-            self._screen.bad(f"TEST_MODE={mode}: lock nodes break elections ON PURPOSE; test only")
+            self._screen.failure(
+                f"TEST_MODE={mode}: lock nodes break elections ON PURPOSE; test only"
+            )
         self._supervisor.start()
         try:
             if await self._wait_ready():
                 self._show_table()
                 await self._stop.wait()
-            if self._supervisor.given_up() and not self._stop.is_set():
+            if self._supervisor.failed_nodes() and not self._stop.is_set():
                 return EXIT_CONFIG
             return 0
         finally:
             began = time.monotonic()
             self._screen.line("stopping …")
             await self._supervisor.stop()
-            self._screen.good(f"all nodes stopped  {time.monotonic() - began:.1f} s")
+            self._screen.success(f"all nodes stopped  {time.monotonic() - began:.1f} s")
 
     def _on_signal(self) -> None:
         self._signals += 1
@@ -156,36 +158,36 @@ class _Cluster:
         async with aiohttp.ClientSession(headers=self._headers) as session:
             for role in _ROLES:
                 while not self._role_ready(role):
-                    if self._stop.is_set() or self._supervisor.given_up():
+                    if self._stop.is_set() or self._supervisor.failed_nodes():
                         return False
-                    self._views = await look(session, self._views)
+                    self._views = await probe_all(session, self._views)
                     if time.monotonic() >= notice_at:
                         notice_at += limits.READY_NOTICE_MS / 1000
-                        self._say_what_is_missing()
+                        self._report_unready_nodes()
                     if not self._role_ready(role):
                         self._show_progress(role)
-                        await self._pause()
-                self._screen.good(f"{self._summary(role):<56} {self._elapsed():5.1f} s")
+                        await self._sleep()
+                self._screen.success(f"{self._summary(role):<56} {self._elapsed():5.1f} s")
         return True
 
-    async def _pause(self) -> None:
+    async def _sleep(self) -> None:
         try:
-            async with asyncio.timeout(_POLL_S):
+            async with asyncio.timeout(_POLL_INTERVAL_S):
                 await self._stop.wait()
         except TimeoutError:
             return
 
-    def _of(self, role: str) -> list[NodeView]:
+    def _views_of(self, role: str) -> list[NodeView]:
         return [view for view in self._views if view.role == role]
 
     def _role_ready(self, role: str) -> bool:
-        views = self._of(role)
+        views = self._views_of(role)
         if not all(view.ready for view in views):
             return False
         return role != "lock" or leader_line(views) is not None
 
     def _summary(self, role: str) -> str:
-        views = self._of(role)
+        views = self._views_of(role)
         names = " ".join(view.name for view in views)
         if role == "lock":
             return f"{names}   {leader_line(views)}"
@@ -196,19 +198,19 @@ class _Cluster:
 
     def _show_progress(self, role: str) -> None:
         late: dict[str, list[str]] = {}
-        for view in self._of(role):
+        for view in self._views_of(role):
             if view.problem:
                 late.setdefault(view.problem, []).append(view.name)
         reasons = [f"{' '.join(names)}: {problem}" for problem, names in late.items()]
         waiting = "; ".join(reasons) or "a leader"
         self._screen.progress(f"{self._elapsed():.1f} s  waiting for {waiting}")
 
-    def _say_what_is_missing(self) -> None:
+    def _report_unready_nodes(self) -> None:
         for view in self._views:
             if view.problem:
-                self._screen.bad(
+                self._screen.failure(
                     f"{view.name} is not ready after {self._elapsed():.0f} s: {view.problem}  "
-                    f"(log: {_shown(self._log_dir / (view.name + '.log'))})"
+                    f"(log: {_short_path(self._log_dir / (view.name + '.log'))})"
                 )
 
     def _elapsed(self) -> float:
@@ -233,15 +235,15 @@ class _Cluster:
             (f"{program} status", "watch it            (Ctrl-C stops all)"),
         )
         width = max(len(command) for command, _ in lines)
-        for index, (command, what) in enumerate(lines):
-            screen.line(f"{'Try:' if index == 0 else '    '}  {command:<{width}}   {what}")
+        for index, (command, description) in enumerate(lines):
+            screen.line(f"{'Try:' if index == 0 else '    '}  {command:<{width}}   {description}")
 
 
 def _environment(environ: Mapping[str, str], node: LocalNode) -> dict[str, str]:
     """Return a node's environment: the user's variables, overridden by the node's own settings."""
-    decided = dict(node.env)
+    own = dict(node.env)
     inherited = {
-        name: value for name, value in environ.items() if name.removesuffix("_FILE") not in decided
+        name: value for name, value in environ.items() if name.removesuffix("_FILE") not in own
     }
     if node.role != "lock":
         for name in _TEST_VARIABLES:
@@ -249,9 +251,9 @@ def _environment(environ: Mapping[str, str], node: LocalNode) -> dict[str, str]:
     if not inherited.get("QUEUE_MEMORY_MIB") and not inherited.get("QUEUE_MEMORY_MIB_FILE"):
         # The nodes share this machine, so none of them may assume half of its memory.
         inherited["QUEUE_MEMORY_MIB"] = str(QUEUE_MIB)
-    return inherited | decided
+    return inherited | own
 
 
-def _shown(path: Path) -> str:
+def _short_path(path: Path) -> str:
     """Return the absolute or the relative form of `path`, whichever is shorter."""
     return min(str(path), os.path.relpath(path), key=len)

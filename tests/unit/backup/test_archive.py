@@ -8,7 +8,7 @@ import pytest
 from backup_states import States
 from s3_server import BUCKET, s3_server
 
-from dss.backup.archive import take, verify
+from dss.backup.archive import create_backup, verify
 from dss.backup.locations import Folder, open_location
 from dss.backup.retention import Pruned, prune
 from dss.base.errors import (
@@ -43,8 +43,8 @@ def location(request, tmp_path):
 
 
 def test_backup__is_read_back_and_damage_is_named(location):
-    made = take(location, "team/a", States().fetch)
-    folder = location.below(made.name)
+    made = create_backup(location, "team/a", States().fetch)
+    folder = location.child(made.name)
     assert verify(folder) == made
     assert (made.partitions, made.queues, made.messages, made.counter_max) == (1, 1, 3, 3)
     with pytest.raises(NotFound, match=f"such as .*/{made.name}"):
@@ -63,24 +63,24 @@ def _take(location, locks="a", queues="q", cluster_id="a/b", sent=0):
     states = States()
     states.machines[0].table = (Partition(tuple(Replica(disk, disk) for disk in queues)),)
     states.machines[16].apply(3, 5_000, [Send("q", 3, (Message(b"more"),))] * sent)
-    return take(location, cluster_id, states.fetch, lock_disks=lambda: set(locks))
+    return create_backup(location, cluster_id, states.fetch, lock_disks=lambda: set(locks))
 
 
 def test_retention__deletes_only_complete_older_backups_of_this_cluster(location):
     first, second, third, unfinished, lacking, newer_format = (_take(location) for _ in range(6))
     others = [_take(location, cluster_id="a-b"), _take(location, sent=1)]
-    location.below(unfinished.name).remove([MANIFEST_NAME])
-    location.below(lacking.name).remove([lacking.parts[0].file])
-    location.below(newer_format.name).write(MANIFEST_NAME, b'{"format_version": 2}')
-    location.below(first.name).write("notes.txt", b"mine")
+    location.child(unfinished.name).remove([MANIFEST_NAME])
+    location.child(lacking.name).remove([lacking.parts[0].file])
+    location.child(newer_format.name).write(MANIFEST_NAME, b'{"format_version": 2}')
+    location.child(first.name).write("notes.txt", b"mine")
     newest, later = _take(location), _take(location)
     staying = [third, unfinished, lacking, newer_format, *others, newest, later]
-    before = [location.below(each.name).sizes() for each in staying]
+    before = [location.child(each.name).file_sizes() for each in staying]
 
     assert prune(location, newest, 2).deleted == [first.name, second.name]
-    assert [location.below(each.name).sizes() for each in staying] == before
-    assert location.below(first.name).sizes() == {"notes.txt": 4}
-    assert location.below(second.name).sizes() == {}
+    assert [location.child(each.name).file_sizes() for each in staying] == before
+    assert location.child(first.name).file_sizes() == {"notes.txt": 4}
+    assert location.child(second.name).file_sizes() == {}
 
 
 @pytest.mark.parametrize(("locks", "queues"), [("x", "y"), ("x", "q"), ("a", "y")])
@@ -89,7 +89,7 @@ def test_role_with_all_new_disks__the_backups_from_before_are_kept(tmp_path, loc
     old = [_take(location), _take(location)]
     first, newest = (_take(location, locks, queues, sent=9) for _ in range(2))
     assert prune(location, newest, 1) == Pruned([first.name], [old[1]])
-    assert [verify(location.below(each.name)) for each in old] == old
+    assert [verify(location.child(each.name)) for each in old] == old
 
 
 def test_disks_replaced_one_at_a_time__retention_still_applies(tmp_path):
@@ -103,7 +103,7 @@ def test_backups_without_disk_ids__are_never_deleted_and_delete_nothing(tmp_path
     old = [_take(location), _take(location)]
     for each in old:  # rewrite the manifest as earlier releases wrote it
         plain = decode_manifest(encode_manifest(each), "")
-        location.below(each.name).write(MANIFEST_NAME, encode_manifest(plain))
+        location.child(each.name).write(MANIFEST_NAME, encode_manifest(plain))
     pruned = prune(location, _take(location), 1)
     assert (pruned.deleted, [each.name for each in pruned.previous]) == ([], [old[1].name])
     assert prune(location, _take(location, locks=""), 1).deleted == []
@@ -111,7 +111,7 @@ def test_backups_without_disk_ids__are_never_deleted_and_delete_nothing(tmp_path
 
 def test_cluster_recreated_during_a_backup__the_backup_belongs_to_neither(tmp_path):
     disks = iter([{"old"}, {"new"}])
-    made = take(Folder(tmp_path), "a", States().fetch, lock_disks=lambda: next(disks))
+    made = create_backup(Folder(tmp_path), "a", States().fetch, lock_disks=lambda: next(disks))
     assert made.lock_disks == ()
 
 
@@ -127,7 +127,7 @@ def test_upload__has_the_checksum_that_object_lock_requires(s3):
 def test_disk_gives_other_bytes_back__the_backup_fails_and_leaves_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr(Folder, "read", lambda self, name: b"other")
     with pytest.raises(CorruptData):
-        take(Folder(tmp_path), "a", States().fetch)
+        create_backup(Folder(tmp_path), "a", States().fetch)
     assert not list(tmp_path.iterdir())
 
 
@@ -135,12 +135,12 @@ def test_no_partition_table__is_a_backup_only_without_queue_nodes(tmp_path):
     states = States()
     states.machines[0] = MetaMachine()
     with pytest.raises(Unavailable, match="no partitions yet"):
-        take(Folder(tmp_path), "a", states.fetch)
-    assert take(Folder(tmp_path), "a", states.fetch, has_queues=False).partitions == 0
+        create_backup(Folder(tmp_path), "a", states.fetch)
+    assert create_backup(Folder(tmp_path), "a", states.fetch, has_queues=False).partitions == 0
 
 
 def test_any_byte_of_the_manifest_changed__is_refused(tmp_path):
-    good = encode_manifest(take(Folder(tmp_path), "a", States().fetch))
+    good = encode_manifest(create_backup(Folder(tmp_path), "a", States().fetch))
     for at in range(len(good)):
         with pytest.raises((CorruptData, ConfigProblem)):
             decode_manifest(good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :], "there")

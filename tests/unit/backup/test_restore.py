@@ -10,9 +10,9 @@ import msgspec
 import pytest
 from backup_states import LOG_MS, States
 
-from dss.backup.archive import read_manifest, take
+from dss.backup.archive import create_backup, read_manifest
 from dss.backup.locations import Folder
-from dss.backup.restore import plant
+from dss.backup.restore import write_seed
 from dss.base.errors import ConfigProblem
 from dss.base.limits import TOKEN_FLOOR_MAX
 from dss.cli.main import main
@@ -36,7 +36,7 @@ FLOOR = 1_800_000_000_000_000
 @pytest.fixture
 def source(tmp_path):
     location = Folder(tmp_path / "backups")
-    return location.below(take(location, "old", States().fetch).name)
+    return location.child(create_backup(location, "old", States().fetch).name)
 
 
 @pytest.fixture
@@ -94,7 +94,7 @@ def test_clock_behind_the_backup_or_far_ahead__no_founding(source):
 )
 def test_settings_do_not_fit__exit_78(source, data_dir, monkeypatch, capsys, name, value, words):
     monkeypatch.setenv(name, value)
-    assert restore(source.where) == 78
+    assert restore(source.address) == 78
     assert words in capsys.readouterr().err
     assert not data_dir.exists()
 
@@ -118,16 +118,16 @@ def test_restore_cut_short__no_node_starts_until_it_is_repeated(source, data_dir
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Folder, "write", write_and_die)
-        assert restore(source.where) == 130
+        assert restore(source.address) == 130
     with pytest.raises(ConfigProblem, match="has not finished"):
         Seed.open(data_dir)
-    assert restore(source.where) == 0
+    assert restore(source.address) == 0
     assert Seed.open(data_dir).read(1) == (States().fetch(1)[1], LOG_MS)
 
 
 @pytest.mark.parametrize("durable", range(7))
 def test_power_fails_within_the_founding__both_groups_or_none(source, data_dir, durable):
-    plant(source, load_node_config(os.environ))
+    write_seed(source, load_node_config(os.environ))
     members = Configuration((Member("lock-1", "disk"),), feature_level=3)
     files, snapshots = SimFiles(random.Random(1)), SnapshotStore(SimFiles(random.Random(2)))
     wal, _ = Wal.open(files, segment_bytes=65_536)

@@ -19,7 +19,7 @@ import pytest
 from fake_node import Node, Reply, dss
 from marks import linux_only
 
-from dss.cli.http import Nodes
+from dss.cli.http import HttpClient
 from dss.cli.live import LiveOutput
 from dss.cli.main import main
 from dss.cli.output import Output, duration, style_of
@@ -39,13 +39,13 @@ LOCKS: dict[str, Any] = {
 def test_node_that_hangs__is_given_up_soon_and_asked_last_from_then_on(
     serve: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dss.cli.http._READ_ONLY_S", 2.0)
+    monkeypatch.setattr("dss.cli.http._READ_TIMEOUT_S", 2.0)
     node = serve({"GET .*": (200, {"nodes": []})})
     with socket.create_server(("127.0.0.1", 0)) as hangs:
         hangs.settimeout(1)
-        client = Nodes([f"http://127.0.0.1:{hangs.getsockname()[1]}", node.url])
+        client = HttpClient([f"http://127.0.0.1:{hangs.getsockname()[1]}", node.url])
         for role, path in (("any", "/v1/cluster"), ("lock", "/v1/locks"), ("cache", "/v1/cache")):
-            assert client.ask(role, "GET", path).endpoint == node.url
+            assert client.request(role, "GET", path).endpoint == node.url
         hangs.accept()[0].close()
         hangs.settimeout(0.05)
         with pytest.raises(TimeoutError):
@@ -171,8 +171,8 @@ def test_nobody_there__exit_69_with_the_next_step(capsys: pytest.CaptureFixture[
 
 
 def test_no_quorum__exit_75(serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]) -> None:
-    answer = (503, {"code": "no_quorum", "detail": "no leader", "retry_after_ms": 300})
-    assert dss(serve({"GET /v1/locks.*": answer}), "lock", "ls", "--json") == 75
+    reply = (503, {"code": "no_quorum", "detail": "no leader", "retry_after_ms": 300})
+    assert dss(serve({"GET /v1/locks.*": reply}), "lock", "ls", "--json") == 75
     assert json.loads(capsys.readouterr().err) == {"code": "no_quorum", "message": "no leader"}
 
 
@@ -688,7 +688,7 @@ def test_lock_explain_history_break__what_the_nodes_say(
 def ask_often(monkeypatch: pytest.MonkeyPatch) -> None:
     """A wait is asked for in pieces of 0.3 s."""
     monkeypatch.setattr("dss.cli.acquisition.WAIT_MS_MAX", 300)
-    monkeypatch.setattr("dss.cli.acquisition._ASK_AGAIN_S", 0.1)
+    monkeypatch.setattr("dss.cli.acquisition._RENEW_INTERVAL_S", 0.1)
 
 
 def test_long_acquire__asks_again_in_time_and_keeps_one_grant(

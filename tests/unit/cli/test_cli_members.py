@@ -19,7 +19,7 @@ LOST = {"up": False, "lost_disk": True}
 SILENT = {"up": False, "lost_disk": False}
 
 
-class Answer:
+class Response:
     def __init__(self, body: dict[str, Any]) -> None:
         self.body = body
 
@@ -42,14 +42,14 @@ class FakeNodes:
         self.queue_nodes = queue_nodes
         self.asked: list[str] = []
 
-    def cluster(self) -> list[dict[str, Any]]:
+    def list_nodes(self) -> list[dict[str, Any]]:
         return [{"id": "lock-2", "role": "lock"}]
 
-    def ask(self, role: str, method: str, path: str, body: Any = None, **_: Any) -> Answer:
+    def request(self, role: str, method: str, path: str, body: Any = None, **_: Any) -> Response:
         if path == "/v1/queue-nodes":
             if self.queue_nodes is None:
                 raise Problem(404, {"code": "unknown_route"}, "lock-1")
-            return Answer({"nodes": self.queue_nodes})
+            return Response({"nodes": self.queue_nodes})
         self.asked.append(method)
         if method != "GET":
             self.views = [(KNOWN, KNOWN)]
@@ -63,11 +63,11 @@ class FakeNodes:
             "incarnation": "f" * 32,
         }
         groups = [{"group_id": group, "members": [blank | row]} for group, row in enumerate(rows)]
-        return Answer({"groups": groups})
+        return Response({"groups": groups})
 
 
 def replace(monkeypatch: pytest.MonkeyPatch, fake: FakeNodes, wait: float = 5.0) -> int:
-    monkeypatch.setattr(members, "nodes", lambda args: fake)
+    monkeypatch.setattr(members, "http_client", lambda args: fake)
     monkeypatch.setattr(members.time, "sleep", lambda seconds: None)
     return members.replace(argparse.Namespace(node_id="lock-2", wait=wait, json=True))
 
@@ -114,8 +114,8 @@ QUEUE_NODES = [
 
 
 def ls(monkeypatch: pytest.MonkeyPatch, fake: FakeNodes, *, as_json: bool) -> int:
-    monkeypatch.setattr(members, "nodes", lambda args: fake)
-    return members.ls(argparse.Namespace(json=as_json))
+    monkeypatch.setattr(members, "http_client", lambda args: fake)
+    return members.list_(argparse.Namespace(json=as_json))
 
 
 def test_ls__the_groups_then_the_queue_nodes(
@@ -124,7 +124,7 @@ def test_ls__the_groups_then_the_queue_nodes(
     nodes = FakeNodes((KNOWN, LOST), queue_nodes=QUEUE_NODES)
     assert ls(monkeypatch, nodes, as_json=False) == 0
     assert "\n\n" not in capsys.readouterr().out, "a pipe gets the groups alone"
-    monkeypatch.setattr("dss.cli.members._for_people", lambda: True)
+    monkeypatch.setattr("dss.cli.members._is_interactive", lambda: True)
     assert ls(monkeypatch, nodes, as_json=False) == 0
     groups, queue_nodes = capsys.readouterr().out.split("\n\n")
     assert "lock-2" in groups

@@ -109,8 +109,8 @@ def test_port_forward__works_without_select_and_times_out(monkeypatch: pytest.Mo
         return Kubectl([sys.executable, "-c", program])
 
     monkeypatch.delattr("select.select")  # on Windows it accepts only sockets
-    with printing("Forwarding from 127.0.0.1:4711 -> 8000\n").forwarded("pod") as url:
+    with printing("Forwarding from 127.0.0.1:4711 -> 8000\n").port_forward("pod") as url:
         assert url == "http://127.0.0.1:4711"
-    monkeypatch.setattr("dss.cli.kube.kubectl._FORWARD_S", 0.1)
-    with pytest.raises(CliError, match="no port-forward"), printing("").forwarded("pod"):
+    monkeypatch.setattr("dss.cli.kube.kubectl._FORWARD_TIMEOUT_S", 0.1)
+    with pytest.raises(CliError, match="no port-forward"), printing("").port_forward("pod"):
         pass

@@ -137,7 +137,7 @@ def test_tail__a_line_for_each_message_and_each_one_once(
             sending = setting.post("jobs/messages", {"body": f"later {looks}"})
             asyncio.run_coroutine_threadsafe(sending, loop).result()
 
-        monkeypatch.setattr("dss.cli.queue_upkeep.time.sleep", between_looks)
+        monkeypatch.setattr("dss.cli.queue_admin.time.sleep", between_looks)
         code, out, _ = await dss("queue", "tail", "jobs", "--max", "2", "--json")
         bodies = [json.loads(line)["body"] for line in out.splitlines()]
         assert (code, bodies) == (130, [2, 3, "later 1", "later 2"])
@@ -151,8 +151,8 @@ def test_ring__a_picture_on_a_terminal_and_the_nodes_document_for_programs(
     async def scenario(dss: Dss, setting: Setting) -> None:
         _, out, _ = await dss("ring", "--json")
         document = json.loads(out)
-        async with setting.http.get(f"{setting.urls[0]}/v1/ring") as answer:
-            assert document == await answer.json()
+        async with setting.http.get(f"{setting.urls[0]}/v1/ring") as response:
+            assert document == await response.json()
         monkeypatch.setenv("COLUMNS", "80")
         monkeypatch.setenv("NO_COLOR", "1")
         monkeypatch.setattr(sys.stdout, "isatty", lambda: True)

@@ -13,7 +13,7 @@ from queue_servers import Setting, run_with_queue_servers
 
 from dss.cli.json_bodies import dumps
 from dss.cli.main import main
-from dss.cli.queue_input import Bodies, stdin_lines
+from dss.cli.queue_input import BodyParser, stdin_lines
 
 RECORDS = ['{"to": "Zoë"}', '{"to": "李\u2028"}', "[1]"]
 FILE = "\n".join(RECORDS) + "\n"
@@ -74,7 +74,7 @@ def test_text__keeps_blank_lines_carriage_returns_and_the_locales_encoding(
 def test_auto_format__warns_when_text_was_probably_meant_as_json(
     capsys: pytest.CaptureFixture[str], texts: list[str], warning: str
 ) -> None:
-    bodies = Bodies(argparse.Namespace(format="auto", json=False))
+    bodies = BodyParser(argparse.Namespace(format="auto", json=False))
     for number, text in enumerate(texts, 1):
         bodies.parse(text, f"line {number}")
     errors = capsys.readouterr().err
@@ -84,7 +84,7 @@ def test_auto_format__warns_when_text_was_probably_meant_as_json(
 def test_many_bad_lines__few_warnings_and_each_is_json_with_the_json_option(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    bodies = Bodies(argparse.Namespace(format="auto", json=True))
+    bodies = BodyParser(argparse.Namespace(format="auto", json=True))
     assert {bodies.parse("[INFO] up", "line 1") for _ in range(100)} == {"[INFO] up"}
     lines = capsys.readouterr().err.splitlines()
     assert [list(json.loads(line)) for line in lines] == [["warning"]] * 4
@@ -137,7 +137,7 @@ def test_numbers__are_sent_and_printed_digit_for_digit(
         pipe(monkeypatch, EXACT.encode())
         assert await dss(setting, "send", "prices", body) == 0
         with monkeypatch.context() as patched:
-            patched.setattr("dss.cli.queue_upkeep.time.sleep", interrupt)
+            patched.setattr("dss.cli.queue_admin.time.sleep", interrupt)
             for words in (("peek", "--json"), ("tail",), ("tail", "--json")):
                 await dss(setting, *words, "prices")
                 assert exact in printed(), words

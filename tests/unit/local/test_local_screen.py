@@ -17,7 +17,7 @@ def test_file__no_colours_and_no_progress() -> None:
     out = io.StringIO()
     screen = Screen(out, {})
     screen.progress("waiting")
-    screen.good("ready")
+    screen.success("ready")
     screen.table(("node", "state"), [("lock-1", "leader"), ("lock-12", "follower")])
     assert out.getvalue() == (
         "✔ ready\n  node      state\n  lock-1    leader\n  lock-12   follower\n"
@@ -28,19 +28,19 @@ def test_terminal__progress_is_replaced_by_the_next_line() -> None:
     out = Terminal()
     screen = Screen(out, {})
     screen.progress("waiting")
-    screen.good("ready")
+    screen.success("ready")
     assert out.getvalue() == "\r\x1b[K  waiting\r\x1b[K\x1b[32m✔\x1b[0m ready\n"
 
 
 def test_no_color__a_terminal_without_colours() -> None:
     out = Terminal()
-    Screen(out, {"NO_COLOR": "1"}).bad("down")
+    Screen(out, {"NO_COLOR": "1"}).failure("down")
     assert out.getvalue() == "✘ down\n"
 
 
 def test_encoding_without_check_marks__plain_words() -> None:
     out = io.TextIOWrapper(io.BytesIO(), encoding="ascii")
-    Screen(out, {}).good("ready")
+    Screen(out, {}).success("ready")
     out.seek(0)
     assert out.read() == "ok ready\n"
 

@@ -83,10 +83,10 @@ def test_bad_configuration__is_not_started_again(tmp_path: Path) -> None:
     async def scenario() -> tuple[int, list[str]]:
         boss = Supervisor([node(tmp_path, REFUSES)], said.append)
         boss.start()
-        await until(lambda: bool(boss.given_up()))
+        await until(lambda: bool(boss.failed_nodes()))
         await asyncio.sleep(backoff_s(1) + 0.1)
         await boss.stop()
-        return boss.nodes["lock-1"].starts, [n.gave_up for n in boss.given_up()]
+        return boss.nodes["lock-1"].starts, [n.fatal_error for n in boss.failed_nodes()]
 
     starts, reasons = asyncio.run(scenario())
     assert starts == 1

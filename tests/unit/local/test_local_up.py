@@ -31,7 +31,7 @@ def test_memory__for_cache_nodes_and_never_said_again(tmp_path: Path) -> None:
     url = "redis://:hunter2@127.0.0.1:6379/0"
     nodes = render_local(cluster_of(1, 1, 2), tmp_path, memory_url=url)
     assert [node.env.get("MEMORY_URL") for node in nodes] == [None, None, url, url]
-    assert UpOptions(memory=url).again() == "dss up --memory URL"
+    assert UpOptions(memory=url).command_line() == "dss up --memory URL"
 
 
 def test_token_with_a_line_end_within__refused_before_any_node_starts(

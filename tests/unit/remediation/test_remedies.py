@@ -13,8 +13,8 @@ import pytest
 from marks import linux_only
 
 from dss.cli import remedies
-from dss.cli.http import Nodes, Problem
-from dss.cli.remedies import Remedies
+from dss.cli.http import HttpClient, Problem
+from dss.cli.remedies import Remediator
 from dss.remediation import Action
 
 STUB = """
@@ -96,7 +96,7 @@ def no_docker(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
 
 def carry_out(kind: str, url: str, boot_id: str = "b1", token: str = "t") -> str:
     action = Action(kind=kind, group_id=1, member="lock-1", boot_id=boot_id)  # type: ignore[arg-type]
-    return Remedies(Nodes([url], token=token), lambda text: None).carry_out(action, url)
+    return Remediator(HttpClient([url], token=token), lambda text: None).execute(action, url)
 
 
 def test_backoff__asks_the_diagnosed_process_with_the_token(stub: Callable[..., Stub]) -> None:
@@ -165,7 +165,7 @@ def test_restart_of_the_node__ended_and_started_as_before(
     stub: Callable[..., Stub], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(remedies, "_OTHER_SUPERVISOR_S", 0.3)
-    monkeypatch.setattr(remedies, "_RETURN_S", 0.3)
+    monkeypatch.setattr(remedies, "_RESTART_TIMEOUT_S", 0.3)
     node = stub()
     started: list[remedies._Process] = []
     monkeypatch.setattr(remedies, "_start", started.append)
@@ -191,7 +191,7 @@ def test_restart_of_one_container__that_one(
         return "dss-lock-1-1\n" if words[0] == "ps" else ""
 
     monkeypatch.setattr(remedies, "_docker", docker)
-    monkeypatch.setattr(remedies, "_RETURN_S", 0.1)
+    monkeypatch.setattr(remedies, "_RESTART_TIMEOUT_S", 0.1)
     carry_out("restart", proxy.url)
     assert done[-1] == ("restart", "dss-lock-1-1")
     assert proxy.process.poll() is None

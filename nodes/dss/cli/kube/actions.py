@@ -9,12 +9,12 @@ import time
 from typing import Final
 
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_USAGE
-from dss.cli.http import CliError, Nodes, Problem
+from dss.cli.http import CliError, HttpClient, Problem
 from dss.cli.kube.kubectl import BACKUPS, Cluster, Object, ready_condition
 from dss.cli.kube.views import leader
-from dss.cli.output import Output, visible
+from dss.cli.output import Output, escape_controls
 
-LOOK_EVERY_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 _CLUSTER_CHARS_MAX: Final = 29
 """How much of the cluster's name fits in a generated DSSBackup name, before the timestamp."""
 
@@ -27,25 +27,25 @@ def hand_over(cluster: Cluster, args: argparse.Namespace) -> int:
         if named not in voters:
             raise CliError(f"{named}: expected one of {', '.join(voters)}", EXIT_USAGE)
     with cluster.node(member) as node:
-        groups = node.ask("any", "GET", "/v1/raft/status").json()["groups"]
+        groups = node.request("any", "GET", "/v1/raft/status").json()["groups"]
         done = [_transfer(node, group, args.to) for group in groups if group["role"] == "leader"]
     rows = [list(each.values()) for each in done]
     Output(args.json).table(done, ("group", "leader", "problem"), rows, f"{member} leads no group")
     return EXIT_FAILED if any(each["problem"] for each in done) else 0
 
 
-def _transfer(node: Nodes, group: Object, to: str | None) -> Object:
-    stays = {"group_id": group["group_id"], "leader": group["leader"], "problem": ""}
+def _transfer(node: HttpClient, group: Object, to: str | None) -> Object:
+    unchanged = {"group_id": group["group_id"], "leader": group["leader"], "problem": ""}
     if len(group["voters"]) == 1:
-        return stays | {"problem": "it is the only voter"}
+        return unchanged | {"problem": "it is the only voter"}
     body = {"group_id": group["group_id"], "to": to}
     try:
-        answer = node.ask("any", "POST", "/v1/raft/transfer", body)
+        response = node.request("any", "POST", "/v1/raft/transfer", body)
     except Problem as problem:
         if problem.code == "not_leader":  # leadership has already moved
-            return stays | {"leader": problem.document.get("leader")}
-        return stays | {"problem": str(problem)}
-    return stays | {"leader": answer.json()["leader"]}
+            return unchanged | {"leader": problem.document.get("leader")}
+        return unchanged | {"problem": str(problem)}
+    return unchanged | {"leader": response.json()["leader"]}
 
 
 def replace(cluster: Cluster, args: argparse.Namespace) -> int:
@@ -56,7 +56,7 @@ def backup(cluster: Cluster, args: argparse.Namespace) -> int:
     """Create a one-off DSSBackup, and wait for it to finish."""
     now = time.strftime("%Y%m%d-%H%M%S", time.gmtime())
     name = args.name or f"{cluster.name[:_CLUSTER_CHARS_MAX]}-{now}"
-    spec = {"to": {"claimName": args.claim}} if args.claim else _like(cluster, args.like)
+    spec = {"to": {"claimName": args.claim}} if args.claim else _copy_spec(cluster, args.like)
     resource = {
         "apiVersion": cluster.resource["apiVersion"],
         "kind": "DSSBackup",
@@ -67,13 +67,15 @@ def backup(cluster: Cluster, args: argparse.Namespace) -> int:
     if not args.wait:
         Output(args.json).show({"name": name}, f"dssbackup/{name} is begun")
         return 0
-    made = _until_made(cluster, name, args.wait)
-    line = f"dssbackup/{name}: {made.get('bytes', '?')} bytes in {made.get('path', '?')}"
-    Output(args.json).show({"name": name} | made, line)
+    backup_info = _wait_for_backup(cluster, name, args.wait)
+    line = (
+        f"dssbackup/{name}: {backup_info.get('bytes', '?')} bytes in {backup_info.get('path', '?')}"
+    )
+    Output(args.json).show({"name": name} | backup_info, line)
     return 0
 
 
-def _like(cluster: Cluster, name: str | None) -> Object:
+def _copy_spec(cluster: Cluster, name: str | None) -> Object:
     """Return the destination, resources and timeout to copy from an existing DSSBackup.
 
     Without a `name`, use the cluster's scheduled backups, which must share one destination.
@@ -86,18 +88,20 @@ def _like(cluster: Cluster, name: str | None) -> Object:
     return {key: chosen[0][key] for key in ("to", "resources", "timeoutSeconds")}
 
 
-def _until_made(cluster: Cluster, name: str, wait_s: float) -> Object:
-    until, told = time.monotonic() + wait_s, ""
+def _wait_for_backup(cluster: Cluster, name: str, wait_s: float) -> Object:
+    deadline, last_state = time.monotonic() + wait_s, ""
     while True:
         found = cluster.kubectl.get(BACKUPS, name)
         ready = ready_condition(found)
         if ready.get("reason") == "Succeeded":
             return dict(found["status"]["lastSuccessfulBackup"])
-        state = visible(f"dssbackup/{name}: {ready.get('message', 'waits for the operator')}")
+        state = escape_controls(
+            f"dssbackup/{name}: {ready.get('message', 'waits for the operator')}"
+        )
         if ready.get("reason") in ("Failed", "Refused"):
             raise CliError(state)
-        if time.monotonic() >= until:
+        if time.monotonic() >= deadline:
             raise CliError(f"{state}; not done after {wait_s:g} s, and goes on", EXIT_TRY_AGAIN)
-        if state != told:
-            print(told := state, file=sys.stderr)
-        time.sleep(LOOK_EVERY_S)
+        if state != last_state:
+            print(last_state := state, file=sys.stderr)
+        time.sleep(POLL_INTERVAL_S)

@@ -31,14 +31,14 @@ ATTEMPTS_MAX: Final = 30
 
 After that the init container fails, so that the pod's status shows what it is waiting for.
 """
-AGAIN_S: Final = 1.0
+RETRY_DELAY_S: Final = 1.0
 _TIMEOUT: Final = aiohttp.ClientTimeout(connect=3, sock_read=60)
 
 
 def application(folder: Path, secret: bytes) -> web.Application:
     """Build the file server: `GET /files` lists the files, and `GET /files?name=…` returns one."""
 
-    async def alive(request: web.Request) -> web.Response:
+    async def healthz(request: web.Request) -> web.Response:
         return web.Response()
 
     async def files(request: web.Request) -> web.StreamResponse:
@@ -55,7 +55,7 @@ def application(folder: Path, secret: bytes) -> web.Application:
         return web.FileResponse(folder / request.query["name"])
 
     app = web.Application()
-    app.add_routes([web.get("/healthz", alive), web.get("/files", files)])
+    app.add_routes([web.get("/healthz", healthz), web.get("/files", files)])
     return app
 
 
@@ -78,7 +78,7 @@ async def fetch(url: str, secret: bytes, folder: Path) -> None:
             try:
                 return await _copy(session, folder)
             except (aiohttp.ClientError, TimeoutError):
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_DELAY_S)
     raise CliError(f"the pod that mounts the backup's claim does not answer at {url}")
 
 
@@ -112,13 +112,13 @@ def restore(url: str, secret: bytes) -> int:
         return dss(["restore", "--node", "--from", folder])
 
 
-def main(verb: str, place: str) -> int:
+def main(verb: str, target: str) -> int:
     secret = Path(os.environ["CLUSTER_SECRET_FILE"]).read_bytes()
     if verb == "serve":
-        web.run_app(application(Path(place), secret), port=HTTP_PORT)
+        web.run_app(application(Path(target), secret), port=HTTP_PORT)
         return 0
     try:
-        return restore(place, secret)
+        return restore(target, secret)
     except CliError as error:
         print(error, file=sys.stderr)
         return error.exit_code

@@ -21,13 +21,17 @@ PREVIOUS_CLUSTERS_MAX: Final = 10
 
 
 def main(*options: str) -> int:
-    with contextlib.redirect_stdout(io.StringIO()) as said:
+    with contextlib.redirect_stdout(io.StringIO()) as stdout:
         code = dss(["backup", *options, "--json"])
-    print(said.getvalue(), end="")
+    print(stdout.getvalue(), end="")
     if code == 0:
-        made = json.loads(said.getvalue())
-        previous = made["previous_clusters"][:PREVIOUS_CLUSTERS_MAX]
-        result = {"name": made["name"], "bytes": made["bytes"], "previous_clusters": previous}
+        backup_info = json.loads(stdout.getvalue())
+        previous = backup_info["previous_clusters"][:PREVIOUS_CLUSTERS_MAX]
+        result = {
+            "name": backup_info["name"],
+            "bytes": backup_info["bytes"],
+            "previous_clusters": previous,
+        }
         RESULT.write_text(json.dumps(result))
     return code
 

@@ -13,14 +13,14 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from dss.base.errors import EXIT_UNREACHABLE, EXIT_USAGE
-from dss.cli.http import CliError, Nodes
+from dss.cli.http import CliError, HttpClient
 from dss.topology.model import HTTP_PORT
 
 Object = dict[str, Any]
 
 CLUSTERS: Final = "dssclusters.dss.io"
 BACKUPS: Final = "dssbackups.dss.io"
-_FORWARD_S: Final = 60.0
+_FORWARD_TIMEOUT_S: Final = 60.0
 _AS_ADMIN: Final = 'read -r DSS_TOKEN; export DSS_TOKEN; exec dss "$@"'
 """A shell script that runs `dss` with a token from standard input.
 
@@ -34,7 +34,7 @@ class Kubectl:
     def __init__(self, command: Sequence[str]) -> None:
         self._command = list(command)
 
-    def within(self, namespace: str) -> Kubectl:
+    def in_namespace(self, namespace: str) -> Kubectl:
         return Kubectl([*self._command, f"--namespace={namespace}"])
 
     def output(self, *args: str, stdin: str = "") -> str:
@@ -43,8 +43,8 @@ class Kubectl:
             [*self._command, *args], input=stdin.encode(), capture_output=True, check=False
         )
         if done.returncode:
-            complaint = done.stderr.decode(errors="replace").strip()
-            raise CliError(complaint or f"kubectl ended with {done.returncode}")
+            stderr = done.stderr.decode(errors="replace").strip()
+            raise CliError(stderr or f"kubectl ended with {done.returncode}")
         return done.stdout.decode(errors="replace")
 
     def show(self, *args: str, stdin: str = "") -> int:
@@ -60,13 +60,13 @@ class Kubectl:
         return list(self.get(*args)["items"])
 
     @contextlib.contextmanager
-    def forwarded(self, pod: str) -> Iterator[str]:
+    def port_forward(self, pod: str) -> Iterator[str]:
         """Forward a free local port to the pod's HTTP port, and yield the local URL."""
         args = ["port-forward", "--address=127.0.0.1", f"pod/{pod}", f":{HTTP_PORT}"]
         command = [*self._command, *args]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:  # noqa: S603
             # Windows cannot select() on a pipe. Killing kubectl ends the read instead.
-            timeout = threading.Timer(_FORWARD_S, process.kill)
+            timeout = threading.Timer(_FORWARD_TIMEOUT_S, process.kill)
             try:
                 assert process.stdout is not None
                 timeout.start()
@@ -122,11 +122,11 @@ class Cluster:
         return self.secret(f"{self.name}-tokens")["admin"]
 
     @contextlib.contextmanager
-    def node(self, member: str) -> Iterator[Nodes]:
+    def node(self, member: str) -> Iterator[HttpClient]:
         """Yield an HTTP client for one member, through a port-forward and with the admin token."""
         token = self.admin_token()
-        with self.kubectl.forwarded(f"{self.name}-{member}") as url:
-            yield Nodes([url], token)
+        with self.kubectl.port_forward(f"{self.name}-{member}") as url:
+            yield HttpClient([url], token)
 
     def dss(self, *args: str) -> int:
         """Run `dss` in a lock node's pod, which can reach every node, and return the exit code."""
@@ -144,7 +144,7 @@ class Cluster:
         )  # fmt: skip
 
 
-def find(kubectl: Kubectl, namespace: str, name: str) -> Cluster:
+def find_cluster(kubectl: Kubectl, namespace: str, name: str) -> Cluster:
     """Return the one DSSCluster that matches `namespace` and `name`. Either may be empty.
 
     Without a namespace, search the context's namespace first, and then all namespaces.
@@ -153,21 +153,21 @@ def find(kubectl: Kubectl, namespace: str, name: str) -> Cluster:
         CliError: no cluster matches, or more than one does.
     """
 
-    def fitting(*where: str) -> list[Object]:
+    def matching(*where: str) -> list[Object]:
         found = kubectl.items(CLUSTERS, *where)
         return [each for each in found if name in ("", each["metadata"]["name"])]
 
-    found = fitting(f"--namespace={namespace}") if namespace else fitting()
+    found = matching(f"--namespace={namespace}") if namespace else matching()
     where = f"the namespace {namespace or 'of the context'}"
     if not found and not namespace:
         with contextlib.suppress(CliError):  # the user may lack cluster-wide permissions
-            found, where = fitting("--all-namespaces"), "any namespace"
+            found, where = matching("--all-namespaces"), "any namespace"
     if not found:
         raise CliError(f"there is no {f'DSSCluster {name}'.strip()} in {where}")
     if len(found) > 1:
         choices = ("-n {namespace} -c {name}".format_map(each["metadata"]) for each in found)
         raise CliError(f"there are several clusters. Name one: {', '.join(choices)}", EXIT_USAGE)
-    return Cluster(kubectl.within(found[0]["metadata"]["namespace"]), found[0])
+    return Cluster(kubectl.in_namespace(found[0]["metadata"]["namespace"]), found[0])
 
 
 def ready_condition(obj: Object) -> Object:
@@ -176,5 +176,5 @@ def ready_condition(obj: Object) -> Object:
 
 
 def is_ready(obj: Object) -> bool:
-    ending = obj["metadata"].get("deletionTimestamp")
-    return ready_condition(obj).get("status") == "True" and not ending
+    terminating = obj["metadata"].get("deletionTimestamp")
+    return ready_condition(obj).get("status") == "True" and not terminating

@@ -24,13 +24,14 @@ def status(cluster: Cluster, args: argparse.Namespace) -> int:
     """Print the cluster's status. Exit with 1 if it is not Ready, or if it is Degraded."""
     if args.live:
         return cluster.dss("status", *(["--json"] if args.json else []))
-    said, backups, output = cluster.status, _backups(cluster), Output(args.json)
-    which = {"namespace": cluster.resource["metadata"]["namespace"], "name": cluster.name}
-    counts = ", ".join(f"{role} {said.get(role, {}).get('ready', '-')}" for role in ROLES)
-    head = f"{which['namespace']}/{cluster.name}: {counts}; leader {said.get('leader') or 'none'}"
-    output.show(which | said | {"backups": backups}, head, "")
+    reported, backups, output = cluster.status, _backups(cluster), Output(args.json)
+    identity = {"namespace": cluster.resource["metadata"]["namespace"], "name": cluster.name}
+    counts = ", ".join(f"{role} {reported.get(role, {}).get('ready', '-')}" for role in ROLES)
+    leader_id = reported.get("leader") or "none"
+    head = f"{identity['namespace']}/{cluster.name}: {counts}; leader {leader_id}"
+    output.show(identity | reported | {"backups": backups}, head, "")
     header = ("type", "status", "reason", "message")
-    rows = [[each[key] for key in header] for each in said.get("conditions", [])]
+    rows = [[each[key] for key in header] for each in reported.get("conditions", [])]
     if not args.json:
         output.table(None, ("condition", *header[1:]), rows, "no operator has looked at it yet")
         output.show(None, "")
@@ -81,10 +82,10 @@ def logs(cluster: Cluster, args: argparse.Namespace) -> int:
     options += [f"--{flag}" for flag in ("follow", "previous") if getattr(args, flag)]
     options += [f"--since={args.since}"] if args.since else []
     options += [f"--max-log-requests={_STREAMS_MAX}"]
-    return cluster.kubectl.show("logs", _whose(cluster, args.of), *options)
+    return cluster.kubectl.show("logs", _log_selector(cluster, args.of), *options)
 
 
-def _whose(cluster: Cluster, word: str) -> str:
+def _log_selector(cluster: Cluster, word: str) -> str:
     """Return the `kubectl logs` argument that selects a role, a member, `leader` or `backup`."""
     if word == "backup":
         names = ",".join(each["metadata"]["name"] for each in cluster.backups())

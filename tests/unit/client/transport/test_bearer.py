@@ -11,7 +11,7 @@ import pytest
 
 from dss.base.bearer import authorization
 from dss.base.errors import Invalid
-from dss.cli.http import CliError, Nodes
+from dss.cli.http import CliError, HttpClient
 from dss.cli.main import main
 from dss.client.client import connect
 from dss.client.transport import discovery as sdk_nodes
@@ -71,12 +71,12 @@ def test_redirect__token_stays_behind_and_a_write_is_not_made_a_read() -> None:
     first, other = Server(), Server()
     try:
         first.to = f"http://localhost:{other.server_port}/x"
-        client = Nodes([f"http://127.0.0.1:{first.server_port}"], token=TOKEN)
-        assert client.ask("any", "GET", "/v1/cluster").status == 200
+        client = HttpClient([f"http://127.0.0.1:{first.server_port}"], token=TOKEN)
+        assert client.request("any", "GET", "/v1/cluster").status == 200
         assert first.seen[0]["Authorization"] == f"Bearer {TOKEN}"
         assert other.seen[0]["Authorization"] is None
         with pytest.raises(CliError, match="redirects POST to http://localhost"):
-            client.ask("any", "POST", "/v1/x", {})
+            client.request("any", "POST", "/v1/x", {})
         assert len(other.seen) == 1
     finally:
         for server in (first, other):
@@ -106,4 +106,4 @@ def test_endpoints_all_https__listed_http_addresses_are_not_asked() -> None:
     plain, none = asyncio.run(urls("http://a.example"))
     assert "http://10.0.0.2:8000" in plain
     assert none == {}
-    assert Nodes(["https://a.example"]).ask_one("http://127.0.0.1:9", "/healthz") is None
+    assert HttpClient(["https://a.example"]).get_from("http://127.0.0.1:9", "/healthz") is None

@@ -11,21 +11,21 @@ from dss.base.errors import EXIT_FAILED
 from dss.base.limits import LIST_ITEMS_MAX
 from dss.cli.http import CliError, query
 from dss.cli.json_bodies import dumps
-from dss.cli.output import Output, clipped, duration
-from dss.cli.queue_nodes import QueueNodes, body_of
+from dss.cli.output import Output, duration, truncate
+from dss.cli.queue_nodes import QueueClient, body_of
 from dss.cli.suggestions import command
 
-_HELD: Final = ("ready", "leased", "delayed", "behind")
-_DIED_IN: Final = "dss-dead-queue"
+_LIVE_STATES: Final = ("ready", "leased", "delayed", "behind")
+_SOURCE_QUEUE_HEADER: Final = "dss-dead-queue"
 """The header that names the source queue of a message in a dead-letter queue."""
 _NOT_DEAD: Final = "the others are no dead letters of this queue (any more)"
-_OLDEST: Final = 100
+_ORPHAN_SCAN_LIMIT: Final = 100
 _BODY_CHARS: Final = 60
 """The maximum length of a message body in a table. --json prints the whole body."""
 
 
-def ls(args: argparse.Namespace) -> int:
-    found = QueueNodes(args).ask("GET", "").json()
+def list_(args: argparse.Namespace) -> int:
+    found = QueueClient(args).request("GET", "").json()
     items = [item for item in found["items"] if item["name"].startswith(args.prefix)]
     columns = ("ready", "leased", "delayed", "dead")
     rows = [(item["name"], *(item[column] for column in columns)) for item in items]
@@ -38,12 +38,12 @@ def ls(args: argparse.Namespace) -> int:
 
 
 def show(args: argparse.Namespace) -> int:
-    client = QueueNodes(args)
-    settings = client.ask("GET", args.queue).json()
-    stats = client.ask("GET", args.queue, "/stats").json()
-    held = [f"{stats[state]} {state}" for state in _HELD if stats.get(state)]
+    client = QueueClient(args)
+    settings = client.request("GET", args.queue).json()
+    stats = client.request("GET", args.queue, "/stats").json()
+    counts = [f"{stats[state]} {state}" for state in _LIVE_STATES if stats.get(state)]
     rows = [
-        ("messages", ", ".join(held) or "none"),
+        ("messages", ", ".join(counts) or "none"),
         ("oldest", duration(stats.get("oldest_age_ms"))),
         ("dead letters", stats["dead"]),
         *(
@@ -62,10 +62,17 @@ def peek(args: argparse.Namespace) -> int:
     if args.dead:
         return _peek_dead(args)
     path = f"/messages{query(limit=args.max, newest='true' if args.newest else None)}"
-    found = QueueNodes(args).ask("GET", args.queue, path).json(exact=True)
+    found = QueueClient(args).request("GET", args.queue, path).json(exact=True)
     rows = [
-        (one["id"], _state(one), one["tries"], duration(one["age_ms"]), one.get("key"), _body(one))
-        for one in found["items"]
+        (
+            message["id"],
+            _state(message),
+            message["tries"],
+            duration(message["age_ms"]),
+            message.get("key"),
+            _body(message),
+        )
+        for message in found["items"]
     ]
     header = ("id", "state", "tries", "age", "key", "body")
     Output(args.json).table(found, header, rows, f'queue "{args.queue}" is empty')
@@ -74,11 +81,11 @@ def peek(args: argparse.Namespace) -> int:
 
 def _peek_dead(args: argparse.Namespace) -> int:
     path = f"/dead{query(limit=args.max)}"
-    found = QueueNodes(args).ask("GET", args.queue, path).json(exact=True)
+    found = QueueClient(args).request("GET", args.queue, path).json(exact=True)
     rows = [
-        (one["id"], one.get("cause"), one.get("reason"), one["tries"],
-         duration(one.get("dead_ms")), one.get("key"), _body(one))
-        for one in found["items"]
+        (message["id"], message.get("cause"), message.get("reason"), message["tries"],
+         duration(message.get("dead_ms")), message.get("key"), _body(message))
+        for message in found["items"]
     ]  # fmt: skip
     header = ("id", "cause", "reason", "tries", "dead for", "key", "body")
     Output(args.json).table(found, header, rows, f'queue "{args.queue}" has no dead letters')
@@ -87,36 +94,36 @@ def _peek_dead(args: argparse.Namespace) -> int:
 
 def tail(args: argparse.Namespace) -> int:
     """Poll for new messages until Ctrl-C, and print each one on its own line."""
-    client = QueueNodes(args)
+    client = QueueClient(args)
     newest: dict[str, int] = {}
     limit = args.max
     while True:
         path = f"/messages{query(limit=limit, newest='true')}"
-        found = client.ask("GET", args.queue, path).json(exact=True)["items"]
-        for one in sorted(found, key=_in_order):
-            partition, _, sequence = one["id"].partition("-")
+        found = client.request("GET", args.queue, path).json(exact=True)["items"]
+        for message in sorted(found, key=_send_order):
+            partition, _, sequence = message["id"].partition("-")
             if int(sequence) > newest.get(partition, -1):
-                _print(args, one)
+                _print(args, message)
         sys.stdout.flush()
-        for one in found:
-            partition, _, sequence = one["id"].partition("-")
+        for message in found:
+            partition, _, sequence = message["id"].partition("-")
             newest[partition] = max(newest.get(partition, -1), int(sequence))
         limit = LIST_ITEMS_MAX
         time.sleep(args.every)
 
 
-def _in_order(one: dict[str, Any]) -> tuple[int, int]:
+def _send_order(message: dict[str, Any]) -> tuple[int, int]:
     """Return a sort key that orders messages oldest first, then by sequence number."""
-    return -one["age_ms"], int(one["id"].partition("-")[2])
+    return -message["age_ms"], int(message["id"].partition("-")[2])
 
 
-def _print(args: argparse.Namespace, one: dict[str, Any]) -> None:
+def _print(args: argparse.Namespace, message: dict[str, Any]) -> None:
     if args.json:
-        print(dumps(one))
+        print(dumps(message))
         return
-    sent = time.strftime("%H:%M:%S", time.localtime(time.time() - one["age_ms"] / 1_000))
-    key = f"{one['key']}: " if one.get("key") else ""
-    Output(False).show(None, f"{sent}  {one['id']}  {key}{body_of(one)}")
+    sent = time.strftime("%H:%M:%S", time.localtime(time.time() - message["age_ms"] / 1_000))
+    key = f"{message['key']}: " if message.get("key") else ""
+    Output(False).show(None, f"{sent}  {message['id']}  {key}{body_of(message)}")
 
 
 def redrive(args: argparse.Namespace) -> int:
@@ -124,35 +131,39 @@ def redrive(args: argparse.Namespace) -> int:
     body: dict[str, Any] = {"ids": args.id} if args.id else {"all": True}
     if args.to is not None:
         body["to"] = args.to
-    client = QueueNodes(args)
-    found = client.ask("POST", args.queue, "/dead/redrive", body).json()
+    client = QueueClient(args)
+    found = client.request("POST", args.queue, "/dead/redrive", body).json()
     where = f' to "{args.to}"' if args.to is not None else ""
     Output(args.json).show(found, f"{_count(found, 'dead letter')} sent again{where}")
-    stuck = _without_origin(args, client) if args.to is None else ""
+    hint = _orphan_hint(args, client) if args.to is None else ""
     if found["count"] < len(args.id):
-        raise CliError(stuck or _NOT_DEAD, EXIT_FAILED)
-    if stuck:
-        print(stuck, file=sys.stderr)
+        raise CliError(hint or _NOT_DEAD, EXIT_FAILED)
+    if hint:
+        print(hint, file=sys.stderr)
     return 0
 
 
-def _without_origin(args: argparse.Namespace, client: QueueNodes) -> str:
+def _orphan_hint(args: argparse.Namespace, client: QueueClient) -> str:
     """Return a hint if the queue holds dead letters whose source queue was deleted, else "".
 
     Only the oldest messages are checked.
     """
     try:
-        oldest = client.ask("GET", args.queue, f"/messages{query(limit=_OLDEST)}").json()["items"]
-        origins = {one.get("headers", {}).get(_DIED_IN) for one in oldest} - {None}
+        oldest = client.request(
+            "GET", args.queue, f"/messages{query(limit=_ORPHAN_SCAN_LIMIT)}"
+        ).json()["items"]
+        origins = {message.get("headers", {}).get(_SOURCE_QUEUE_HEADER) for message in oldest} - {
+            None
+        }
         if origins:
-            origins -= {queue["name"] for queue in client.ask("GET", "").json()["items"]}
+            origins -= {queue["name"] for queue in client.request("GET", "").json()["items"]}
     except CliError:  # the redrive succeeded, and the hint is optional
         return ""
     if not origins:
         return ""
     names = ", ".join(f'"{name}"' for name in sorted(origins))
-    there = command(args, "queue", "redrive", args.queue, "--to", "OTHER")
-    return f"what died in {names} stays, as that queue is gone. Send it to another one: {there}"
+    retry = command(args, "queue", "redrive", args.queue, "--to", "OTHER")
+    return f"what died in {names} stays, as that queue is gone. Send it to another one: {retry}"
 
 
 def drop(args: argparse.Namespace) -> int:
@@ -162,9 +173,9 @@ def drop(args: argparse.Namespace) -> int:
     return 0
 
 
-def _drop(args: argparse.Namespace, which: dict[str, Any]) -> int:
+def _drop(args: argparse.Namespace, selection: dict[str, Any]) -> int:
     """Delete the selected dead letters, print the result, and return how many were deleted."""
-    found = QueueNodes(args).ask("POST", args.queue, "/dead/drop", which).json()
+    found = QueueClient(args).request("POST", args.queue, "/dead/drop", selection).json()
     Output(args.json).show(found, f"{_count(found, 'dead letter')} deleted")
     return int(found["count"])
 
@@ -174,27 +185,27 @@ def purge(args: argparse.Namespace) -> int:
     if args.dead:
         _drop(args, {"all": True})
         return 0
-    found = QueueNodes(args).ask("POST", args.queue, "/purge", {}).json()
+    found = QueueClient(args).request("POST", args.queue, "/purge", {}).json()
     line = f"{_count(found, 'message')} deleted; what is leased stays, and so do dead letters"
     Output(args.json).show(found, line)
     return 0
 
 
 def delete(args: argparse.Namespace) -> int:
-    QueueNodes(args).ask("DELETE", args.queue)
+    QueueClient(args).request("DELETE", args.queue)
     Output(args.json).show({"name": args.queue}, f'queue "{args.queue}" is deleted')
     return 0
 
 
-def _count(found: dict[str, Any], what: str) -> str:
-    return f"{found['count']} {what}{'' if found['count'] == 1 else 's'}"
+def _count(found: dict[str, Any], noun: str) -> str:
+    return f"{found['count']} {noun}{'' if found['count'] == 1 else 's'}"
 
 
-def _state(one: dict[str, Any]) -> str:
+def _state(message: dict[str, Any]) -> str:
     """Format a message's state with the time left in that state, such as `leased, 12 s`."""
-    due_ms = one.get("due_ms")
-    return str(one["state"]) if due_ms is None else f"{one['state']}, {duration(due_ms)}"
+    due_ms = message.get("due_ms")
+    return str(message["state"]) if due_ms is None else f"{message['state']}, {duration(due_ms)}"
 
 
-def _body(one: dict[str, Any]) -> str:
-    return clipped(body_of(one), _BODY_CHARS)
+def _body(message: dict[str, Any]) -> str:
+    return truncate(body_of(message), _BODY_CHARS)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from fake_node import Node, dss
 
-from dss.cli import moves
+from dss.cli import rebalance
 
 OLD = ["queue-1", "queue-2", "queue-3"]
 NEW = ["queue-4", "queue-2", "queue-3"]
@@ -35,14 +35,16 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Node]]:
     """A node that stands for all. Its partitions are as in `views`, one look after the other."""
     nodes: list[Node] = []
 
-    def start(change: str, answer: tuple[int, Any], *views: list[dict[str, Any]]) -> Node:
+    def start(change: str, reply: tuple[int, Any], *views: list[dict[str, Any]]) -> Node:
         left = list(views)
-        monkeypatch.setattr(moves.time, "sleep", lambda _: left.pop(0) if len(left) > 1 else None)
+        monkeypatch.setattr(
+            rebalance.time, "sleep", lambda _: left.pop(0) if len(left) > 1 else None
+        )
         node = Node(
             {
                 "GET /v1/cluster": lambda _: (200, {"nodes": listed}),
                 "GET /v1/partitions": lambda _: (200, {"items": left[0]}),
-                change: answer,
+                change: reply,
             }
         )
         nodes.append(node)

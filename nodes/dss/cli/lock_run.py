@@ -19,12 +19,12 @@ from dss.cli.http import CliError
 from dss.client import LockLost
 from dss.client.sync import Held, LockHandle
 
-_KILL_AFTER_S = 5.0
+_KILL_GRACE_S = 5.0
 """The grace period between SIGTERM and SIGKILL for a child process whose lock was lost."""
 _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
 
 
-def run_holding(handle: LockHandle, held: Held, command: Sequence[str]) -> int:
+def run_with_lock(handle: LockHandle, held: Held, command: Sequence[str]) -> int:
     """Run `command`, release the lock, and return the exit code (128 + n for signal n).
 
     Raises:
@@ -40,7 +40,7 @@ def run_holding(handle: LockHandle, held: Held, command: Sequence[str]) -> int:
         with contextlib.suppress(DssError):  # closing the session releases the lock anyway
             handle.release()
     if code is None:
-        raise _lost(held, f"{command[0]} was not started")
+        raise _lock_lost_error(held, f"{command[0]} was not started")
     return code
 
 
@@ -63,37 +63,37 @@ def _run(command: Sequence[str], held: Held, changed: threading.Event) -> int:
         process.wait()
         changed.set()
 
-    ended = threading.Thread(target=watch, name="command", daemon=True)
-    ended.start()
-    with _signals_go_to(process):
+    watcher = threading.Thread(target=watch, name="command", daemon=True)
+    watcher.start()
+    with _forward_signals(process):
         changed.wait()
         if process.poll() is None:
-            _end(process)
-            raise _lost(
+            _terminate(process)
+            raise _lock_lost_error(
                 held,
                 f"{command[0]} was stopped. Check what it had done, then run it again",
             )
-    ended.join()
+    watcher.join()
     code = process.returncode
     return code if code >= 0 else 128 - code
 
 
-def _lost(held: Held, what: str) -> CliError:
-    message = f'lock "{held.name}" was lost ({held.loss().reason}): {what}'
+def _lock_lost_error(held: Held, consequence: str) -> CliError:
+    message = f'lock "{held.name}" was lost ({held.loss().reason}): {consequence}'
     return CliError(message, EXIT_TRY_AGAIN, "lock_lost")
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
+def _terminate(process: subprocess.Popen[bytes]) -> None:
     process.terminate()
     try:
-        process.wait(_KILL_AFTER_S)
+        process.wait(_KILL_GRACE_S)
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()
 
 
 @contextlib.contextmanager
-def _signals_go_to(process: subprocess.Popen[bytes]) -> Iterator[None]:
+def _forward_signals(process: subprocess.Popen[bytes]) -> Iterator[None]:
     """Forward SIGTERM to the child, and ignore Ctrl-C, which the terminal already sends to it.
 
     This process therefore keeps running, and holds the lock, until the child exits.

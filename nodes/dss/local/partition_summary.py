@@ -9,14 +9,14 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 
-def carries(name: str, groups: Sequence[Mapping[str, Any]]) -> str:
+def summarize_partitions(name: str, groups: Sequence[Mapping[str, Any]]) -> str:
     """Return how many of its partitions the queue node `name` leads, as text.
 
     `groups` is the node's Raft status. Groups that the node has left have no voters, and are
     ignored.
     """
-    carried = [group for group in groups if group.get("voters", True)]
-    if not carried:
+    hosted = [group for group in groups if group.get("voters", True)]
+    if not hosted:
         return f"carries nothing: dss members add {name}"
-    leads = sum(1 for group in carried if group["role"] == "leader")
-    return f"leads {leads} of {len(carried)} partitions"
+    leads = sum(1 for group in hosted if group["role"] == "leader")
+    return f"leads {leads} of {len(hosted)} partitions"

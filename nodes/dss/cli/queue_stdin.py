@@ -11,14 +11,14 @@ from typing import Any, Final
 
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
-from dss.cli.connect import sdk
+from dss.cli.connect import sdk_client
 from dss.cli.output import Output
-from dss.cli.queue_input import Bodies, check_decoded, stdin_lines
+from dss.cli.queue_input import BodyParser, check_decoded, stdin_lines
 from dss.cli.queue_nodes import announce_created, in_commands
 from dss.cli.queues import check_dedup_id, sent_line
 from dss.client import NewMessage, Result, sync
 
-_TELL_EVERY_S: Final = 1.0
+_PROGRESS_INTERVAL_S: Final = 1.0
 
 Batch = Sequence[tuple[int, str]]
 """A batch of input lines, as (line number, text) pairs."""
@@ -26,21 +26,21 @@ Batch = Sequence[tuple[int, str]]
 
 def send_lines(args: argparse.Namespace) -> int:
     """Send the lines in order. Stop at the first failed batch, and report the unsent lines."""
-    lines = _Lines(args)
+    progress = _Progress(args)
     try:
-        with sdk(args) as client:
+        with sdk_client(args) as client:
             queue = client.queue(args.queue)
             for batch in _batches(stdin_lines(args.format)):
-                lines.sent(batch, _send(queue, lines.messages(batch)))
+                progress.record(batch, _send(queue, progress.messages(batch)))
     except (KeyboardInterrupt, OSError):  # OSError: standard output is closed or full
-        print(f"lines sent: at least {lines.read:,}", file=sys.stderr)
+        print(f"lines sent: at least {progress.read:,}", file=sys.stderr)
         raise
     finally:
-        lines.end()
+        progress.finish()
     return 0
 
 
-class _Lines:
+class _Progress:
     """Converts input lines to messages, and reports the results and the progress."""
 
     def __init__(self, args: argparse.Namespace) -> None:
@@ -48,24 +48,24 @@ class _Lines:
         self._output = Output(args.json)
         self.read = 0
         """The number of messages whose outcome is known."""
-        self._bodies = Bodies(args)
+        self._bodies = BodyParser(args)
         self._results: list[dict[str, Any]] = []
         """The results so far. With --json, they are printed as one document at the end."""
-        self._silent = args.json or not sys.stdout.isatty()
-        self._told_s = time.monotonic()
-        self._told = False
+        self._results_hidden = args.json or not sys.stdout.isatty()
+        self._shown_s = time.monotonic()
+        self._shown = False
 
     def messages(self, batch: Batch) -> list[NewMessage]:
         """Convert a batch to messages. Raises Invalid or TooLarge, and then none may be sent."""
         args, found = self._args, []
         check_dedup_id(args, self.read + len(batch))
         for number, text in batch:
-            place = f"line {number:,}"
+            location = f"line {number:,}"
             try:
-                check_decoded(text, place)
+                check_decoded(text, location)
                 if len(text) > BODY_BYTES_MAX:
-                    raise TooLarge(f"{place} is longer than {BODY_BYTES_MAX:,} bytes")
-                body = self._bodies.parse(text, place)
+                    raise TooLarge(f"{location} is longer than {BODY_BYTES_MAX:,} bytes")
+                body = self._bodies.parse(text, location)
             except (Invalid, TooLarge) as error:
                 error.message += f"; from line {batch[0][0]:,} on nothing was sent"
                 raise
@@ -77,35 +77,43 @@ class _Lines:
             )  # fmt: skip
         return found
 
-    def sent(self, batch: Batch, results: Sequence[Result]) -> None:
+    def record(self, batch: Batch, results: Sequence[Result]) -> None:
         """Record a batch's results. If any message failed, raise an error that lists the lines."""
         before, self.read = self.read, self.read + len(results)
         more = {"duplicate": True}
-        good = [{"id": one.id, **(more if one.duplicate else {})} for one in results if one.ok]
+        good = [
+            {"id": result.id, **(more if result.duplicate else {})}
+            for result in results
+            if result.ok
+        ]
         if self._args.json:
             self._results += good
         else:
             self._output.show(None, *map(sent_line, good))
             sys.stdout.flush()
         if len(good) < len(results):
-            refusal = _refusal([number for number, _ in batch], results, before)
-            refusal.message = in_commands(refusal.message, self._args, self._args.queue)
-            raise refusal
-        self._tell()
+            error = _batch_error([number for number, _ in batch], results, before)
+            error.message = in_commands(error.message, self._args, self._args.queue)
+            raise error
+        self._show_progress()
 
-    def _tell(self) -> None:
+    def _show_progress(self) -> None:
         """Show a line counter on the terminal while the results themselves are not shown there."""
         now_s = time.monotonic()
-        if self._silent and sys.stderr.isatty() and now_s - self._told_s >= _TELL_EVERY_S:
-            self._told_s, self._told = now_s, True
+        if (
+            self._results_hidden
+            and sys.stderr.isatty()
+            and now_s - self._shown_s >= _PROGRESS_INTERVAL_S
+        ):
+            self._shown_s, self._shown = now_s, True
             print(f"\rlines sent: {self.read:,}", end="", file=sys.stderr, flush=True)
 
-    def end(self) -> None:
-        if self._told:
+    def finish(self) -> None:
+        if self._shown:
             print(file=sys.stderr)
         if self._args.json:
-            one = len(self._results) == 1
-            self._output.show(self._results[0] if one else {"results": self._results})
+            single = len(self._results) == 1
+            self._output.show(self._results[0] if single else {"results": self._results})
 
 
 def _batches(lines: Iterator[tuple[int, str]]) -> Iterator[Batch]:
@@ -135,13 +143,15 @@ def _send(queue: sync.Queue, messages: list[NewMessage]) -> list[Result]:
     return queue.send_many(messages, check=False)
 
 
-def _refusal(numbers: Sequence[int], results: Sequence[Result], before: int) -> DssError:
+def _batch_error(numbers: Sequence[int], results: Sequence[Result], before: int) -> DssError:
     """Return the batch's first error, extended by the numbers of the lines that were not sent.
 
     Args:
         before: the number of messages in earlier batches.
     """
-    errors = {line: one.error for line, one in zip(numbers, results, strict=True) if one.error}
+    errors = {
+        line: result.error for line, result in zip(numbers, results, strict=True) if result.error
+    }
     unknown = [line for line, error in errors.items() if isinstance(error, Indeterminate)]
     refused = [line for line in errors if line not in unknown]
     last = numbers[-1]

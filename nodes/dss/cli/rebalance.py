@@ -10,76 +10,80 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from dss.base.errors import EXIT_TRY_AGAIN, EXIT_USAGE
-from dss.cli.http import CliError, Nodes, Problem, segment
+from dss.cli.http import CliError, HttpClient, Problem, segment
 from dss.cli.output import Output, duration
-from dss.cli.ring import placed_by
+from dss.cli.ring import fetch_partitions
 from dss.cli.suggestions import command
 
 _PATH: Final = "/v1/queue-nodes"
-_LOOK_EVERY_S: Final = 0.3
+_POLL_INTERVAL_S: Final = 0.3
 _LINK_WAIT_S: Final = 10.0
-_COPY_S: Final = 0.1
+_MOVE_OVERHEAD_S: Final = 0.1
 """The estimated fixed cost of moving one replica: join, catch up, promote, remove the old one."""
 _BYTES_PER_S: Final = 20_000_000
 """The estimated transfer rate for replica data, with two moves running at a time."""
 
 
-def concerns(client: Nodes, args: argparse.Namespace) -> bool:
+def is_queue_node(client: HttpClient, args: argparse.Namespace) -> bool:
     """Return True if `args.node_id` is a queue node. Raise CliError for --dry-run on any other."""
-    role = next((n.get("role") for n in client.cluster() if n.get("id") == args.node_id), None)
-    is_queue_node = role == "queue"
+    role = next((n.get("role") for n in client.list_nodes() if n.get("id") == args.node_id), None)
+    matches = role == "queue"
     if role is None:  # the node that responded may not know a new queue node yet
         with contextlib.suppress(Problem):  # older lock nodes do not have this route
-            answer = client.ask("lock", "GET", _PATH).json()
-            is_queue_node = args.node_id in (node["node_id"] for node in answer["nodes"])
-    if not is_queue_node and getattr(args, "dry_run", False):
+            response = client.request("lock", "GET", _PATH).json()
+            matches = args.node_id in (node["node_id"] for node in response["nodes"])
+    if not matches and getattr(args, "dry_run", False):
         raise CliError(f"--dry-run: {args.node_id} is no queue node of this cluster", EXIT_USAGE)
-    return is_queue_node
+    return matches
 
 
-def add(client: Nodes, args: argparse.Namespace) -> int:
+def add(client: HttpClient, args: argparse.Namespace) -> int:
     plan = _plan(client, args, _PATH, {"node_id": args.node_id, "dry_run": args.dry_run})
-    return _follow(client, args, plan, f"{args.node_id} carries its share of the partitions")
+    return _wait_for_plan(client, args, plan, f"{args.node_id} carries its share of the partitions")
 
 
-def remove(client: Nodes, args: argparse.Namespace) -> int:
+def remove(client: HttpClient, args: argparse.Namespace) -> int:
     path = f"{_PATH}/{segment(args.node_id)}/remove"
-    plan = client.ask("lock", "POST", path, {"dry_run": args.dry_run}).json()
-    return _follow(client, args, plan, f"{args.node_id} carries nothing: it may be switched off")
+    plan = client.request("lock", "POST", path, {"dry_run": args.dry_run}).json()
+    return _wait_for_plan(
+        client, args, plan, f"{args.node_id} carries nothing: it may be switched off"
+    )
 
 
-def replace(client: Nodes, args: argparse.Namespace) -> int:
+def replace(client: HttpClient, args: argparse.Namespace) -> int:
     path = f"{_PATH}/{segment(args.node_id)}/replace"
     plan = _plan(client, args, path, None)
-    return _follow(client, args, plan, f"{args.node_id} has all its copies again")
+    return _wait_for_plan(client, args, plan, f"{args.node_id} has all its copies again")
 
 
-def _plan(client: Nodes, args: argparse.Namespace, path: str, body: Any) -> dict[str, Any]:
+def _plan(client: HttpClient, args: argparse.Namespace, path: str, body: Any) -> dict[str, Any]:
     """Submit a change and return its plan. Retry while the lock nodes connect to a new node."""
-    until = time.monotonic() + min(args.wait, _LINK_WAIT_S)
+    deadline = time.monotonic() + min(args.wait, _LINK_WAIT_S)
     while True:
         try:
-            return dict(client.ask("lock", "POST", path, body).json())
+            return dict(client.request("lock", "POST", path, body).json())
         except CliError as error:
-            if error.code != "unavailable" or time.monotonic() >= until:
+            if error.code != "unavailable" or time.monotonic() >= deadline:
                 raise
-        time.sleep(_LOOK_EVERY_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
-def _follow(client: Nodes, args: argparse.Namespace, plan: dict[str, Any], done: str) -> int:
+def _wait_for_plan(
+    client: HttpClient, args: argparse.Namespace, plan: dict[str, Any], done: str
+) -> int:
     """Print the plan. Unless this is a dry run, wait until every partition has its replicas."""
     output = Output(args.json)
     if getattr(args, "dry_run", False):
-        output.show(plan, _in_words(client, plan))
+        output.show(plan, _describe_plan(client, plan))
         return 0
     if not args.json:
-        output.show(None, _in_words(client, plan))
+        output.show(None, _describe_plan(client, plan))
     began = time.monotonic()
     first: int | None = None
     while True:
-        placed = placed_by(client)
-        in_place = sum(_is_in_place(row, plan) for row in placed)
-        if in_place == len(placed):
+        partitions = fetch_partitions(client)
+        in_place = sum(_is_in_place(row, plan) for row in partitions)
+        if in_place == len(partitions):
             break
         if first is None:
             first = in_place
@@ -87,13 +91,13 @@ def _follow(client: Nodes, args: argparse.Namespace, plan: dict[str, Any], done:
         if spent_s > args.wait:
             _progress("")
             raise CliError(
-                f"{in_place} of {len(placed)} partitions are in place after {spent_s:.0f} s; the "
-                f"others go on by themselves. Look again with: {command(args, 'ring')}",
+                f"{in_place} of {len(partitions)} partitions are in place after {spent_s:.0f} s; "
+                f"the others go on by themselves. Look again with: {command(args, 'ring')}",
                 EXIT_TRY_AGAIN,
                 "moving",
             )
-        _progress(_how_far(in_place, len(placed), in_place - first, spent_s))
-        time.sleep(_LOOK_EVERY_S)
+        _progress(_progress_text(in_place, len(partitions), in_place - first, spent_s))
+        time.sleep(_POLL_INTERVAL_S)
     _progress("")
     output.show(plan, f"{done} ({duration(1_000 * (time.monotonic() - began))})")
     return 0
@@ -106,28 +110,28 @@ def _is_in_place(row: dict[str, Any], plan: dict[str, Any]) -> bool:
     and because a node with a new disk has the same name as the voter that it replaces.
     """
     voters = row.get("voters", ())
-    new = [copy["to"] for copy in plan["new_copies"] if copy["partition"] == row["partition"]]
+    new = [move["to"] for move in plan["new_copies"] if move["partition"] == row["partition"]]
     return sorted(voters) == sorted(row["replicas"]) and all(
         node in voters and node not in row.get("missing", ()) for node in new
     )
 
 
-def _in_words(client: Nodes, plan: dict[str, Any]) -> str:
+def _describe_plan(client: HttpClient, plan: dict[str, Any]) -> str:
     new: Sequence[dict[str, Any]] = plan["new_copies"]
     if not new:
         return "nothing has to move"
-    held = {row["partition"]: row.get("bytes", 0) for row in placed_by(client)}
-    size = sum(held[copy["partition"]] for copy in new)
-    nodes = ", ".join(sorted({copy["to"] for copy in new}))
+    bytes_by_partition = {row["partition"]: row.get("bytes", 0) for row in fetch_partitions(client)}
+    size = sum(bytes_by_partition[move["partition"]] for move in new)
+    nodes = ", ".join(sorted({move["to"] for move in new}))
     share = 100 * len(new) / plan["copies"]
-    time_ms = 1_000 * (_COPY_S * len(new) + size / _BYTES_PER_S)
+    time_ms = 1_000 * (_MOVE_OVERHEAD_S * len(new) + size / _BYTES_PER_S)
     return (
         f"{len(new)} of {plan['copies']} copies ({share:.1f} %) are made on {nodes}: "
         f"{size / 1_000_000:.1f} MB, about {duration(time_ms)}"
     )
 
 
-def _how_far(in_place: int, count: int, moved: int, spent_s: float) -> str:
+def _progress_text(in_place: int, count: int, moved: int, spent_s: float) -> str:
     text = f"{in_place} of {count} partitions in place"
     if moved:
         text += f", about {duration(1_000 * spent_s / moved * (count - in_place))}"
