@@ -37,11 +37,21 @@ from dss.base.limits import (
     SESSION_TTL_MS_MIN,
 )
 from dss.cli.cache_options import add_cache
-from dss.cli.options import Parser, add_command, add_group, bounded_int, interval, seconds
+from dss.cli.options import (
+    Parser,
+    add_aliases,
+    add_command,
+    add_group,
+    add_json,
+    add_parser,
+    bounded_int,
+    interval,
+    seconds,
+)
 from dss.cli.queue_options import add_queue
 
 if TYPE_CHECKING:
-    from dss.cli.options import Commands
+    from dss.cli.options import Commands, add_aliases, add_json, add_parser
 
 _WINDOWS = sys.platform == "win32"
 _INTERRUPTED = 130
@@ -199,241 +209,253 @@ def _report_error(args: argparse.Namespace, message: str, exit_code: int, code: 
 
 def build_parser() -> argparse.ArgumentParser:
     """Build the parser for all `dss` commands. Each command sets `run` to `module:function`."""
-    parser = Parser(prog="dss", description="Distributed locks, queues and a coherent cache.")
+    parser = Parser(
+        prog="dss",
+        description="Distributed locks, durable queues and a coherent cache. To get started, run "
+        "`dss up` in one terminal and `dss status` in another.",
+        epilog="Environment: DSS_ENDPOINTS sets the default for --endpoints, DSS_TOKEN is the API "
+        "token, and DSS_HOST_HEADER overrides the Host header. Exit codes: 0 success, 1 failure, "
+        "2 usage error, 69 no node reachable, 75 temporary failure, 78 invalid configuration.",
+    )
     parser.add_argument("--version", action="version", version=f"dss {__version__}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     _add_up(commands)
-    _add_node(commands)
-    status = add_command(
-        commands, "status", "all nodes on one screen: roles, leader, what is wrong"
-    )
-    status.add_argument(
-        "--watch",
-        type=interval,
-        nargs="?",
-        const=2.0,
-        metavar="SECONDS",
-        help="look again every so often (default 2) until Ctrl-C; with --json a document a line",
-    )
-    _add_doctor(commands)
-    _add_members(commands)
-    _add_backup(commands)
-    _add_config(commands)
+    _add_status(commands)
     _add_lock(commands)
     add_queue(commands)
     add_cache(commands)
-    add_command(
-        commands, "ring", "which queue node carries and leads which partitions", "dss.cli.ring:ring"
-    )
-    add_command(commands, "partitions", "the partition table: who should carry what")
+    _add_node(commands)
+    _add_config(commands)
+    _add_doctor(commands)
+    _add_members(commands)
+    _add_partitions(commands)
+    _add_backup(commands)
+    _add_restore(commands)
     return parser
 
 
 def _add_counts(parser: argparse.ArgumentParser) -> None:
     for role, default in (("lock", 3), ("queue", 3), ("cache", 2)):
         parser.add_argument(
-            f"--{role}",
-            type=_count,
-            default=default,
-            metavar="N",
-            help=f"number of {role} nodes, {'odd, ' if role == 'lock' else ''}"
-            f"1 to {NODES_PER_ROLE_MAX} (default {default})",
-        )
+            f"--{role}", type=_count, default=default, metavar="N",
+            help=f"number of {role} nodes, {'an odd number ' if role == 'lock' else ''}"
+            f"from 1 to {NODES_PER_ROLE_MAX} (default: {default})",
+        )  # fmt: skip
 
 
 def _add_up(commands: Commands) -> None:
-    up = commands.add_parser("up", help="run a whole cluster on this machine until Ctrl-C")
+    up = add_parser(
+        commands, "up", "run a cluster on this machine until Ctrl-C",
+        "Each node is a local process, and is restarted if it crashes. The data is kept for the "
+        "next run.",
+    )  # fmt: skip
     _add_counts(up)
     up.add_argument(
-        "--base-port",
-        type=_base_port,
-        default=8_000,
-        metavar="PORT",
-        help="lock-1 listens on PORT + 1, queue-1 on + 11, cache-1 on + 21; peers 1000 above "
-        "(default 8000)",
-    )
-    up.add_argument("--data-dir", type=Path, default=Path(".dss"), help="default .dss")
-    up.add_argument("--log-dir", type=Path, help="default DATA_DIR/logs")
+        "--base-port", type=_base_port, default=8_000, metavar="PORT",
+        help="lock nodes listen from PORT+1, queue nodes from PORT+11 and cache nodes from "
+        "PORT+21; each node's peer port is 1000 higher (default: 8000)",
+    )  # fmt: skip
+    up.add_argument("--data-dir", type=Path, default=Path(".dss"),
+                    help="directory for the cluster's data (default: .dss)")  # fmt: skip
+    up.add_argument("--log-dir", type=Path,
+                    help="directory for the nodes' logs (default: DATA_DIR/logs)")  # fmt: skip
     up.add_argument(
-        "--memory",
-        type=_memory,
-        metavar="URL",
-        help="the cache's main memory, such as redis://127.0.0.1:6379/0 (default: a "
-        "file in DATA_DIR)",
-    )
+        "--memory", type=_memory, metavar="URL",
+        help="the cache's backing store, such as redis://127.0.0.1:6379/0 (default: a SQLite file "
+        "in DATA_DIR)",
+    )  # fmt: skip
     up.add_argument(
-        "--memory-mib",
-        type=lambda text: bounded_int(text, MEMORY_MIB_MIN, MEMORY_MIB_MAX),
-        default=0,
-        metavar="MIB",
-        help="beyond this size, that file gives up the "
-        "values that were written longest ago (default: no bound)",
-    )
+        "--memory-mib", type=lambda text: bounded_int(text, MEMORY_MIB_MIN, MEMORY_MIB_MAX),
+        default=0, metavar="MIB",
+        help="size limit of the default SQLite backing store, in MiB; above it, the least recently "
+        "written values are evicted (default: no limit)",
+    )  # fmt: skip
     up.set_defaults(run="dss.cli.processes:up")
 
 
+def _add_status(commands: Commands) -> None:
+    status = add_command(
+        commands, "status", "dss.cli.cluster:status",
+        "show the state of every node, the leader and any problems",
+        "Exits with 1 if there is a problem.",
+    )  # fmt: skip
+    status.add_argument(
+        "--watch", type=interval, nargs="?", const=2.0, metavar="SECONDS",
+        help="refresh every SECONDS until Ctrl-C (default interval: 2); with --json, print one "
+        "document per line",
+    )  # fmt: skip
+
+
 def _add_node(commands: Commands) -> None:
-    node = commands.add_parser(
-        "node",
-        help="run one node, configured by the environment",
-        description="Run one node. Every setting is an environment variable; `dss config check` "
-        "lists the ones that are missing or wrong.",
-    )
+    node = add_parser(
+        commands, "node", "run one node, configured by environment variables",
+        "Use `dss config check` to list the variables that are missing or invalid.",
+    )  # fmt: skip
     node.set_defaults(run="dss.cli.processes:node")
 
 
 def _add_doctor(commands: Commands) -> None:
     doctor = add_command(
-        commands, "doctor", "is an election stuck? --fix helps it out", "dss.cli.doctor:doctor"
-    )
+        commands, "doctor", "dss.cli.doctor:doctor",
+        "diagnose and repair stuck elections among the lock nodes",
+        "Exits with 0 if they are healthy, 1 if an election is stuck or a node is down, 69 if no "
+        "lock node responds, and 75 if there is no leader yet.",
+    )  # fmt: skip
     doctor.add_argument(
-        "--fix", action="store_true", help="ask a competing candidate to back off, else restart it"
-    )
-    doctor.add_argument("--watch", action="store_true", help="go on until Ctrl-C")
+        "--fix", action="store_true",
+        help="make a competing candidate back off; if that does not help and the node runs on this "
+        "machine, restart it",
+    )  # fmt: skip
+    doctor.add_argument("--watch", action="store_true", help="keep monitoring until Ctrl-C")
     doctor.add_argument(
-        "--window",
-        type=_window,
-        default=20.0,
-        metavar="SECONDS",
-        help="how long to watch before an election counts as stuck: at least ten "
-        "times ELECTION_MAX_MS (default 20)",
-    )
+        "--window", type=_window, default=20.0, metavar="SECONDS",
+        help="how long an election must last to count as stuck; use at least ten times "
+        "ELECTION_MAX_MS (default: 20)",
+    )  # fmt: skip
 
 
 def _add_members(commands: Commands) -> None:
-    members = add_group(commands, "members", "lock and queue nodes that come, go, or lost a disk")
+    members = add_group(commands, "members", "list, add, remove and replace lock and queue nodes")
     add_command(
-        members,
-        "ls",
-        "members, voters or learners, as the leaders see them",
-        "dss.cli.members:list_",
-    )
-    for name, summary in (
-        ("add", "add an empty lock node, or give a queue node its share of the partitions"),
-        ("remove", "take a lock node out, or bring a queue node's partitions to the others"),
-        ("replace", "let a lock or queue node in again whose disk was lost"),
-    ):
-        leaf = add_command(members, name, summary, f"dss.cli.members:{name}")
-        leaf.add_argument("node_id", metavar="NODE")
-        leaf.add_argument(
-            "--wait",
-            type=seconds,
-            default=60.0,
-            metavar="SECONDS",
-            help="for how long to wait until all is in place (default 60); it goes on by itself",
-        )
+        members, "list", "dss.cli.members:list_", "list the members of the lock nodes' Raft groups",
+        "On a terminal and with --json, the queue nodes are listed too.",
+    )  # fmt: skip
+    for name, summary, details in (
+        ("add", "add a lock or queue node",
+         "A lock node must have an empty data directory, and becomes a voter once it has caught "
+         "up. A queue node receives its share of the partitions."),
+        ("remove", "remove a lock or queue node",
+         "A queue node's partitions are moved to the remaining nodes."),
+        ("replace", "replace a lock or queue node that lost its disk",
+         "First start the node with an empty data directory. It then copies its data from the "
+         "other nodes."),
+    ):  # fmt: skip
+        parser = add_command(members, name, f"dss.cli.members:{name}", summary, details)
+        parser.add_argument("node_id", metavar="NODE", help="node id, such as lock-3 or queue-4")
+        parser.add_argument(
+            "--wait", type=seconds, default=60.0, metavar="SECONDS",
+            help="how long to wait for the change to complete; after that, it continues in the "
+            "background (default: 60)",
+        )  # fmt: skip
         if name != "replace":
-            leaf.add_argument(
+            parser.add_argument(
                 "--dry-run",
                 action="store_true",
-                help="of a queue node: say what would move, and change nothing",
+                help="show which replicas would move, without changing anything (queue nodes only)",
             )
+    add_aliases(members)
+
+
+def _add_partitions(commands: Commands) -> None:
+    add_command(commands, "ring", "dss.cli.ring:ring",
+                "draw a map of the partitions that each queue node hosts and leads")  # fmt: skip
+    add_command(commands, "partitions", "dss.cli.cluster:partitions",
+                "list the queue partitions and their assigned replicas")  # fmt: skip
 
 
 def _add_backup(commands: Commands) -> None:
     backup = add_command(
-        commands,
-        "backup",
-        "save locks' history and queues while the cluster serves",
-        "dss.cli.backup:backup",
-    )
+        commands, "backup", "dss.cli.backup:backup", "back up a running cluster",
+        "The backup contains the queues, their messages and the lock history, but not the cache. "
+        "It is read back and verified before the command succeeds.",
+    )  # fmt: skip
+    backup.add_argument("--to", required=True, metavar="LOCATION",
+                        help="destination: a folder, or s3://bucket/prefix")  # fmt: skip
     backup.add_argument(
-        "--to", required=True, metavar="LOCATION", help="a folder, or s3://bucket/prefix"
-    )
+        "--keep", type=lambda text: bounded_int(text, 1, BACKUPS_KEPT_MAX), metavar="N",
+        help="afterwards, delete all but the newest N backups of this cluster (default: keep all)",
+    )  # fmt: skip
     backup.add_argument(
-        "--keep",
-        type=lambda text: bounded_int(text, 1, BACKUPS_KEPT_MAX),
-        metavar="N",
-        help="then delete this cluster's backups but the newest N",
-    )
-    backup.add_argument(
-        "--wait",
-        type=seconds,
-        default=60.0,
-        metavar="SECONDS",
-        help="how long to wait for a group's leader (default 60)",
-    )
-    summary = "prepare a new cluster that begins with a backup"
-    restore = commands.add_parser("restore", help=summary, description=summary)
-    restore.add_argument(
-        "--from",
-        dest="source",
-        required=True,
-        metavar="LOCATION/NAME",
-        help="what dss backup has printed",
-    )
-    into = restore.add_mutually_exclusive_group(required=True)
-    into.add_argument(
-        "--node", action="store_true", help="for the node of this environment, unless it has data"
-    )
-    into.add_argument("--data-dir", type=Path, help="for dss up, with the counts below")
-    into.add_argument("--check", action="store_true", help="only read and check the backup")
+        "--wait", type=seconds, default=60.0, metavar="SECONDS",
+        help="how long to wait for each Raft group to have a leader (default: 60)",
+    )  # fmt: skip
+
+
+def _add_restore(commands: Commands) -> None:
+    restore = add_parser(
+        commands, "restore", "prepare a new cluster's data from a backup",
+        "Run this before the nodes start for the first time. Existing data is never overwritten.",
+    )  # fmt: skip
+    restore.add_argument("--from", dest="source", required=True, metavar="LOCATION/NAME",
+                         help="the backup's path or URL, as printed by dss backup")  # fmt: skip
+    target = restore.add_mutually_exclusive_group(required=True)
+    target.add_argument(
+        "--node", action="store_true",
+        help="restore the one node that the environment variables describe; does nothing if the "
+        "node already has data",
+    )  # fmt: skip
+    target.add_argument(
+        "--data-dir", type=Path,
+        help="create this data directory for dss up, sized by --lock, --queue and --cache",
+    )  # fmt: skip
+    target.add_argument("--check", action="store_true", help="only verify the backup")
     _add_counts(restore)
     restore.set_defaults(run="dss.cli.backup:restore")
 
 
 def _add_config(commands: Commands) -> None:
-    config = add_group(commands, "config", "look at the configuration")
-    check = config.add_parser(
-        "check",
-        help="say every problem of the configuration at once",
-        description="Check one node's environment, or with --env-file a compose .env file.",
-    )
-    check.add_argument("--env-file", type=Path, metavar="FILE", help="a compose .env file")
-    check.add_argument("--json", action="store_true", help="print JSON")
+    config = add_group(commands, "config", "validate node configuration")
+    check = add_parser(
+        config, "check", "report every problem in a node's environment or a Compose .env file",
+        "Exits with 78 if there is a problem.",
+    )  # fmt: skip
+    check.add_argument(
+        "--env-file", type=Path, metavar="FILE",
+        help="check this Compose .env file (default: check the current environment)",
+    )  # fmt: skip
+    add_json(check)
     check.set_defaults(run="dss.cli.processes:config_check")
 
 
 def _add_lock(commands: Commands) -> None:
-    lock = add_group(commands, "lock", "take, give back and look at locks")
-    acquire = add_command(
-        lock, "acquire", "take a lock; it lasts as long as its session", "dss.cli.locks:acquire"
-    )
-    run = add_command(
-        lock,
-        "run",
-        "hold a lock while a command runs: dss lock run NAME -- COMMAND…",
-        "dss.cli.locks:run",
-    )
+    lock = add_group(commands, "lock", "acquire, release and inspect locks")
+
+    def add(name: str, function: str, summary: str, details: str = "") -> argparse.ArgumentParser:
+        parser = add_command(lock, name, f"dss.cli.locks:{function}", summary, details)
+        if name != "list":
+            parser.add_argument("name", metavar="NAME", help="lock name")
+        return parser
+
+    run = add(
+        "run", "run", "hold a lock while a command runs",
+        "The command gets the fencing token in DSS_LOCK_TOKEN, and is stopped if the lock is lost. "
+        "Exits with the command's exit code, or with 75 if the lock is busy or lost.",
+    )  # fmt: skip
+    run.usage = "%(prog)s [options] NAME -- COMMAND [ARG ...]"
     run.set_defaults(command_line=[])
-    for leaf, ttl in ((acquire, 60.0), (run, 10.0)):
-        leaf.add_argument("name", metavar="NAME")
-        leaf.add_argument("--shared", action="store_true", help="beside other shared holders")
-        leaf.add_argument(
-            "--ttl",
-            type=_ttl,
-            default=ttl,
-            metavar="SECONDS",
-            help=f"the session's time to live (default {ttl:g})",
-        )
-        leaf.add_argument(
-            "--wait",
-            type=seconds,
-            default=0.0,
-            metavar="SECONDS",
-            help="how long to wait for the lock (default 0)",
-        )
-    acquire.add_argument("--session", help="take it for this session (default: a new one)")
-    release = add_command(lock, "release", "give a lock back", "dss.cli.locks:release")
-    release.add_argument("name", metavar="NAME")
-    release.add_argument("--session", required=True)
-    release.add_argument("--token", type=int, required=True)
-    ls = add_command(lock, "ls", "the locks that are held", "dss.cli.locks:list_")
-    ls.add_argument("prefix", nargs="?", default="", metavar="PREFIX")
-    broken = add_command(
-        lock,
-        "break",
-        "take a lock from whoever holds it (administrators; audited)",
-        "dss.cli.locks:break_",
-    )
-    broken.add_argument("--reason", help="for the lock's history")
-    for leaf in (
-        broken,
-        add_command(lock, "show", "one lock: holders and waiters", "dss.cli.locks:show"),
-        add_command(lock, "explain", "who blocks whom, in words", "dss.cli.locks:explain"),
-        add_command(lock, "history", "who held it when, with which token", "dss.cli.locks:history"),
-    ):
-        leaf.add_argument("name", metavar="NAME")
+    acquire = add(
+        "acquire", "acquire", "acquire a lock and print its session and fencing token",
+        "The lock is held until it is released or its session expires. Exits with 75 if the lock "
+        "is busy.",
+    )  # fmt: skip
+    for parser, ttl in ((run, 10.0), (acquire, 60.0)):
+        parser.add_argument(
+            "--shared", action="store_true",
+            help="share the lock with other --shared holders (default: exclusive)",
+        )  # fmt: skip
+        parser.add_argument(
+            "--ttl", type=_ttl, default=ttl, metavar="SECONDS",
+            help=f"how long the new session lasts without a keepalive (default: {ttl:g})",
+        )  # fmt: skip
+        parser.add_argument("--wait", type=seconds, default=0.0, metavar="SECONDS",
+                            help="how long to wait if the lock is busy (default: 0)")  # fmt: skip
+    acquire.add_argument("--session", help="id of an existing session (default: create a new one)")
+    release = add("release", "release", "release a lock")
+    release.add_argument("--session", required=True, help="session id, from dss lock acquire")
+    release.add_argument("--token", type=int, required=True,
+                         help="fencing token, from dss lock acquire")  # fmt: skip
+    add("list", "list_", "list the locks that are held").add_argument(
+        "prefix", nargs="?", default="", metavar="PREFIX",
+        help="list only the names that start with PREFIX (default: all)",
+    )  # fmt: skip
+    add("show", "show", "show a lock's holders and waiters")
+    add("explain", "explain", "explain what is blocking a lock's waiters")
+    add("history", "history", "show a lock's recent holders and their fencing tokens")
+    add(
+        "break", "break_", "force-release a lock from its holders",
+        "Requires an admin token if authentication is enabled. The action is audited.",
+    ).add_argument("--reason", help="text to record in the lock's history")  # fmt: skip
+    add_aliases(lock)
 
 
 def _count(text: str) -> int:

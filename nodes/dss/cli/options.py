@@ -13,7 +13,10 @@ from dss.base.errors import EXIT_USAGE
 
 _OPERAND: Final = "\0"
 """A prefix that hides an operand's leading dash from argparse. Arguments cannot contain NUL."""
-_SYNONYMS: Final = {"list": "ls", "set": "put", "del": "delete", "publish": "send"}
+ALIASES: Final = {"ls": "list", "put": "set", "put-many": "set-many", "rm": "delete-many"}
+"""Command names of earlier releases that still work, and the current name of each."""
+_SYNONYMS: Final = {"del": "delete", "rm": "delete", "publish": "send"}
+"""Words that users try as commands, and the command that the error message suggests instead."""
 _SIZE: Final = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,9})?) ?(?:([kmgt])(i?))?b?", re.IGNORECASE)
 
 
@@ -57,7 +60,7 @@ def _command_hint(program: str, message: str) -> str:
     if "://" in typed:
         return f"Options follow the command: {program} COMMAND --endpoints {typed}"
     close = difflib.get_close_matches(_SYNONYMS.get(typed, typed), commands, n=1, cutoff=0.75)
-    return f"Did you mean: {program} {close[0]}" if close else ""
+    return f"Did you mean: {program} {ALIASES.get(close[0], close[0])}" if close else ""
 
 
 def _unmask(value: Any) -> Any:
@@ -70,25 +73,64 @@ if TYPE_CHECKING:
     Commands = argparse._SubParsersAction[Parser]
 
 
-def add_command(
-    commands: Commands, name: str, summary: str, run: str = ""
+def add_parser(
+    commands: Commands, name: str, summary: str, details: str = ""
 ) -> argparse.ArgumentParser:
-    """Add a subcommand that calls the cluster, with the --endpoints and --json options."""
-    parser = commands.add_parser(name, help=summary, description=summary)
+    """Add a subcommand without any options.
+
+    Args:
+        summary: a lower-case phrase for the list of commands. It also opens the command's own help.
+        details: further sentences for the command's own help.
+    """
+    description = f"{summary[0].upper()}{summary[1:]}. {details}".rstrip()
+    return commands.add_parser(name, help=summary, description=description)
+
+
+def add_command(
+    commands: Commands, name: str, run: str, summary: str, details: str = ""
+) -> argparse.ArgumentParser:
+    """Add a subcommand that calls the cluster, with the --endpoints and --json options.
+
+    Args:
+        run: the function that implements the command, as `module:function`.
+    """
+    parser = add_parser(commands, name, summary, details)
     parser.add_argument(
         "--endpoints",
         metavar="URL,…",
-        help="nodes or an ingress to ask (default: $DSS_ENDPOINTS, else the local ports 8001…)",
+        help="comma-separated URLs of nodes or of an ingress (default: $DSS_ENDPOINTS, or else the "
+        "local ports of dss up)",
     )
-    parser.add_argument("--json", action="store_true", help="print JSON")
-    parser.set_defaults(run=run or f"dss.cli.cluster:{name}")
+    add_json(parser)
+    parser.set_defaults(run=run)
     return parser
+
+
+def add_json(parser: argparse.ArgumentParser) -> None:
+    """Add the --json option."""
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
 
 
 def add_group(commands: Commands, name: str, summary: str) -> Commands:
     """Add a command group such as `dss lock`, and return the object that takes its subcommands."""
-    parser = commands.add_parser(name, help=summary, description=summary)
-    return parser.add_subparsers(metavar="COMMAND", required=True)
+    return add_parser(commands, name, summary).add_subparsers(metavar="COMMAND", required=True)
+
+
+def add_aliases(group: Commands) -> None:
+    """Add the ALIASES of a group's commands. Call this after all their arguments have been added.
+
+    Each alias gets its own line in the help, rather than argparse's `list (ls)`, so that programs
+    that discover commands from the help still find it.
+    """
+    for alias, name in ALIASES.items():
+        if parser := group.choices.get(name):
+            group.add_parser(
+                alias,
+                help=f"alias of {name}",
+                description=f"Alias of `{parser.prog}`. {parser.description}",
+                parents=[parser],
+                add_help=False,
+            )
 
 
 def bounded_int(text: str, low: int, high: int) -> int:

@@ -2,115 +2,216 @@
 
 from __future__ import annotations
 
+import argparse
+from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dss.base.limits import LIST_ITEMS_MAX
-from dss.cli.options import add_command, add_group, bounded_int, interval, seconds, size
+from dss.base.limits import (
+    BATCH_ITEMS_MAX,
+    DEDUP_WINDOW_MS_DEFAULT,
+    LIST_ITEMS_MAX,
+    QUEUE_LENGTH_MAX,
+    VISIBILITY_MS_DEFAULT,
+)
+from dss.cli.options import (
+    add_aliases,
+    add_command,
+    add_group,
+    bounded_int,
+    interval,
+    seconds,
+    size,
+)
 
 if TYPE_CHECKING:
-    from dss.cli.options import Commands
+    from dss.cli.options import Commands, add_aliases
 
 _COMMANDS = {
-    "ls": ("all queues: what waits, and dead letters", "queue_admin"),
-    "show": ("one queue: what is in it, and its settings", "queue_admin"),
-    "create": ("make a queue, or change settings of it: others stay", "queues"),
-    "pause": ("deliver nothing until resume; sending goes on", "queues"),
-    "resume": ("deliver again after a pause", "queues"),
-    "send": ("send messages (makes the queue if it is new)", "queues"),
-    "receive": ("receive messages, each leased until acknowledged", "queues"),
-    "ack": ("acknowledge by receipt: the messages are done", "queues"),
-    "nack": ("a try failed, by receipt: deliver the messages again", "queues"),
-    "reject": ("by receipt: the messages are dead letters now", "queues"),
-    "release": ("give back what was not begun, by receipt: that is no try", "queues"),
-    "extend": ("lease messages for longer, by receipt", "queues"),
-    "withdraw": ("take messages back that nobody has, by id", "queues"),
-    "peek": ("look at the oldest messages; none is taken", "queue_admin"),
-    "tail": ("the newest messages, then those that come, until Ctrl-C; none is taken, and what is "
-             "gone at once is not seen", "queue_admin"),
-    "redrive": ("send dead letters again", "queue_admin"),
-    "drop": ("delete dead letters by id; purge --dead deletes all", "queue_admin"),
-    "purge": ("delete all messages that nobody has", "queue_admin"),
-    "delete": ("delete a queue and all that is in it", "queue_admin"),
-    "stats": ("depth and deliveries; of all queues without NAME", "queues"),
+    "list": ("queue_admin:list_", "list the queues and their message counts", ""),
+    "show": ("queue_admin:show", "show a queue's message counts and settings", ""),
+    "stats": ("queues:stats", "show the statistics of one queue or of all queues", ""),
+    "create": ("queues:create", "create a queue, or update its settings",
+               "The defaults apply to a new queue. An existing queue keeps every setting that is "
+               "not specified."),
+    "delete": ("queue_admin:delete", "delete a queue and all its messages", ""),
+    "pause": ("queues:pause", "stop delivering a queue's messages",
+              "Producers can still send while the queue is paused."),
+    "resume": ("queues:resume", "resume delivery for a paused queue", ""),
+    "send": ("queues:send", "send messages", "The queue is created if it does not exist."),
+    "receive": ("queues:receive", "receive messages",
+                "Each message is leased: it is redelivered unless it is acknowledged within the "
+                "visibility timeout. Exits with 0 even if there is no message."),
+    "ack": ("queues:ack", "acknowledge received messages, which deletes them", ""),
+    "nack": ("queues:nack", "report received messages as failed, so that they are retried",
+             "A message that has used up --max-deliveries becomes a dead letter instead."),
+    "reject": ("queues:reject", "dead-letter received messages without retrying them", ""),
+    "release": ("queues:release", "requeue received messages without counting an attempt", ""),
+    "extend": ("queues:extend", "extend the visibility timeout of received messages", ""),
+    "peek": ("queue_admin:peek", "show the oldest messages without receiving them", ""),
+    "tail": ("queue_admin:tail", "follow new messages without receiving them",
+             "Runs until Ctrl-C. Messages that are consumed between two polls are not shown."),
+    "withdraw": ("queues:withdraw", "delete messages by id, unless they are leased", ""),
+    "purge": ("queue_admin:purge", "delete all messages that are not leased",
+              "Dead letters are kept unless --dead is specified."),
+    "redrive": ("queue_admin:redrive", "requeue dead letters", ""),
+    "drop": ("queue_admin:drop", "delete dead letters by id",
+             "To delete all dead letters, use `dss queue purge --dead`."),
 }  # fmt: skip
-_IN_SECONDS = {
-    ("create", "visibility"): "how long a received message is leased",
-    ("create", "dedup-window"): "how long a --dedup-id is remembered",
-    ("send", "delay"): "deliver later",
-    ("send", "ttl"): "do not deliver it after so long",
-    ("receive", "visibility"): "how long the message is leased (default: the queue's)",
-    ("nack", "delay"): "deliver again so much later",
-}
+"""For each command: its `module:function` in `dss.cli`, its summary, and further help text."""
+
+Parsers = Mapping[str, argparse.ArgumentParser]
 
 
 def add_queue(commands: Commands) -> None:
     """Add `dss queue` and its subcommands."""
-    queue = add_group(commands, "queue", "make queues, send and receive messages, look after them")
-    leaves = {
-        name: add_command(
-            queue, name, summary, f"dss.cli.{module}:{'list_' if name == 'ls' else name}"
-        )
-        for name, (summary, module) in _COMMANDS.items()
+    queue = add_group(commands, "queue", "manage queues, and send and receive messages")
+    parsers = {
+        name: add_command(queue, name, f"dss.cli.{function}", summary, details)
+        for name, (function, summary, details) in _COMMANDS.items()
     }
-    for name, parser in leaves.items():
-        if name != "ls":
-            parser.add_argument("queue", metavar="QUEUE", nargs="?" if name == "stats" else None)
-    for (name, option), text in _IN_SECONDS.items():
-        leaves[name].add_argument(f"--{option}", type=seconds, metavar="SECONDS", help=text)
-    leaves["ls"].add_argument("prefix", nargs="?", default="", metavar="PREFIX")
+    for name, parser in parsers.items():
+        if name == "list":
+            parser.add_argument(
+                "prefix", nargs="?", default="", metavar="PREFIX",
+                help="list only the names that start with PREFIX (default: all)",
+            )  # fmt: skip
+        elif name == "stats":
+            parser.add_argument("queue", nargs="?", metavar="QUEUE",
+                                help="queue name (default: all queues)")  # fmt: skip
+        else:
+            parser.add_argument("queue", metavar="QUEUE", help="queue name")
+    _add_create_arguments(parsers["create"])
+    _add_send_arguments(parsers["send"])
+    _add_consumer_arguments(parsers)
+    _add_admin_arguments(parsers)
+    add_aliases(queue)
 
-    create, send, receive = leaves["create"], leaves["send"], leaves["receive"]
-    create.add_argument("--max-deliveries", type=int, metavar="N",
-                        help="tries before a message becomes a dead letter")  # fmt: skip
-    create.add_argument("--max-length", type=int, metavar="N", help="messages it may hold")
-    create.add_argument("--max-bytes", type=_size_or_empty, metavar="SIZE",
-                        help="bytes of bodies and headers it may hold, such as 64MiB; "
-                        "'' unsets it")  # fmt: skip
-    create.add_argument("--max-dead-letters", type=int, metavar="N",
-                        help="beyond, the oldest dead letters go")  # fmt: skip
-    create.add_argument("--dead-letter-queue", metavar="OTHER",
-                        help="where dead letters go instead; '' unsets it")  # fmt: skip
-    create.add_argument("--expires", type=_seconds_or_empty, metavar="SECONDS",
-                        help="delete the queue when nobody has used it for so long; "
-                        "'' unsets it")  # fmt: skip
-    create.add_argument("--ordered", action="store_true", default=None,
-                        help="one message of a key at a time; only for a new queue")  # fmt: skip
-    send.add_argument("body", metavar="BODY", nargs="+",
-                      help="JSON, else taken as text; - reads lines of standard input, and sends "
-                      "them after every 1,000 lines and at the end of the input")  # fmt: skip
-    send.add_argument("--format", choices=("auto", "json", "text"), default="auto",
-                      help="json: refuse a body that is not JSON; text: send every body as text; "
-                      "auto (default): JSON if it is valid, else text")  # fmt: skip
-    send.add_argument("--key", help="messages of one key keep their order")
-    send.add_argument("--priority", type=int, metavar="0…9", help="higher ones come first")
-    send.add_argument("--dedup-id", metavar="ID",
-                      help="of one message: a repeat with the same one adds nothing")  # fmt: skip
-    receive.add_argument("--max", type=int, default=1, metavar="N", help="default 1")
-    receive.add_argument("--wait", type=seconds, default=0.0, metavar="SECONDS",
-                         help="how long to wait for a message (default 0)")  # fmt: skip
-    receive.add_argument("--ack", action="store_true", help="acknowledge at once after printing")
-    for name in ("ack", "nack", "reject", "release", "extend"):
-        leaves[name].add_argument("receipt", nargs="+", metavar="RECEIPT")
-    for name in ("withdraw", "drop"):
-        leaves[name].add_argument("id", nargs="+", metavar="ID")
-    for name in ("nack", "reject"):
-        leaves[name].add_argument("--reason", help="kept with the dead letter")
-    leaves["extend"].add_argument(
-        "--visibility", type=seconds, default=30.0, metavar="SECONDS",
-        help="until the lease ends, from now (default 30)",
+
+def _add_create_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--visibility", type=seconds, metavar="SECONDS",
+        help="visibility timeout: how long a received message stays leased before it is "
+        f"redelivered (default: {VISIBILITY_MS_DEFAULT // 1_000})",
+    )  # fmt: skip
+    parser.add_argument(
+        "--dedup-window", type=seconds, metavar="SECONDS",
+        help="how long a message's --dedup-id is remembered "
+        f"(default: {DEDUP_WINDOW_MS_DEFAULT // 1_000})",
+    )  # fmt: skip
+    parser.add_argument(
+        "--max-deliveries", type=int, metavar="N",
+        help="number of delivery attempts before a message becomes a dead letter (default: 20)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--max-length", type=int, metavar="N",
+        help="maximum number of messages, excluding dead letters; further sends are rejected "
+        f"(default: {QUEUE_LENGTH_MAX:,})",
+    )  # fmt: skip
+    parser.add_argument(
+        "--max-bytes", type=_size_or_empty, metavar="SIZE",
+        help="maximum total size of bodies and headers, in bytes or with a unit such as 64MiB; "
+        "'' removes the limit (default: no limit)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--max-dead-letters", type=int, metavar="N",
+        help="maximum number of dead letters; above it, the oldest are deleted "
+        f"(default: {QUEUE_LENGTH_MAX:,})",
+    )  # fmt: skip
+    parser.add_argument(
+        "--dead-letter-queue", metavar="OTHER",
+        help="move dead letters to this queue; '' unsets it (default: keep them in this queue)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--expires", type=_seconds_or_empty, metavar="SECONDS",
+        help="delete the queue after it has been unused for this long; '' unsets it "
+        "(default: never)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--ordered", action="store_true", default=None,
+        help="strict FIFO per key: lease only one message of each key at a time; can be set only "
+        "when the queue is created",
     )  # fmt: skip
 
-    for name, what in (("peek", "how many"), ("tail", "how many to begin with")):
-        leaves[name].add_argument("--max", type=partial(bounded_int, low=1, high=LIST_ITEMS_MAX),
-                                  default=10, metavar="N", help=f"{what} (default 10)")  # fmt: skip
-    leaves["peek"].add_argument("--newest", action="store_true", help="the newest ones instead")
-    leaves["peek"].add_argument("--dead", action="store_true", help="dead letters instead")
-    leaves["tail"].add_argument("--every", type=interval, default=1.0, metavar="SECONDS",
-                                help="how often to look (default 1)")  # fmt: skip
-    leaves["redrive"].add_argument("id", nargs="*", metavar="ID", help="default: all")
-    leaves["redrive"].add_argument("--to", metavar="OTHER", help="another queue")
-    leaves["purge"].add_argument("--dead", action="store_true", help="dead letters instead")
+
+def _add_send_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "body", metavar="BODY", nargs="+",
+        help="message bodies, as JSON or text; a single - reads one message per line from standard "
+        f"input, and sends them in batches of up to {BATCH_ITEMS_MAX:,} lines",
+    )  # fmt: skip
+    parser.add_argument("--delay", type=seconds, metavar="SECONDS",
+                        help="delay before the first delivery (default: 0)")  # fmt: skip
+    parser.add_argument(
+        "--ttl", type=seconds, metavar="SECONDS",
+        help="expire a message that is not delivered within this time (default: never)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--format", choices=("auto", "json", "text"), default="auto",
+        help="auto: send a body as JSON if it is valid, or else as text; json: reject invalid "
+        "JSON; text: never parse a body (default: auto)",
+    )  # fmt: skip
+    parser.add_argument("--key", help="ordering key: messages with the same key keep their order")
+    parser.add_argument("--priority", type=int, metavar="0…9",
+                        help="higher priorities are delivered first (default: 0)")  # fmt: skip
+    parser.add_argument(
+        "--dedup-id", metavar="ID",
+        help="deduplication id for a single message: another send with this id within the queue's "
+        "--dedup-window is ignored",
+    )  # fmt: skip
+
+
+def _add_consumer_arguments(parsers: Parsers) -> None:
+    receive = parsers["receive"]
+    receive.add_argument(
+        "--visibility", type=seconds, metavar="SECONDS",
+        help="how long the messages stay leased (default: the queue's visibility timeout)",
+    )  # fmt: skip
+    receive.add_argument("--max", type=int, default=1, metavar="N",
+                         help="maximum number of messages to receive (default: 1)")  # fmt: skip
+    receive.add_argument("--wait", type=seconds, default=0.0, metavar="SECONDS",
+                         help="how long to wait for a message (default: 0)")  # fmt: skip
+    receive.add_argument("--ack", action="store_true",
+                         help="acknowledge the messages after printing them")  # fmt: skip
+    for name in ("ack", "nack", "reject", "release", "extend"):
+        parsers[name].add_argument("receipt", nargs="+", metavar="RECEIPT",
+                                   help="receipts, from dss queue receive")  # fmt: skip
+    parsers["nack"].add_argument("--delay", type=seconds, metavar="SECONDS",
+                                 help="delay before redelivery (default: 0)")  # fmt: skip
+    for name in ("nack", "reject"):
+        parsers[name].add_argument(
+            "--reason", help="text to record if the message becomes a dead letter"
+        )
+    parsers["extend"].add_argument(
+        "--visibility", type=seconds, default=30.0, metavar="SECONDS",
+        help="new visibility timeout, counted from now (default: 30)",
+    )  # fmt: skip
+
+
+def _add_admin_arguments(parsers: Parsers) -> None:
+    peek, tail, redrive = parsers["peek"], parsers["tail"], parsers["redrive"]
+    for parser, text in (
+        (peek, "maximum number of messages to show"),
+        (tail, "number of existing messages to show first"),
+    ):
+        parser.add_argument(
+            "--max", type=partial(bounded_int, low=1, high=LIST_ITEMS_MAX), default=10, metavar="N",
+            help=f"{text} (default: 10)",
+        )  # fmt: skip
+    peek.add_argument("--newest", action="store_true", help="show the newest messages instead")
+    peek.add_argument("--dead", action="store_true", help="show the dead letters instead")
+    tail.add_argument("--every", type=interval, default=1.0, metavar="SECONDS",
+                      help="polling interval (default: 1)")  # fmt: skip
+    parsers["withdraw"].add_argument("id", nargs="+", metavar="ID",
+                                     help="message ids, from dss queue send or peek")  # fmt: skip
+    parsers["drop"].add_argument("id", nargs="+", metavar="ID",
+                                 help="dead letter ids, from dss queue peek --dead")  # fmt: skip
+    redrive.add_argument("id", nargs="*", metavar="ID", help="dead letter ids (default: all)")
+    redrive.add_argument(
+        "--to", metavar="OTHER", help="destination queue (default: the queue that they came from)"
+    )
+    parsers["purge"].add_argument("--dead", action="store_true",
+                                  help="delete all dead letters instead")  # fmt: skip
 
 
 def _seconds_or_empty(text: str) -> float | str:

@@ -12,17 +12,19 @@ from dss.cli.http import CliError
 from dss.cli.kube import actions, views
 from dss.cli.kube.kubectl import Cluster, Kubectl, find_cluster
 from dss.cli.main import run_command
-from dss.cli.options import Parser, seconds
+from dss.cli.options import Parser, add_json, add_parser, seconds
 
 if TYPE_CHECKING:
-    from dss.cli.options import Commands
+    from dss.cli.options import Commands, add_json, add_parser
 
-_TARGET_OPTIONS: Final = {
-    ("-n", "--namespace"): "default: the context's, or else the only one with a cluster",
-    ("-c", "--dss-cluster"): "the DSSCluster, where there are several",
-    ("--context",): "as of kubectl",
-    ("--kubeconfig",): "as of kubectl",
-}
+_TARGET_OPTIONS: Final = (
+    (("-n", "--namespace"), "NAME",
+     "namespace of the cluster (default: the context's namespace, or else all namespaces)"),
+    (("-c", "--dss-cluster"), "NAME", "name of the DSSCluster (default: the only one found)"),
+    (("--context",), "NAME", "kubeconfig context to use (default: the current context)"),
+    (("--kubeconfig",), "FILE", "kubeconfig file to use (default: the same as kubectl)"),
+)  # fmt: skip
+"""The options that select the target cluster, as (flags, metavar, help)."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -41,62 +43,93 @@ def on_cluster(args: argparse.Namespace) -> int:
 
 
 def build_parser() -> argparse.ArgumentParser:
-    parser = Parser(prog="kubectl dss", description="Look at a DSSCluster, and act on it.")
+    """Build the parser for all `kubectl dss` commands."""
+    parser = Parser(prog="kubectl dss", description="Inspect and operate a DSSCluster.")
     parser.add_argument("--version", action="version", version=f"kubectl-dss {__version__}")
     parser.set_defaults(run="dss.cli.kube.main:on_cluster")
     _add_target_options(parser, "")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    status = _add_command(commands, views.status, "ready nodes, leader, conditions and backups")
-    status.add_argument("--live", action="store_true", help="ask the nodes: dss status in a pod")
-    _add_command(commands, views.members, "every node: machine, role, version, what is wrong")
+    status = _add_command(
+        commands, views.status, "show the ready nodes, leader, conditions and backups",
+        "Exits with 1 if the cluster is not Ready or is Degraded.",
+    )  # fmt: skip
+    status.add_argument("--live", action="store_true",
+                        help="query the nodes instead, by running dss status in a pod")  # fmt: skip
+    _add_command(commands, views.members, "list each node's machine, role, health and version")
     _add_logs(commands)
-    tokens = _add_command(commands, views.tokens, "the names of the tokens, or the value of one")
-    tokens.add_argument("name", nargs="?", metavar="NAME", help="such as client or admin")
-    hand_over = _add_command(commands, actions.hand_over, "pass on all that a member leads")
-    hand_over.add_argument("member", nargs="?", metavar="MEMBER", help="default: the lock leader")
-    hand_over.add_argument("--to", metavar="MEMBER", help="default: the most caught-up voter")
-    replace = _add_command(commands, actions.replace, "let a node in again whose disk was lost")
-    replace.add_argument("member", metavar="MEMBER")
+    tokens = _add_command(commands, views.tokens, "list the API tokens, or print one token's value")
+    tokens.add_argument(
+        "name", nargs="?", metavar="NAME",
+        help="token to print, such as client or admin (default: list the names and roles)",
+    )  # fmt: skip
+    _add_hand_over(commands)
+    replace = _add_command(commands, actions.replace, "replace a member that lost its disk")
+    replace.add_argument("member", metavar="MEMBER", help="member id, such as lock-2 or queue-1")
     _add_backup(commands)
     return parser
 
 
 def _add_target_options(parser: argparse.ArgumentParser, default: str) -> None:
-    for flags, summary in _TARGET_OPTIONS.items():
-        parser.add_argument(*flags, default=default, metavar="NAME", help=summary)
+    for flags, metavar, text in _TARGET_OPTIONS:
+        parser.add_argument(*flags, default=default, metavar=metavar, help=text)
 
 
 def _add_command(
-    commands: Commands, handler: Callable[[Cluster, argparse.Namespace], int], summary: str
+    commands: Commands,
+    handler: Callable[[Cluster, argparse.Namespace], int],
+    summary: str,
+    details: str = "",
 ) -> argparse.ArgumentParser:
-    parser = commands.add_parser(
-        handler.__name__.replace("_", "-"), help=summary, description=summary
-    )
+    """Add a subcommand that is named after its handler function."""
+    parser = add_parser(commands, handler.__name__.replace("_", "-"), summary, details)
     _add_target_options(parser, argparse.SUPPRESS)  # keep values given before the subcommand
     if handler is not views.logs:
-        parser.add_argument("--json", action="store_true", help="print JSON")
+        add_json(parser)
     parser.set_defaults(handler=handler)
     return parser
 
 
 def _add_logs(commands: Commands) -> None:
-    logs = _add_command(commands, views.logs, "the logs of a role or a member")
-    logs.add_argument("of", nargs="?", default="", metavar="WHOSE",
-                      help="lock, queue, cache, redis, backup, leader, or a member like lock-2 "
+    logs = _add_command(commands, views.logs, "print the logs of a role or a member")
+    logs.add_argument("target", nargs="?", default="", metavar="TARGET",
+                      help="lock, queue, cache, redis, backup, leader, or a member such as lock-2 "
                       "(default: all nodes)")  # fmt: skip
-    logs.add_argument("-f", "--follow", action="store_true", help="go on until Ctrl-C")
-    logs.add_argument("-p", "--previous", action="store_true", help="from before the last restart")
-    logs.add_argument("--tail", type=int, default=-1, metavar="N", help="lines of each pod")
-    logs.add_argument("--since", metavar="DURATION", help="such as 30s, 5m or 2h")
+    logs.add_argument("-f", "--follow", action="store_true", help="stream new lines until Ctrl-C")
+    logs.add_argument("-p", "--previous", action="store_true",
+                      help="print the logs from before the last container restart")  # fmt: skip
+    logs.add_argument("--tail", type=int, default=-1, metavar="N",
+                      help="number of recent lines per container (default: all)")  # fmt: skip
+    logs.add_argument(
+        "--since", metavar="DURATION",
+        help="print only lines newer than this, such as 30s, 5m or 2h (default: all)",
+    )  # fmt: skip
+
+
+def _add_hand_over(commands: Commands) -> None:
+    hand_over = _add_command(
+        commands, actions.hand_over, "transfer leadership of all Raft groups that a member leads",
+        "Exits with 1 if any transfer fails.",
+    )  # fmt: skip
+    hand_over.add_argument("member", nargs="?", metavar="MEMBER",
+                           help="the current leader (default: the lock leader)")  # fmt: skip
+    hand_over.add_argument("--to", metavar="MEMBER",
+                           help="the new leader (default: the most up-to-date voter)")  # fmt: skip
 
 
 def _add_backup(commands: Commands) -> None:
     backup = _add_command(
-        commands, actions.backup, "back up now, to where the cluster's schedule does"
-    )
-    backup.add_argument("name", nargs="?", metavar="NAME", help="default: cluster, date and time")
+        commands, actions.backup, "back up the cluster now",
+        "By default, the backup goes to the same destination as the cluster's scheduled backups.",
+    )  # fmt: skip
+    backup.add_argument(
+        "name", nargs="?", metavar="NAME",
+        help="name of the new DSSBackup (default: the cluster's name and a timestamp)",
+    )  # fmt: skip
     target = backup.add_mutually_exclusive_group()
-    target.add_argument("--claim", metavar="CLAIM", help="to this volume claim")
-    target.add_argument("--like", metavar="DSSBACKUP", help="to the claim or bucket of this one")
-    backup.add_argument("--wait", type=seconds, default=600.0, metavar="SECONDS",
-                        help="for how long to wait for its end (default 600)")  # fmt: skip
+    target.add_argument("--claim", metavar="PVC", help="write to this PersistentVolumeClaim")
+    target.add_argument("--like", metavar="DSSBACKUP",
+                        help="write to the same PVC or bucket as this DSSBackup")  # fmt: skip
+    backup.add_argument(
+        "--wait", type=seconds, default=600.0, metavar="SECONDS",
+        help="how long to wait for the backup to finish; 0 returns immediately (default: 600)",
+    )  # fmt: skip

@@ -82,7 +82,7 @@ def logs(cluster: Cluster, args: argparse.Namespace) -> int:
     options += [f"--{flag}" for flag in ("follow", "previous") if getattr(args, flag)]
     options += [f"--since={args.since}"] if args.since else []
     options += [f"--max-log-requests={_STREAMS_MAX}"]
-    return cluster.kubectl.show("logs", _log_selector(cluster, args.of), *options)
+    return cluster.kubectl.show("logs", _log_selector(cluster, args.target), *options)
 
 
 def _log_selector(cluster: Cluster, word: str) -> str:
