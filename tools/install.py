@@ -182,7 +182,7 @@ def run(arguments: list[str], lock: IO[bytes], progress: Progress) -> None:
     output = b""
     while True:
         last = output.decode("utf-8", "replace").rstrip().rpartition("\n")[2].strip()
-        progress.show(last or "making the environment")
+        progress.show(last or "creating the environment")
         if select.select([process.stdout], [], [], 1)[0]:
             more = os.read(process.stdout.fileno(), 65_536)
             if not more:
@@ -195,9 +195,9 @@ def run(arguments: list[str], lock: IO[bytes], progress: Progress) -> None:
         free = shutil.disk_usage(nearest_existing(Path(sys.argv[1]).absolute())).free
         full = "No space left on device" in text or free < FREE_BYTES_MIN
         raise InstallError(
-            "the disk is full: make room, then repeat the command"
+            "the disk is full: free some space, then run the command again"
             if full
-            else "the installation failed, see above. Repeat the command to go on from here"
+            else "the installation failed, see above. Run the command again to resume"
         )
 
 
@@ -209,7 +209,7 @@ def install(venv: Venv, extras: list[str], lock: IO[bytes], progress: Progress) 
     if not venv.repair():
         if importlib.util.find_spec("ensurepip") is None:
             raise InstallError(
-                f"{sys.executable} cannot make virtual environments (no ensurepip). "
+                f"{sys.executable} cannot create virtual environments (no ensurepip). "
                 "On Debian and Ubuntu: sudo apt install python3-venv"
             )
         run([base_python(venv), "-m", "venv", str(venv.path)], lock, progress)
@@ -240,7 +240,7 @@ def locked() -> Iterator[IO[bytes]]:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             print(
-                "another installation from this folder is under way: waiting for it …", flush=True
+                "another installation from this folder is in progress: waiting for it …", flush=True
             )
             fcntl.flock(lock, fcntl.LOCK_EX)
         except OSError:  # some network file systems do not support locks
@@ -260,7 +260,7 @@ def main(path: Path, extras: list[str]) -> None:
     if not os.access(nearest_existing(path), os.W_OK):
         home = Path.home()
         raise InstallError(
-            f"{nearest_existing(path)} cannot be written. Have the program and its data elsewhere: "
+            f"{nearest_existing(path)} cannot be written. Put the program and its data elsewhere: "
             f"make up VENV={home}/dss-venv ARGS='--data-dir {home}/dss-data'"
         )
     progress = Progress()
@@ -285,6 +285,6 @@ if __name__ == "__main__":
         sys.exit(str(failed))
     except OSError as error:
         subject = error.filename or "the installation"
-        sys.exit(f"{subject}: {error.strerror}. Mend that, then repeat the command")
+        sys.exit(f"{subject}: {error.strerror}. Fix that, then run the command again")
     except KeyboardInterrupt:
-        sys.exit("stopped: the same command goes on from here")
+        sys.exit("stopped: run the same command again to resume")

@@ -157,7 +157,7 @@ def replace(cluster: FaultCluster, name: str) -> None:
 
     def done() -> str | None:
         run = dss(*words, timeout=60)
-        if "does not answer" in run.stderr:  # its links are not up yet: they redial every second
+        if '"unavailable"' in run.stderr:  # its links are not up yet: they redial every second
             return None
         assert run.returncode == 0, run.stdout + run.stderr + cluster.report()
         return str(run.stdout)

@@ -188,7 +188,7 @@ def test_restored_cluster_loses_disks__they_are_filled_by_leaders_not_by_the_bac
     for name in lost:
         new.lose_disk(name)
         gone = dss("restore", "--from", f"{old.backup}-deleted", "--node", env=new.env_of(name))
-        assert (gone.returncode, "starts empty" in gone.stdout) == (0, True), gone.stderr
+        assert (gone.returncode, "starting empty" in gone.stdout) == (0, True), gone.stderr
         new.plant(old.backup, name)
         new.start_node(name)
     for name in lost:

@@ -68,7 +68,7 @@ def test_command_with_more_keys_than_a_batch__all_are_written_and_read(cluster: 
     request("POST", f"{one}/v1/cache:forget", {"tags": ["many"]})
     put(one, "many-bytes", b"\xff")
     done = dss("cache", "get-many", "many-0", "many-bytes", "--endpoints", one)
-    assert done.stdout.splitlines()[1:] == ["many-bytes  (no text: see --json)"]
+    assert done.stdout.splitlines()[1:] == ["many-bytes  (binary: use --json)"]
 
 
 def test_home_that_does_not_answer__its_keys_are_served_elsewhere(cluster: Cluster) -> None:

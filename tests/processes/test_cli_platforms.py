@@ -43,7 +43,7 @@ def test_windows__client_commands_work(cluster: Cluster) -> None:
 
 def test_windows__backup_is_written_and_checked(cluster: Cluster, tmp_path: Path) -> None:
     made = json.loads(succeed(cluster, "backup", "--to", str(tmp_path / "new"), "--json"))
-    assert succeed(cluster, "restore", "--from", made["location"], "--check").startswith("checked")
+    assert succeed(cluster, "restore", "--from", made["location"], "--check").startswith("verified")
 
 
 @pytest.mark.parametrize("command", ["up", "node", "restore --from backup --node"])

@@ -66,7 +66,7 @@ def test_healthy_cluster__said_at_once(cluster: Cluster) -> None:
     assert [line.split(":")[:2] for line in groups] == [
         ["metadata", " Healthy"], ["locks", " Healthy"],
     ]  # fmt: skip
-    assert verdict == "healthy: every group of the lock nodes has a leader and all of them answer"
+    assert verdict == "healthy: all lock nodes respond, and each of their Raft groups has a leader"
     assert not done.stderr
 
 
@@ -108,14 +108,14 @@ def test_members_that_hang__degraded_then_uncertain_then_healthy(own_cluster: Cl
         wait_until("the doctor misses one", lambda: doctor(endpoints).returncode == 1, 40)
         done = doctor(endpoints)
         assert done.returncode == 1, done.stdout
-        assert done.stdout.splitlines()[-1].startswith("degraded: locks are served, but")
-        assert f"{others[0]}: does not answer at {own_cluster.url(others[0])}" in done.stdout
+        assert done.stdout.splitlines()[-1].startswith("degraded: locks are available, but")
+        assert f"{others[0]}: not responding at {own_cluster.url(others[0])}" in done.stdout
         os.kill(pids[others[1]], signal.SIGSTOP)
         wait_until("the leader misses its quorum", lambda: not _leads(own_cluster, leader), 20)
         done = doctor(endpoints, "--fix")
         assert done.returncode == 75, done.stdout
         assert "locks: Uncertain: " in done.stdout
-        assert "Start what is down first" in done.stdout.splitlines()[-1]
+        assert "Start those nodes first" in done.stdout.splitlines()[-1]
         assert "making" not in done.stdout, "it acted upon what it cannot see"
     finally:
         for name in others:
@@ -185,12 +185,12 @@ def test_split_vote__found_then_ended_by_backing_off_and_what_was_held_is_held(
     found = doctor(endpoints)
     assert found.returncode == 1, found.stdout + splitting.report()
     assert "locks: ElectionStuck: split vote: lock-1, lock-2 and lock-3 stood" in found.stdout
-    said = f"Next: dss doctor --fix --endpoints {endpoints} asks lock-"
+    said = f"Next: dss doctor --fix --endpoints {endpoints} makes lock-"
     assert said in found.stdout.splitlines()[-1]
 
     fixed = doctor(endpoints, "--fix")
     assert fixed.returncode == 0, fixed.stdout + splitting.report()
-    assert "locks: making lock-3 give up its candidacy" in fixed.stdout
+    assert "locks: making lock-3 back off from the election" in fixed.stdout
     assert "backoff of lock-3: done" in fixed.stdout
     assert "restart" not in fixed.stdout
     assert "locks: recovered: " in fixed.stdout
@@ -199,8 +199,8 @@ def test_split_vote__found_then_ended_by_backing_off_and_what_was_held_is_held(
     watching.send_signal(signal.SIGINT)
     seen = watching.communicate(timeout=120)[0]
     assert watching.returncode == 130
-    assert "locks: with --fix lock-3 would now be made to give up its candidacy" in seen or (
-        "metadata: with --fix lock-3 would now be made to give up its candidacy" in seen
+    assert "locks: --fix would now make lock-3 back off from the election" in seen or (
+        "metadata: --fix would now make lock-3 back off from the election" in seen
     ), seen
     assert "making" not in seen
 

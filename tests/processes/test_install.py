@@ -85,7 +85,7 @@ class Checkout:
         """`make up` to its end, and everything is there; what it said."""
         code, said = self.start(*words).end()
         assert code == 0, said
-        assert "run a whole cluster on this machine" in said or "usage: dss up" in said
+        assert "Run a cluster on this machine" in said or "usage: dss up" in said
         venv = next((word[5:] for word in words if word.startswith("VENV=")), ".venv")
         program = f"import {', '.join(self.modules)}"
         subprocess.run([f"{venv}/bin/python", "-c", program], cwd=self.folder, check=True)
@@ -140,7 +140,7 @@ def test_started_twice__the_second_waits_for_the_first(checkout: Checkout) -> No
     code, said = first.end()
     assert code == 0, said
     assert "installing into .venv" in said
-    assert "another installation from this folder is under way: waiting for it" in second
+    assert "another installation from this folder is in progress: waiting for it" in second
     assert "✔" not in second
 
 
@@ -164,7 +164,7 @@ def test_full_disk__said_and_mended_when_there_is_room(checkout: Checkout) -> No
     with mounted(venv, "-t", "tmpfs", "-o", "size=8m", "tmpfs"):
         code, said = checkout.start().end()
         assert code != 0
-        assert "the disk is full: make room, then repeat the command" in said
+        assert "the disk is full: free some space, then run the command again" in said
         subprocess.run(["mount", "-o", "remount,size=200m", str(venv)], check=True)
         assert "✔ installed in .venv" in checkout.finish()
 

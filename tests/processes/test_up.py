@@ -17,8 +17,8 @@ from waiting import wait_until
 def test_up__ready_with_a_table_and_things_to_try(cluster: Cluster) -> None:
     text = "\n".join(cluster.lines)
     assert "lock-1 lock-2 lock-3   leader lock-" in text
-    assert "queue-1 queue-2 queue-3   32 partitions placed" in text
-    assert "cache-1 cache-2   main memory: sqlite" in text
+    assert "queue-1 queue-2 queue-3   32 partitions ready" in text
+    assert "cache-1 cache-2   backing store: sqlite" in text
     rows = [line.split() for line in cluster.lines if line.startswith("  ")]
     assert rows[0] == ["node", "role", "url", "state"]
     assert [row[0] for row in rows[1:9]] == cluster.all_names()
@@ -61,7 +61,7 @@ def test_second_up_on_the_same_data__refused(cluster: Cluster) -> None:
     assert cluster.process is not None
     done = dss("up", "--data-dir", str(cluster.data_dir), "--base-port", str(free_base_port()))
     assert done.returncode == 1
-    assert f"a dss up (pid {cluster.process.pid}) already runs" in done.stderr
+    assert f"dss up (pid {cluster.process.pid}) is already running" in done.stderr
     assert done.stderr.count("\n") == 1
 
 
@@ -71,9 +71,9 @@ def test_port_in_use__named_with_its_process_and_a_remedy(tmp_path: Path) -> Non
     with socket.create_server(("127.0.0.1", base + 12)):
         done = dss("up", "--data-dir", str(tmp_path / "data"), "--base-port", str(base))
     assert done.returncode == 1
-    assert f"port {base + 12} is taken by " in done.stderr
+    assert f"port {base + 12} is in use by " in done.stderr
     again = f"dss up --data-dir {tmp_path / 'data'} --base-port "
-    assert f"(pid {os.getpid()}). Stop it, or: {again}" in done.stderr
+    assert f"(pid {os.getpid()}). Stop it, or run: {again}" in done.stderr
 
 
 def test_even_number_of_lock_nodes__refused_78(tmp_path: Path) -> None:
@@ -98,7 +98,7 @@ def test_node_killed__is_started_again_and_said_so(cluster: Cluster) -> None:
     before = cluster.kill("cache-2")
     wait_until("cache-2 runs again", lambda: cluster.pid("cache-2") not in (0, before), 30)
     wait_until("all nodes are ready again", cluster.all_ready, 60)
-    expected = "cache-2 was ended by SIGKILL; starting it again in 0.5 s"
+    expected = "cache-2 was killed by SIGKILL; restarting in 0.5 s"
     wait_until("dss up says so", lambda: any(expected in line for line in cluster.lines), 5)
 
 

@@ -86,8 +86,8 @@ class _Contents(msgspec.Struct):
     def _count(self, group: int, machine: MetaMachine | LockMachine | QueueMachine) -> None:
         if machine.level > FEATURE_LEVEL:
             raise ConfigProblem(
-                f"group {group} is at feature level {machine.level}, this dss supports up to "
-                f"{FEATURE_LEVEL}: use the cluster's release"
+                f"group {group} is at feature level {machine.level}, but this dss supports up to "
+                f"{FEATURE_LEVEL}: use the same release as the cluster"
             )
         self.feature_level = max(self.feature_level, machine.level)
         if isinstance(machine, MetaMachine):
@@ -122,7 +122,8 @@ def create_backup(
     contents.add(META_GROUP, fetch(META_GROUP)[1])
     if has_queues and not contents.partitions:
         raise Unavailable(
-            "the cluster has no partitions yet: not all queue nodes have started. Nothing was done"
+            "no backup was created: the cluster has no partitions yet, because not all queue "
+            "nodes have started"
         )
     disks_before = lock_disks()
     parts: list[Part] = []
@@ -163,9 +164,13 @@ def read_manifest(folder: Location) -> Backup:
     if data is None:
         backups = [name for name in folder.list_folders() if re.fullmatch(f".+{_STAMP}", name)]
         hint = (
-            f". Name one of those in it, such as {folder.address}/{backups[-1]}" if backups else ""
+            f". Specify one of the backups in it, such as {folder.address}/{backups[-1]}"
+            if backups
+            else ""
         )
-        raise NotFound(f"{folder.address} is no complete backup: it has no {MANIFEST_NAME}{hint}")
+        raise NotFound(
+            f"{folder.address} is not a complete backup: it has no {MANIFEST_NAME}{hint}"
+        )
     decode_manifest(data, folder.address)  # checks the format version and the checksum
     return msgspec.json.decode(data, type=_ManifestFile).backup
 

@@ -57,7 +57,9 @@ def _empty_data_dir(config: NodeConfig) -> Iterator[Path]:
         contextlib.closing(DataDir.open(path, config.cluster_id, config.node_id)),
     ):
         if has_data(path):
-            raise ConfigProblem(f"DATA_DIR {path} has data: a backup goes into an empty one")
+            raise ConfigProblem(
+                f"DATA_DIR {path} already has data: a restore needs an empty directory"
+            )
         if (path / STAGING_NAME).exists():
             shutil.rmtree(path / STAGING_NAME)
         yield path

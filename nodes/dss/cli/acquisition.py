@@ -79,7 +79,9 @@ class Acquisition:
                 body = {"session": self._session, "token": response["token"]}
                 self._client.request("lock", "POST", f"{self._path}/release", body)
         if granted is None:
-            raise failure or CliError("not granted in time", EXIT_TRY_AGAIN, "lock_timeout")
+            raise failure or CliError(
+                "the lock was not granted in time", EXIT_TRY_AGAIN, "lock_timeout"
+            )
         if self._ttl_s is not None and time.monotonic() - started_s > self._ttl_s / 10:
             self._keep_alive()
         return granted

@@ -55,7 +55,7 @@ def backup(args: argparse.Namespace) -> int:
     if args.json:
         print(_as_json(manifest, address, pruned))
         return 0
-    print(f"{address}\nread back and checked: {_summary(manifest)}")
+    print(f"{address}\nverified: {_summary(manifest)}")
     for name in pruned.deleted:
         print(f"deleted {name}")
     for last in pruned.previous:
@@ -84,7 +84,7 @@ def restore(args: argparse.Namespace) -> int:
         return 0
     source = open_location(args.source, os.environ)
     if args.check:
-        print(f"checked: {_summary(archive.verify(source))}")
+        print(f"verified: {_summary(archive.verify(source))}")
         return 0
     # Imported here because it needs POSIX, and `dss backup` must work on Windows.
     from dss.local.restore import restore_all
@@ -106,10 +106,10 @@ def _restore_node(source: str, config: NodeConfig) -> str:
 
     node_id, path = config.node_id, Path(config.data_dir)
     if config.role == "cache":
-        return f"{node_id}: nothing to do, a backup has nothing of the cache"
+        return f"{node_id}: nothing to restore: backups do not include the cache"
     with file_errors(path):
         if has_data(path):
-            return f"{node_id}: nothing to do, {path} has data"
+            return f"{node_id}: nothing to restore: {path} already has data"
     try:
         manifest = write_seed(open_location(source, os.environ), config)
     except DssError as error:
@@ -118,8 +118,8 @@ def _restore_node(source: str, config: NodeConfig) -> str:
         if not _is_bootstrapped(config):
             raise
         discard_partial_seed(config)
-        return f"{node_id}: starts empty, to be let in by its running cluster ({error.message})"
-    return f"{node_id}: ready to found a cluster from {manifest.name}: {_summary(manifest)}"
+        return f"{node_id}: starting empty, to rejoin the running cluster ({error.message})"
+    return f"{node_id}: ready to bootstrap from {manifest.name}: {_summary(manifest)}"
 
 
 def _is_bootstrapped(config: NodeConfig) -> bool:

@@ -43,7 +43,7 @@ def set_(args: argparse.Namespace) -> int:
     response = http_client(args).request("cache", "PUT", path, raw=raw, headers=headers)
     version = response.headers.get("etag", "").strip('"')
     result = {"key": args.key, "version": version}
-    outcome = f"written, version {version}" if version else "gone at once, as --ttl 0 says"
+    outcome = f"written, version {version}" if version else "expired immediately because of --ttl 0"
     Output(args.json).show(result, f'"{args.key}" {outcome}')
     return 0
 
@@ -53,7 +53,7 @@ def get_many(args: argparse.Namespace) -> int:
     found = _batch(http_client(args), "get", "keys", args.keys)
     rows = [[item["key"], _cell(item)] for item in found]
     items = [item | {"version": str(item["version"])} for item in found]
-    Output(args.json).table({"items": items}, ["key", "value"], rows, "no such key")
+    Output(args.json).table({"items": items}, ["key", "value"], rows, "no keys found")
     return 0
 
 
@@ -62,13 +62,13 @@ def _cell(result: dict[str, Any]) -> str:
     is_utf8 = "value" in result
     data = result["value"].encode() if is_utf8 else base64.b64decode(result["value_base64"])
     text = decode_text(data, result.get("content_type", ""))
-    return "(no text: see --json)" if text is None else text
+    return "(binary: use --json)" if text is None else text
 
 
 def set_many(args: argparse.Namespace) -> int:
     """Set several keys. This is not atomic: if one key fails, others may have been written."""
     if len(args.pairs) % 2:
-        reason = f'"{args.pairs[-1]}" has no value: give KEY VALUE KEY VALUE …'
+        reason = f'"{args.pairs[-1]}" has no value: expected KEY VALUE KEY VALUE …'
         raise CliError(reason, EXIT_USAGE, "invalid")
     shared: dict[str, Any] = {"tags": args.tag} if args.tag else {}
     if args.ttl is not None:
@@ -94,7 +94,7 @@ def incr(args: argparse.Namespace) -> int:
 def touch(args: argparse.Namespace) -> int:
     body = {"key": args.key, "ttl_ms": _ms(args.ttl)}
     result = http_client(args).request("cache", "POST", "/v1/cache:touch", body).json()
-    expiry = "has no end now" if args.ttl is None else f"lives for {duration(args.ttl * 1000)} now"
+    expiry = "no longer expires" if args.ttl is None else f"expires in {duration(args.ttl * 1000)}"
     Output(args.json).show({"key": args.key, **result}, f'"{args.key}" {expiry}')
     return 0
 
@@ -108,18 +108,18 @@ def list_(args: argparse.Namespace) -> int:
         keys.update(page["keys"])
         after = page["next"]
     found = sorted(keys)
-    Output(args.json).table({"keys": found}, ["key"], [[key] for key in found], "no such key")
+    Output(args.json).table({"keys": found}, ["key"], [[key] for key in found], "no keys found")
     return 0
 
 
 def delete_many(args: argparse.Namespace) -> int:
     """Delete values by key, prefix or tag. Missing keys are not an error."""
     if (bool(args.keys), args.prefix is not None, bool(args.tag)).count(True) != 1:
-        raise CliError("give keys, or --prefix, or --tag: one of them", EXIT_USAGE, "invalid")
+        raise CliError("specify exactly one of KEY, --prefix and --tag", EXIT_USAGE, "invalid")
     client = http_client(args)
     if args.tag:
         client.request("cache", "POST", "/v1/cache:forget", {"tags": args.tag})
-        message = f"all values with {' or '.join(args.tag)} are forgotten"
+        message = f"invalidated all values tagged {' or '.join(args.tag)}"
         Output(args.json).show({"forgotten": args.tag}, message)
         return 0
     if args.prefix is None:
@@ -172,7 +172,9 @@ def line(args: argparse.Namespace) -> int:
     lines = sorted({view["node"]: view for view in found}.values(), key=_node)
     names = ("node", "state", "version", "home", "owner", "sharers", "phase", "epoch")
     rows = [[view.get(name) for name in names] for view in lines]
-    Output(args.json).table({"key": args.key, "nodes": lines}, names, rows, "no cache node answers")
+    Output(args.json).table(
+        {"key": args.key, "nodes": lines}, names, rows, "no cache node responded"
+    )
     return 0
 
 

@@ -38,7 +38,7 @@ def check_cache_homes(
         if name in failover_homes:
             view["served_by"] = failover_homes[name]
             lines.append(
-                f"the keys of {name} are served by {failover_homes[name]} until it is back"
+                f"the keys of {name} are served by {failover_homes[name]} until it returns"
             )
         elif name in healthy:
             view["served_by"] = name
@@ -46,9 +46,9 @@ def check_cache_homes(
             continue  # the node is unreachable from this machine, or owns no keys yet
         elif all_known:
             view["served_by"] = ""
-            lines.append(f"the keys of {name} are served by nobody: they are refused with 503")
+            lines.append(f"the keys of {name} are served by no node: requests fail with 503")
         else:
-            lines.append(f"the keys of {name} are served by no node that can be asked from here")
+            lines.append(f"the keys of {name} are served by no node that is reachable from here")
     return lines
 
 

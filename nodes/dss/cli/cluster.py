@@ -19,12 +19,12 @@ from dss.cli.cache_homes import check_cache_homes
 from dss.cli.connect import http_client
 from dss.cli.http import CliError, HttpClient, Problem
 from dss.cli.live import LiveOutput
-from dss.cli.output import Output
+from dss.cli.output import BAD, GOOD, Output, Styled
 from dss.local.partition_summary import summarize_partitions
 
 _MISSING_REPLICAS_LEVEL: Final = 3
 """The feature level from which queue nodes report the missing replicas of their partitions."""
-_NO_LEADER: Final = "no leader among the lock nodes that answer: locks are refused with 503"
+_NO_LEADER: Final = "no leader among the reachable lock nodes: lock requests fail with 503"
 
 
 def status(args: argparse.Namespace) -> int:
@@ -70,7 +70,7 @@ def _collect_status(client: HttpClient) -> dict[str, Any]:
         if partition_rows and view["role"] == "queue":
             view["missing_copies"] = missing[view["id"]]
     problems += [
-        f"{count} of {len(partition_rows)} partitions have no copy on {node} now"
+        f"{count} of {len(partition_rows)} partitions are missing their replica on {node}"
         for node, count in sorted(missing.items())
     ]
     caches = [view for view in views if view["role"] == "cache"]
@@ -146,20 +146,26 @@ def _lines(summary: dict[str, Any]) -> list[str]:
     if summary["leader"] is not None:
         lines.append(f"leader {summary['leader']}, term {summary['term']}")
     elif _NO_LEADER in lines and any(view["served_by"] for view in summary["nodes"]):
-        lines.append("the cache goes on: it needs no lock nodes")
+        lines.append("the cache is still available: it does not depend on the lock nodes")
     if linked := sum(view["state"] == "linked" for view in summary["nodes"]):
         lines.append(
-            f"{linked} of {len(summary['nodes'])} nodes cannot be asked from here; "
-            "linked: the node that answers has a link to it"
+            f"{linked} of {len(summary['nodes'])} nodes are not reachable from here; "
+            "'linked' means that the queried node is connected to them"
         )
     return lines
 
 
 def _rows(summary: dict[str, Any]) -> list[tuple[str, ...]]:
-    return [
-        (v["id"], v["role"], v["url"], v["problem"] or v["state"], _level(v))
-        for v in summary["nodes"]
-    ]
+    return [(v["id"], v["role"], v["url"], _state_cell(v), _level(v)) for v in summary["nodes"]]
+
+
+def _state_cell(view: dict[str, Any]) -> Styled:
+    if view["problem"]:
+        return Styled(view["problem"], BAD)
+    # A queue node has a feature level only if it is in at least one Raft group.
+    hosts_partitions = view["role"] == "queue" and view["feature_level"] is not None
+    is_good = hosts_partitions or view["state"] in ("leader", "ready")
+    return Styled(view["state"], GOOD if is_good else "")
 
 
 def _level(view: dict[str, Any]) -> str:
@@ -217,7 +223,7 @@ def _merge(node: dict[str, Any], probe: dict[str, Any] | None) -> dict[str, Any]
     if probe is None:
         up = bool(node.get("up"))
         reason = f" ({node['reason']})" if node.get("reason") else ""
-        problem = "" if up else f"does not answer{reason}"
+        problem = "" if up else f"not responding{reason}"
         return {**view, "state": "linked" if up else "down", "problem": problem}
     view["url"] = probe["url"]
     groups = probe["groups"]
@@ -239,7 +245,7 @@ def _merge(node: dict[str, Any], probe: dict[str, Any] | None) -> dict[str, Any]
 
 
 def partitions(args: argparse.Namespace) -> int:
-    return print_document(args, "/v1/partitions", "no partitions placed yet")
+    return print_document(args, "/v1/partitions", "no partitions assigned yet")
 
 
 def print_document(args: argparse.Namespace, path: str, empty: str) -> int:

@@ -128,7 +128,7 @@ class _LockNodes:
         self, member: str, responses: dict[str, dict[str, Any] | str], at_ms: int
     ) -> Sample:
         url = self.urls.get(member, self._advertised[member])
-        body = responses.get(url, "does not answer")
+        body = responses.get(url, "not responding")
         if isinstance(body, str):
             return unanswered(member, at_ms, f"{body} at {url}")
         return parse_status(member, body, at_ms)
@@ -138,7 +138,7 @@ class _LockNodes:
         try:
             response = self._client.get_from(url, "/v1/raft/status", _STATUS_TIMEOUT_S)
             if response is None:
-                return "does not answer"
+                return "not responding"
             body = response.json()
         except Problem as problem:
             if problem.status in (401, 403):
@@ -146,7 +146,7 @@ class _LockNodes:
             return str(problem)
         except CliError as error:
             return str(error)
-        return body if isinstance(body, dict) else "its Raft status is no object"
+        return body if isinstance(body, dict) else "its Raft status is not a JSON object"
 
 
 class _Doctor:
@@ -237,9 +237,9 @@ class _Doctor:
         name = _group_name(action.group_id)
         if action.kind not in TOUCHING:
             return f"{name}: {action.kind}: {action.message}"
-        remedy = "give up its candidacy" if action.kind == "backoff" else "restart"
+        remedy = "back off from the election" if action.kind == "backoff" else "restart"
         if action.dry_run:
-            return f"{name}: with --fix {action.member} would now be made to {remedy}"
+            return f"{name}: --fix would now make {action.member} {remedy}"
         return f"{name}: making {action.member} {remedy}"
 
     def _show_progress(self, started: float) -> None:
@@ -255,7 +255,7 @@ class _Doctor:
         if len(missing) == len(latest):
             verdict, code = "unreachable", EXIT_UNREACHABLE
             status = command(self._args, "status")
-            text = f"no lock node answers ({', '.join(latest)}). Are they running? {status}"
+            text = f"no lock node responds ({', '.join(latest)}). Are they running? {status}"
         elif stuck:
             verdict, code, text = "stuck", EXIT_FAILED, self._stuck_text(stuck[0])
         elif any(found.state != "Healthy" for found in diagnoses):
@@ -263,31 +263,30 @@ class _Doctor:
         elif missing:
             verdict, code = "degraded", EXIT_FAILED
             details = "; ".join(f"{member}: {reason}" for member, reason in missing.items())
-            text = f"degraded: locks are served, but one more failure may stop them. {details}"
+            text = f"degraded: locks are available, but one more failure may stop them. {details}"
         else:
             verdict, code = "healthy", 0
-            text = "healthy: every group of the lock nodes has a leader and all of them answer"
+            text = "healthy: all lock nodes respond, and each of their Raft groups has a leader"
         self._reporter.emit("verdict", text, verdict=verdict, exit_code=code)
         return code
 
     def _stuck_text(self, found: Diagnosis) -> str:
-        text = "stuck: locks are refused until somebody wins an election. "
+        text = "stuck: lock requests fail until a leader is elected. "
         if found.candidate is None:
-            return text + "No member may be touched safely: look at the nodes' clocks and load"
+            return text + "No automatic fix is safe: check the nodes' clocks and load"
         if self._policy.mode == "Enforce":
-            return text + "Backing off and restarting did not help: look at clocks, load, network"
+            return text + "Backoff and restart did not help: check the clocks, load and network"
         fix = command(self._args, "doctor", "--fix")
         return text + (
-            f"Next: {fix} asks {found.candidate} to give up its candidacy, and restarts it if that "
-            "does not help"
+            f"Next: {fix} makes {found.candidate} back off, and restarts it if that does not help"
         )
 
     def _leaderless_text(self, missing: dict[str, str]) -> str:
         if missing:
             details = "; ".join(f"{member}: {reason}" for member, reason in missing.items())
             return (
-                "no leader, and not all lock nodes can be seen. "
-                f"Start what is down first. {details}"
+                "no leader, and some lock nodes are unreachable. "
+                f"Start those nodes first. {details}"
             )
         watch = command(self._args, "doctor", "--watch")
-        return f"no leader yet, and it is no split vote: wait and look again, or: {watch}"
+        return f"no leader yet, but no split vote either. Try again shortly, or run: {watch}"

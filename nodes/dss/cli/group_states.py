@@ -43,7 +43,7 @@ class StateFetcher:
         """
         deadline_s = time.monotonic() + self._wait_s
         while True:
-            reason = "no node that answers leads it"
+            reason = "no reachable node is its leader"
             for url in [url for url, led in self._groups_by_leader.items() if group in (led or ())]:
                 found = self._request_state(url, group)
                 if isinstance(found, Response):
@@ -54,8 +54,8 @@ class StateFetcher:
                     url for url, led in self._groups_by_leader.items() if led is None
                 )
                 raise CliError(
-                    f"no backup was made: group {group}: {reason}"
-                    + (f". No answer from {unresponsive}" if unresponsive else ""),
+                    f"no backup was created: group {group}: {reason}"
+                    + (f". No response from {unresponsive}" if unresponsive else ""),
                     EXIT_TRY_AGAIN,
                     "no_quorum",
                 )
@@ -85,20 +85,20 @@ class StateFetcher:
             response = self._client.get_from(url, path, BACKUP_IDLE_MS_MAX / 1_000)
         except Problem as problem:
             if problem.status == 404:
-                return f"{url} does not hand it out. Is its release older than dss backup?"
+                return f"{url} cannot export its state. Does it run a release without backups?"
             if problem.status not in (429, 502, 503, 504):
                 raise
             return str(problem)
-        return response or f"{url} does not answer"
+        return response or f"{url} is not responding"
 
     def _verify(self, group: int, response: Response) -> Part:
         """Check the response's cluster id and checksum, and return its manifest entry."""
         headers, sha256 = response.headers, digest(response.body)
         if headers.get("dss-cluster-id") != self.cluster_id:
             raise CliError(
-                f"{response.endpoint} is no node of cluster {self.cluster_id!r}: check --endpoints"
+                f"{response.endpoint} is not in cluster {self.cluster_id!r}: check --endpoints"
             )
         if headers["dss-sha256"] != sha256:
-            raise CliError(f"group {group} was damaged on its way from {response.endpoint}")
+            raise CliError(f"group {group}: checksum mismatch from {response.endpoint}")
         index, log_ms = int(headers["dss-index"]), int(headers["dss-log-ms"])
         return Part(group, index, log_ms, len(response.body), sha256)

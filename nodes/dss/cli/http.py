@@ -59,10 +59,10 @@ class Problem(CliError):
         self.document = dict(document)
         code = str(document.get("code") or "")
         message = str(
-            document.get("detail") or document.get("title") or f"{endpoint} answered HTTP {status}"
+            document.get("detail") or document.get("title") or f"{endpoint} returned HTTP {status}"
         )
         if status == 404 and (not code or message.startswith("no route ")):
-            code = "unknown_route"  # a proxy sends no code, and older nodes send that of a miss
+            code = "unknown_route"  # proxies send no code, and older nodes send `not_found`
         retryable = code in _TRY_AGAIN_CODES or status in _TRY_AGAIN_STATUSES
         is_usage_error = status in (413, 422)
         exit_code = EXIT_TRY_AGAIN if retryable else EXIT_USAGE if is_usage_error else EXIT_FAILED
@@ -90,7 +90,7 @@ class Response:
             return json_bodies.loads(self.body) if exact else json.loads(self.body)
         except ValueError:
             raise CliError(
-                f"{self.endpoint} answered something that is not JSON. Is it a DSS node? "
+                f"{self.endpoint} returned a response that is not JSON. Is it a DSS node? "
                 "Check --endpoints"
             ) from None
 
@@ -154,7 +154,7 @@ class HttpClient:
             data = msgspec.json.encode(body)
             request_headers.setdefault("Content-Type", "application/json")
         timeout_s = (_READ_TIMEOUT_S if method == "GET" else _WRITE_TIMEOUT_S) + wait_ms / 1000
-        failures: list[str] = []
+        failures: dict[str, _NoResponse] = {}
         tried: set[str] = set()
         discovered = False
         candidates = [e for e in (self._endpoint_by_role.get(role), *self.endpoints) if e]
@@ -168,7 +168,7 @@ class HttpClient:
                 response = self._send(endpoint, method, path, data, request_headers, timeout_s)
             except _NoResponse as error:
                 self._unresponsive.add(endpoint)
-                failures.append(f"{endpoint}: {error}")
+                failures[endpoint] = error
             except Problem as problem:
                 if problem.code != "wrong_role":
                     raise
@@ -236,16 +236,17 @@ class HttpClient:
         except CliError:
             return []
 
-    def _unreachable_message(self, role: str, failures: list[str]) -> str:
+    def _unreachable_message(self, role: str, failures: Mapping[str, _NoResponse]) -> str:
         target = "node" if role not in ROLES else f"{role} node"
-        if failures and all("refused" in reason for reason in failures):
+        if failures and all(error.connection_refused for error in failures.values()):
             reason = "connection refused"
         else:
-            reason = "; ".join(failures[:2]) or "the endpoints belong to other roles"
+            causes = [f"{endpoint}: {error}" for endpoint, error in failures.items()]
+            reason = "; ".join(causes[:2]) or "the endpoints belong to other roles"
         shown = ", ".join(self.endpoints[:3]) + (", …" if len(self.endpoints) > 3 else "")
         return (
-            f"no {target} answers at {shown} ({reason}). "
-            f"Start a cluster with: {program()} up, or name one with --endpoints"
+            f"cannot reach a {target} at {shown} ({reason}). "
+            f"Start a cluster with: {program()} up, or point to one with --endpoints"
         )
 
     def _send(
@@ -258,7 +259,7 @@ class HttpClient:
         timeout_s: float,
     ) -> Response:
         if self._only_https and urlsplit(endpoint).scheme != "https":
-            raise _NoResponse("not asked: it is http://, and all endpoints given are https://")
+            raise _NoResponse("skipped: it uses http://, but all given endpoints use https://")
         request = urllib.request.Request(  # noqa: S310  # the scheme is checked in __init__
             endpoint + path, data=data, method=method, headers={**self._headers, **headers}
         )
@@ -277,17 +278,17 @@ class HttpClient:
                 url = urlsplit(location)
                 origin = f"{url.scheme}://{url.netloc.rpartition('@')[2]}"
                 raise CliError(
-                    f"{endpoint} redirects {method} to {origin}; nothing was done. "
-                    f"Ask there: --endpoints {origin}"
+                    f"{endpoint} redirects {method} to {origin}; the request was not executed. "
+                    f"Use: --endpoints {origin}"
                 ) from None
             document = _parse_problem(text)
             # A proxy also answers 502 or 503 when the node died after it executed the request.
             if error.code >= 500 and method != "GET" and not _is_from_node(document):
-                raise _indeterminate(f"{endpoint} answered HTTP {error.code}") from None
+                raise _indeterminate(f"{endpoint} returned HTTP {error.code}") from None
             raise Problem(error.code, document, endpoint) from None
         except urllib.error.URLError as error:
             if _failed_before_send(error.reason):
-                raise _NoResponse(_describe(error.reason)) from None
+                raise _NoResponse(error.reason) from None
             raise self._connection_lost(method, endpoint, error.reason) from None
         except (OSError, http.client.HTTPException) as error:
             raise self._connection_lost(method, endpoint, error) from None
@@ -296,8 +297,8 @@ class HttpClient:
     def _connection_lost(method: str, endpoint: str, error: object) -> Exception:
         """Return the error to raise when the connection breaks after the request was sent."""
         if method == "GET":
-            return _NoResponse(_describe(error))
-        return _indeterminate(f"{endpoint} broke the connection ({_describe(error)})")
+            return _NoResponse(error)
+        return _indeterminate(f"{endpoint} closed the connection ({_describe(error)})")
 
 
 class _RedirectHandler(urllib.request.HTTPRedirectHandler):
@@ -325,12 +326,16 @@ class _RedirectHandler(urllib.request.HTTPRedirectHandler):
 class _NoResponse(Exception):
     """The endpoint did not respond, and the request can safely be retried on another endpoint."""
 
+    def __init__(self, cause: object) -> None:
+        super().__init__(_describe(cause))
+        self.connection_refused = isinstance(cause, ConnectionRefusedError)
+
 
 def parse_node_list(cluster: Any) -> list[dict[str, Any]]:
     """Return the list of nodes in a `GET /v1/cluster` body. Raises CliError if there is none."""
     nodes = cluster.get("nodes") if isinstance(cluster, dict) else None
     if not isinstance(nodes, list):
-        raise CliError("the cluster list was not understood. Is it a DSS node? Check --endpoints")
+        raise CliError("the response has no list of nodes. Is it a DSS node? Check --endpoints")
     return nodes
 
 

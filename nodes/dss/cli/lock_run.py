@@ -71,7 +71,7 @@ def _run(command: Sequence[str], held: Held, changed: threading.Event) -> int:
             _terminate(process)
             raise _lock_lost_error(
                 held,
-                f"{command[0]} was stopped. Check what it had done, then run it again",
+                f"{command[0]} was stopped. Check how far it got before you run it again",
             )
     watcher.join()
     code = process.returncode

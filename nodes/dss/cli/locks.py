@@ -12,7 +12,7 @@ from dss.base.session_ids import SHORT_ID_CHARS, is_short_id
 from dss.cli.acquisition import Acquisition, close_session, open_session
 from dss.cli.connect import http_client, sdk_client
 from dss.cli.http import CliError, Problem, query, segment
-from dss.cli.output import Output, duration
+from dss.cli.output import GOOD, PENDING, Output, Styled, duration
 from dss.cli.suggestions import command
 from dss.cli.wait_notice import wait_notice
 
@@ -35,11 +35,11 @@ def acquire(args: argparse.Namespace) -> int:
     )  # fmt: skip
     Output(args.json).show(
         result,
-        f'lock "{args.name}" is yours: token {granted["token"]}, session {session}, '
-        f"for {args.ttl:g} s unless kept alive"
+        f'lock "{args.name}" acquired: token {granted["token"]}, session {session}, '
+        f"expires in {args.ttl:g} s without a keepalive"
         if not args.session
-        else f'lock "{args.name}" is yours: token {granted["token"]}, session {session}',
-        f"give it back: {command(args, *release)}",
+        else f'lock "{args.name}" acquired: token {granted["token"]}, session {session}',
+        f"to release it: {command(args, *release)}",
     )
     return 0
 
@@ -66,8 +66,8 @@ def _require_full_session_id(args: argparse.Namespace) -> Iterator[None]:
             raise
         raise CliError(
             f"--session {args.session} is a short id, the first {SHORT_ID_CHARS} characters of a "
-            "session's id, and the whole id is needed: `dss lock acquire` printed it, and "
-            f"`{command(args, 'lock', 'show', args.name)}` shows it to an admin token",
+            "session id. Use the full id: `dss lock acquire` printed it, and "
+            f"`{command(args, 'lock', 'show', args.name)}` shows it if you use an admin token",
             EXIT_USAGE,
             problem.code,
         ) from None
@@ -112,27 +112,34 @@ def list_(args: argparse.Namespace) -> int:
         )
         for item in items
     ]
-    header = ("lock", "mode", "held by", "token", "for", "waiting")
-    Output(args.json).table({"items": items}, header, rows, "no lock is held")
+    header = ("lock", "mode", "held by", "token", "held for", "waiting")
+    Output(args.json).table({"items": items}, header, rows, "no locks are held")
     return 0
 
 
 def show(args: argparse.Namespace) -> int:
     lock = http_client(args).request("lock", "GET", f"/v1/locks/{segment(args.name)}").json()
     rows = [
-        ("holds", h["label"], h["session"], lock["mode"], h["token"], duration(h["held_ms"]))
+        (
+            Styled("holder", GOOD),
+            h["label"],
+            h["session"],
+            lock["mode"],
+            h["token"],
+            duration(h["held_ms"]),
+        )
         for h in lock["holders"]
     ]
     rows += [
-        (f"waits, {w['position']}.", w["label"], w["session"], w["mode"], None,
+        (Styled(f"waiter {w['position']}", PENDING), w["label"], w["session"], w["mode"], None,
          duration(w["waiting_ms"]))
         for w in lock["waiters"]
     ]  # fmt: skip
-    header = ("", "who", "session", "mode", "token", "for")
+    header = ("", "client", "session", "mode", "token", "duration")
     Output(args.json).table(lock, header, rows, f'lock "{args.name}" is free')
     hidden = lock["waiting"] - len(lock["waiters"])
     if hidden > 0 and not args.json:
-        Output(False).show(None, f"and {hidden} more that wait")
+        Output(False).show(None, f"and {hidden} more waiting")
     return 0
 
 
@@ -142,7 +149,7 @@ def explain(args: argparse.Namespace) -> int:
         http_client(args).request("lock", "GET", f"/v1/locks/{segment(args.name)}/explain").json()
     )
     first, *more = found["summary"]
-    if not first.startswith("lock "):
+    if found["holders"] or found["waiters"]:  # only a free lock's summary names the lock
         first = f'lock "{args.name}" is {first}'
     Output(args.json).show(found, first, *more)
     return 0
@@ -164,8 +171,8 @@ def history(args: argparse.Namespace) -> int:
         )
         for past in found["items"]
     ]
-    header = ("token", "held by", "mode", "granted", "for", "ended")
-    empty = f'nothing is remembered of lock "{args.name}"'
+    header = ("token", "held by", "mode", "granted", "held for", "ended")
+    empty = f'no history for lock "{args.name}"'
     Output(args.json).table(found, header, rows, empty)
     return 0
 
@@ -175,9 +182,9 @@ def break_(args: argparse.Namespace) -> int:
     path = f"/v1/locks/{segment(args.name)}{query(reason=args.reason or None)}"
     found = http_client(args).request("lock", "DELETE", path).json()
     lines = [
-        f'lock "{args.name}" was taken from {past["holder"]}, who held it for '
+        f'lock "{args.name}" was force-released from {past["holder"]}, which held it for '
         f"{duration(past['held_ms'])} with token {past['token']}"
         for past in found["broken"]
     ]
-    Output(args.json).show(found, *(lines or [f'nobody held lock "{args.name}"']))
+    Output(args.json).show(found, *(lines or [f'lock "{args.name}" was not held']))
     return 0

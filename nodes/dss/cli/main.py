@@ -80,7 +80,7 @@ def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> 
     if _needs_posix(args) and not hasattr(os, "fork"):
         return _report_error(args, _NO_NODES_ON_WINDOWS, EXIT_FAILED, "unsupported_platform")
     if bad := _decode_arguments(args):
-        message = f"{bad} is not UTF-8 text, as names, keys and values are"
+        message = f"{bad} is not valid UTF-8: names, keys and values must be UTF-8 text"
         return _report_error(args, message, EXIT_USAGE, "invalid")
     module_name, _, function_name = args.run.partition(":")
     try:
@@ -92,7 +92,7 @@ def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> 
     except KeyboardInterrupt:
         return _INTERRUPTED
     except UnicodeEncodeError:
-        message = "DSS_TOKEN, DSS_HOST_HEADER and the endpoints: expected ASCII characters alone"
+        message = "DSS_TOKEN, DSS_HOST_HEADER and the endpoints must contain only ASCII characters"
         return _report_error(args, message, EXIT_USAGE, "invalid")
     except BrokenPipeError:  # the reader closed the pipe, as in `dss … | head`
         _redirect_to_devnull(sys.stdout)
@@ -102,7 +102,7 @@ def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> 
 
         if isinstance(error, OSError) and not _is_writable(sys.stdout):  # such as a full disk
             _redirect_to_devnull(sys.stdout)
-            message = f"standard output cannot be written: {error.strerror}"
+            message = f"cannot write to standard output: {error.strerror}"
             return _report_error(args, message, EXIT_FAILED, "output_failed")
         if not isinstance(error, CliError):
             raise
@@ -181,7 +181,7 @@ def _has_undecoded_bytes(word: str) -> bool:
 def _unknown_arguments_message(args: argparse.Namespace, unknown: Sequence[str]) -> str:
     words = " ".join(unknown)
     if args.run == "dss.cli.locks:run" and not args.command_line and not unknown[0].startswith("-"):
-        return f"the command stands behind --: dss lock run {args.name} -- {words}"
+        return f"put the command after --: dss lock run {args.name} -- {words}"
     return f"unrecognized arguments: {words}"
 
 

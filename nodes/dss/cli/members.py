@@ -16,7 +16,7 @@ from dss.base.levels import BASE_LEVEL
 from dss.cli import rebalance
 from dss.cli.connect import http_client
 from dss.cli.http import CliError, HttpClient, segment
-from dss.cli.output import Output, duration
+from dss.cli.output import BAD, GOOD, Output, Styled, duration
 from dss.cli.suggestions import command
 
 _PATH: Final = "/v1/raft/members"
@@ -69,13 +69,11 @@ def replace(args: argparse.Namespace) -> int:
         return rebalance.replace(client, args)
     listed = _wait_until_reachable(client, args.node_id, min(args.wait, _LINK_WAIT_S))
     if listed and all(member["up"] for member in listed):
-        raise CliError(
-            f"{args.node_id} has the disk that the groups know: there is nothing to replace"
-        )
+        raise CliError(f"{args.node_id} still has its original disk: there is nothing to replace")
     if any(not (member["lost_disk"] or member["up"]) for member in listed):
         raise CliError(
-            f"{args.node_id} does not answer the lock nodes: start it with its new, empty data "
-            "directory, then repeat this",
+            f"{args.node_id} is unreachable from the lock nodes: start it with its new, empty "
+            "data directory, then run this command again",
             EXIT_TRY_AGAIN,
             "unavailable",
         )
@@ -118,8 +116,8 @@ def _wait_until_voter(client: HttpClient, args: argparse.Namespace) -> dict[str,
             return view
         if time.monotonic() >= deadline:
             raise CliError(
-                f"{node_id} is a learner, not a voter yet: it becomes one when it has caught up. "
-                f"Look again with: {command(args, 'members', 'ls')}",
+                f"{node_id} is still a learner, and becomes a voter once it has caught up. "
+                f"Check its progress with: {command(args, 'members', 'list')}",
                 EXIT_TRY_AGAIN,
                 "catching_up",
             )
@@ -131,7 +129,7 @@ def _show(args: argparse.Namespace, view: dict[str, Any]) -> None:
         (
             group["group_id"],
             member["node_id"],
-            "leader" if member["leader"] else member["role"],
+            Styled("leader", GOOD) if member["leader"] else member["role"],
             _state(member),
             member["lag"],
             duration(member["last_contact_ms"]),
@@ -143,7 +141,7 @@ def _show(args: argparse.Namespace, view: dict[str, Any]) -> None:
         for member in group["members"]
     ]
     header = (
-        "group", "node", "role", "state", "lag", "heard of", "level", "supports", "incarnation",
+        "group", "node", "role", "state", "lag", "last contact", "level", "supports", "incarnation",
     )  # fmt: skip
     Output(args.json).table(view, header, rows, "no members")
 
@@ -160,5 +158,5 @@ def _show_queue_nodes(listed: list[dict[str, Any]]) -> None:
 
 def _state(member: dict[str, Any]) -> str:
     if member["lost_disk"]:
-        return "its disk was lost: dss members replace"
-    return "up" if member["up"] else "down"
+        return Styled("disk lost: run dss members replace", BAD)
+    return Styled("up", GOOD) if member["up"] else Styled("down", BAD)

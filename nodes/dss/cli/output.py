@@ -13,6 +13,21 @@ from typing import Any, Final, TextIO
 
 from dss.cli.json_bodies import dumps
 
+GOOD: Final = "green"
+PENDING: Final = "yellow"
+BAD: Final = "red"
+
+
+class Styled(str):
+    """The text of a table cell, with a colour for terminals: GOOD, PENDING, BAD or "" for none."""
+
+    style: str
+
+    def __new__(cls, text: str, style: str) -> Styled:
+        cell = super().__new__(cls, escape_controls(text))
+        cell.style = style
+        return cell
+
 
 class Output:
     """Prints a command's results. With `as_json`, each result is one JSON document."""
@@ -74,17 +89,12 @@ class Output:
 
 
 _WIDTH_MAX: Final = 40
-_GOOD: Final = ("leader", "ready", "up", "holds")
-_WRONG: Final = ("down", "does not answer", "its disk was lost", "no leader")
+"""The length above which a cell does not widen its column."""
 
 
 def style_of(cell: str) -> str:
-    """A colour for what a reader looks for: who leads, who waits, what is wrong."""
-    if cell in _GOOD or cell.startswith("leads "):
-        return "green"
-    if cell.startswith("waits"):
-        return "yellow"
-    return "red" if cell.startswith(_WRONG) else ""
+    """Return the rich style of a table cell, or "" if it has none."""
+    return cell.style if isinstance(cell, Styled) else ""
 
 
 def _width(column: Sequence[str]) -> int:
@@ -107,6 +117,8 @@ def truncate(text: str, length: int) -> str:
 def _cell(value: object) -> str:
     if value is None:
         return "-"
+    if isinstance(value, Styled):
+        return value
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, dict):  # omit zero counts: `S 3`, not `I 0 S 3 E 0 M 0`

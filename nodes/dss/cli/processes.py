@@ -54,7 +54,9 @@ def config_check(args: argparse.Namespace) -> int:
             env = read_env_file(args.env_file, os.environ)
         except FileNotFoundError:
             # .env.example exists only in a source checkout.
-            hint = f". Make one: cp .env.example {source}" if os.path.exists(".env.example") else ""
+            hint = (
+                f". Create it: cp .env.example {source}" if os.path.exists(".env.example") else ""
+            )
             raise ConfigProblem(f"{source} does not exist{hint}") from None
         except (OSError, ValueError) as error:
             raise ConfigProblem(f"{source}: {getattr(error, 'strerror', None) or error}") from None
@@ -74,5 +76,7 @@ def config_check(args: argparse.Namespace) -> int:
         print(f"{source}: no problems found", flush=True)
     if problems and args.env_file is None and "NODE_ID" not in os.environ:
         words = command(args, "config", "check", "--env-file", ".env")
-        print(f"This is no node's environment. For the compose stack's: {words}", file=sys.stderr)
+        print(
+            f"This is not a node's environment. To check a Compose stack: {words}", file=sys.stderr
+        )
     return EXIT_CONFIG if problems else 0

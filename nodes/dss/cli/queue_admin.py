@@ -11,14 +11,14 @@ from dss.base.errors import EXIT_FAILED
 from dss.base.limits import LIST_ITEMS_MAX
 from dss.cli.http import CliError, query
 from dss.cli.json_bodies import dumps
-from dss.cli.output import Output, duration, truncate
+from dss.cli.output import GOOD, Output, Styled, duration, truncate
 from dss.cli.queue_nodes import QueueClient, body_of
 from dss.cli.suggestions import command
 
 _LIVE_STATES: Final = ("ready", "leased", "delayed", "behind")
 _SOURCE_QUEUE_HEADER: Final = "dss-dead-queue"
 """The header that names the source queue of a message in a dead-letter queue."""
-_NOT_DEAD: Final = "the others are no dead letters of this queue (any more)"
+_NOT_DEAD: Final = "the remaining ids are not dead letters of this queue"
 _ORPHAN_SCAN_LIMIT: Final = 100
 _BODY_CHARS: Final = 60
 """The maximum length of a message body in a table. --json prints the whole body."""
@@ -30,9 +30,9 @@ def list_(args: argparse.Namespace) -> int:
     columns = ("ready", "leased", "delayed", "dead")
     rows = [(item["name"], *(item[column] for column in columns)) for item in items]
     if found["items"]:
-        empty = f'no queue begins with "{args.prefix}"'
+        empty = f'no queue name starts with "{args.prefix}"'
     else:
-        empty = f"no queues yet: {command(args, 'queue', 'create', 'NAME')}"
+        empty = f"no queues yet. Create one: {command(args, 'queue', 'create', 'NAME')}"
     Output(args.json).table({"items": items}, ("queue", *columns), rows, empty)
     return 0
 
@@ -74,7 +74,7 @@ def peek(args: argparse.Namespace) -> int:
         )
         for message in found["items"]
     ]
-    header = ("id", "state", "tries", "age", "key", "body")
+    header = ("id", "state", "attempts", "age", "key", "body")
     Output(args.json).table(found, header, rows, f'queue "{args.queue}" is empty')
     return 0
 
@@ -87,7 +87,7 @@ def _peek_dead(args: argparse.Namespace) -> int:
          duration(message.get("dead_ms")), message.get("key"), _body(message))
         for message in found["items"]
     ]  # fmt: skip
-    header = ("id", "cause", "reason", "tries", "dead for", "key", "body")
+    header = ("id", "cause", "reason", "attempts", "dead for", "key", "body")
     Output(args.json).table(found, header, rows, f'queue "{args.queue}" has no dead letters')
     return 0
 
@@ -134,7 +134,7 @@ def redrive(args: argparse.Namespace) -> int:
     client = QueueClient(args)
     found = client.request("POST", args.queue, "/dead/redrive", body).json()
     where = f' to "{args.to}"' if args.to is not None else ""
-    Output(args.json).show(found, f"{_count(found, 'dead letter')} sent again{where}")
+    Output(args.json).show(found, f"{_count(found, 'dead letter')} requeued{where}")
     hint = _orphan_hint(args, client) if args.to is None else ""
     if found["count"] < len(args.id):
         raise CliError(hint or _NOT_DEAD, EXIT_FAILED)
@@ -163,7 +163,10 @@ def _orphan_hint(args: argparse.Namespace, client: QueueClient) -> str:
         return ""
     names = ", ".join(f'"{name}"' for name in sorted(origins))
     retry = command(args, "queue", "redrive", args.queue, "--to", "OTHER")
-    return f"what died in {names} stays, as that queue is gone. Send it to another one: {retry}"
+    return (
+        f"dead letters from {names} were not requeued, because their queue no longer exists. "
+        f"Choose another destination: {retry}"
+    )
 
 
 def drop(args: argparse.Namespace) -> int:
@@ -186,14 +189,14 @@ def purge(args: argparse.Namespace) -> int:
         _drop(args, {"all": True})
         return 0
     found = QueueClient(args).request("POST", args.queue, "/purge", {}).json()
-    line = f"{_count(found, 'message')} deleted; what is leased stays, and so do dead letters"
+    line = f"{_count(found, 'message')} deleted; leased messages and dead letters were kept"
     Output(args.json).show(found, line)
     return 0
 
 
 def delete(args: argparse.Namespace) -> int:
     QueueClient(args).request("DELETE", args.queue)
-    Output(args.json).show({"name": args.queue}, f'queue "{args.queue}" is deleted')
+    Output(args.json).show({"name": args.queue}, f'queue "{args.queue}" deleted')
     return 0
 
 
@@ -204,7 +207,8 @@ def _count(found: dict[str, Any], noun: str) -> str:
 def _state(message: dict[str, Any]) -> str:
     """Format a message's state with the time left in that state, such as `leased, 12 s`."""
     due_ms = message.get("due_ms")
-    return str(message["state"]) if due_ms is None else f"{message['state']}, {duration(due_ms)}"
+    text = message["state"] if due_ms is None else f"{message['state']}, {duration(due_ms)}"
+    return Styled(text, GOOD if message["state"] == "ready" else "")
 
 
 def _body(message: dict[str, Any]) -> str:

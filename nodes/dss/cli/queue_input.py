@@ -78,7 +78,7 @@ class BodyParser:
         self._warnings += 1
         if self._warnings == 1:
             message = (
-                f"{problem}. It is sent as text. Use --format json to refuse such input, or "
+                f"{problem}. It is sent as text. Use --format json to reject such input, or "
                 "--format text if it is text. Each message must be on one line (jq -c)"
             )
         elif self._warnings <= _WARNINGS_MAX:

@@ -52,7 +52,7 @@ class QueueClient:
         except Problem as problem:
             if problem.status == _NOT_ALLOWED or problem.code in _NO_SUCH_ROUTE:
                 raise UnsupportedRoute(
-                    f"{problem}: the queue node is of an older release. Upgrade it first",
+                    f"{problem}: the queue node runs an older release. Upgrade it first",
                     EXIT_FAILED,
                     problem.code,
                 ) from None
@@ -65,7 +65,7 @@ def in_commands(message: str, args: argparse.Namespace, queue: str) -> str:
     for words in _MAKE_ROOM:
         theirs = f"(dss queue {' '.join(words)} {queue})"
         message = message.replace(theirs, f"({command(args, 'queue', *words, queue)})")
-    check = f"check the name ({command(args, 'queue', 'ls')}), or create it: "
+    check = f"check the name ({command(args, 'queue', 'list')}), or create it: "
     return _CREATE.sub(lambda found: check + command(args, "queue", "create", found[1]), message)
 
 

@@ -67,7 +67,7 @@ class _Progress:
                     raise TooLarge(f"{location} is longer than {BODY_BYTES_MAX:,} bytes")
                 body = self._bodies.parse(text, location)
             except (Invalid, TooLarge) as error:
-                error.message += f"; from line {batch[0][0]:,} on nothing was sent"
+                error.message += f"; line {batch[0][0]:,} and all later lines were not sent"
                 raise
             found.append(
                 NewMessage(
@@ -162,7 +162,7 @@ def _batch_error(numbers: Sequence[int], results: Sequence[Result], before: int)
         parts.append(f"all after line {last:,}")
     report = f"lines sent: {before + len(results) - len(errors):,}; not sent: {', '.join(parts)}"
     if unknown:
-        report += f"; perhaps sent: {', '.join(_ranges(unknown, numbers))}"
+        report += f"; possibly sent: {', '.join(_ranges(unknown, numbers))}"
     cause = next(iter(errors.values()))
     cause.message = f"{report}. {cause.message}"
     return cause

@@ -34,16 +34,16 @@ def create(args: argparse.Namespace) -> int:
     )
     settings = {name: None if value == "" else value for name, value in given.items()}
     result = _create(QueueClient(args), args.queue, settings)
-    Output(args.json).show(result, f'queue "{args.queue}" is there')
+    Output(args.json).show(result, f'queue "{args.queue}" is ready')
     return 0
 
 
 def pause(args: argparse.Namespace) -> int:
-    return _set_paused(args, True, "is paused: it takes messages, and delivers none")
+    return _set_paused(args, True, "paused: it accepts messages but does not deliver them")
 
 
 def resume(args: argparse.Namespace) -> int:
-    return _set_paused(args, False, "delivers messages")
+    return _set_paused(args, False, "resumed")
 
 
 def _set_paused(args: argparse.Namespace, paused: bool, done: str) -> int:
@@ -89,8 +89,8 @@ def check_dedup_id(args: argparse.Namespace, count: int) -> None:
     """Raise Invalid if --dedup-id is used for several messages: only the first would be kept."""
     if args.dedup_id is not None and count > 1:
         raise Invalid(
-            "--dedup-id names one message, and there are several: nothing was sent. "
-            "Send each by itself, with an id of its own"
+            "--dedup-id applies to a single message, but several were given: nothing was sent. "
+            "Send each message separately, with its own id"
         )
 
 
@@ -160,7 +160,7 @@ def receive(args: argparse.Namespace) -> int:
         left_ms = max(0, round((deadline_s - time.monotonic()) * 1000))
     rows = [(m["id"], m.get("deliveries"), body_of(m), m["receipt"]) for m in messages]
     header = ("id", "deliveries", "body", "receipt")
-    Output(args.json).table(response, header, rows, f'queue "{args.queue}": no message')
+    Output(args.json).table(response, header, rows, f'queue "{args.queue}": no messages')
     if args.ack and messages:
         sys.stdout.flush()  # if the output fails, skip the ack so that the messages are redelivered
         return _settle(client, args.queue, "ack", {"receipts": [m["receipt"] for m in messages]})
@@ -172,7 +172,7 @@ def ack(args: argparse.Namespace) -> int:
 
 
 def nack(args: argparse.Namespace) -> int:
-    return _settle_receipts(args, "nack", "failed", delay_ms=_ms(args.delay), reason=args.reason)
+    return _settle_receipts(args, "nack", "nacked", delay_ms=_ms(args.delay), reason=args.reason)
 
 
 def reject(args: argparse.Namespace) -> int:
@@ -185,9 +185,9 @@ def extend(args: argparse.Namespace) -> int:
 
 def release(args: argparse.Namespace) -> int:
     try:
-        return _settle_receipts(args, "release", "given back")
+        return _settle_receipts(args, "release", "released")
     except UnsupportedRoute:  # older nodes only have nack, which counts as a delivery attempt
-        return _settle_receipts(args, "nack", "given back, as tries,")
+        return _settle_receipts(args, "nack", "released (counted as attempts)")
 
 
 def withdraw(args: argparse.Namespace) -> int:
@@ -200,13 +200,13 @@ def stats(args: argparse.Namespace) -> int:
     if args.queue:
         result = client.request("GET", args.queue, "/stats").json()
         rows = [(name, value) for name, value in result.items() if name != "name"]
-        Output(args.json).table(result, ("", args.queue), rows, "nothing known")
+        Output(args.json).table(result, ("", args.queue), rows, "no statistics")
         return 0
     listed = client.request("GET", "").json()
     items = listed["items"]
     names = list(dict.fromkeys(name for item in items for name in item))
     rows = [[item.get(name) for name in names] for item in items]  # type: ignore[misc]
-    empty = f"no queues yet: {command(args, 'queue', 'create', 'NAME')}"
+    empty = f"no queues yet. Create one: {command(args, 'queue', 'create', 'NAME')}"
     Output(args.json).table(listed, names, rows, empty)
     return 0
 
@@ -249,7 +249,7 @@ def _settle(
         count = len(body.get("receipts") or body["ids"])
         output.show(response, f"{done} {count - len(bad)} of {count}")
     if bad:
-        raise CliError(str(bad[0].get("message", f"{verb}: refused")), EXIT_FAILED)
+        raise CliError(str(bad[0].get("message", f"{verb} failed")), EXIT_FAILED)
     return 0
 
 

@@ -33,27 +33,29 @@ def is_queue_node(client: HttpClient, args: argparse.Namespace) -> bool:
             response = client.request("lock", "GET", _PATH).json()
             matches = args.node_id in (node["node_id"] for node in response["nodes"])
     if not matches and getattr(args, "dry_run", False):
-        raise CliError(f"--dry-run: {args.node_id} is no queue node of this cluster", EXIT_USAGE)
+        raise CliError(f"--dry-run: {args.node_id} is not a queue node of this cluster", EXIT_USAGE)
     return matches
 
 
 def add(client: HttpClient, args: argparse.Namespace) -> int:
     plan = _plan(client, args, _PATH, {"node_id": args.node_id, "dry_run": args.dry_run})
-    return _wait_for_plan(client, args, plan, f"{args.node_id} carries its share of the partitions")
+    return _wait_for_plan(
+        client, args, plan, f"{args.node_id} now hosts its share of the partitions"
+    )
 
 
 def remove(client: HttpClient, args: argparse.Namespace) -> int:
     path = f"{_PATH}/{segment(args.node_id)}/remove"
     plan = client.request("lock", "POST", path, {"dry_run": args.dry_run}).json()
     return _wait_for_plan(
-        client, args, plan, f"{args.node_id} carries nothing: it may be switched off"
+        client, args, plan, f"{args.node_id} hosts no partitions and can be shut down"
     )
 
 
 def replace(client: HttpClient, args: argparse.Namespace) -> int:
     path = f"{_PATH}/{segment(args.node_id)}/replace"
     plan = _plan(client, args, path, None)
-    return _wait_for_plan(client, args, plan, f"{args.node_id} has all its copies again")
+    return _wait_for_plan(client, args, plan, f"{args.node_id} has recovered all its replicas")
 
 
 def _plan(client: HttpClient, args: argparse.Namespace, path: str, body: Any) -> dict[str, Any]:
@@ -92,7 +94,7 @@ def _wait_for_plan(
             _progress("")
             raise CliError(
                 f"{in_place} of {len(partitions)} partitions are in place after {spent_s:.0f} s; "
-                f"the others go on by themselves. Look again with: {command(args, 'ring')}",
+                f"the rest continue in the background. Check them with: {command(args, 'ring')}",
                 EXIT_TRY_AGAIN,
                 "moving",
             )
@@ -119,14 +121,14 @@ def _is_in_place(row: dict[str, Any], plan: dict[str, Any]) -> bool:
 def _describe_plan(client: HttpClient, plan: dict[str, Any]) -> str:
     new: Sequence[dict[str, Any]] = plan["new_copies"]
     if not new:
-        return "nothing has to move"
+        return "no replicas need to move"
     bytes_by_partition = {row["partition"]: row.get("bytes", 0) for row in fetch_partitions(client)}
     size = sum(bytes_by_partition[move["partition"]] for move in new)
     nodes = ", ".join(sorted({move["to"] for move in new}))
     share = 100 * len(new) / plan["copies"]
     time_ms = 1_000 * (_MOVE_OVERHEAD_S * len(new) + size / _BYTES_PER_S)
     return (
-        f"{len(new)} of {plan['copies']} copies ({share:.1f} %) are made on {nodes}: "
+        f"{len(new)} of {plan['copies']} replicas ({share:.1f} %) will be copied to {nodes}: "
         f"{size / 1_000_000:.1f} MB, about {duration(time_ms)}"
     )
 
@@ -134,7 +136,7 @@ def _describe_plan(client: HttpClient, plan: dict[str, Any]) -> str:
 def _progress_text(in_place: int, count: int, moved: int, spent_s: float) -> str:
     text = f"{in_place} of {count} partitions in place"
     if moved:
-        text += f", about {duration(1_000 * spent_s / moved * (count - in_place))}"
+        text += f", about {duration(1_000 * spent_s / moved * (count - in_place))} left"
     return text
 
 

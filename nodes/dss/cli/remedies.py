@@ -87,24 +87,21 @@ class Remediator:
     def _backoff(self, action: Action, url: str) -> None:
         body = {"group_id": action.group_id, "boot_id": action.boot_id}
         if self._client.post_to(url, "/v1/raft/backoff", body) is None:
-            raise _ActionFailed(f"{action.member} does not answer")
+            raise _ActionFailed(f"{action.member} is not responding")
 
     def _restart(self, action: Action, url: str) -> None:
         member, parts = action.member, urlsplit(url)
         if parts.hostname not in _LOOPBACK or parts.port is None:
-            raise _ActionFailed(
-                f"{member} at {url} is not on this machine: restart it there by hand"
-            )
+            raise _ActionFailed(f"{member} at {url} is not on this machine: restart it manually")
         process = self._find_process(member, parts.port)
         container = None if process is not None else _find_container(member, parts.port)
         if process is None and container is None:
             raise _ActionFailed(
-                f"neither a process nor a container of this user has {url}: restart {member} by "
-                "hand"
+                f"no process or container of this user listens at {url}: restart {member} manually"
             )
         boot_id = self._boot_id(url)
         if not boot_id:
-            raise _ActionFailed(f"{member} does not answer: what runs there may be another process")
+            raise _ActionFailed(f"{member} is not responding, so its process cannot be identified")
         if boot_id != action.boot_id:
             raise _ActionFailed(f"{member} has been restarted since it was diagnosed")
         if process is not None:
@@ -126,7 +123,7 @@ class Remediator:
         deadline = time.monotonic() + _RESTART_TIMEOUT_S
         while self._boot_id(url) in ("", old):
             if time.monotonic() >= deadline:
-                raise _ActionFailed(f"{member} was stopped and does not answer again: see its log")
+                raise _ActionFailed(f"{member} was stopped and has not come back: see its log")
             time.sleep(_POLL_INTERVAL_S)
 
     # --- local processes ----------------------------------------------------------------------
@@ -164,7 +161,7 @@ class Remediator:
         return "up" in argv and any("dss" in word for word in argv)
 
     def _restart_process(self, member: str, url: str, process: _Process) -> None:
-        self._report(f"SIGTERM to {member} (pid {process.pid})")
+        self._report(f"sending SIGTERM to {member} (pid {process.pid})")
         try:
             os.kill(process.pid, signal.SIGTERM)
         except OSError as error:
@@ -172,11 +169,11 @@ class Remediator:
         deadline = time.monotonic() + _STOP_TIMEOUT_S
         while self._is_running(process.pid):
             if time.monotonic() >= deadline:
-                raise _ActionFailed(f"{member} (pid {process.pid}) does not stop on SIGTERM")
+                raise _ActionFailed(f"{member} (pid {process.pid}) did not stop after SIGTERM")
             time.sleep(_POLL_INTERVAL_S)
         if not process.supervised and not self._restarted_externally(url):
             self._report(
-                f"nothing started {member} again within {_OTHER_SUPERVISOR_S:g} s: starting"
+                f"{member} was not restarted within {_OTHER_SUPERVISOR_S:g} s: starting it"
             )
             _start(process)
 
@@ -223,7 +220,7 @@ def _start(process: _Process) -> None:
             )
     except OSError as error:
         raise _ActionFailed(
-            f"{process.argv[0]}: {error.strerror}: start the node by hand"
+            f"{process.argv[0]}: {error.strerror}: start the node manually"
         ) from None
 
 

@@ -27,7 +27,7 @@ _ROW: Final = 32
 _WIDE_ROW: Final = 64
 """The number of partitions per row on a wide terminal, where the counts are printed separately."""
 _MISSING: Final = "!"
-_NOT_PLACED: Final = "the ring is not placed yet"
+_NOT_PLACED: Final = "no partitions assigned yet"
 _HOT_SPOT_BYTES_MIN: Final = 10_000_000
 """The size below which a partition is never reported as a hot spot."""
 
@@ -57,7 +57,7 @@ def _draw(partitions: Sequence[dict[str, Any]], out: TextIO) -> None:
         lines = [
             (name, _line(name, partitions, marks), *_counts(name, partitions)) for name in names
         ]
-        output.table(None, ("node", _header(partitions), "leads", "carries"), lines, "")
+        output.table(None, ("node", _header(partitions), "leads", "replicas"), lines, "")
     else:
         columns = max(map(len, names)) + len("  ") + len(_grouped([other] * _WIDE_ROW))
         length = _WIDE_ROW if columns <= shutil.get_terminal_size().columns else _ROW
@@ -67,9 +67,9 @@ def _draw(partitions: Sequence[dict[str, Any]], out: TextIO) -> None:
             output.table(None, ("node", _header(shown)), rows, "")
         output.show(None, "")
         counts = [(name, *_counts(name, partitions)) for name in names]
-        output.table(None, ("node", "leads", "carries"), counts, "")
-    legend = f"{leads} leads the partition  {replica} has a copy  {other} has none"
-    output.show(None, "", f"{legend}  {_MISSING} its copy is missing", *_warnings(partitions))
+        output.table(None, ("node", "leads", "replicas"), counts, "")
+    legend = f"{leads} leader  {replica} follower  {other} no replica"
+    output.show(None, "", f"{legend}  {_MISSING} missing replica", *_warnings(partitions))
 
 
 def fetch_partitions(client: HttpClient) -> list[dict[str, Any]]:
@@ -133,7 +133,7 @@ def _warnings(partitions: Sequence[dict[str, Any]]) -> Iterator[str]:
         yield f"no leader: partition {', '.join(leaderless)}"
     moved = sum(row["leader"] not in (None, row["preferred_leader"]) for row in partitions)
     if moved:
-        yield f"{moved} led by another node than planned; that evens out by itself"
+        yield f"partitions not on their preferred leader: {moved} (they rebalance automatically)"
     yield from _missing_replica_warnings(partitions)
     yield from _hot_spot_warning(partitions)
 
@@ -145,11 +145,11 @@ def _hot_spot_warning(partitions: Sequence[dict[str, Any]]) -> Iterator[str]:
     partition = max(bytes_by_partition, key=bytes_by_partition.__getitem__)
     if len(partitions) > 1 and bytes_by_partition[partition] > max(_HOT_SPOT_BYTES_MIN, total // 2):
         share = 100 * bytes_by_partition[partition] // total
-        yield f"partition {partition} holds {share} % of all bytes: most messages have one key"
+        yield f"partition {partition} holds {share} % of all bytes: most messages share a key"
 
 
 def _missing_replica_warnings(partitions: Sequence[dict[str, Any]]) -> Iterator[str]:
     """Yield a warning for each node that is missing replicas."""
     missing = Counter(node for row in partitions for node in row.get("missing", ()))
     for node, count in sorted(missing.items()):
-        yield f"{count} of {len(partitions)} partitions have no copy on {node} now"
+        yield f"{count} of {len(partitions)} partitions are missing their replica on {node}"

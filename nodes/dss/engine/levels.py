@@ -84,7 +84,7 @@ def refusal(gid: int, level: int, need: int) -> dict[str, Any]:
         "code": "feature_level",
         "message": f"this needs feature level {need} ({LEVELS.get(need, 'of a newer release')}), "
         f"group {gid} is at {level}: it rises by itself once every node of the group runs a "
-        "release that supports it (dss members ls)",
+        "release that supports it (dss members list)",
         "feature_level": level,
         "needed_level": need,
     }

@@ -80,7 +80,7 @@ class DataDir:
             pid = lock.read().strip() or "unknown"
             lock.close()
             raise AlreadyRunning(
-                f"a dss up (pid {pid}) already runs on {self.path}. Stop it with Ctrl-C or "
+                f"dss up (pid {pid}) is already running on {self.path}. Stop it with Ctrl-C or "
                 f"kill {pid}, or start a second cluster: {self._options.second_cluster_command()}"
             ) from None
         lock.truncate(0)
@@ -122,12 +122,12 @@ class DataDir:
             counts = msgspec.json.decode(raw, type=NodeCounts)
         except msgspec.DecodeError as error:
             raise ConfigProblem(
-                f"{path}: {error}. It says which cluster the data belongs to; restore it, or "
-                "start over without the old data: make clean"
+                f"{path}: {error}. This file describes the cluster that owns the data. Restore it, "
+                "or delete the old data and start over: make clean"
             ) from None
         if counts.format != _FORMAT:
             raise ConfigProblem(
-                f"{path}: format {counts.format}, this dss knows {_FORMAT}. "
+                f"{path}: format {counts.format}, but this dss supports only {_FORMAT}. "
                 "Use the dss version that wrote it, or another --data-dir"
             )
         return counts
@@ -144,9 +144,9 @@ class DataDir:
         if old is not None and old != new:
             retry = self._options.command_line(lock=old.lock, queue=old.queue, cache=old.cache)
             raise ConfigProblem(
-                f"{self.path} holds a cluster of {old.as_options()}, "
-                f"asked for: {new.as_options()}. "
-                f"Over existing data only --queue can grow: {retry}, or another --data-dir"
+                f"{self.path} holds a cluster created with {old.as_options()}, "
+                f"but you requested {new.as_options()}. "
+                f"Only --queue can be increased later. Use another --data-dir, or run: {retry}"
             )
 
     def save_counts(self, lock: int, queue: int, cache: int) -> None:

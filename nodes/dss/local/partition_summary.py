@@ -17,6 +17,6 @@ def summarize_partitions(name: str, groups: Sequence[Mapping[str, Any]]) -> str:
     """
     hosted = [group for group in groups if group.get("voters", True)]
     if not hosted:
-        return f"carries nothing: dss members add {name}"
+        return f"no partitions: run dss members add {name}"
     leads = sum(1 for group in hosted if group["role"] == "leader")
     return f"leads {leads} of {len(hosted)} partitions"

@@ -23,7 +23,7 @@ class NodeView(msgspec.Struct, frozen=True):
     name: str
     role: str
     url: str
-    problem: str = "not asked yet"
+    problem: str = "not probed yet"
     groups: tuple[dict[str, Any], ...] = ()
     """The Raft groups from the node's `GET /v1/raft/status`. Empty for cache nodes."""
 
@@ -61,7 +61,7 @@ async def _probe(session: aiohttp.ClientSession, node: NodeView) -> NodeView:
                 groups = tuple(body["groups"])
         return msgspec.structs.replace(node, problem="", groups=groups)
     except TimeoutError:  # must come first: aiohttp's timeouts are also ClientErrors
-        return msgspec.structs.replace(node, problem="does not answer")
+        return msgspec.structs.replace(node, problem="not responding")
     except aiohttp.ClientError:
         return msgspec.structs.replace(node, problem="not listening yet")
 

@@ -27,15 +27,15 @@ def restore_all(source: Location, options: UpOptions) -> Manifest:
     cluster = cluster_of(options.lock, options.queue, options.cache)
     if manifest.partitions != cluster.queue.partitions:
         raise ConfigProblem(
-            f"backup {manifest.name} has {manifest.partitions} partitions, a cluster of dss up has "
+            f"backup {manifest.name} has {manifest.partitions} partitions, but dss up uses "
             f"{cluster.queue.partitions}: restore it with --node and "
             f"PARTITIONS={manifest.partitions}"
         )
     with DataDir(options.data_dir, options) as data:
         if data.saved_counts() is not None:
             raise ConfigProblem(
-                f"{data.path} holds a cluster, and a restore makes a new one: move it away, or "
-                "choose another --data-dir. Nothing was changed"
+                f"{data.path} already holds a cluster, and a restore creates a new one: move it, "
+                "or choose another --data-dir. Nothing was changed"
             )
         for node in render_local(cluster, data.path, cluster_secret=data.secret()):
             if node.role != "cache" and not _is_seeded(data.path / node.id, manifest):

@@ -122,13 +122,15 @@ class Supervisor:
             last = last_line(node.command.log)
             if code == EXIT_CONFIG:
                 node.fatal_error = last or "no message"
-                self._report(f"{node.command.name} refused its configuration: {node.fatal_error}")
+                self._report(
+                    f"{node.command.name} has an invalid configuration: {node.fatal_error}"
+                )
                 return
             steady = time.monotonic() - began >= limits.RESTART_STEADY_MS / 1000
             failures = 1 if steady else failures + 1
             delay_s = backoff_s(failures)
             self._report(
-                f"{node.command.name} {describe_exit(code)}; starting it again in {delay_s:g} s. "
+                f"{node.command.name} {describe_exit(code)}; restarting in {delay_s:g} s. "
                 f"Last log line: {last or '(none)'}"
             )
             with contextlib.suppress(TimeoutError):
@@ -191,11 +193,11 @@ def last_line(log: Path) -> str:
 def describe_exit(code: int) -> str:
     """Describe how a process ended, such as `exited with code 1` or `was killed by SIGKILL`."""
     if code >= 0:
-        return f"ended with exit code {code}"
+        return f"exited with code {code}"
     try:
-        return f"was ended by {signal.Signals(-code).name}"
+        return f"was killed by {signal.Signals(-code).name}"
     except ValueError:
-        return f"was ended by signal {-code}"
+        return f"was killed by signal {-code}"
 
 
 def _load_prctl() -> Callable[[], None] | None:

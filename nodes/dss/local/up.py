@@ -58,13 +58,14 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
     """
     if options.lock % 2 == 0:
         raise ConfigProblem(
-            f"--lock {options.lock}: expected an odd number, because an even one tolerates no more "
-            f"failures than one node less. Try: {options.command_line(lock=options.lock + 1)}"
+            f"--lock {options.lock}: expected an odd number, because an even number tolerates no "
+            f"more failures than one node fewer. Try: {options.command_line(lock=options.lock + 1)}"
         )
     if options.memory and options.memory_mib:
         raise ConfigProblem(
-            "--memory-mib is for the file in the data directory, and --memory names another main "
-            "memory. Give a Redis its own maxmemory and policy; end a sqlite URL with ?max_mib=N"
+            "--memory-mib limits only the default backing store, so it cannot be combined with "
+            "--memory. For Redis, set maxmemory and an eviction policy; for SQLite, add "
+            "?max_mib=N to the URL"
         )
     headers = authorization()
     cluster = cluster_of(options.lock, options.queue, options.cache)
@@ -91,7 +92,7 @@ def _check_ports_free(nodes: Sequence[LocalNode], options: UpOptions) -> None:
     if taken is None:
         return
     other = options.command_line(base_port=options.other_port())
-    raise PortInUse(f"port {taken.port} is taken by {taken.holder}. Stop it, or: {other}")
+    raise PortInUse(f"port {taken.port} is in use by {taken.holder}. Stop it, or run: {other}")
 
 
 class _Cluster:
@@ -192,9 +193,9 @@ class _Cluster:
         if role == "lock":
             return f"{names}   {leader_line(views)}"
         if role == "queue":
-            return f"{names}   {partitions_led(views)} partitions placed"
+            return f"{names}   {partitions_led(views)} partitions ready"
         memory = next(node.env.get("MEMORY_URL", "") for node in self._nodes if node.role == role)
-        return f"{names}   main memory: {memory.split(':', 1)[0]}"
+        return f"{names}   backing store: {memory.split(':', 1)[0]}"
 
     def _show_progress(self, role: str) -> None:
         late: dict[str, list[str]] = {}
@@ -232,7 +233,7 @@ class _Cluster:
                 f"""{program} queue send jobs '{{"id": 1}}'""",
                 f"send a message, then: {program} queue receive jobs",
             ),
-            (f"{program} status", "watch it            (Ctrl-C stops all)"),
+            (f"{program} status", "check the cluster   (Ctrl-C stops all nodes)"),
         )
         width = max(len(command) for command, _ in lines)
         for index, (command, description) in enumerate(lines):

@@ -210,7 +210,7 @@ ALERTS: Final = (
         summary="{{ $labels.node }} has used 60% of its {{ $labels.resource }} for messages",
         meaning="A backlog is growing, or the node's disk is filling up. At about 90% the node "
         "refuses sends to the largest queue with 429 `queue_full`.",
-        action="Find the queue with `dss queue ls`. Start more consumers, purge it, or give the "
+        action="Find the queue with `dss queue list`. Start more consumers, purge it, or give the "
         "queue nodes more memory or disk.",
     ),
     Alert(

@@ -19,10 +19,11 @@ import pytest
 from fake_node import Node, Reply, dss
 from marks import linux_only
 
+from dss.cli import cluster
 from dss.cli.http import HttpClient
 from dss.cli.live import LiveOutput
 from dss.cli.main import main
-from dss.cli.output import Output, duration, style_of
+from dss.cli.output import BAD, GOOD, Output, Styled, duration, style_of
 
 LOCKS: dict[str, Any] = {
     "POST /v1/sessions": (201, {"session": "s1", "ttl_ms": 1000}),
@@ -95,9 +96,9 @@ def test_lock_show__holders_then_waiters(
     node = serve({"GET /v1/locks/a": (200, lock)})
     assert dss(node, "lock", "show", "a") == 0
     _, holds, waits, more = capsys.readouterr().out.splitlines()
-    assert holds.split() == ["holds", "w-1", "s1", "exclusive", "7", "12", "s"]
-    assert waits.split() == ["waits,", "1.", "w-2", "s2", "shared", "-", "300", "ms"]
-    assert more == "and 2 more that wait"
+    assert holds.split() == ["holder", "w-1", "s1", "exclusive", "7", "12", "s"]
+    assert waits.split() == ["waiter", "1", "w-2", "s2", "shared", "-", "300", "ms"]
+    assert more == "and 2 more waiting"
 
 
 def test_lock_ls__reads_every_page(
@@ -111,7 +112,7 @@ def test_lock_ls__reads_every_page(
             r"GET /v1/locks\?limit=1000&cursor=a": (200, {"items": [item], "next": None}),
         }
     )
-    assert dss(node, "lock", "ls") == 0
+    assert dss(node, "lock", "list") == 0
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) == 3
     assert "w-1 and 1 more" in lines[1]
@@ -163,7 +164,7 @@ def test_only_a_lock_node_known__the_cluster_list_names_the_queue_node(
 
 
 def test_nobody_there__exit_69_with_the_next_step(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["lock", "ls", "--endpoints", "http://127.0.0.1:1"]) == 69
+    assert main(["lock", "list", "--endpoints", "http://127.0.0.1:1"]) == 69
     error = capsys.readouterr().err
     assert error.count("\n") == 1
     assert "connection refused" in error
@@ -172,7 +173,7 @@ def test_nobody_there__exit_69_with_the_next_step(capsys: pytest.CaptureFixture[
 
 def test_no_quorum__exit_75(serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]) -> None:
     reply = (503, {"code": "no_quorum", "detail": "no leader", "retry_after_ms": 300})
-    assert dss(serve({"GET /v1/locks.*": reply}), "lock", "ls", "--json") == 75
+    assert dss(serve({"GET /v1/locks.*": reply}), "lock", "list", "--json") == 75
     assert json.loads(capsys.readouterr().err) == {"code": "no_quorum", "message": "no leader"}
 
 
@@ -334,11 +335,11 @@ def test_release__by_receipt_and_as_a_nack_at_an_older_node(
     done = (200, {"results": [{"ok": True}]})
     node = serve({"POST /v1/queues/jobs/release": done})
     assert dss(node, "queue", "release", "jobs", "r1") == 0
-    assert capsys.readouterr().out == "given back 1 of 1\n"
+    assert capsys.readouterr().out == "released 1 of 1\n"
     unknown = (404, {"code": "not_found", "detail": "no route"})
     node = serve({"POST .*/release": unknown, "POST .*/nack": done})
     assert dss(node, "queue", "release", "jobs", "r1") == 0
-    assert capsys.readouterr().out == "given back, as tries, 1 of 1\n"
+    assert capsys.readouterr().out == "released (counted as attempts) 1 of 1\n"
 
 
 def test_receive_and_ack__by_receipt(
@@ -378,7 +379,7 @@ def test_receive_and_ack_with_a_reader_that_has_gone__not_acknowledged(
 
 @linux_only
 @pytest.mark.parametrize("unbuffered", ["", "1"])
-@pytest.mark.parametrize("words", [("ls",), ("ls", "--json"), ("tail", "jobs")])
+@pytest.mark.parametrize("words", [("list",), ("list", "--json"), ("tail", "jobs")])
 def test_full_disk_behind_standard_output__one_line_and_exit_1(
     serve: Callable[..., Node], words: tuple[str, ...], unbuffered: str
 ) -> None:
@@ -391,7 +392,7 @@ def test_full_disk_behind_standard_output__one_line_and_exit_1(
         both = subprocess.run(command, stdout=full, stderr=full, env=env)
     assert (done.returncode, both.returncode) == (1, 1)
     [line] = done.stderr.splitlines()
-    assert "standard output cannot be written: No space left on device" in line
+    assert "cannot write to standard output: No space left on device" in line
 
 
 def test_stale_receipt__exit_1_with_the_nodes_words(
@@ -407,7 +408,7 @@ def test_cache_put_and_get__raw_bytes_and_version(
     serve: Callable[..., Node], capfd: pytest.CaptureFixture[str]
 ) -> None:
     node = serve({r"PUT /v1/cache/k\?ttl_ms=1500": (200, {}), "GET /v1/cache/k": (200, b"42")})
-    assert dss(node, "cache", "put", "k", "42", "--ttl", "1.5") == 0
+    assert dss(node, "cache", "set", "k", "42", "--ttl", "1.5") == 0
     assert node.requests[0][1] == b"42"
     assert dss(node, "cache", "get", "k") == 0
     assert capfd.readouterr().out == '"k" written, version 7\n42'
@@ -417,10 +418,10 @@ def test_cache_put__conditions_and_tags(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = serve({r"PUT /v1/cache(/k|:value)(\?.*)?": (200, {})})
-    assert dss(node, "cache", "put", "k", "1", "--tag", "a/b", "--tag", "c") == 0
+    assert dss(node, "cache", "set", "k", "1", "--tag", "a/b", "--tag", "c") == 0
     assert node.requests[-1][0] == "PUT /v1/cache:value?key=k&tag=a%2Fb&tag=c"
     for version, sent in (("17", ("If-Match", '"17"')), ("0", ("If-None-Match", "*"))):
-        assert dss(node, "cache", "put", "k", "1", "--if-version", version) == 0
+        assert dss(node, "cache", "set", "k", "1", "--if-version", version) == 0
         assert sent in node.headers.items()
 
 
@@ -434,9 +435,9 @@ def test_cache_ls__all_pages_in_order_and_each_key_once(
             r"GET /v1/cache:keys\?prefix=p%2F&after=4": (200, {"keys": ["p/b"], "next": None}),
         }
     )
-    assert dss(node, "cache", "ls", "p/") == 0
+    assert dss(node, "cache", "list", "p/") == 0
     assert capsys.readouterr().out.split() == ["key", "p/a", "p/b"]
-    assert dss(node, "cache", "ls", "p/", "--json") == 0
+    assert dss(node, "cache", "list", "p/", "--json") == 0
     assert json.loads(capsys.readouterr().out) == {"keys": ["p/a", "p/b"]}
 
 
@@ -454,7 +455,7 @@ def test_cache_incr_and_touch(
     assert dss(node, "cache", "touch", "n", "--ttl", "60") == 0
     assert dss(node, "cache", "touch", "n") == 0
     assert capsys.readouterr().out.splitlines() == [
-        "-2", "-2", '"n" lives for 60 s now', '"n" has no end now',
+        "-2", "-2", '"n" expires in 60 s', '"n" no longer expires',
     ]  # fmt: skip
     assert [body for _, body in node.requests] == [
         {"key": "n", "delta": 1},
@@ -478,16 +479,16 @@ def test_cache_rm__by_key_prefix_or_tag(
             "POST /v1/cache:forget": (200, {}),
         }
     )
-    assert dss(node, "cache", "rm", "a", "b") == 0
-    assert dss(node, "cache", "rm", "--prefix", "") == 0
-    assert dss(node, "cache", "rm", "--tag", "t", "--tag", "u") == 0
+    assert dss(node, "cache", "delete-many", "a", "b") == 0
+    assert dss(node, "cache", "delete-many", "--prefix", "") == 0
+    assert dss(node, "cache", "delete-many", "--tag", "t", "--tag", "u") == 0
     assert capsys.readouterr().out.splitlines() == [
-        "1 deleted", "4 deleted", "all values with t or u are forgotten",
+        "1 deleted", "4 deleted", "invalidated all values tagged t or u",
     ]  # fmt: skip
     for words in ([], ["a", "--tag", "t"], ["--prefix", "", "--tag", "t"]):
-        assert dss(node, "cache", "rm", *words) == 2
+        assert dss(node, "cache", "delete-many", *words) == 2
     results[1] |= {"code": "home_unavailable", "message": "its home is away"}
-    assert dss(node, "cache", "rm", "a", "b") == 1
+    assert dss(node, "cache", "delete-many", "a", "b") == 1
     assert "its home is away" in capsys.readouterr().err
 
 
@@ -533,7 +534,7 @@ def test_status__says_what_is_wrong_first(
     replies["GET /v1/cluster"] = (200, {"node_id": "lock-1", "nodes": [me, down]})
     assert dss(node, "status") == 1
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0] == "lock-2: does not answer (connection refused)"
+    assert lines[0] == "lock-2: not responding (connection refused)"
     assert lines[1] == "leader lock-1, term 4"
     assert lines[3].split() == ["lock-1", "lock", node.url, "leader", "1"]
 
@@ -562,7 +563,7 @@ def test_status__copies_that_partitions_lack(
         }
     assert dss(nodes[0], "status", "--json") == 1
     summary = json.loads(capsys.readouterr().out)
-    assert "2 of 2 partitions have no copy on queue-2 now" in summary["problems"]
+    assert "2 of 2 partitions are missing their replica on queue-2" in summary["problems"]
     assert [node["missing_copies"] for node in summary["nodes"]] == [0, 2]
     assert [node["state"] for node in summary["nodes"]] == ["leads 1 of 1 partitions"] * 2
 
@@ -606,9 +607,9 @@ def test_status_through_one_port_forward__says_what_that_node_sees(
     )
     assert dss(node, "status") == code
     said = capsys.readouterr().out
-    assert ("locks are refused" in said) == bool(code)
+    assert ("lock requests fail" in said) == bool(code)
     assert ("leader lock-2, term 4" in said) == bool(leader)
-    assert ("3 of 4 nodes cannot be asked from here" in said) == up
+    assert ("3 of 4 nodes are not reachable from here" in said) == up
 
 
 def test_status_watch__a_document_a_line_until_interrupted(
@@ -661,7 +662,10 @@ def test_lock_explain_history_break__what_the_nodes_say(
     held = {"token": 7, "mode": "exclusive", "holder": "w-1", "granted_ago_ms": 5_000,
             "held_ms": 5_000, "ended_ago_ms": None, "ended": None}  # fmt: skip
     node = serve({
-        "GET /v1/locks/a%2Fb/explain": (200, {"name": "a/b", "summary": ["one", "two"]}),
+        "GET /v1/locks/a%2Fb/explain": (
+            200, {"name": "a/b", "holders": [held], "waiters": [], "summary": ["one", "two"]}
+        ),
+        "GET /v1/locks/free/explain": (200, {"holders": [], "waiters": [], "summary": ["free"]}),
         "GET /v1/locks/a%2Fb/history": (200, {"name": "a/b", "items": [held]}),
         r"DELETE /v1/locks/a%2Fb\?reason=stuck": (
             200, {"broken": [{"holder": "w-1", "token": 7, "held_ms": 5_000}]}
@@ -670,16 +674,18 @@ def test_lock_explain_history_break__what_the_nodes_say(
     })  # fmt: skip
     assert dss(node, "lock", "explain", "a/b") == 0
     assert capsys.readouterr().out == 'lock "a/b" is one\ntwo\n'
+    assert dss(node, "lock", "explain", "free") == 0
+    assert capsys.readouterr().out == "free\n"
     assert dss(node, "lock", "history", "a/b") == 0
     assert re.split("  +", capsys.readouterr().out.splitlines()[1]) == [
         "7", "w-1", "exclusive", "5 s ago", "5 s", "held now",
     ]  # fmt: skip
     assert dss(node, "lock", "break", "a/b", "--reason", "stuck") == 0
     assert capsys.readouterr().out == (
-        'lock "a/b" was taken from w-1, who held it for 5 s with token 7\n'
+        'lock "a/b" was force-released from w-1, which held it for 5 s with token 7\n'
     )
     assert dss(node, "lock", "break", "free") == 0
-    assert capsys.readouterr().out == 'nobody held lock "free"\n'
+    assert capsys.readouterr().out == 'lock "free" was not held\n'
     for verb in ("explain", "history"):
         assert dss(node, "lock", verb, "a/b", "--json") == 0
         assert json.loads(capsys.readouterr().out)["name"] == "a/b"
@@ -739,9 +745,32 @@ def test_long_acquire__the_refusal_that_counts_is_said(
     assert node.requests[-1][0] == "DELETE /v1/sessions/s1"
 
 
-def test_colours__for_what_a_reader_looks_for() -> None:
-    cells = ("leader", "leads 9 of 32 partitions", "waits, 1.", "does not answer", "follower")
-    assert [style_of(cell) for cell in cells] == ["green", "green", "yellow", "red", ""]
+@pytest.mark.parametrize(
+    ("role", "state", "problem", "level", "style"),
+    [
+        ("lock", "leader", "", 1, GOOD),
+        ("lock", "follower", "", 1, ""),
+        ("lock", "down", "not responding", None, BAD),
+        ("queue", "leads 9 of 32 partitions", "", 1, GOOD),
+        ("queue", "linked", "", None, ""),
+        ("cache", "ready", "", None, GOOD),
+    ],
+)
+def test_status_colours__follow_the_state_of_the_node(
+    role: str, state: str, problem: str, level: int | None, style: str
+) -> None:
+    view = {"role": role, "state": state, "problem": problem, "feature_level": level}
+    assert style_of(cluster._state_cell(view)) == style
+
+
+def test_table_on_a_terminal__colours_styled_cells_but_not_user_data(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delenv("NO_COLOR", raising=False)
+    monkeypatch.setenv("TERM", "xterm")
+    out = Terminal()
+    Output(False, out).table({}, ("name", "state"), [("downloads", Styled("down", BAD))], "")
+    assert re.findall(r"\x1b\[31m(\w+)", out.getvalue()) == ["down"]
 
 
 def test_config_check__every_problem_and_exit_78(
@@ -796,7 +825,7 @@ def test_ring_through_a_pipe__counts_for_the_program_and_the_picture_for_the_rea
     said = capsys.readouterr()
     assert said.out == "partitions: 10\nid       replicas\nqueue-1  2\n"
     assert said.err.splitlines()[:4] == [
-        "node     0        8   leads  carries",
+        "node     0        8   leads  replicas",
         "queue-1  ●·○●·○●· ○●  4      7",
         "queue-2  !●·○●·○● ·○  3      7",
         "queue-3  ·○●·○●·○ ●·  3      6",

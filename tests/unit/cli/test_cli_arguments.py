@@ -100,8 +100,9 @@ def test_receive_with_a_wait_beyond_the_nodes_limit__polls_until_a_message_comes
 @pytest.mark.parametrize(
     ("line", "hint"),
     [
-        ("cache set k v", "Did you mean: dss cache put"),
-        ("queue list", "Did you mean: dss queue ls"),
+        ("cache putt k v", "Did you mean: dss cache set"),
+        ("queue lst", "Did you mean: dss queue list"),
+        ("queue rm jobs", "Did you mean: dss queue delete"),
         ("queue recieve jobs", "Did you mean: dss queue receive"),
         ("--endpoints http://127.0.0.1:1 status", "dss COMMAND --endpoints http://127.0.0.1:1"),
         ("frobnicate", "Try: dss --help"),
@@ -119,7 +120,7 @@ def test_missing_env_file__the_example_is_suggested_only_where_it_exists(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    for hint in ("", ". Make one: cp .env.example .env"):
+    for hint in ("", ". Create it: cp .env.example .env"):
         assert main(["config", "check", "--env-file", ".env"]) == 78
         assert capsys.readouterr().err == f".env does not exist{hint}\n"
         (tmp_path / ".env.example").touch()

@@ -20,10 +20,10 @@ from dss.cli.main import main
 @pytest.mark.parametrize(
     ("stats", "third_is_up", "served_by", "said"),
     [
-        ({"stands_in_for": ["cache-2"]}, True, "cache-1", "cache-1 until it is back"),
-        ({"homes": ["cache-1", "cache-2"]}, False, "", "nobody: they are refused with 503"),
-        ({}, False, "", "nobody: they are refused with 503"),  # an older release
-        ({}, True, None, "no node that can be asked from here"),
+        ({"stands_in_for": ["cache-2"]}, True, "cache-1", "cache-1 until it returns"),
+        ({"homes": ["cache-1", "cache-2"]}, False, "", "no node: requests fail with 503"),
+        ({}, False, "", "no node: requests fail with 503"),  # an older release
+        ({}, True, None, "no node that is reachable from here"),
         ({"homes": ["cache-1"]}, False, None, ""),  # it is being added
     ],
 )
@@ -52,7 +52,7 @@ def test_status__who_serves_the_keys_of_a_node_that_is_down(
 
     del listed[1:], node.requests[:]
     dss(node, "status")
-    assert "the cache goes on: it needs no lock nodes" in capsys.readouterr().out
+    assert "the cache is still available" in capsys.readouterr().out
     assert ("GET /v1/cache:stats", None) not in node.requests
 
 
@@ -61,10 +61,10 @@ def test_put_many__a_key_without_a_value_or_one_that_fails_is_named(
 ) -> None:
     full = {"ok": False, "key": "a", "code": "memory_full", "message": "it is full"}
     node = serve({"POST /v1/cache:set": (200, {"results": [full]})})
-    assert dss(node, "cache", "put-many", "a", "1", "b") == 2
+    assert dss(node, "cache", "set-many", "a", "1", "b") == 2
     assert '"b" has no value' in capsys.readouterr().err
     assert node.requests == []
-    assert dss(node, "cache", "put-many", "a", "1") == 1
+    assert dss(node, "cache", "set-many", "a", "1") == 1
     assert '"a": it is full' in capsys.readouterr().err
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import socket
 import threading
+import urllib.error
 from collections.abc import Callable
 from typing import Any
 
@@ -85,3 +86,20 @@ def test_404__is_a_miss_only_if_a_node_says_so_of_the_key(
 ) -> None:
     assert dss(serve({".*": (404, body)}), "cache", "get", "k", "--json") == 1
     assert json.loads(capsys.readouterr().err)["code"] == code
+
+
+def test_no_node_reachable__only_real_connection_refusals_are_summarized(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    errors: list[OSError] = [ConnectionRefusedError()]
+
+    def fail(*_: Any, **__: Any) -> None:
+        raise urllib.error.URLError(errors[-1])
+
+    monkeypatch.setattr("urllib.request.OpenerDirector.open", fail)
+    words = ["status", "--endpoints", "http://127.0.0.1:1,http://127.0.0.1:2"]
+    assert main(words) == 69
+    assert "(connection refused)" in capsys.readouterr().err
+    errors.append(OSError(1, "Handshake refused"))
+    assert main(words) == 69
+    assert "(http://127.0.0.1:1: handshake refused; " in capsys.readouterr().err

@@ -85,7 +85,7 @@ def test_replace_a_node_that_stays_silent__try_again_and_nothing_is_changed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     fake = FakeNodes((LOST, SILENT))
-    with pytest.raises(CliError, match="lock-2 does not answer the lock nodes") as refused:
+    with pytest.raises(CliError, match="lock-2 is unreachable from the lock nodes") as refused:
         replace(monkeypatch, fake, wait=0.0)
     assert refused.value.exit_code == EXIT_TRY_AGAIN
     assert fake.asked == ["GET"]
@@ -130,7 +130,7 @@ def test_ls__the_groups_then_the_queue_nodes(
     assert "lock-2" in groups
     assert [re.split("  +", line) for line in queue_nodes.splitlines()[1:]] == [
         ["queue-1", "32", "up", "a" * 8],
-        ["queue-2", "0", "its disk was lost: dss members replace", "b" * 8],
+        ["queue-2", "0", "disk lost: run dss members replace", "b" * 8],
     ]
     assert ls(monkeypatch, FakeNodes((KNOWN, LOST), queue_nodes=QUEUE_NODES), as_json=True) == 0
     document = json.loads(capsys.readouterr().out)

@@ -69,7 +69,7 @@ def test_dry_run__what_would_move_and_no_wait(
     assert dss(node, "members", "add", "queue-4", "--dry-run") == 0
     assert asked(node) == [("POST /v1/queue-nodes", {"node_id": "queue-4", "dry_run": True})]
     assert capsys.readouterr().out == (
-        "1 of 6 copies (16.7 %) are made on queue-4: 10.0 MB, about 600 ms\n"
+        "1 of 6 replicas (16.7 %) will be copied to queue-4: 10.0 MB, about 600 ms\n"
     )
     assert dss(node, "members", "add", "queue-4", "--dry-run", "--json") == 0
     assert json.loads(capsys.readouterr().out) == PLAN
@@ -83,8 +83,8 @@ def test_add__waits_for_its_votes_also_while_the_leaders_know_the_old_table(
     assert dss(node, "members", "add", "queue-4") == 0
     assert asked(node) == [("POST /v1/queue-nodes", {"node_id": "queue-4", "dry_run": False})]
     first, last = capsys.readouterr().out.splitlines()
-    assert first.startswith("1 of 6 copies")
-    assert last.startswith("queue-4 carries its share of the partitions (")
+    assert first.startswith("1 of 6 replicas")
+    assert last.startswith("queue-4 now hosts its share of the partitions (")
     assert node.replies["GET /v1/partitions"](None) == (200, {"items": AFTER})  # type: ignore[operator]
 
 
@@ -94,7 +94,7 @@ def test_remove__says_when_it_may_be_switched_off(
     node = cluster("POST /v1/queue-nodes/queue-1/remove", (200, PLAN), UNDER_WAY, AFTER)
     assert dss(node, "members", "remove", "queue-1") == 0
     assert asked(node) == [("POST /v1/queue-nodes/queue-1/remove", {"dry_run": False})]
-    assert "queue-1 carries nothing: it may be switched off" in capsys.readouterr().out
+    assert "queue-1 hosts no partitions and can be shut down" in capsys.readouterr().out
 
 
 def test_replace__waits_until_its_new_disk_votes(
@@ -108,7 +108,7 @@ def test_replace__waits_until_its_new_disk_votes(
     assert dss(node, "members", "replace", "queue-1", "--wait", "0") == 75
     assert "0 of 2 partitions are in place" in capsys.readouterr().err
     assert dss(node, "members", "replace", "queue-1") == 0
-    assert "queue-1 has all its copies again" in capsys.readouterr().out
+    assert "queue-1 has recovered all its replicas" in capsys.readouterr().out
     assert node.replies["GET /v1/partitions"](None) == (200, {"items": BEFORE})  # type: ignore[operator]
 
 
@@ -119,7 +119,7 @@ def test_wait_is_over__exit_75_and_where_to_look(
     assert dss(node, "members", "add", "queue-4", "--wait", "0") == 75
     said = capsys.readouterr()
     assert "1 of 2 partitions are in place" in said.err
-    assert "go on by themselves" in said.err
+    assert "continue in the background" in said.err
     assert f"ring --endpoints {node.url}" in said.err
     assert dss(node, "members", "add", "queue-4", "--wait", "0", "--json") == 75
     said = capsys.readouterr()
@@ -131,7 +131,7 @@ def test_nothing_has_to_move__says_so(
 ) -> None:
     node = cluster("POST /v1/queue-nodes", (200, PLAN | {"new_copies": []}), AFTER)
     assert dss(node, "members", "add", "queue-4") == 0
-    assert capsys.readouterr().out.startswith("nothing has to move\n")
+    assert capsys.readouterr().out.startswith("no replicas need to move\n")
 
 
 def test_refusal__in_the_nodes_words(
@@ -148,5 +148,5 @@ def test_dry_run_for_a_lock_node__wrong_usage_and_nothing_is_done(
 ) -> None:
     node = cluster("DELETE /v1/raft/members/lock-1", (200, {}), BEFORE)
     assert dss(node, "members", "remove", "lock-1", "--dry-run") == 2
-    assert "lock-1 is no queue node" in capsys.readouterr().err
+    assert "lock-1 is not a queue node" in capsys.readouterr().err
     assert asked(node) == []

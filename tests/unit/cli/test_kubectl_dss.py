@@ -65,7 +65,7 @@ def kubectl(monkeypatch: pytest.MonkeyPatch) -> Played:
         ("there/b", "status", "there/b:"),
         ("here/a there/b", "-c b status", "there/b:"),
         ("here/a there/b", "status -n there", "there/b:"),
-        ("here/a here/b", "status", "Name one: -n here -c a, -n here -c b"),
+        ("here/a here/b", "status", "Choose one: -n here -c a, -n here -c b"),
         ("there/b", "-n here status", "no DSSCluster in the namespace here"),
         ("", "status", "no DSSCluster in any namespace"),
     ],
@@ -112,5 +112,5 @@ def test_port_forward__works_without_select_and_times_out(monkeypatch: pytest.Mo
     with printing("Forwarding from 127.0.0.1:4711 -> 8000\n").port_forward("pod") as url:
         assert url == "http://127.0.0.1:4711"
     monkeypatch.setattr("dss.cli.kube.kubectl._FORWARD_TIMEOUT_S", 0.1)
-    with pytest.raises(CliError, match="no port-forward"), printing("").port_forward("pod"):
+    with pytest.raises(CliError, match="cannot port-forward"), printing("").port_forward("pod"):
         pass

@@ -99,14 +99,14 @@ def test_redrive_after_the_origin_was_deleted__says_where_the_message_can_go(
 
         assert await dss(setting, "redrive", "dead") == 0
         said = capsys.readouterr()
-        assert said.out == "0 dead letters sent again\n"
-        assert said.err.startswith('what died in "mails" stays, as that queue is gone.')
+        assert said.out == "0 dead letters requeued\n"
+        assert said.err.startswith('dead letters from "mails" were not requeued, because')
         assert await dss(setting, "redrive", "dead", received["messages"][0]["id"]) == 1
-        assert "any more" not in capsys.readouterr().err
+        assert "remaining ids" not in capsys.readouterr().err
 
         await dss(setting, "create", "letters")
         assert await dss(setting, "redrive", "dead", "--to", "letters") == 0
-        assert capsys.readouterr().out.endswith('1 dead letter sent again to "letters"\n')
+        assert capsys.readouterr().out.endswith('1 dead letter requeued to "letters"\n')
 
     run_with_queue_servers(scenario)
 
@@ -118,7 +118,7 @@ def test_one_dedup_id_for_several_bodies__refused_and_nothing_is_sent(
         type_lines(monkeypatch, numbers(2))
         for bodies in (("a", "b", "c"), ("-",)):
             assert await dss(setting, "send", "jobs", *bodies, "--dedup-id", "x") == 2
-            assert "--dedup-id names one message" in capsys.readouterr().err
+            assert "--dedup-id applies to a single message" in capsys.readouterr().err
         assert (await setting.get("jobs"))[0] == 404
 
     run_with_queue_servers(scenario)
@@ -216,7 +216,7 @@ def test_mistyped_queue__receive_suggests_the_list_and_send_says_that_it_created
 ) -> None:
     async def scenario(setting: Setting) -> None:
         assert await dss(setting, "receive", "jbos") == 1
-        assert "check the name (dss queue ls" in capsys.readouterr().err
+        assert "check the name (dss queue list" in capsys.readouterr().err
         monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
         for expected in (True, False):
             type_lines(monkeypatch, b"x\n")

@@ -43,13 +43,14 @@ def test_list__names_that_would_spoil_it_stay_in_their_line(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async def scenario(dss: Dss, setting: Setting) -> None:
-        _, out, _ = await dss("queue", "ls")
-        assert out == f"no queues yet: dss queue create NAME --endpoints {setting.urls[0]}\n"
+        _, out, _ = await dss("queue", "list")
+        create = f"dss queue create NAME --endpoints {setting.urls[0]}"
+        assert out == f"no queues yet. Create one: {create}\n"
         long = "x" * 200
         for name in ("jobs", "two\nlines\x1b[2J", long):
             await dss("queue", "create", name)
         await dss("queue", "send", "jobs", "a", "b")
-        _, out, _ = await dss("queue", "ls")
+        _, out, _ = await dss("queue", "list")
         header, *rows = out.splitlines()
         cells = {row.split()[0]: row.split()[1:] for row in rows}
         assert cells == {
@@ -59,7 +60,7 @@ def test_list__names_that_would_spoil_it_stay_in_their_line(
         }
         assert len(header) < 80
         assert rows[0].index("2") == header.index("ready")
-        _, out, _ = await dss("queue", "ls", "jo", "--json")
+        _, out, _ = await dss("queue", "list", "jo", "--json")
         assert [item["name"] for item in json.loads(out)["items"]] == ["jobs"]
 
     with_dss(capsys, scenario)
@@ -96,12 +97,12 @@ def test_messages__looked_at_failed_rejected_and_sent_again(
         await dss("queue", "send", "jobs", '{"n": 1}', "b" * 100, "--key", "k")
         _, out, _ = await dss("queue", "peek", "jobs")
         header, first, second = out.splitlines()
-        assert header.split() == ["id", "state", "tries", "age", "key", "body"]
+        assert header.split() == ["id", "state", "attempts", "age", "key", "body"]
         assert first.endswith('k    {"n": 1}')
         assert second.endswith("bbb…")
         one, two = await receipts(dss, "jobs", 2)
         assert (await dss("queue", "extend", "jobs", one, "--visibility", "60"))[0] == 0
-        assert (await dss("queue", "nack", "jobs", one, "--delay", "60"))[1] == "failed 1 of 1\n"
+        assert (await dss("queue", "nack", "jobs", one, "--delay", "60"))[1] == "nacked 1 of 1\n"
         await dss("queue", "reject", "jobs", two, "--reason", "no such mailbox")
         _, out, _ = await dss("queue", "show", "jobs")
         lines = [line.split(maxsplit=1) for line in out.splitlines()]
@@ -110,13 +111,13 @@ def test_messages__looked_at_failed_rejected_and_sent_again(
         _, out, _ = await dss("queue", "peek", "jobs", "--dead")
         assert "rejected  no such mailbox  1" in out
         code, out, said = await dss("queue", "redrive", "jobs", "0-99")
-        assert (code, out) == (1, "0 dead letters sent again\n")
-        assert "no dead letters of this queue" in said
-        assert (await dss("queue", "redrive", "jobs"))[1] == "1 dead letter sent again\n"
+        assert (code, out) == (1, "0 dead letters requeued\n")
+        assert "not dead letters of this queue" in said
+        assert (await dss("queue", "redrive", "jobs"))[1] == "1 dead letter requeued\n"
         await dss("queue", "reject", "jobs", *await receipts(dss, "jobs", 1))
         assert (await dss("queue", "purge", "--dead", "jobs"))[1] == "1 dead letter deleted\n"
         assert (await dss("queue", "purge", "jobs"))[1].startswith("1 message deleted")
-        assert (await dss("queue", "delete", "jobs"))[1] == 'queue "jobs" is deleted\n'
+        assert (await dss("queue", "delete", "jobs"))[1] == 'queue "jobs" deleted\n'
 
     with_dss(capsys, scenario)
 

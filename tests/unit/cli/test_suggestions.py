@@ -51,7 +51,9 @@ def test_version() -> None:
 def test_bytes_that_are_no_text__one_line(words: tuple[str | bytes, ...], encoding: str) -> None:
     done = dss(*words, encoding=encoding)
     assert done.returncode == 2
-    assert done.stderr == b"'caf\\xe9' is not UTF-8 text, as names, keys and values are\n"
+    assert (
+        done.stderr == b"'caf\\xe9' is not valid UTF-8: names, keys and values must be UTF-8 text\n"
+    )
 
 
 def test_locale_without_these_letters__taken_as_utf_8() -> None:
@@ -65,7 +67,7 @@ def test_locale_without_these_letters__taken_as_utf_8() -> None:
 
 def test_standard_input_that_is_no_text__one_line() -> None:
     done = dss("queue", "send", "q", "-", given=b"caf\xe9")
-    said = b"line 1 of standard input is not utf-8 text; from line 1 on nothing was sent\n"
+    said = b"line 1 of standard input is not utf-8 text; line 1 and all later lines were not sent\n"
     assert (done.returncode, done.stderr) == (2, said)
 
 
@@ -84,7 +86,7 @@ def test_up_with_a_port_taken__suggestion_keeps_what_was_typed(tmp_path: Path) -
     data = str(tmp_path / "my data")
     done = dss("up", f"--data-dir={data}", "--lock", "1", "--base", str(port - 1))
     other = port - 1 + 10_000 if port + 12_999 < 65_536 else 18_000
-    expected = f"Stop it, or: dss up --lock 1 --data-dir '{data}' --base-port {other}\n"
+    expected = f"Stop it, or run: dss up --lock 1 --data-dir '{data}' --base-port {other}\n"
     assert done.stderr.decode().endswith(expected)
 
 
@@ -101,6 +103,6 @@ def test_acquire__the_command_to_give_it_back_asks_the_same_nodes() -> None:
     last = done.stdout.decode().splitlines()[-1]
     session = "s" * 32
     assert last == (
-        f"give it back: dss lock release 'a b' --session {session} --token 7 "
+        f"to release it: dss lock release 'a b' --session {session} --token 7 "
         f"--endpoints {server.url}"
     )

@@ -41,7 +41,7 @@ def test_other_counts_over_old_data__refused_with_the_old_ones_named(tmp_path: P
 def test_directory_in_use__refused_with_the_pid(tmp_path: Path) -> None:
     with (
         DataDir(tmp_path),
-        pytest.raises(AlreadyRunning, match=r"a dss up \(pid \d+\) already runs"),
+        pytest.raises(AlreadyRunning, match=r"dss up \(pid \d+\) is already running"),
         DataDir(tmp_path),
     ):
         pytest.fail("the lock was granted twice")

@@ -41,7 +41,7 @@ def test_node_killed__is_started_again_and_said_so(tmp_path: Path) -> None:
         await boss.stop(grace_s=5)
 
     asyncio.run(scenario())
-    assert said == ["lock-1 was ended by SIGKILL; starting it again in 0.5 s. Last log line: up"]
+    assert said == ["lock-1 was killed by SIGKILL; restarting in 0.5 s. Last log line: up"]
 
 
 def test_stop__ends_every_node_with_sigterm(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_bad_configuration__is_not_started_again(tmp_path: Path) -> None:
     starts, reasons = asyncio.run(scenario())
     assert starts == 1
     assert reasons == ["RAFT_PEERS is empty"]
-    assert said == ["lock-1 refused its configuration: RAFT_PEERS is empty"]
+    assert said == ["lock-1 has an invalid configuration: RAFT_PEERS is empty"]
 
 
 def test_stop__does_not_wait_until_a_node_would_be_started_again(
@@ -120,7 +120,7 @@ def test_node_that_keeps_dying__waits_longer_each_time(tmp_path: Path) -> None:
         await boss.stop()
 
     asyncio.run(scenario())
-    again = "lock-1 ended with exit code 3; starting it again in {} s. Last log line: "
+    again = "lock-1 exited with code 3; restarting in {} s. Last log line: "
     assert said == [again.format(s) + "the disk is on fire" for s in ("0.5", "1")]
 
 
@@ -184,6 +184,6 @@ def test_large_log__is_put_aside_at_the_next_start(tmp_path: Path) -> None:
 
 
 def test_describe_exit__names_signals() -> None:
-    assert describe_exit(1) == "ended with exit code 1"
-    assert describe_exit(-9) == "was ended by SIGKILL"
-    assert describe_exit(-60) == "was ended by signal 60"
+    assert describe_exit(1) == "exited with code 1"
+    assert describe_exit(-9) == "was killed by SIGKILL"
+    assert describe_exit(-60) == "was killed by signal 60"

@@ -144,5 +144,5 @@ def test_size_of_dss_up__is_for_its_own_file(tmp_path: Path) -> None:
     node = render_local(cluster_of(1, 1, 1), tmp_path, memory_mib=8)[-1]
     assert parse_memory_url(node.env["MEMORY_URL"])[0] == SqlitePlace(f"/{tmp_path}/memory.db", 8)
     both = UpOptions(data_dir=tmp_path, memory=f"sqlite://{tmp_path}/m", memory_mib=8)
-    with pytest.raises(ConfigProblem, match="--memory names another"):
+    with pytest.raises(ConfigProblem, match="cannot be combined with --memory"):
         up(both, {}, io.StringIO())

@@ -119,13 +119,13 @@ def test_token_that_does_not_allow_it__ends_the_command(stub: Callable[..., Stub
 def test_backoff_of_nobody__said(stub: Callable[..., Stub]) -> None:
     node = stub()
     node.stop()
-    assert carry_out("backoff", node.url) == "lock-1 does not answer"
+    assert carry_out("backoff", node.url) == "lock-1 is not responding"
 
 
 def test_restart_on_another_machine__refused() -> None:
     outcome = carry_out("restart", "http://192.0.2.1:8001")
     assert outcome == (
-        "lock-1 at http://192.0.2.1:8001 is not on this machine: restart it there by hand"
+        "lock-1 at http://192.0.2.1:8001 is not on this machine: restart it manually"
     )
 
 
@@ -135,7 +135,7 @@ def test_restart_of_a_process_that_is_another_node__not_touched(
 ) -> None:
     node = stub("lock-2")
     outcome = carry_out("restart", node.url)
-    assert outcome.startswith("neither a process nor a container of this user has")
+    assert outcome.startswith("no process or container of this user listens at")
     assert node.process.poll() is None
     [words] = no_docker
     assert words[0] == "ps"
@@ -155,7 +155,7 @@ def test_restart_of_a_hung_process__not_touched(stub: Callable[..., Stub]) -> No
     node = stub()
     os.kill(node.process.pid, signal.SIGSTOP)
     outcome = carry_out("restart", node.url)
-    assert outcome == "lock-1 does not answer: what runs there may be another process"
+    assert outcome == "lock-1 is not responding, so its process cannot be identified"
     os.kill(node.process.pid, signal.SIGCONT)
     assert node.process.poll() is None
 
@@ -170,7 +170,7 @@ def test_restart_of_the_node__ended_and_started_as_before(
     started: list[remedies._Process] = []
     monkeypatch.setattr(remedies, "_start", started.append)
     outcome = carry_out("restart", node.url)
-    assert outcome == "lock-1 was stopped and does not answer again: see its log"
+    assert outcome == "lock-1 was stopped and has not come back: see its log"
     assert node.process.wait(1) == -signal.SIGTERM
     [process] = started
     assert process.pid == node.process.pid
@@ -208,5 +208,5 @@ def test_two_containers_on_one_port__none_is_touched(
 
     monkeypatch.setattr(remedies, "_docker", docker)
     outcome = carry_out("restart", stub("proxy").url)
-    assert outcome.startswith("neither")
+    assert outcome.startswith("no process or container")
     assert [words[0] for words in done] == ["ps"]

@@ -30,7 +30,7 @@ def hand_over(cluster: Cluster, args: argparse.Namespace) -> int:
         groups = node.request("any", "GET", "/v1/raft/status").json()["groups"]
         done = [_transfer(node, group, args.to) for group in groups if group["role"] == "leader"]
     rows = [list(each.values()) for each in done]
-    Output(args.json).table(done, ("group", "leader", "problem"), rows, f"{member} leads no group")
+    Output(args.json).table(done, ("group", "leader", "problem"), rows, f"{member} leads no groups")
     return EXIT_FAILED if any(each["problem"] for each in done) else 0
 
 
@@ -65,7 +65,7 @@ def backup(cluster: Cluster, args: argparse.Namespace) -> int:
     }
     cluster.kubectl.output("create", "--filename=-", stdin=json.dumps(resource))
     if not args.wait:
-        Output(args.json).show({"name": name}, f"dssbackup/{name} is begun")
+        Output(args.json).show({"name": name}, f"dssbackup/{name} started")
         return 0
     backup_info = _wait_for_backup(cluster, name, args.wait)
     line = (
@@ -84,7 +84,7 @@ def _copy_spec(cluster: Cluster, name: str | None) -> Object:
     chosen = [spec for each, spec in specs.items() if (each == name if name else spec["schedule"])]
     if not chosen or any(spec["to"] != chosen[0]["to"] for spec in chosen):
         known = f"one of {', '.join(specs)}" if specs else f"a DSSBackup; {cluster.name} has none"
-        raise CliError(f"say where to: --claim CLAIM, or --like {known}", EXIT_USAGE)
+        raise CliError(f"specify a destination: --claim PVC, or --like {known}", EXIT_USAGE)
     return {key: chosen[0][key] for key in ("to", "resources", "timeoutSeconds")}
 
 
@@ -96,12 +96,12 @@ def _wait_for_backup(cluster: Cluster, name: str, wait_s: float) -> Object:
         if ready.get("reason") == "Succeeded":
             return dict(found["status"]["lastSuccessfulBackup"])
         state = escape_controls(
-            f"dssbackup/{name}: {ready.get('message', 'waits for the operator')}"
+            f"dssbackup/{name}: {ready.get('message', 'waiting for the operator')}"
         )
         if ready.get("reason") in ("Failed", "Refused"):
             raise CliError(state)
         if time.monotonic() >= deadline:
-            raise CliError(f"{state}; not done after {wait_s:g} s, and goes on", EXIT_TRY_AGAIN)
+            raise CliError(f"{state}; still running after {wait_s:g} s", EXIT_TRY_AGAIN)
         if state != last_state:
             print(last_state := state, file=sys.stderr)
         time.sleep(POLL_INTERVAL_S)

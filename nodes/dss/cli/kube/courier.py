@@ -44,7 +44,7 @@ def application(folder: Path, secret: bytes) -> web.Application:
     async def files(request: web.Request) -> web.StreamResponse:
         given = request.headers.get("Authorization", "").encode(errors="replace")
         if not hmac.compare_digest(given, _authorization(secret).encode()):
-            raise web.HTTPUnauthorized(text="the backup is for the nodes of another cluster")
+            raise web.HTTPUnauthorized(text="wrong secret: this backup is for another cluster")
         names = await asyncio.to_thread(_names, folder)
         if not names:
             raise web.HTTPNotFound(text=f"no backup in {folder}: check spec.restoreFrom.path")
@@ -79,7 +79,7 @@ async def fetch(url: str, secret: bytes, folder: Path) -> None:
                 return await _copy(session, folder)
             except (aiohttp.ClientError, TimeoutError):
                 await asyncio.sleep(RETRY_DELAY_S)
-    raise CliError(f"the pod that mounts the backup's claim does not answer at {url}")
+    raise CliError(f"the pod that mounts the backup's PVC is not responding at {url}")
 
 
 async def _check(response: aiohttp.ClientResponse) -> None:
@@ -93,7 +93,7 @@ async def _copy(session: aiohttp.ClientSession, folder: Path) -> None:
     for name in names:
         file = folder / name
         if ".." in Path(name).parts or not file.is_relative_to(folder):
-            raise CliError(f"{name!r} is no file of a backup")
+            raise CliError(f"{name!r} is not a valid backup file name")
         async with session.get("/files", params={"name": name}) as response:
             await asyncio.to_thread(_write, file, await response.read())
 

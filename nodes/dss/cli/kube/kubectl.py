@@ -44,7 +44,7 @@ class Kubectl:
         )
         if done.returncode:
             stderr = done.stderr.decode(errors="replace").strip()
-            raise CliError(stderr or f"kubectl ended with {done.returncode}")
+            raise CliError(stderr or f"kubectl exited with code {done.returncode}")
         return done.stdout.decode(errors="replace")
 
     def show(self, *args: str, stdin: str = "") -> int:
@@ -73,7 +73,7 @@ class Kubectl:
                 found = re.search(r"127\.0\.0\.1:\d+", process.stdout.readline())
                 timeout.cancel()
                 if found is None:
-                    raise CliError(f"no port-forward to {pod} could be made", EXIT_UNREACHABLE)
+                    raise CliError(f"cannot port-forward to {pod}", EXIT_UNREACHABLE)
                 yield f"http://{found[0]}"
             finally:
                 timeout.cancel()
@@ -136,7 +136,9 @@ class Cluster:
             if member.startswith("lock-") and pod["status"].get("phase") == "Running"
         ]
         if not running:
-            raise CliError("no lock node runs. See why: kubectl dss members", EXIT_UNREACHABLE)
+            raise CliError(
+                "no lock node is running. For details: kubectl dss members", EXIT_UNREACHABLE
+            )
         pod = max(running, key=is_ready)["metadata"]["name"]
         return self.kubectl.show(
             "exec", "--stdin", pod, "--container=lock", "--", "sh", "-c", _AS_ADMIN, "dss",
@@ -158,7 +160,7 @@ def find_cluster(kubectl: Kubectl, namespace: str, name: str) -> Cluster:
         return [each for each in found if name in ("", each["metadata"]["name"])]
 
     found = matching(f"--namespace={namespace}") if namespace else matching()
-    where = f"the namespace {namespace or 'of the context'}"
+    where = f"the namespace {namespace}" if namespace else "the current namespace"
     if not found and not namespace:
         with contextlib.suppress(CliError):  # the user may lack cluster-wide permissions
             found, where = matching("--all-namespaces"), "any namespace"
@@ -166,7 +168,7 @@ def find_cluster(kubectl: Kubectl, namespace: str, name: str) -> Cluster:
         raise CliError(f"there is no {f'DSSCluster {name}'.strip()} in {where}")
     if len(found) > 1:
         choices = ("-n {namespace} -c {name}".format_map(each["metadata"]) for each in found)
-        raise CliError(f"there are several clusters. Name one: {', '.join(choices)}", EXIT_USAGE)
+        raise CliError(f"found several clusters. Choose one: {', '.join(choices)}", EXIT_USAGE)
     return Cluster(kubectl.in_namespace(found[0]["metadata"]["namespace"]), found[0])
 
 

@@ -12,7 +12,7 @@ from typing import Final
 from dss.base.errors import EXIT_FAILED, EXIT_USAGE
 from dss.cli.http import ROLES, CliError
 from dss.cli.kube.kubectl import Cluster, Object, is_ready, ready_condition
-from dss.cli.output import Output
+from dss.cli.output import GOOD, Output, Styled
 from dss.topology.kube.secrets import TOKENS
 
 _STREAMS_MAX: Final = 64
@@ -33,7 +33,7 @@ def status(cluster: Cluster, args: argparse.Namespace) -> int:
     header = ("type", "status", "reason", "message")
     rows = [[each[key] for key in header] for each in reported.get("conditions", [])]
     if not args.json:
-        output.table(None, ("condition", *header[1:]), rows, "no operator has looked at it yet")
+        output.table(None, ("condition", *header[1:]), rows, "not reconciled by the operator yet")
         output.show(None, "")
         _table(output, backups, "no backups")
     degraded = any(row[:2] == ["Degraded", "True"] for row in rows)
@@ -44,7 +44,7 @@ def _backups(cluster: Cluster) -> list[Object]:
     try:
         found = cluster.backups()
     except CliError as error:
-        print(f"the backups cannot be read: {error}", file=sys.stderr)
+        print(f"cannot list the backups: {error}", file=sys.stderr)
         return []
     return [
         {
@@ -73,7 +73,7 @@ def members(cluster: Cluster, args: argparse.Namespace) -> int:
         for role in ROLES
         for each in cluster.status.get(role, {}).get("members", [])
     ]
-    _table(Output(args.json), rows, "no operator has looked at it yet")
+    _table(Output(args.json), rows, "not reconciled by the operator yet")
     return 0
 
 
@@ -98,14 +98,16 @@ def _log_selector(cluster: Cluster, word: str) -> str:
     roles = sorted({member.rpartition("-")[0] for member in pods})
     if word and word not in roles:
         known = ", ".join([*roles, "leader", "backup"])
-        raise CliError(f"no pod of {word}: expected {known} or a member like lock-1", EXIT_USAGE)
+        raise CliError(
+            f"no pods match {word}: expected {known} or a member such as lock-1", EXIT_USAGE
+        )
     chosen = word or ",".join(ROLES)
     return f"--selector={cluster.selector},app.kubernetes.io/component in ({chosen})"
 
 
 def leader(cluster: Cluster) -> str:
     if not cluster.status.get("leader"):
-        raise CliError("the lock nodes have no leader now. See why: kubectl dss status")
+        raise CliError("the lock nodes have no leader. For details: kubectl dss status")
     return str(cluster.status["leader"])
 
 
@@ -113,7 +115,7 @@ def tokens(cluster: Cluster, args: argparse.Namespace) -> int:
     """List the tokens' names and roles, or print the value of the one named token."""
     auth = cluster.resource["spec"]["auth"]
     if not auth["enabled"]:
-        raise CliError(f"{cluster.name} asks for no tokens: spec.auth.enabled is false")
+        raise CliError(f"{cluster.name} does not use tokens: spec.auth.enabled is false")
     own = cluster.secret(f"{cluster.name}-tokens")
     found = {name: (role, own[name]) for name, role in TOKENS.items() if name in own}
     for secret in auth.get("tokenSecrets", []):
@@ -136,4 +138,9 @@ def tokens(cluster: Cluster, args: argparse.Namespace) -> int:
 
 def _table(output: Output, rows: list[Object], empty: str) -> None:
     header = [key.replace("_", " ") for key in rows[0]] if rows else []
-    output.table(rows, header, [list(row.values()) for row in rows], empty)
+    cells = [[_styled(key, value) for key, value in row.items()] for row in rows]
+    output.table(rows, header, cells, empty)
+
+
+def _styled(key: str, value: object) -> object:
+    return Styled("leader", GOOD) if (key, value) == ("role", "leader") else value
