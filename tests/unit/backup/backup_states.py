@@ -1,4 +1,4 @@
-"""The states of a small cluster: one partition with a leased message, a lock with a waiter."""
+"""Sample state machines for the backup tests."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ LOG_MS = 5_000
 
 
 class States:
+    """A small cluster's state: one partition with a leased message, and a lock with a waiter."""
+
     def __init__(self, level: int = 3) -> None:
         self.machines = {0: MetaMachine(), 1: LockMachine(), 16: QueueMachine(0)}
         table = SetTable(0, (Partition((Replica("old", "disk"),)),))

@@ -1,4 +1,4 @@
-"""From a backup to a group's first state, and crashes on the way."""
+"""Restoring a backup into the initial state of the Raft groups, including crashes midway."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def source(tmp_path):
 
 @pytest.fixture
 def data_dir(tmp_path, monkeypatch):
-    """Of the only lock node, whose environment this process has then."""
+    """Set the environment to that of a single lock node, and return its data directory."""
     node = render_local(cluster_of(1, 1, 1), tmp_path, cluster_secret="s" * 16)[0]
     for name, value in (node.env | {"PARTITIONS": "1"}).items():
         monkeypatch.setenv(name, value)

@@ -11,6 +11,7 @@ from fake_node import Node
 
 @pytest.fixture
 def serve() -> Iterator[Callable[..., Node]]:
+    """Yield a function that starts a fake node. All nodes are stopped after the test."""
     nodes: list[Node] = []
 
     def start(replies: dict[str, Any]) -> Node:

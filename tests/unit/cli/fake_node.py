@@ -15,14 +15,18 @@ Reply = tuple[int, Any]
 
 
 class Node(ThreadingHTTPServer):
-    """Answers from a table of (method, path pattern) -> (status, body) and remembers requests."""
+    """An HTTP server that replies from a table, and records every request.
+
+    `replies` maps a regex for "METHOD /path" to a (status, body) pair, or to a function of the
+    request body that returns one. Any other request gets 421 `wrong_role`.
+    """
 
     def __init__(self, replies: dict[str, Reply | Callable[[Any], Reply]]) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.replies = replies
         self.requests: list[tuple[str, Any]] = []
         self.headers: dict[str, str] = {}
-        """Of the last request."""
+        """The headers of the most recent request."""
         self.daemon_threads = True
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
 
@@ -62,6 +66,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def dss(node: Node, *arguments: str) -> int:
+    """Run `dss ARGUMENTS` in this process against `node`, and return the exit code."""
     words = list(arguments)
     cut = words.index("--") if "--" in words else len(words)
     return main([*words[:cut], "--endpoints", node.url, *words[cut:]])

@@ -1,4 +1,4 @@
-"""The `dss` command against a stand-in node: paths, bodies, exit codes, what is printed."""
+"""The `dss` command against a fake node: request paths and bodies, exit codes, and output."""
 
 from __future__ import annotations
 
@@ -278,7 +278,7 @@ def test_one_of_many_messages_is_refused__what_was_sent_is_told_and_why_the_othe
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     def send(body: Any) -> Reply:
-        if "messages" in body or body["body"] == 2:  # which one it is, only its own answer says
+        if "messages" in body or body["body"] == 2:  # only a single send identifies the bad one
             return 422, {"code": "invalid", "detail": "too old"}
         return 201, {"id": f"0-{body['body']}"}
 
@@ -692,7 +692,7 @@ def test_lock_explain_history_break__what_the_nodes_say(
 
 
 def ask_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A wait is asked for in pieces of 0.3 s."""
+    """Split long waits into requests of at most 0.3 s, renewed every 0.1 s."""
     monkeypatch.setattr("dss.cli.acquisition.WAIT_MS_MAX", 300)
     monkeypatch.setattr("dss.cli.acquisition._RENEW_INTERVAL_S", 0.1)
 
@@ -700,7 +700,7 @@ def ask_often(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_long_acquire__asks_again_in_time_and_keeps_one_grant(
     serve: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The node answers 200 twice: it was granted between the two questions."""
+    """The lock is granted while two requests overlap, so the node responds with 200 twice."""
     ask_often(monkeypatch)
     asked: list[Any] = []
     granted: list[Any] = []
@@ -791,7 +791,7 @@ def test_env_file_missing__one_line_exit_78(capsys: pytest.CaptureFixture[str]) 
 
 
 def test_dss_node__loads_neither_tables_nor_the_http_client() -> None:
-    """What every node process would pay for, eight times."""
+    """Every node process would otherwise pay for these imports in memory and startup time."""
     code = (
         "import sys; sys.argv = ['dss', 'node']; import dss.cli.main, dss.cli.processes; "
         "print([m for m in ('rich', 'urllib.request', 'locust') if m in sys.modules])"
@@ -806,7 +806,10 @@ def test_duration__in_words_for_people() -> None:
 
 
 def ring_node(serve: Callable[..., Node], count: int, names: list[str]) -> Node:
-    """Partition p is led by the node p mod n, and the next one has a copy; that of 0 is missing."""
+    """Serve a ring where node p mod n leads partition p, and the next node is its follower.
+
+    The follower of partition 0 is missing.
+    """
     items: list[dict[str, Any]] = []
     for number in range(count):
         leader, follower = (names[(number + at) % len(names)] for at in (0, 1))

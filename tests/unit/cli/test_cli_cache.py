@@ -1,4 +1,4 @@
-"""What `dss status` says of cache nodes that are away; batches and charsets in `dss cache`."""
+"""Cache failover in `dss status`, and batches and charsets in `dss cache`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from dss.cli.main import main
         ({"homes": ["cache-1", "cache-2"]}, False, "", "no node: requests fail with 503"),
         ({}, False, "", "no node: requests fail with 503"),  # an older release
         ({}, True, None, "no node that is reachable from here"),
-        ({"homes": ["cache-1"]}, False, None, ""),  # it is being added
+        ({"homes": ["cache-1"]}, False, None, ""),  # cache-2 is still being added
     ],
 )
 def test_status__who_serves_the_keys_of_a_node_that_is_down(

@@ -1,4 +1,4 @@
-"""Feature levels in `dss status` and `dss members ls`."""
+"""Feature levels in `dss status` and `dss members list`."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""`dss members ls`; `dss members replace`: what it refuses, and that it waits for the node to be
-heard of."""
+"""`dss members list` and `dss members replace` for lock nodes."""
 
 from __future__ import annotations
 
@@ -28,9 +27,10 @@ class Response:
 
 
 class FakeNodes:
-    """Shows the two groups' rows of lock-2, view by view (the last one again and again).
+    """A fake HttpClient that returns lock-2's entries in both groups, one view per request.
 
-    Without `queue_nodes` the lock nodes are of a release that does not know them.
+    The last view repeats forever. Without `queue_nodes`, it acts like an older release that lacks
+    the queue node routes.
     """
 
     def __init__(

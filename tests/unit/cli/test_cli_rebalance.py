@@ -1,4 +1,4 @@
-"""`dss members` for queue nodes, against a stand-in node: what moves, how far it is, exit codes."""
+"""`dss members` for queue nodes, against a fake node: the plan, progress and exit codes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PLAN = {"partitions": 2, "copies": 6, "new_copies": [{"partition": 1, "to": "que
 
 
 def row(partition: int, replicas: list[str], voters: list[str], *missing: str) -> dict[str, Any]:
-    """A partition as its leader describes it."""
+    """Return a partition's entry as its leader reports it."""
     return {
         "partition": partition, "group": 16 + partition, "replicas": replicas,
         "preferred_leader": replicas[0], "leader": "queue-2", "voters": voters,
@@ -32,7 +32,7 @@ AFTER = [row(0, OLD, OLD), row(1, NEW, sorted(NEW))]
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Node]]:
-    """A node that stands for all. Its partitions are as in `views`, one look after the other."""
+    """Start one fake node that plays the whole cluster. Each poll sees the next of `views`."""
     nodes: list[Node] = []
 
     def start(change: str, reply: tuple[int, Any], *views: list[dict[str, Any]]) -> Node:
@@ -100,7 +100,7 @@ def test_remove__says_when_it_may_be_switched_off(
 def test_replace__waits_until_its_new_disk_votes(
     cluster: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """By their names the voters are the wanted ones all the time."""
+    """A node with a new disk keeps its name, so the list of voters alone looks complete."""
     plan = PLAN | {"new_copies": [{"partition": p, "to": "queue-1"} for p in (0, 1)]}
     lost = [row(0, OLD, OLD, "queue-1"), row(1, OLD, OLD, "queue-1")]
     half = [BEFORE[0], row(1, OLD, ["queue-2", "queue-3"], "queue-1")]

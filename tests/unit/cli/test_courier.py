@@ -1,4 +1,4 @@
-"""A backup's way from the pod that mounts its claim to a node."""
+"""Copying a backup from the pod that mounts its PVC to a node."""
 
 from __future__ import annotations
 

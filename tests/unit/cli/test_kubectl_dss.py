@@ -1,4 +1,4 @@
-"""`kubectl dss` over a kubectl that is played; tests/kube/e2e has the real one."""
+"""`kubectl dss` with a fake kubectl. The tests in tests/kube/e2e use the real one."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ Said = pytest.CaptureFixture[str]
 
 
 class Played:
-    """The context's namespace is `here`."""
+    """A fake kubectl that replaces `subprocess.run`. The context's namespace is `here`."""
 
     def __init__(self) -> None:
         self.clusters = ["here/demo"]
         self.backups: list[Object] = []
         self.state = "Succeeded"
         self.done: list[tuple[str, str]] = []
-        """(command, standard input) of all but `get`."""
+        """The (command line, standard input) of every call other than `get`."""
 
     def run(self, command: list[str], **options: Any) -> subprocess.CompletedProcess[bytes]:
         if "get" in command:

@@ -1,4 +1,4 @@
-"""`dss queue` at real HTTP servers: what is sent, settings, and messages by their id."""
+"""`dss queue` against real HTTP servers: sending, settings, and operations by message id."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`dss queue …` and `dss ring` at three real queue nodes."""
+"""`dss queue` and `dss ring` against three real queue nodes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from queue_servers import Setting, run_with_queue_servers
 from dss.cli.main import main
 
 Dss = Callable[..., Awaitable[tuple[int, str, str]]]
-"""await dss(words…): exit code, standard output, standard error."""
+"""Runs `dss` with the given arguments, and returns (exit code, standard output, standard error)."""
 
 
 def with_dss(

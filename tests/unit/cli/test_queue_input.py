@@ -1,4 +1,4 @@
-"""`dss queue send`: files as people save them, exact numbers, and input that is not JSON."""
+"""The input of `dss queue send`: file encodings, exact numbers, and text that is not JSON."""
 
 from __future__ import annotations
 

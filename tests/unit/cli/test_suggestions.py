@@ -1,4 +1,4 @@
-"""What was typed, in which encoding, and what the user is told to type next."""
+"""Text encodings of arguments and output, and the commands that hints suggest."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ENCODINGS = ["utf-8", "latin-1", "ascii"]
 def dss(
     *words: str | bytes, encoding: str = "utf-8", given: bytes = b""
 ) -> subprocess.CompletedProcess[bytes]:
-    """The command as a process of its own, in a terminal of this encoding."""
+    """Run `dss` in a subprocess whose standard streams use `encoding`."""
     environ = {name: value for name, value in os.environ.items() if not name.startswith("DSS_")}
     return subprocess.run(
         [sys.executable, "-m", "dss.cli.main", *words],

@@ -1,4 +1,4 @@
-"""Small Python programs in place of nodes, for the supervisor to run."""
+"""Tiny Python programs that the supervisor tests run instead of real nodes."""
 
 from __future__ import annotations
 
@@ -12,5 +12,6 @@ SLEEPS = "import time; print('up', flush=True); time.sleep(60)"
 
 
 def node(tmp_path: Path, code: str, name: str = "lock-1") -> NodeCommand:
+    """Return a command that runs the Python source `code` as the node `name`."""
     argv = [sys.executable, "-S", "-c", code]
     return NodeCommand(name, argv, dict(os.environ), tmp_path / f"{name}.log")

@@ -1,4 +1,4 @@
-"""What `dss up` remembers in its data directory, and what it refuses."""
+"""The data directory of `dss up`: saved node counts, the secret, locking and permissions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a person installs and types: requirements.txt, the Makefile, the Locust scenarios."""
+"""The project's entry points: requirements.txt, the Makefile and the Locust scenarios."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_python_too_old__one_clear_line(tmp_path: Path) -> None:
     makefile = str(ROOT / "Makefile")
     for name in ("pyproject.toml", "requirements.txt"):
         (tmp_path / name).write_text("")
-    # A PATH with nothing newer on it: make, sh and coreutils live in /usr/bin, /bin.
+    # Build a PATH that has the basic tools but no newer Python.
     tools = tmp_path / "bin"
     tools.mkdir()
     for tool in ("sh", "date", "echo", "make"):
@@ -59,7 +59,7 @@ def test_python_too_old__one_clear_line(tmp_path: Path) -> None:
 
 
 def test_locust_host__published_ports_or_one_base_url() -> None:
-    """In a process of its own: importing locust patches sockets for good."""
+    """Runs in a subprocess, because importing locust permanently monkey-patches sockets."""
     cases: list[tuple[str, str, dict[str, str], list[str]]] = [
         ("http://localhost", "lock", {}, [f"http://127.0.0.1:{p}" for p in (8001, 8002, 8003)]),
         ("http://127.0.0.1", "cache", {}, ["http://127.0.0.1:8021", "http://127.0.0.1:8022"]),

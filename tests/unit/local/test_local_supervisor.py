@@ -1,4 +1,4 @@
-"""The supervisor against small stand-in nodes: real processes, no DSS inside."""
+"""The supervisor, with real processes that run tiny programs instead of DSS nodes."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def test_program_missing__is_reported_like_a_death(tmp_path: Path) -> None:
 
 @linux_only
 def test_supervisor_killed__its_nodes_end_too(tmp_path: Path) -> None:
-    """kill -9 of the parent: the kernel must end the children."""
+    """After kill -9 of the supervisor, the kernel must kill its children."""
     parent = f"""
 import asyncio, pathlib, sys
 sys.path[:0] = {sys.path!r}

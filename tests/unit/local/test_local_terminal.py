@@ -1,4 +1,4 @@
-"""Ctrl-C on a real terminal while `make` runs a program that ends well by itself."""
+"""Ctrl-C on a real terminal while `make` runs a program that shuts down gracefully."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ with own_foreground(os.environ):
         signal.pause()
     print("stopped cleanly", flush=True)
 """
-# A session of its own with the terminal as its controlling one, and Ctrl-C not ignored, as a login
-# shell has it, whatever runs the tests.
+# Start make as a login shell would, regardless of the test runner: in a new session, with the
+# terminal as its controlling terminal and the default SIGINT handler.
 AS_A_SHELL = (
     "import os, signal; signal.signal(signal.SIGINT, signal.SIG_DFL); "
     "os.setsid(); os.close(os.open(os.ttyname(0), os.O_RDWR)); "
@@ -65,12 +65,12 @@ def test_ctrl_c_under_make__no_error_and_exit_0(tmp_path: Path, under_make_only:
 
 
 def read_until(fd: int, wanted: bytes, timeout_s: float) -> bytes:
-    """What the terminal shows, up to `wanted` or until every program has closed it."""
+    """Return the terminal's output until `wanted` appears, or until all programs close it."""
     seen, deadline = b"", time.monotonic() + timeout_s
     while wanted not in seen and time.monotonic() < deadline:
         if select.select([fd], [], [], 0.2)[0]:
             try:
                 seen += os.read(fd, 4096)
-            except OSError:  # EIO: nobody has the terminal open any more
+            except OSError:  # EIO: no process has the terminal open any more
                 break
     return seen

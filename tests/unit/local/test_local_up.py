@@ -1,4 +1,4 @@
-"""What `dss up` hands on to its nodes."""
+"""The environment and command line that `dss up` passes to its nodes."""
 
 from __future__ import annotations
 

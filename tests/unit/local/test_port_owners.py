@@ -1,4 +1,4 @@
-"""Who has a port."""
+"""Finding the process that listens on a port."""
 
 from __future__ import annotations
 
