@@ -42,7 +42,7 @@ _STAMP = r"-\d{8}T\d{6}Z-[0-9a-f]{6}"
 
 
 class Backup(Manifest, frozen=True, kw_only=True):
-    """A manifest with extra fields that tell a cluster from a recreated one with the same id.
+    """A manifest with extra fields that distinguish a cluster from a recreated one.
 
     Retention uses these fields. Nodes and earlier releases ignore them, and backups of earlier
     releases lack them.

@@ -32,7 +32,7 @@ ROLES = ("lock", "queue", "cache")
 DEFAULT_ENDPOINTS = tuple(
     f"http://127.0.0.1:{port}" for port in (8001, 8002, 8003, 8011, 8012, 8013, 8021, 8022)
 )
-_WRITE_TIMEOUT_S = 10.0
+_DEFAULT_TIMEOUT_S = 10.0
 _READ_TIMEOUT_S = 5.0
 """The timeout for a GET, which is short because a GET can safely be retried on the next node.
 
@@ -153,7 +153,7 @@ class HttpClient:
         if body is not None:
             data = msgspec.json.encode(body)
             request_headers.setdefault("Content-Type", "application/json")
-        timeout_s = (_READ_TIMEOUT_S if method == "GET" else _WRITE_TIMEOUT_S) + wait_ms / 1000
+        timeout_s = (_READ_TIMEOUT_S if method == "GET" else _DEFAULT_TIMEOUT_S) + wait_ms / 1000
         failures: dict[str, _NoResponse] = {}
         tried: set[str] = set()
         discovered = False
@@ -181,7 +181,7 @@ class HttpClient:
         raise CliError(self._unreachable_message(role, failures), EXIT_UNREACHABLE, "unreachable")
 
     def get_from(
-        self, endpoint: str, path: str, timeout_s: float = _WRITE_TIMEOUT_S
+        self, endpoint: str, path: str, timeout_s: float = _DEFAULT_TIMEOUT_S
     ) -> Response | None:
         """GET `path` from one endpoint, without failover. Return None if it does not respond.
 
@@ -203,7 +203,7 @@ class HttpClient:
         request_headers = {"Content-Type": "application/json"}
         data = msgspec.json.encode(body)
         try:
-            return self._send(endpoint, "POST", path, data, request_headers, _WRITE_TIMEOUT_S)
+            return self._send(endpoint, "POST", path, data, request_headers, _DEFAULT_TIMEOUT_S)
         except _NoResponse:
             return None
 
@@ -282,7 +282,7 @@ class HttpClient:
                     f"Use: --endpoints {origin}"
                 ) from None
             document = _parse_problem(text)
-            # A proxy also answers 502 or 503 when the node died after it executed the request.
+            # A proxy also returns 502 or 503 if the node died after executing the request.
             if error.code >= 500 and method != "GET" and not _is_from_node(document):
                 raise _indeterminate(f"{endpoint} returned HTTP {error.code}") from None
             raise Problem(error.code, document, endpoint) from None

@@ -124,7 +124,7 @@ def test_upload__has_the_checksum_that_object_lock_requires(s3):
     assert (sent, bucket.read("file")) == ([b"kAFQmDzST7DWlj99KOF/cg=="], b"abc")
 
 
-def test_disk_gives_other_bytes_back__the_backup_fails_and_leaves_nothing(tmp_path, monkeypatch):
+def test_read_back_differs__the_backup_fails_and_leaves_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr(Folder, "read", lambda self, name: b"other")
     with pytest.raises(CorruptData):
         create_backup(Folder(tmp_path), "a", States().fetch)

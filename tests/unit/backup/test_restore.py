@@ -63,8 +63,8 @@ def test_first_states__no_nodes_sessions_or_leases_and_numbers_above_the_floor(l
 
     assert [(hold.session_name, hold.token) for hold in locks.ended_holds.rows()] == [("a", 1)]
     assert (locks.sessions, locks.locks, locks.journal.newest) == (0, 0, FLOOR)
-    answers = locks.apply(2, LOG_MS, [SessionCreate(session="c"), Acquire(session="c", name="x")])
-    assert answers[1][1]["token"] == FLOOR + 1
+    results = locks.apply(2, LOG_MS, [SessionCreate(session="c"), Acquire(session="c", name="x")])
+    assert results[1][1]["token"] == FLOOR + 1
 
     _, (_, got) = queue.apply(2, LOG_MS, [Send("q", 3, (Message(b"new"),)), Receive("q", 9)])
     assert [(each.body, each.sequence, each.tries, each.token) for each in got] == [
@@ -75,7 +75,7 @@ def test_first_states__no_nodes_sessions_or_leases_and_numbers_above_the_floor(l
     assert queue.next_due_ms() == LOG_MS + 1_000
 
 
-def test_clock_behind_the_backup_or_far_ahead__no_founding(source):
+def test_clock_behind_the_backup_or_far_ahead__no_bootstrap(source):
     manifest = read_manifest(source)
     later_us = int(manifest.created.timestamp() + 1) * 1_000_000
     assert origin_at(manifest, later_us) == Origin(manifest.name, later_us)
@@ -99,7 +99,7 @@ def test_settings_do_not_fit__exit_78(source, data_dir, monkeypatch, capsys, nam
     assert not data_dir.exists()
 
 
-def test_data_dir_has_data__not_even_the_source_is_looked_at(data_dir):
+def test_data_dir_has_data__the_backup_is_not_even_opened(data_dir):
     assert restore("no://where") == 2
     (data_dir / "wal").mkdir(parents=True)
     (data_dir / "wal" / "durable").touch()
@@ -108,7 +108,7 @@ def test_data_dir_has_data__not_even_the_source_is_looked_at(data_dir):
 
 
 @pytest.mark.parametrize("last", ["manifest.json", "group-0001.state", "group-0000.state"])
-def test_restore_cut_short__no_node_starts_until_it_is_repeated(source, data_dir, last):
+def test_interrupted_restore__no_node_starts_until_it_is_rerun(source, data_dir, last):
     write = Folder.write
 
     def write_and_die(self, name, data):
@@ -126,7 +126,7 @@ def test_restore_cut_short__no_node_starts_until_it_is_repeated(source, data_dir
 
 
 @pytest.mark.parametrize("durable", range(7))
-def test_power_fails_within_the_founding__both_groups_or_none(source, data_dir, durable):
+def test_power_fails_during_bootstrap__both_groups_or_none(source, data_dir, durable):
     write_seed(source, load_node_config(os.environ))
     members = Configuration((Member("lock-1", "disk"),), feature_level=3)
     files, snapshots = SimFiles(random.Random(1)), SnapshotStore(SimFiles(random.Random(2)))

@@ -38,7 +38,7 @@ class Node(ThreadingHTTPServer):
 class _Handler(BaseHTTPRequestHandler):
     server: Node
 
-    def _answer(self) -> None:
+    def _respond(self) -> None:
         size = int(self.headers.get("Content-Length") or 0)
         raw = self.rfile.read(size)
         is_json = self.headers.get("Content-Type") == "application/json"
@@ -59,7 +59,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(data)
 
-    do_GET = do_POST = do_PUT = do_PATCH = do_DELETE = _answer
+    do_GET = do_POST = do_PUT = do_PATCH = do_DELETE = _respond
 
     def log_message(self, *_: object) -> None:
         return

@@ -37,7 +37,7 @@ LOCKS: dict[str, Any] = {
 }
 
 
-def test_node_that_hangs__is_given_up_soon_and_asked_last_from_then_on(
+def test_hanging_node__times_out_and_is_tried_last_afterwards(
     serve: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dss.cli.http._READ_TIMEOUT_S", 2.0)
@@ -53,7 +53,7 @@ def test_node_that_hangs__is_given_up_soon_and_asked_last_from_then_on(
             hangs.accept()
 
 
-def test_run_without_dashes__says_where_the_command_stands(
+def test_run_without_dashes__suggests_the_correct_syntax(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with pytest.raises(SystemExit) as ended:
@@ -65,7 +65,7 @@ def test_run_without_dashes__says_where_the_command_stands(
     assert "unrecognized arguments: --waits 5" in capsys.readouterr().err
 
 
-def test_acquire__makes_a_session_and_encodes_the_name(
+def test_acquire__creates_a_session_and_encodes_the_name(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = serve(LOCKS)
@@ -101,7 +101,7 @@ def test_lock_show__holders_then_waiters(
     assert more == "and 2 more waiting"
 
 
-def test_lock_ls__reads_every_page(
+def test_lock_list__reads_every_page(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     item = {"name": "a", "mode": "exclusive", "token": 7, "holder": "w-1", "holders": 2,
@@ -118,7 +118,7 @@ def test_lock_ls__reads_every_page(
     assert "w-1 and 1 more" in lines[1]
 
 
-def test_lock_busy__exit_75_and_the_session_is_ended(
+def test_lock_busy__exit_75_and_the_session_is_closed(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     busy = (409, {"code": "lock_timeout", "detail": 'lock "a/b": not granted within 0 s'})
@@ -130,21 +130,21 @@ def test_lock_busy__exit_75_and_the_session_is_ended(
 
 @pytest.mark.parametrize("session", ["0123abcd", "0123abcd…"])
 @pytest.mark.parametrize("verb", ["release", "acquire"])
-def test_handle_for_a_session__is_said_to_be_one_and_not_to_have_ended(
+def test_short_session_id__is_reported_as_short_and_not_as_expired(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str], session: str, verb: str
 ) -> None:
     ended = {"code": "session_expired", "detail": "session 0123abcd… has ended"}
     node = serve({f"POST /v1/locks/a/{verb}": (409, ended)})
     token = ["--token", "7"] if verb == "release" else []
     assert dss(node, "lock", verb, "a", "--session", session, *token) == 2
-    said = capsys.readouterr().err
-    assert f"--session {session} is a short id, the first 8 characters" in said
-    assert "ended" not in said
+    output = capsys.readouterr().err
+    assert f"--session {session} is a short id, the first 8 characters" in output
+    assert "ended" not in output
     assert dss(node, "lock", verb, "a", "--session", "0123abcd" * 4, *token) == 1
     assert "has ended" in capsys.readouterr().err
 
 
-def test_other_roles_node__the_next_endpoint_is_asked(
+def test_node_of_another_role__the_next_endpoint_is_tried(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     other, right = serve({}), serve({"GET /v1/ring": (200, {"epoch": 3, "nodes": []})})
@@ -163,7 +163,7 @@ def test_only_a_lock_node_known__the_cluster_list_names_the_queue_node(
     assert json.loads(capsys.readouterr().out) == {"ready": 4}
 
 
-def test_nobody_there__exit_69_with_the_next_step(capsys: pytest.CaptureFixture[str]) -> None:
+def test_no_node_reachable__exit_69_with_a_hint(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["lock", "list", "--endpoints", "http://127.0.0.1:1"]) == 69
     error = capsys.readouterr().err
     assert error.count("\n") == 1
@@ -245,7 +245,7 @@ def test_no_quorum_under_run__command_stopped_when_the_ttl_is_over(
     assert "no lock node has confirmed its session in time" in capsys.readouterr().err
 
 
-def test_command_missing__exit_127_and_the_lock_is_given_back(
+def test_command_missing__exit_127_and_the_lock_is_released(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = serve(LOCKS)
@@ -254,7 +254,7 @@ def test_command_missing__exit_127_and_the_lock_is_given_back(
     assert node.requests[-1][0] == "DELETE /v1/sessions/s1"
 
 
-def test_send_to_a_new_queue__makes_it_first(
+def test_send_to_a_new_queue__creates_it_first(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     made: list[bool] = []
@@ -274,7 +274,7 @@ def test_send_to_a_new_queue__makes_it_first(
     assert node.requests[-1][1] == {"messages": bodies}
 
 
-def test_one_of_many_messages_is_refused__what_was_sent_is_told_and_why_the_other_was_not(
+def test_one_of_several_messages_rejected__prints_the_sent_ids_and_the_error(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     def send(body: Any) -> Reply:
@@ -284,17 +284,17 @@ def test_one_of_many_messages_is_refused__what_was_sent_is_told_and_why_the_othe
 
     node = serve({"POST /v1/queues/jobs/messages": send})
     assert dss(node, "queue", "send", "jobs", "1", "2", "3") == 2
-    said = capsys.readouterr()
-    assert said.out == "sent 0-1\n"
-    assert "too old" in said.err
+    output = capsys.readouterr()
+    assert output.out == "sent 0-1\n"
+    assert "too old" in output.err
 
     full = {"ok": False, "status": 429, "code": "queue_full", "message": "no room"}
     results = {"results": [{"ok": True, "id": "0-1"}, full]}
     node = serve({"POST /v1/queues/jobs/messages": lambda _: (200, results)})
     assert dss(node, "queue", "send", "jobs", "1", "2") != 0
-    said = capsys.readouterr()
-    assert said.out == "sent 0-1\n"
-    assert "no room" in said.err
+    output = capsys.readouterr()
+    assert output.out == "sent 0-1\n"
+    assert "no room" in output.err
 
 
 def test_send_of_no_lines__an_empty_list_of_results(
@@ -312,7 +312,7 @@ def test_create__sends_only_what_is_given(serve: Callable[..., Node]) -> None:
 
 
 @pytest.mark.parametrize("there", [True, False])
-def test_create_at_an_older_node__keeps_what_is_there(
+def test_create_on_an_older_node__keeps_the_other_settings(
     serve: Callable[..., Node], there: bool
 ) -> None:
     old = {"name": "jobs", "visibility_ms": 7, "max_length": 6, "version": 2}
@@ -359,7 +359,7 @@ def test_receive_and_ack__by_receipt(
     assert node.requests[-1][1] == {"receipts": ["r1"]}
 
 
-def test_receive_and_ack_with_a_reader_that_has_gone__not_acknowledged(
+def test_receive_and_ack_into_a_closed_pipe__not_acknowledged(
     serve: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     message = {"id": "0-1", "receipt": "r1", "body": 1, "deliveries": 1}
@@ -395,7 +395,7 @@ def test_full_disk_behind_standard_output__one_line_and_exit_1(
     assert "cannot write to standard output: No space left on device" in line
 
 
-def test_stale_receipt__exit_1_with_the_nodes_words(
+def test_stale_receipt__exit_1_with_the_nodes_message(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     stale = {"results": [{"ok": False, "code": "stale_receipt", "message": "receipt r1 is stale"}]}
@@ -404,7 +404,7 @@ def test_stale_receipt__exit_1_with_the_nodes_words(
     assert "receipt r1 is stale" in capsys.readouterr().err
 
 
-def test_cache_put_and_get__raw_bytes_and_version(
+def test_cache_set_and_get__raw_bytes_and_version(
     serve: Callable[..., Node], capfd: pytest.CaptureFixture[str]
 ) -> None:
     node = serve({r"PUT /v1/cache/k\?ttl_ms=1500": (200, {}), "GET /v1/cache/k": (200, b"42")})
@@ -414,7 +414,7 @@ def test_cache_put_and_get__raw_bytes_and_version(
     assert capfd.readouterr().out == '"k" written, version 7\n42'
 
 
-def test_cache_put__conditions_and_tags(
+def test_cache_set__conditions_and_tags(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = serve({r"PUT /v1/cache(/k|:value)(\?.*)?": (200, {})})
@@ -425,7 +425,7 @@ def test_cache_put__conditions_and_tags(
         assert sent in node.headers.items()
 
 
-def test_cache_ls__all_pages_in_order_and_each_key_once(
+def test_cache_list__all_pages_in_order_and_each_key_once(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = serve(
@@ -465,7 +465,7 @@ def test_cache_incr_and_touch(
     ]
 
 
-def test_cache_rm__by_key_prefix_or_tag(
+def test_cache_delete_many__by_key_prefix_or_tag(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     def page(body: Any) -> Reply:
@@ -501,11 +501,11 @@ def test_cache_line__as_every_node_sees_it(
 
     other = serve({"GET /v1/cache/k/line": view("cache-1", "S")})
     replies: dict[str, Any] = {"GET /v1/cache/k/line": view("cache-2", "I")}
-    asked = serve(replies)
+    queried = serve(replies)
     nodes = [{"id": n, "role": "cache", "url": u} for n, u in
-             (("cache-1", other.url), ("cache-2", asked.url))]  # fmt: skip
+             (("cache-1", other.url), ("cache-2", queried.url))]  # fmt: skip
     replies["GET /v1/cluster"] = (200, {"nodes": nodes})
-    assert dss(asked, "cache", "line", "k") == 0
+    assert dss(queried, "cache", "line", "k") == 0
     rows = [line.split() for line in capsys.readouterr().out.splitlines()]
     assert rows[1][:4] == ["cache-1", "S", "2", "cache-1"]
     assert rows[2][:4] == ["cache-2", "I", "2", "cache-1"]
@@ -517,7 +517,7 @@ def test_not_found__exit_1(serve: Callable[..., Node], capsys: pytest.CaptureFix
     assert capsys.readouterr().err == 'no key "k"\n'
 
 
-def test_status__says_what_is_wrong_first(
+def test_status__prints_problems_first(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     replies: dict[str, Any] = {
@@ -539,7 +539,7 @@ def test_status__says_what_is_wrong_first(
     assert lines[3].split() == ["lock-1", "lock", node.url, "leader", "1"]
 
 
-def test_status__copies_that_partitions_lack(
+def test_status__reports_missing_replicas(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     def row(partition: int, **more: Any) -> dict[str, Any]:
@@ -574,12 +574,12 @@ def test_status__copies_that_partitions_lack(
     assert dss(nodes[0], "status", "--json") == 1, "no lock node answers"
     summary = json.loads(capsys.readouterr().out)
     assert [node["missing_copies"] for node in summary["nodes"]] == [None, None]
-    asked = [line for node in nodes for line, _ in node.requests]
-    assert "GET /v1/partitions" not in asked, "an older release has nothing to say"
+    requests = [line for node in nodes for line, _ in node.requests]
+    assert "GET /v1/partitions" not in requests, "an older release does not report missing replicas"
 
 
 @pytest.mark.parametrize(
-    ("asked", "follows", "up", "leader", "code"),
+    ("queried", "follows", "up", "leader", "code"),
     [
         ("lock-1", "lock-2", True, "lock-2", 0),
         ("lock-1", None, True, None, 1),
@@ -588,31 +588,31 @@ def test_status__copies_that_partitions_lack(
         ("cache-1", None, False, None, 1),
     ],
 )
-def test_status_through_one_port_forward__says_what_that_node_sees(
+def test_status_through_one_port_forward__reports_that_nodes_view(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str],
-    asked: str, follows: str | None, up: bool, leader: str | None, code: int,
+    queried: str, follows: str | None, up: bool, leader: str | None, code: int,
 ) -> None:  # fmt: skip
-    nobody = serve({"GET /v1/cluster": (404, {})})
+    unreachable = serve({"GET /v1/cluster": (404, {})})
     listed = [
-        {"id": member, "role": member[:-2], "url": nobody.url, "up": up}
+        {"id": member, "role": member[:-2], "url": unreachable.url, "up": up}
         for member in ("lock-1", "lock-2", "lock-3", "cache-1")
     ]
     groups = [{"group_id": n, "role": "follower", "term": 4, "leader": follows} for n in (0, 1)]
     node = serve(
         {
-            "GET /v1/cluster": (200, {"node_id": asked, "nodes": listed}),
+            "GET /v1/cluster": (200, {"node_id": queried, "nodes": listed}),
             "GET /readyz": (200, {}),
-            "GET /v1/raft/status": (200, {"groups": groups if asked == "lock-1" else []}),
+            "GET /v1/raft/status": (200, {"groups": groups if queried == "lock-1" else []}),
         }
     )
     assert dss(node, "status") == code
-    said = capsys.readouterr().out
-    assert ("lock requests fail" in said) == bool(code)
-    assert ("leader lock-2, term 4" in said) == bool(leader)
-    assert ("3 of 4 nodes are not reachable from here" in said) == up
+    output = capsys.readouterr().out
+    assert ("lock requests fail" in output) == bool(code)
+    assert ("leader lock-2, term 4" in output) == bool(leader)
+    assert ("3 of 4 nodes are not reachable from here" in output) == up
 
 
-def test_status_watch__a_document_a_line_until_interrupted(
+def test_status_watch__one_document_per_line_until_interrupted(
     serve: Callable[..., Node],
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -639,7 +639,7 @@ class Terminal(io.StringIO):
 
 
 @pytest.mark.parametrize("out", [Terminal(), io.StringIO()])
-def test_name_in_a_header_or_alone__shown_as_it_is_and_draws_nothing(out: io.StringIO) -> None:
+def test_name_with_markup_or_control_characters__is_printed_literally(out: io.StringIO) -> None:
     name = "[/b] [red]x \x1b[31m"
     Output(False, out).table({}, ("", name), [("ready", 1)], "")
     Output(False, out).table({}, ("", name), [], f"queue {name} is empty")
@@ -656,7 +656,7 @@ def test_live_output__draws_lines_and_table(capsys: pytest.CaptureFixture[str]) 
     assert re.search(r"lock-1 +leader", shown)
 
 
-def test_lock_explain_history_break__what_the_nodes_say(
+def test_lock_explain_history_and_break__print_the_nodes_response(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     held = {"token": 7, "mode": "exclusive", "holder": "w-1", "granted_ago_ms": 5_000,
@@ -691,24 +691,24 @@ def test_lock_explain_history_break__what_the_nodes_say(
         assert json.loads(capsys.readouterr().out)["name"] == "a/b"
 
 
-def ask_often(monkeypatch: pytest.MonkeyPatch) -> None:
+def renew_often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Split long waits into requests of at most 0.3 s, renewed every 0.1 s."""
     monkeypatch.setattr("dss.cli.acquisition.WAIT_MS_MAX", 300)
     monkeypatch.setattr("dss.cli.acquisition._RENEW_INTERVAL_S", 0.1)
 
 
-def test_long_acquire__asks_again_in_time_and_keeps_one_grant(
+def test_long_acquire__renews_the_request_and_keeps_one_grant(
     serve: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The lock is granted while two requests overlap, so the node responds with 200 twice."""
-    ask_often(monkeypatch)
-    asked: list[Any] = []
+    renew_often(monkeypatch)
+    requests: list[Any] = []
     granted: list[Any] = []
     twice = threading.Event()
 
     def acquire(body: Any) -> Reply:
-        asked.append(body)
-        if len(asked) < 3:
+        requests.append(body)
+        if len(requests) < 3:
             time.sleep(0.25)
             return 409, {"code": "superseded", "detail": "a newer request"}
         granted.append(body)
@@ -722,19 +722,19 @@ def test_long_acquire__asks_again_in_time_and_keeps_one_grant(
     assert dss(node, "lock", "acquire", "a/b", "--json", "--wait", "9", "--ttl", "60") == 0
     assert json.loads(capsys.readouterr().out)["token"] == 7
     assert len(granted) >= 2
-    assert {body["session"] for body in asked} == {"s1"}
+    assert {body["session"] for body in requests} == {"s1"}
     extra = [body for line, body in node.requests if line == released]
     assert extra == [{"session": "s1", "token": 7}] * (len(granted) - 1)
 
 
-def test_long_acquire__the_refusal_that_counts_is_said(
+def test_long_acquire__reports_the_timeout_and_not_superseded_requests(
     serve: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ask_often(monkeypatch)
-    asked: list[Any] = []
+    renew_often(monkeypatch)
+    requests: list[Any] = []
 
     def acquire(body: Any) -> Reply:
-        asked.append(body)
+        requests.append(body)
         time.sleep(0.25)
         last = body["wait_ms"] < 300
         return 409, {"code": "lock_timeout" if last else "superseded", "detail": f"{last}"}
@@ -800,7 +800,7 @@ def test_dss_node__loads_neither_tables_nor_the_http_client() -> None:
     assert done.stdout.strip() == "[]"
 
 
-def test_duration__in_words_for_people() -> None:
+def test_duration__is_formatted_with_a_suitable_unit() -> None:
     shown = [duration(ms) for ms in (None, 350, 2500, 12_000, 240_000, 7_200_000)]
     assert shown == ["-", "350 ms", "2.5 s", "12 s", "4 min", "2 h"]
 
@@ -820,14 +820,14 @@ def ring_node(serve: Callable[..., Node], count: int, names: list[str]) -> Node:
     return serve({"GET /v1/ring": (200, counts), "GET /v1/partitions": (200, {"items": items})})
 
 
-def test_ring_through_a_pipe__counts_for_the_program_and_the_picture_for_the_reader(
+def test_ring_through_a_pipe__counts_on_stdout_and_the_map_on_stderr(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = ring_node(serve, 10, ["queue-1", "queue-2", "queue-3"])
     assert dss(node, "ring") == 0
-    said = capsys.readouterr()
-    assert said.out == "partitions: 10\nid       replicas\nqueue-1  2\n"
-    assert said.err.splitlines()[:4] == [
+    output = capsys.readouterr()
+    assert output.out == "partitions: 10\nid       replicas\nqueue-1  2\n"
+    assert output.err.splitlines()[:4] == [
         "node     0        8   leads  replicas",
         "queue-1  ●·○●·○●· ○●  4      7",
         "queue-2  !●·○●·○● ·○  3      7",

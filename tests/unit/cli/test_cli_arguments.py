@@ -59,9 +59,7 @@ def test_max_bytes__is_sent_in_bytes(
 
 
 @pytest.mark.parametrize("typed", ["0", "-1", "1.5", "1,5GB", "MiB", "1iB", "1e9", "9" * 30])
-def test_max_bytes_that_is_no_size__is_refused(
-    capsys: pytest.CaptureFixture[str], typed: str
-) -> None:
+def test_invalid_max_bytes__is_rejected(capsys: pytest.CaptureFixture[str], typed: str) -> None:
     with pytest.raises(SystemExit, match="2"):
         main(["queue", "create", "jobs", f"--max-bytes={typed}"])
     assert "expected a size such as" in capsys.readouterr().err

@@ -18,7 +18,7 @@ from dss.cli.main import main
 
 
 @pytest.mark.parametrize(
-    ("stats", "third_is_up", "served_by", "said"),
+    ("stats", "third_is_up", "served_by", "expected"),
     [
         ({"stands_in_for": ["cache-2"]}, True, "cache-1", "cache-1 until it returns"),
         ({"homes": ["cache-1", "cache-2"]}, False, "", "no node: requests fail with 503"),
@@ -27,13 +27,13 @@ from dss.cli.main import main
         ({"homes": ["cache-1"]}, False, None, ""),  # cache-2 is still being added
     ],
 )
-def test_status__who_serves_the_keys_of_a_node_that_is_down(
+def test_status_with_a_cache_node_down__names_its_failover_home(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str],
-    stats: dict[str, Any], third_is_up: bool, served_by: str | None, said: str,
+    stats: dict[str, Any], third_is_up: bool, served_by: str | None, expected: str,
 ) -> None:  # fmt: skip
-    nobody = serve({"GET /v1/cluster": (404, {})})
+    unreachable = serve({"GET /v1/cluster": (404, {})})
     listed = [
-        {"id": f"cache-{n}", "role": "cache", "url": nobody.url, "up": up}
+        {"id": f"cache-{n}", "role": "cache", "url": unreachable.url, "up": up}
         for n, up in enumerate((True, False, third_is_up), 1)
     ]
     node = serve(
@@ -48,7 +48,7 @@ def test_status__who_serves_the_keys_of_a_node_that_is_down(
     summary = json.loads(capsys.readouterr().out)
     assert [view["served_by"] for view in summary["nodes"][:2]] == ["cache-1", served_by]
     lines = [line for line in summary["problems"] if "keys of cache-2" in line]
-    assert lines == ([f"the keys of cache-2 are served by {said}"] if said else [])
+    assert lines == ([f"the keys of cache-2 are served by {expected}"] if expected else [])
 
     del listed[1:], node.requests[:]
     dss(node, "status")
@@ -56,7 +56,7 @@ def test_status__who_serves_the_keys_of_a_node_that_is_down(
     assert ("GET /v1/cache:stats", None) not in node.requests
 
 
-def test_put_many__a_key_without_a_value_or_one_that_fails_is_named(
+def test_set_many__names_a_key_that_fails_or_has_no_value(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     full = {"ok": False, "key": "a", "code": "memory_full", "message": "it is full"}

@@ -81,7 +81,7 @@ def test_503_of_a_node__still_means_try_again(serve: Callable[..., Node]) -> Non
     ],
     ids=["miss", "older-node", "proxy"],
 )
-def test_404__is_a_miss_only_if_a_node_says_so_of_the_key(
+def test_404__distinguishes_a_miss_from_an_unknown_route(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str], body: Any, code: str
 ) -> None:
     assert dss(serve({".*": (404, body)}), "cache", "get", "k", "--json") == 1

@@ -18,7 +18,7 @@ def seen(supports: int | None, *groups: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("said", "shown"),
+    ("probe", "shown"),
     [
         (seen(2, {"feature_level": 2}, {"feature_level": 2}), "2"),
         (seen(2, {"feature_level": 2}, {"feature_level": 1}), "1 of 2"),
@@ -29,9 +29,9 @@ def seen(supports: int | None, *groups: dict[str, Any]) -> dict[str, Any]:
     ],
 )
 def test_status__level_of_the_groups_and_what_the_node_supports(
-    said: dict[str, Any] | None, shown: str
+    probe: dict[str, Any] | None, shown: str
 ) -> None:
-    view = cluster._merge(NODE, said)
+    view = cluster._merge(NODE, probe)
     [row] = cluster._rows({"nodes": [view]})
     assert row[-1] == shown
 
@@ -51,4 +51,4 @@ def test_members__level_of_each_group_and_what_each_member_supports(
     header, first, second = (line.split() for line in capsys.readouterr().out.splitlines())
     assert header[-3:] == ["level", "supports", "incarnation"]
     assert first[-3:-1] == ["3", "7"]
-    assert second[-3:-1] == ["1", "-"], "a release without levels says none"
+    assert second[-3:-1] == ["1", "-"], "an older release reports no level"

@@ -26,7 +26,7 @@ class Response:
         return self.body
 
 
-class FakeNodes:
+class FakeClient:
     """A fake HttpClient that returns lock-2's entries in both groups, one view per request.
 
     The last view repeats forever. Without `queue_nodes`, it acts like an older release that lacks
@@ -40,7 +40,7 @@ class FakeNodes:
     ) -> None:
         self.views = list(views)
         self.queue_nodes = queue_nodes
-        self.asked: list[str] = []
+        self.methods: list[str] = []
 
     def list_nodes(self) -> list[dict[str, Any]]:
         return [{"id": "lock-2", "role": "lock"}]
@@ -50,7 +50,7 @@ class FakeNodes:
             if self.queue_nodes is None:
                 raise Problem(404, {"code": "unknown_route"}, "lock-1")
             return Response({"nodes": self.queue_nodes})
-        self.asked.append(method)
+        self.methods.append(method)
         if method != "GET":
             self.views = [(KNOWN, KNOWN)]
         rows = self.views.pop(0) if len(self.views) > 1 else self.views[0]
@@ -66,44 +66,44 @@ class FakeNodes:
         return Response({"groups": groups})
 
 
-def replace(monkeypatch: pytest.MonkeyPatch, fake: FakeNodes, wait: float = 5.0) -> int:
+def replace(monkeypatch: pytest.MonkeyPatch, fake: FakeClient, wait: float = 5.0) -> int:
     monkeypatch.setattr(members, "http_client", lambda args: fake)
     monkeypatch.setattr(members.time, "sleep", lambda seconds: None)
     return members.replace(argparse.Namespace(node_id="lock-2", wait=wait, json=True))
 
 
-def test_replace_just_after_the_start__waits_until_it_is_heard_of(
+def test_replace_just_after_the_start__waits_until_the_node_is_reachable(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    fake = FakeNodes((SILENT, SILENT), (LOST, SILENT), (LOST, LOST))
+    fake = FakeClient((SILENT, SILENT), (LOST, SILENT), (LOST, LOST))
     assert replace(monkeypatch, fake) == 0
-    assert fake.asked[:5] == ["GET", "GET", "GET", "DELETE", "POST"]
+    assert fake.methods[:5] == ["GET", "GET", "GET", "DELETE", "POST"]
     assert "lock-2" in capsys.readouterr().out
 
 
-def test_replace_a_node_that_stays_silent__try_again_and_nothing_is_changed(
+def test_replace_an_unreachable_node__exit_75_and_nothing_is_changed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    fake = FakeNodes((LOST, SILENT))
+    fake = FakeClient((LOST, SILENT))
     with pytest.raises(CliError, match="lock-2 is unreachable from the lock nodes") as refused:
         replace(monkeypatch, fake, wait=0.0)
     assert refused.value.exit_code == EXIT_TRY_AGAIN
-    assert fake.asked == ["GET"]
+    assert fake.methods == ["GET"]
 
 
 def test_replace_a_healthy_node__nothing_to_replace(monkeypatch: pytest.MonkeyPatch) -> None:
-    fake = FakeNodes((KNOWN, KNOWN))
+    fake = FakeClient((KNOWN, KNOWN))
     with pytest.raises(CliError, match="nothing to replace"):
         replace(monkeypatch, fake)
-    assert fake.asked == ["GET"]
+    assert fake.methods == ["GET"]
 
 
-def test_replace_that_was_cut_short__is_finished(
+def test_interrupted_replace__is_completed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    fake = FakeNodes((KNOWN, LOST))
+    fake = FakeClient((KNOWN, LOST))
     assert replace(monkeypatch, fake) == 0
-    assert "DELETE" in fake.asked
+    assert "DELETE" in fake.methods
     assert "lock-2" in capsys.readouterr().out
 
 
@@ -113,15 +113,15 @@ QUEUE_NODES = [
 ]
 
 
-def ls(monkeypatch: pytest.MonkeyPatch, fake: FakeNodes, *, as_json: bool) -> int:
+def ls(monkeypatch: pytest.MonkeyPatch, fake: FakeClient, *, as_json: bool) -> int:
     monkeypatch.setattr(members, "http_client", lambda args: fake)
     return members.list_(argparse.Namespace(json=as_json))
 
 
-def test_ls__the_groups_then_the_queue_nodes(
+def test_list__the_groups_then_the_queue_nodes(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    nodes = FakeNodes((KNOWN, LOST), queue_nodes=QUEUE_NODES)
+    nodes = FakeClient((KNOWN, LOST), queue_nodes=QUEUE_NODES)
     assert ls(monkeypatch, nodes, as_json=False) == 0
     assert "\n\n" not in capsys.readouterr().out, "a pipe gets the groups alone"
     monkeypatch.setattr("dss.cli.members._is_interactive", lambda: True)
@@ -132,16 +132,16 @@ def test_ls__the_groups_then_the_queue_nodes(
         ["queue-1", "32", "up", "a" * 8],
         ["queue-2", "0", "disk lost: run dss members replace", "b" * 8],
     ]
-    assert ls(monkeypatch, FakeNodes((KNOWN, LOST), queue_nodes=QUEUE_NODES), as_json=True) == 0
+    assert ls(monkeypatch, FakeClient((KNOWN, LOST), queue_nodes=QUEUE_NODES), as_json=True) == 0
     document = json.loads(capsys.readouterr().out)
     assert len(document["groups"]) == 2
     assert document["queue_nodes"] == QUEUE_NODES
 
 
-def test_ls_at_older_lock_nodes__the_groups_alone(
+def test_list_on_older_lock_nodes__only_the_groups(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert ls(monkeypatch, FakeNodes((KNOWN, LOST)), as_json=True) == 0
+    assert ls(monkeypatch, FakeClient((KNOWN, LOST)), as_json=True) == 0
     assert list(json.loads(capsys.readouterr().out)) == ["groups"]
-    assert ls(monkeypatch, FakeNodes((KNOWN, LOST)), as_json=False) == 0
+    assert ls(monkeypatch, FakeClient((KNOWN, LOST)), as_json=False) == 0
     assert "lock-2" in capsys.readouterr().out

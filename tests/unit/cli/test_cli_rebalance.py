@@ -58,16 +58,16 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Node]]:
         node.server_close()
 
 
-def asked(node: Node) -> list[tuple[str, Any]]:
+def writes(node: Node) -> list[tuple[str, Any]]:
     return [(line, body) for line, body in node.requests if not line.startswith("GET")]
 
 
-def test_dry_run__what_would_move_and_no_wait(
+def test_dry_run__prints_the_plan_and_does_not_wait(
     cluster: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = cluster("POST /v1/queue-nodes", (200, PLAN), BEFORE)
     assert dss(node, "members", "add", "queue-4", "--dry-run") == 0
-    assert asked(node) == [("POST /v1/queue-nodes", {"node_id": "queue-4", "dry_run": True})]
+    assert writes(node) == [("POST /v1/queue-nodes", {"node_id": "queue-4", "dry_run": True})]
     assert capsys.readouterr().out == (
         "1 of 6 replicas (16.7 %) will be copied to queue-4: 10.0 MB, about 600 ms\n"
     )
@@ -75,25 +75,25 @@ def test_dry_run__what_would_move_and_no_wait(
     assert json.loads(capsys.readouterr().out) == PLAN
 
 
-def test_add__waits_for_its_votes_also_while_the_leaders_know_the_old_table(
+def test_add__waits_for_the_new_voter_even_if_leaders_have_the_old_table(
     cluster: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    looks = [BEFORE, BEFORE, UNDER_WAY, AFTER]
-    node = cluster("POST /v1/queue-nodes", (200, PLAN), *looks)
+    polls = [BEFORE, BEFORE, UNDER_WAY, AFTER]
+    node = cluster("POST /v1/queue-nodes", (200, PLAN), *polls)
     assert dss(node, "members", "add", "queue-4") == 0
-    assert asked(node) == [("POST /v1/queue-nodes", {"node_id": "queue-4", "dry_run": False})]
+    assert writes(node) == [("POST /v1/queue-nodes", {"node_id": "queue-4", "dry_run": False})]
     first, last = capsys.readouterr().out.splitlines()
     assert first.startswith("1 of 6 replicas")
     assert last.startswith("queue-4 now hosts its share of the partitions (")
     assert node.replies["GET /v1/partitions"](None) == (200, {"items": AFTER})  # type: ignore[operator]
 
 
-def test_remove__says_when_it_may_be_switched_off(
+def test_remove__reports_when_the_node_can_be_shut_down(
     cluster: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = cluster("POST /v1/queue-nodes/queue-1/remove", (200, PLAN), UNDER_WAY, AFTER)
     assert dss(node, "members", "remove", "queue-1") == 0
-    assert asked(node) == [("POST /v1/queue-nodes/queue-1/remove", {"dry_run": False})]
+    assert writes(node) == [("POST /v1/queue-nodes/queue-1/remove", {"dry_run": False})]
     assert "queue-1 hosts no partitions and can be shut down" in capsys.readouterr().out
 
 
@@ -112,21 +112,21 @@ def test_replace__waits_until_its_new_disk_votes(
     assert node.replies["GET /v1/partitions"](None) == (200, {"items": BEFORE})  # type: ignore[operator]
 
 
-def test_wait_is_over__exit_75_and_where_to_look(
+def test_wait_times_out__exit_75_with_a_hint(
     cluster: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = cluster("POST /v1/queue-nodes", (200, PLAN), UNDER_WAY)
     assert dss(node, "members", "add", "queue-4", "--wait", "0") == 75
-    said = capsys.readouterr()
-    assert "1 of 2 partitions are in place" in said.err
-    assert "continue in the background" in said.err
-    assert f"ring --endpoints {node.url}" in said.err
+    output = capsys.readouterr()
+    assert "1 of 2 partitions are in place" in output.err
+    assert "continue in the background" in output.err
+    assert f"ring --endpoints {node.url}" in output.err
     assert dss(node, "members", "add", "queue-4", "--wait", "0", "--json") == 75
-    said = capsys.readouterr()
-    assert (json.loads(said.err)["code"], said.out) == ("moving", "")
+    output = capsys.readouterr()
+    assert (json.loads(output.err)["code"], output.out) == ("moving", "")
 
 
-def test_nothing_has_to_move__says_so(
+def test_empty_plan__is_reported(
     cluster: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = cluster("POST /v1/queue-nodes", (200, PLAN | {"new_copies": []}), AFTER)
@@ -134,7 +134,7 @@ def test_nothing_has_to_move__says_so(
     assert capsys.readouterr().out.startswith("no replicas need to move\n")
 
 
-def test_refusal__in_the_nodes_words(
+def test_rejected_change__prints_the_nodes_message(
     cluster: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     problem = {"code": "too_few", "detail": "add another one first"}
@@ -149,4 +149,4 @@ def test_dry_run_for_a_lock_node__wrong_usage_and_nothing_is_done(
     node = cluster("DELETE /v1/raft/members/lock-1", (200, {}), BEFORE)
     assert dss(node, "members", "remove", "lock-1", "--dry-run") == 2
     assert "lock-1 is not a queue node" in capsys.readouterr().err
-    assert asked(node) == []
+    assert writes(node) == []

@@ -13,10 +13,10 @@ from dss.cli.http import CliError
 from dss.cli.kube.kubectl import BACKUPS, CLUSTERS, Kubectl, Object
 from dss.cli.kube.main import main
 
-Said = pytest.CaptureFixture[str]
+Capture = pytest.CaptureFixture[str]
 
 
-class Played:
+class FakeKubectl:
     """A fake kubectl that replaces `subprocess.run`. The context's namespace is `here`."""
 
     def __init__(self) -> None:
@@ -51,11 +51,11 @@ class Played:
 
 
 @pytest.fixture
-def kubectl(monkeypatch: pytest.MonkeyPatch) -> Played:
-    played = Played()
+def kubectl(monkeypatch: pytest.MonkeyPatch) -> FakeKubectl:
+    fake = FakeKubectl()
     monkeypatch.setattr("shutil.which", lambda name: name)
-    monkeypatch.setattr("subprocess.run", played.run)
-    return played
+    monkeypatch.setattr("subprocess.run", fake.run)
+    return fake
 
 
 @pytest.mark.parametrize(
@@ -71,14 +71,16 @@ def kubectl(monkeypatch: pytest.MonkeyPatch) -> Played:
     ],
 )
 def test_cluster__is_found_and_never_guessed(
-    kubectl: Played, capsys: Said, clusters: str, words: str, expected: str
+    kubectl: FakeKubectl, capsys: Capture, clusters: str, words: str, expected: str
 ) -> None:
     kubectl.clusters = clusters.split()
     assert main(words.split()) != 0, "none is ready"
     assert expected in "".join(capsys.readouterr())
 
 
-def test_token__is_in_no_list_and_no_command_line(kubectl: Played, capsys: Said) -> None:
+def test_token_value__never_appears_in_listings_or_command_lines(
+    kubectl: FakeKubectl, capsys: Capture
+) -> None:
     assert main(["tokens", "--json"]) == main(["--context=other", "replace", "lock-2"]) == 0
     ((command, stdin),) = kubectl.done
     assert "sesame" not in command + capsys.readouterr().out
@@ -89,13 +91,15 @@ def test_token__is_in_no_list_and_no_command_line(kubectl: Played, capsys: Said)
 
 
 @pytest.mark.parametrize("words", ["logs locks", "hand-over cache-1", "tokens root", "backup"])
-def test_what_is_not_there__is_wrong_usage(kubectl: Played, words: str) -> None:
+def test_unknown_or_missing_target__is_a_usage_error(kubectl: FakeKubectl, words: str) -> None:
     assert main(words.split()) == 2
     assert kubectl.done == []
 
 
 @pytest.mark.parametrize(("state", "code"), [("Succeeded", 0), ("Failed", 1), ("Stalled", 75)])
-def test_backup__goes_where_the_schedule_does(kubectl: Played, state: str, code: int) -> None:
+def test_backup__uses_the_destination_of_the_schedule(
+    kubectl: FakeKubectl, state: str, code: int
+) -> None:
     spec = {"cluster": "demo", "to": {"claimName": "c"}, "resources": {}, "timeoutSeconds": 60}
     kubectl.backups = [{"metadata": {"name": "n"}, "spec": spec | {"schedule": "@daily"}}]
     kubectl.state = state

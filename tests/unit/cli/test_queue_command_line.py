@@ -43,7 +43,7 @@ def test_long_input__a_message_for_each_line_and_few_requests(
     assert len(set(capsys.readouterr().out.splitlines())) == 2_502
 
 
-def test_queue_full__which_lines_were_not_sent(
+def test_queue_full__reports_the_unsent_lines(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def scenario(setting: Setting) -> None:
@@ -52,14 +52,14 @@ def test_queue_full__which_lines_were_not_sent(
         assert await dss(setting, "send", "small", "-", "--key", "k") == 75
 
     run_with_queue_servers(scenario)
-    said = capsys.readouterr()
-    assert said.out.count("sent ") == 1_000
-    assert said.err.startswith(
+    output = capsys.readouterr()
+    assert output.out.count("sent ") == 1_000
+    assert output.err.startswith(
         "lines sent: 1,000; not sent: line 1,001 and all that follow. queue 'small' holds"
     )
 
 
-def test_line_that_is_no_text__named_and_nothing_of_its_batch_is_sent(
+def test_undecodable_line__is_named_and_its_batch_is_not_sent(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def scenario(setting: Setting) -> None:
@@ -85,7 +85,7 @@ def test_line_that_is_too_large__wrong_usage_as_for_an_argument(
     assert capsys.readouterr().out == ""
 
 
-def test_redrive_after_the_origin_was_deleted__says_where_the_message_can_go(
+def test_redrive_after_the_source_was_deleted__suggests_another_destination(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async def scenario(setting: Setting) -> None:
@@ -98,9 +98,9 @@ def test_redrive_after_the_origin_was_deleted__says_where_the_message_can_go(
         capsys.readouterr()
 
         assert await dss(setting, "redrive", "dead") == 0
-        said = capsys.readouterr()
-        assert said.out == "0 dead letters requeued\n"
-        assert said.err.startswith('dead letters from "mails" were not requeued, because')
+        output = capsys.readouterr()
+        assert output.out == "0 dead letters requeued\n"
+        assert output.err.startswith('dead letters from "mails" were not requeued, because')
         assert await dss(setting, "redrive", "dead", received["messages"][0]["id"]) == 1
         assert "remaining ids" not in capsys.readouterr().err
 
@@ -124,7 +124,7 @@ def test_one_dedup_id_for_several_bodies__refused_and_nothing_is_sent(
     run_with_queue_servers(scenario)
 
 
-def test_repeat_with_a_dedup_id__is_called_a_duplicate(
+def test_resend_with_a_dedup_id__is_reported_as_a_duplicate(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def scenario(setting: Setting) -> None:
@@ -138,7 +138,7 @@ def test_repeat_with_a_dedup_id__is_called_a_duplicate(
 
 
 @pytest.mark.parametrize("piped", [False, True])
-def test_bodies_that_json_cannot_carry__arrive_as_text_and_null_as_null(
+def test_bodies_that_are_not_valid_json__arrive_as_text_and_null_as_null(
     monkeypatch: pytest.MonkeyPatch, piped: bool
 ) -> None:
     typed = ["1", "null", "1e999", "[-1e999]", "NaN", "Infinity", r'"\ud800"', "[" * 100_000]
@@ -152,7 +152,7 @@ def test_bodies_that_json_cannot_carry__arrive_as_text_and_null_as_null(
     run_with_queue_servers(scenario)
 
 
-def test_more_lines_than_max_length__the_command_that_raises_it_can_be_typed(
+def test_more_lines_than_max_length__suggests_a_command_that_raises_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def scenario(setting: Setting) -> None:
@@ -165,7 +165,7 @@ def test_more_lines_than_max_length__the_command_that_raises_it_can_be_typed(
     run_with_queue_servers(scenario)
 
 
-def test_pause_and_resume__other_settings_stay_and_a_wrong_name_makes_no_queue() -> None:
+def test_pause_and_resume__keep_other_settings_and_never_create_a_queue() -> None:
     async def scenario(setting: Setting) -> None:
         await dss(setting, "create", "jobs", "--max-length", "7")
         for verb, paused in (("pause", True), ("resume", False)):
@@ -178,15 +178,15 @@ def test_pause_and_resume__other_settings_stay_and_a_wrong_name_makes_no_queue()
     run_with_queue_servers(scenario)
 
 
-def test_withdraw_and_drop__only_the_named_ones_go(capsys: pytest.CaptureFixture[str]) -> None:
+def test_withdraw_and_drop__delete_only_the_given_ids(capsys: pytest.CaptureFixture[str]) -> None:
     async def scenario(setting: Setting) -> None:
         await dss(setting, "send", "jobs", "1", "2", "3", "--key", "k", "--json")
         one, two, three = (sent["id"] for sent in json.loads(capsys.readouterr().out)["results"])
         _, leased = await setting.post("jobs/receive", {"max": 2, "wait_ms": 5_000})
         assert await dss(setting, "withdraw", "jobs", one, three) == 1
-        said = capsys.readouterr()
-        assert said.out == "withdrawn 1 of 2\n"
-        assert "somebody works on it" in said.err
+        output = capsys.readouterr()
+        assert output.out == "withdrawn 1 of 2\n"
+        assert "somebody works on it" in output.err
 
         await dss(setting, "reject", "jobs", *(each["receipt"] for each in leased["messages"]))
         assert await dss(setting, "drop", "jobs", one) == 0

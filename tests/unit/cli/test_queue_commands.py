@@ -39,7 +39,7 @@ async def receipts(dss: Dss, queue: str, count: int) -> list[str]:
     return found
 
 
-def test_list__names_that_would_spoil_it_stay_in_their_line(
+def test_list__long_names_and_control_characters_do_not_break_the_table(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async def scenario(dss: Dss, setting: Setting) -> None:
@@ -66,31 +66,31 @@ def test_list__names_that_would_spoil_it_stay_in_their_line(
     with_dss(capsys, scenario)
 
 
-def test_queue_that_is_not_there__the_command_that_makes_it_can_be_typed(
+def test_unknown_queue__suggests_a_runnable_create_command(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async def scenario(dss: Dss, setting: Setting) -> None:
         for words in (("show",), ("peek",), ("purge",), ("redrive",), ("receive",)):
-            code, _, said = await dss("queue", *words, "my jobs")
+            code, _, stderr = await dss("queue", *words, "my jobs")
             assert code == 1
-            assert f"dss queue create 'my jobs' --endpoints {setting.urls[0]}\n" in said
+            assert f"dss queue create 'my jobs' --endpoints {setting.urls[0]}\n" in stderr
 
     with_dss(capsys, scenario)
 
 
-def test_full_queue__says_what_was_sent_and_how_to_make_room(
+def test_full_queue__prints_the_sent_ids_and_suggests_a_purge(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async def scenario(dss: Dss, setting: Setting) -> None:
         await dss("queue", "create", "small", "--max-length", "1")
-        code, out, said = await dss("queue", "send", "small", "a", "b")
+        code, out, stderr = await dss("queue", "send", "small", "a", "b")
         assert (code, out.count("sent ")) == (75, 1)
-        assert f"(dss queue purge small --endpoints {setting.urls[0]})" in said
+        assert f"(dss queue purge small --endpoints {setting.urls[0]})" in stderr
 
     with_dss(capsys, scenario)
 
 
-def test_messages__looked_at_failed_rejected_and_sent_again(
+def test_messages__can_be_peeked_nacked_rejected_and_redriven(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async def scenario(dss: Dss, _: Setting) -> None:
@@ -110,9 +110,9 @@ def test_messages__looked_at_failed_rejected_and_sent_again(
         assert ["visibility", "30 s"] in lines
         _, out, _ = await dss("queue", "peek", "jobs", "--dead")
         assert "rejected  no such mailbox  1" in out
-        code, out, said = await dss("queue", "redrive", "jobs", "0-99")
+        code, out, stderr = await dss("queue", "redrive", "jobs", "0-99")
         assert (code, out) == (1, "0 dead letters requeued\n")
-        assert "not dead letters of this queue" in said
+        assert "not dead letters of this queue" in stderr
         assert (await dss("queue", "redrive", "jobs"))[1] == "1 dead letter requeued\n"
         await dss("queue", "reject", "jobs", *await receipts(dss, "jobs", 1))
         assert (await dss("queue", "purge", "--dead", "jobs"))[1] == "1 dead letter deleted\n"
@@ -128,17 +128,17 @@ def test_tail__a_line_for_each_message_and_each_one_once(
     async def scenario(dss: Dss, setting: Setting) -> None:
         await dss("queue", "send", "jobs", "1", "2", "3")
         loop = asyncio.get_running_loop()
-        looks = 0
+        polls = 0
 
-        def between_looks(_: float) -> None:
-            nonlocal looks
-            looks += 1
-            if looks == 3:
+        def between_polls(_: float) -> None:
+            nonlocal polls
+            polls += 1
+            if polls == 3:
                 raise KeyboardInterrupt
-            sending = setting.post("jobs/messages", {"body": f"later {looks}"})
+            sending = setting.post("jobs/messages", {"body": f"later {polls}"})
             asyncio.run_coroutine_threadsafe(sending, loop).result()
 
-        monkeypatch.setattr("dss.cli.queue_admin.time.sleep", between_looks)
+        monkeypatch.setattr("dss.cli.queue_admin.time.sleep", between_polls)
         code, out, _ = await dss("queue", "tail", "jobs", "--max", "2", "--json")
         bodies = [json.loads(line)["body"] for line in out.splitlines()]
         assert (code, bodies) == (130, [2, 3, "later 1", "later 2"])
@@ -146,7 +146,7 @@ def test_tail__a_line_for_each_message_and_each_one_once(
     with_dss(capsys, scenario)
 
 
-def test_ring__a_picture_on_a_terminal_and_the_nodes_document_for_programs(
+def test_ring__a_map_on_a_terminal_and_the_nodes_document_as_json(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(dss: Dss, setting: Setting) -> None:

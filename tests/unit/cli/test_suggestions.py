@@ -48,7 +48,9 @@ def test_version() -> None:
         ("queue", "receive", b"caf\xe9"),
     ],
 )
-def test_bytes_that_are_no_text__one_line(words: tuple[str | bytes, ...], encoding: str) -> None:
+def test_argument_that_is_not_utf8__one_line_error(
+    words: tuple[str | bytes, ...], encoding: str
+) -> None:
     done = dss(*words, encoding=encoding)
     assert done.returncode == 2
     assert (
@@ -56,7 +58,7 @@ def test_bytes_that_are_no_text__one_line(words: tuple[str | bytes, ...], encodi
     )
 
 
-def test_locale_without_these_letters__taken_as_utf_8() -> None:
+def test_ascii_locale__arguments_are_decoded_as_utf8() -> None:
     server = node({"name": "x"})
     environ = {"LC_ALL": "POSIX", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     words = ("queue", "stats", "caf\u00e9", "--endpoints", server.url)
@@ -65,14 +67,16 @@ def test_locale_without_these_letters__taken_as_utf_8() -> None:
     assert server.requests == [("GET /v1/queues/caf%C3%A9/stats", None)]
 
 
-def test_standard_input_that_is_no_text__one_line() -> None:
+def test_undecodable_standard_input__one_line_error() -> None:
     done = dss("queue", "send", "q", "-", given=b"caf\xe9")
-    said = b"line 1 of standard input is not utf-8 text; line 1 and all later lines were not sent\n"
-    assert (done.returncode, done.stderr) == (2, said)
+    expected = (
+        b"line 1 of standard input is not utf-8 text; line 1 and all later lines were not sent\n"
+    )
+    assert (done.returncode, done.stderr) == (2, expected)
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
-def test_answer_that_the_terminal_cannot_show__printed_all_the_same(encoding: str) -> None:
+def test_output_that_the_terminal_cannot_encode__is_still_valid_json(encoding: str) -> None:
     server = node({"name": "caf\u00e9 \u2026 \U0001f512"})
     words = ("queue", "stats", "x", "--json", "--endpoints", server.url)
     done = dss(*words, encoding=encoding)
@@ -90,14 +94,14 @@ def test_up_with_a_port_taken__suggestion_keeps_what_was_typed(tmp_path: Path) -
     assert done.stderr.decode().endswith(expected)
 
 
-def test_up_with_an_even_number_of_lock_nodes__told_in_the_words_of_the_command() -> None:
+def test_up_with_an_even_number_of_lock_nodes__suggests_a_corrected_command() -> None:
     done = dss("up", "--lock", "2", "--queue", "1", "--data-dir", "x")
     assert done.returncode == 78
     assert done.stderr.startswith(b"--lock 2: expected an odd number")
     assert done.stderr.endswith(b"Try: dss up --lock 3 --queue 1 --data-dir x\n")
 
 
-def test_acquire__the_command_to_give_it_back_asks_the_same_nodes() -> None:
+def test_acquire__suggested_release_command_keeps_the_endpoints() -> None:
     server = node({"session": "s" * 32, "token": 7})
     done = dss("lock", "acquire", "a b", "--endpoints", server.url)
     last = done.stdout.decode().splitlines()[-1]

@@ -31,7 +31,7 @@ def test_secret__is_readable_by_its_owner_alone(tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / "secret").stat().st_mode) == 0o600
 
 
-def test_other_counts_over_old_data__refused_with_the_old_ones_named(tmp_path: Path) -> None:
+def test_different_node_counts__rejected_with_the_saved_counts(tmp_path: Path) -> None:
     with DataDir(tmp_path) as data:
         data.save_counts(3, 3, 2)
         with pytest.raises(ConfigProblem, match="dss up --lock 3 --queue 3 --cache 2"):
@@ -49,13 +49,13 @@ def test_directory_in_use__refused_with_the_pid(tmp_path: Path) -> None:
         pass
 
 
-def test_broken_memory__says_what_to_do(tmp_path: Path) -> None:
+def test_corrupt_cluster_file__says_what_to_do(tmp_path: Path) -> None:
     (tmp_path / "cluster.json").write_text('{"lock": 3,')
     with DataDir(tmp_path) as data, pytest.raises(ConfigProblem, match="make clean"):
         data.check_counts(3, 3, 2)
 
 
-def test_newer_format__is_not_guessed_at(tmp_path: Path) -> None:
+def test_newer_format__is_rejected(tmp_path: Path) -> None:
     (tmp_path / "cluster.json").write_text('{"lock": 3, "queue": 3, "cache": 2, "format": 2}')
     with DataDir(tmp_path) as data, pytest.raises(ConfigProblem, match="format 2"):
         data.check_counts(3, 3, 2)
@@ -67,7 +67,7 @@ def test_data_dir_that_is_a_file__refused(tmp_path: Path) -> None:
         DataDir(tmp_path / "data").__enter__()
 
 
-def test_directory_of_an_earlier_release__is_closed_to_others(tmp_path: Path) -> None:
+def test_directory_of_an_earlier_release__is_made_private(tmp_path: Path) -> None:
     home = tmp_path / ".dss"
     (home / "logs").mkdir(parents=True)
     old = [home / "cluster.json", home / "memory.db", home / "memory.db-wal", home / "logs/a.log"]

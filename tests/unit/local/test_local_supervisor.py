@@ -27,11 +27,11 @@ REFUSES = "import sys; print('starting'); print('RAFT_PEERS is empty'); sys.exit
 CRASHES = "import sys; print('the disk is on fire'); sys.exit(3)"
 
 
-def test_node_killed__is_started_again_and_said_so(tmp_path: Path) -> None:
-    said: list[str] = []
+def test_node_killed__is_restarted_and_reported(tmp_path: Path) -> None:
+    reports: list[str] = []
 
     async def scenario() -> None:
-        boss = Supervisor([node(tmp_path, SLEEPS)], said.append)
+        boss = Supervisor([node(tmp_path, SLEEPS)], reports.append)
         boss.start()
         lock = boss.nodes["lock-1"]
         await until(lambda: last_line(lock.command.log) == "up")
@@ -41,15 +41,15 @@ def test_node_killed__is_started_again_and_said_so(tmp_path: Path) -> None:
         await boss.stop(grace_s=5)
 
     asyncio.run(scenario())
-    assert said == ["lock-1 was killed by SIGKILL; restarting in 0.5 s. Last log line: up"]
+    assert reports == ["lock-1 was killed by SIGKILL; restarting in 0.5 s. Last log line: up"]
 
 
 def test_stop__ends_every_node_with_sigterm(tmp_path: Path) -> None:
-    said: list[str] = []
+    reports: list[str] = []
 
     async def scenario() -> tuple[list[int], list[int | None]]:
         names = ("lock-1", "lock-2", "queue-1")
-        boss = Supervisor([node(tmp_path, SLEEPS, name) for name in names], said.append)
+        boss = Supervisor([node(tmp_path, SLEEPS, name) for name in names], reports.append)
         boss.start()
         await until(lambda: all(last_line(n.command.log) for n in boss.nodes.values()))
         pids = [n.pid for n in boss.nodes.values()]
@@ -59,14 +59,14 @@ def test_stop__ends_every_node_with_sigterm(tmp_path: Path) -> None:
     pids, codes = asyncio.run(scenario())
     assert codes == [-signal.SIGTERM] * 3
     assert not any(alive(pid) for pid in pids)
-    assert said == []
+    assert reports == []
 
 
 def test_node_that_ignores_sigterm__is_killed_after_the_grace(tmp_path: Path) -> None:
-    said: list[str] = []
+    reports: list[str] = []
 
     async def scenario() -> int | None:
-        boss = Supervisor([node(tmp_path, IGNORES_TERM)], said.append)
+        boss = Supervisor([node(tmp_path, IGNORES_TERM)], reports.append)
         boss.start()
         lock = boss.nodes["lock-1"]
         await until(lambda: last_line(lock.command.log) == "up")
@@ -74,14 +74,14 @@ def test_node_that_ignores_sigterm__is_killed_after_the_grace(tmp_path: Path) ->
         return lock.exit_code
 
     assert asyncio.run(scenario()) == -signal.SIGKILL
-    assert said == ["lock-1 did not stop within 0.2 s: killed"]
+    assert reports == ["lock-1 did not stop within 0.2 s: killed"]
 
 
-def test_bad_configuration__is_not_started_again(tmp_path: Path) -> None:
-    said: list[str] = []
+def test_bad_configuration__is_not_restarted(tmp_path: Path) -> None:
+    reports: list[str] = []
 
     async def scenario() -> tuple[int, list[str]]:
-        boss = Supervisor([node(tmp_path, REFUSES)], said.append)
+        boss = Supervisor([node(tmp_path, REFUSES)], reports.append)
         boss.start()
         await until(lambda: bool(boss.failed_nodes()))
         await asyncio.sleep(backoff_s(1) + 0.1)
@@ -91,51 +91,51 @@ def test_bad_configuration__is_not_started_again(tmp_path: Path) -> None:
     starts, reasons = asyncio.run(scenario())
     assert starts == 1
     assert reasons == ["RAFT_PEERS is empty"]
-    assert said == ["lock-1 has an invalid configuration: RAFT_PEERS is empty"]
+    assert reports == ["lock-1 has an invalid configuration: RAFT_PEERS is empty"]
 
 
-def test_stop__does_not_wait_until_a_node_would_be_started_again(
+def test_stop__interrupts_the_restart_backoff(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "RESTART_DELAY_MS_MIN", 600_000)
     monkeypatch.setattr(limits, "RESTART_DELAY_MS_MAX", 600_000)
-    said: list[str] = []
+    reports: list[str] = []
 
     async def scenario() -> None:
-        boss = Supervisor([node(tmp_path, CRASHES)], said.append)
+        boss = Supervisor([node(tmp_path, CRASHES)], reports.append)
         boss.start()
-        await until(lambda: bool(said))
+        await until(lambda: bool(reports))
         await asyncio.wait_for(boss.stop(), 60)
 
     asyncio.run(scenario())
 
 
 def test_node_that_keeps_dying__waits_longer_each_time(tmp_path: Path) -> None:
-    said: list[str] = []
+    reports: list[str] = []
 
     async def scenario() -> None:
-        boss = Supervisor([node(tmp_path, CRASHES)], said.append)
+        boss = Supervisor([node(tmp_path, CRASHES)], reports.append)
         boss.start()
-        await until(lambda: len(said) == 2)
+        await until(lambda: len(reports) == 2)
         await boss.stop()
 
     asyncio.run(scenario())
     again = "lock-1 exited with code 3; restarting in {} s. Last log line: "
-    assert said == [again.format(s) + "the disk is on fire" for s in ("0.5", "1")]
+    assert reports == [again.format(s) + "the disk is on fire" for s in ("0.5", "1")]
 
 
-def test_program_missing__is_reported_like_a_death(tmp_path: Path) -> None:
-    said: list[str] = []
+def test_program_missing__is_reported_like_a_crash(tmp_path: Path) -> None:
+    reports: list[str] = []
 
     async def scenario() -> None:
         command = NodeCommand("lock-1", ["/nonexistent/python"], {}, tmp_path / "lock-1.log")
-        boss = Supervisor([command], said.append)
+        boss = Supervisor([command], reports.append)
         boss.start()
-        await until(lambda: bool(said))
+        await until(lambda: bool(reports))
         await boss.stop()
 
     asyncio.run(scenario())
-    assert said[0].endswith("Last log line: /nonexistent/python: No such file or directory")
+    assert reports[0].endswith("Last log line: /nonexistent/python: No such file or directory")
 
 
 @linux_only
@@ -173,7 +173,7 @@ def test_backoff__doubles_up_to_its_maximum() -> None:
     assert backoff_s(10_000) == 30
 
 
-def test_large_log__is_put_aside_at_the_next_start(tmp_path: Path) -> None:
+def test_large_log__is_rotated_at_the_next_start(tmp_path: Path) -> None:
     log = tmp_path / "lock-1.log"
     with open(log, "wb") as file:
         file.truncate(supervisor.limits.LOCAL_LOG_BYTES_MAX + 1)

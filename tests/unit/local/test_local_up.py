@@ -27,14 +27,14 @@ def test_test_mode__reaches_lock_nodes_alone(tmp_path: Path) -> None:
         )
 
 
-def test_memory__for_cache_nodes_and_never_said_again(tmp_path: Path) -> None:
+def test_memory_url__reaches_only_cache_nodes_and_its_password_is_hidden(tmp_path: Path) -> None:
     url = "redis://:hunter2@127.0.0.1:6379/0"
     nodes = render_local(cluster_of(1, 1, 2), tmp_path, memory_url=url)
     assert [node.env.get("MEMORY_URL") for node in nodes] == [None, None, url, url]
     assert UpOptions(memory=url).command_line() == "dss up --memory URL"
 
 
-def test_token_with_a_line_end_within__refused_before_any_node_starts(
+def test_token_containing_a_newline__rejected_before_any_node_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DSS_TOKEN", "first\r\nsecond")
