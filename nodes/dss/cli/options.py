@@ -73,9 +73,7 @@ if TYPE_CHECKING:
     Commands = argparse._SubParsersAction[Parser]
 
 
-def add_parser(
-    commands: Commands, name: str, summary: str, details: str = ""
-) -> argparse.ArgumentParser:
+def add_parser(commands: Commands, name: str, summary: str, details: str = "") -> Parser:
     """Add a subcommand without any options.
 
     Args:

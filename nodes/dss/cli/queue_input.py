@@ -116,7 +116,7 @@ def stdin_lines(body_format: str) -> Iterator[tuple[int, str]]:
 
 
 def check_decoded(text: str, location: str) -> None:
-    """Raise Invalid if a line of `stdin_lines` had bytes that its encoding does not allow."""
+    """Raise Invalid if a line from `stdin_lines` contained bytes that could not be decoded."""
     if _UNDECODABLE in text:
         raise Invalid(f"{location} of standard input is not {sys.stdin.encoding} text")
 

@@ -70,7 +70,7 @@ def in_commands(message: str, args: argparse.Namespace, queue: str) -> str:
 
 
 def announce_created(queue: str) -> None:
-    """Tell a user at a terminal that a send created the queue, which reveals a mistyped name."""
+    """Report on a terminal that a send created the queue, so that a mistyped name is noticed."""
     if sys.stderr.isatty():
         print(escape_controls(f'created queue "{queue}"'), file=sys.stderr)
 

@@ -56,7 +56,7 @@ class _Progress:
         self._shown = False
 
     def messages(self, batch: Batch) -> list[NewMessage]:
-        """Convert a batch to messages. Raises Invalid or TooLarge, and then none may be sent."""
+        """Convert a batch to messages. One bad line fails the batch with Invalid or TooLarge."""
         args, found = self._args, []
         check_dedup_id(args, self.read + len(batch))
         for number, text in batch:

@@ -78,9 +78,7 @@ def fetch_partitions(client: HttpClient) -> list[dict[str, Any]]:
     A node knows the leaders only of the partitions that it hosts, and only the leader reports
     `voters` and `missing`.
     """
-    partitions: list[dict[str, Any]] = client.request("queue", "GET", "/v1/partitions").json()[
-        "items"
-    ]
+    partitions = client.request("queue", "GET", "/v1/partitions").json()["items"]
     known: dict[int, dict[str, Any]] = {}
     for body in client.get_from_all("queue", "/v1/partitions"):
         for row in body["items"]:
