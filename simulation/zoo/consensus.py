@@ -1,4 +1,4 @@
-"""Planted bugs of consensus and storage."""
+"""Deliberate bugs in consensus and storage, which the simulator must detect."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from simulation.tally import Tally
 
 @contextlib.contextmanager
 def acknowledge_before_fsync() -> Iterator[None]:
-    """Votes and append acknowledgements leave beside the fsync instead of after it."""
+    """Send votes and append acknowledgements without waiting for the fsync."""
     original = Engine._carry_out
 
     def broken(self: Engine, group: Group, effects: Any, now_ms: int) -> None:
@@ -39,7 +39,7 @@ def acknowledge_before_fsync() -> Iterator[None]:
 
 @contextlib.contextmanager
 def double_vote() -> Iterator[None]:
-    """A voter forgets whom it voted for."""
+    """Make a follower forget its vote, so that it can vote twice in one term."""
     original = Raft._on_vote_request
 
     def broken(self: Raft, peer: str, request: msg.VoteRequest) -> None:
@@ -52,14 +52,14 @@ def double_vote() -> Iterator[None]:
 
 @contextlib.contextmanager
 def vote_not_persisted() -> Iterator[None]:
-    """Term and vote do not survive a restart."""
+    """Do not persist the term and vote, so that a restart loses them."""
     with mock.patch.object(Wal, "save_state", return_value=None):
         yield
 
 
 @contextlib.contextmanager
 def stale_read() -> Iterator[None]:
-    """A leader answers reads without asking a quorum whether it still leads."""
+    """Make the leader serve reads without confirming its leadership with a quorum."""
 
     def broken(self: Leadership) -> None:
         self.reads.begin(self._raft.commit_index)
@@ -73,7 +73,7 @@ def stale_read() -> Iterator[None]:
 
 @contextlib.contextmanager
 def snapshot_loses_the_last_command() -> Iterator[None]:
-    """State lost in a snapshot."""
+    """Omit the most recently applied command from every snapshot."""
     original = Tally.snapshot
 
     def broken(self: Tally) -> bytes:
@@ -89,7 +89,7 @@ def snapshot_loses_the_last_command() -> Iterator[None]:
 
 @contextlib.contextmanager
 def acknowledges_what_it_did_not_check() -> Iterator[None]:
-    """A follower accepts an append whose predecessor it does not hold."""
+    """Make a follower accept an append even if the preceding entry has a different term."""
     original = Raft._on_append_request
 
     def broken(self: Raft, peer: str, request: msg.AppendRequest) -> None:
@@ -112,7 +112,7 @@ def acknowledges_what_it_did_not_check() -> Iterator[None]:
 
 @contextlib.contextmanager
 def old_terms_count_as_committed() -> Iterator[None]:
-    """A leader counts replicas of entries of earlier terms (Raft thesis fig. 3.7, paper fig. 8)."""
+    """Commit entries of earlier terms by counting replicas (thesis fig. 3.7, paper fig. 8)."""
 
     def broken(self: Leadership) -> None:
         self._commit_dirty = False
@@ -126,7 +126,7 @@ def old_terms_count_as_committed() -> Iterator[None]:
 
 @contextlib.contextmanager
 def gathering_counts_as_acknowledged() -> Iterator[None]:
-    """What gathers for a lazy voter counts as if it had it: it will get it, after all."""
+    """Count the entries that are deferred for a lazy voter as if it had acknowledged them."""
 
     def broken(self: Leadership) -> None:
         self._commit_dirty = False
@@ -147,7 +147,7 @@ def gathering_counts_as_acknowledged() -> Iterator[None]:
 
 @contextlib.contextmanager
 def late_answer_confirms_a_read() -> Iterator[None]:
-    """Read rounds have no context of their own: an answer from before a pause confirms a read."""
+    """Let any heartbeat response confirm the latest read round, even one sent before the read."""
     original = Leadership.on_heartbeat_response
 
     def broken(self: Leadership, peer: str, response: msg.HeartbeatResponse) -> None:
@@ -160,13 +160,13 @@ def late_answer_confirms_a_read() -> Iterator[None]:
 
 @contextlib.contextmanager
 def wiped_voter_votes_again() -> Iterator[None]:
-    """A node whose disk was lost comes back under its old incarnation, as the voter it was."""
+    """Let a node that lost its disk return with its old incarnation, and so vote again."""
 
     def wiped(self: SimNode) -> None:
         incarnation = self.incarnation
         original(self)
         if self.sim.world.now == 0:
-            return  # a newcomer
+            return  # The node is new and has lost nothing.
         self.wipes -= 1
         self._incarnation = incarnation
         for invariants in self.sim.invariants.values():
@@ -179,7 +179,7 @@ def wiped_voter_votes_again() -> Iterator[None]:
 
 @contextlib.contextmanager
 def applies_while_a_snapshot_is_cut() -> Iterator[None]:
-    """A snapshot that is encoded in pieces holds what was applied meanwhile."""
+    """Keep applying entries while a snapshot is being encoded, so that they leak into it."""
     original = Snapshotter._cut
 
     def broken(self: Snapshotter, group: Group, *args: Any) -> None:
@@ -192,7 +192,7 @@ def applies_while_a_snapshot_is_cut() -> Iterator[None]:
 
 @contextlib.contextmanager
 def torn_tail_drops_what_was_durable() -> Iterator[None]:
-    """Recovery takes any damage at the log's end for a torn tail, and cuts it off."""
+    """Make recovery truncate any damage at the end of the log, even to durable records."""
 
     def broken(files: Files, mark: DurableMark) -> Recovered | None:
         if mark.bound is not None:
@@ -208,8 +208,10 @@ def torn_tail_drops_what_was_durable() -> Iterator[None]:
 
 @contextlib.contextmanager
 def restart_trusts_the_page_cache() -> Iterator[None]:
-    """Recovery syncs what it has read instead of writing it again: after a failed fsync that
-    proves nothing."""
+    """Make recovery sync the records that it read, instead of rewriting them first.
+
+    After a failed fsync, a second fsync succeeds without making the data durable.
+    """
 
     def broken(file: File, records: bytes, tail_bytes: int) -> None:
         if tail_bytes:

@@ -1,5 +1,8 @@
-"""Planted bugs of feature levels. Found by levels that differ from the log's, and by
-nodes that are given what they do not support."""
+"""Deliberate bugs in the handling of feature levels, which the simulator must detect.
+
+They show up as a state machine whose level differs from the log's, or as a node that receives a
+level that it does not support.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ from dss.storage.group_logs import GroupState
 
 @contextlib.contextmanager
 def quorum_raises_the_level() -> Iterator[None]:
-    """A group is raised to what a quorum of its voters supports; the others are not asked."""
+    """Raise a group's level as soon as a quorum supports it, ignoring the other members."""
 
     def broken(group: Group, own: int, supports: Callable[[Member], int]) -> int:
         raft = group.raft
@@ -40,7 +43,7 @@ def quorum_raises_the_level() -> Iterator[None]:
 
 @contextlib.contextmanager
 def level_changes_at_a_restart() -> Iterator[None]:
-    """A machine takes the log's level when its node starts, not where the entry stands."""
+    """Change a machine's level when its node starts, instead of at the LEVEL entry."""
     start = Engine._start
 
     def started(self: Engine, state: GroupState, machine: Machine) -> None:
@@ -64,7 +67,7 @@ def level_changes_at_a_restart() -> Iterator[None]:
 
 @contextlib.contextmanager
 def any_member_is_let_in() -> Iterator[None]:
-    """A node that supports less than the group's level is added all the same."""
+    """Add a member even if it does not support the group's feature level."""
     original = Leadership._why_not_add
 
     def broken(self: Leadership, event: fx.ChangeMembers) -> str:

@@ -1,4 +1,4 @@
-"""A lock machine with a clock and short words for its commands, for scenarios."""
+"""A lock state machine with a manual clock and shorthand methods for its commands."""
 
 from __future__ import annotations
 
@@ -74,11 +74,11 @@ class World:
     def share(
         self, number: int, permits: int = 1, limit: int = 3, name: str = "s", **more: Any
     ) -> tuple[int, Any]:
-        """A semaphore's permits."""
+        """Acquire `permits` permits of a semaphore."""
         return self.acquire(number, name, "semaphore", permits=permits, limit=limit, **more)
 
     def acquire_all(self, number: int, names: str, wait_ms: int = 0, **more: Any) -> Any:
-        """All locks of `names`, one letter each."""
+        """Acquire several locks atomically. Each character of `names` names one lock."""
         return self.do(AcquireMany(sid(number), list(names), wait_ms, **more))
 
     def upgrade(self, number: int, token: int, wait_ms: int = 0, name: str = "a") -> Any:
@@ -94,7 +94,7 @@ class World:
         return token
 
     def wait(self, *args: Any, wait_ms: int = 5_000, **kwargs: Any) -> int:
-        """An acquire that must wait; the index by which its wake is known."""
+        """Submit an acquire that must block. Return the entry index that identifies its wake."""
         assert self.acquire(*args, wait_ms=wait_ms, **kwargs) == PENDING
         return self.index
 
@@ -105,7 +105,7 @@ class World:
         return {wake.index: wake for wake in self.machine.take_wakes()}
 
     def expire(self) -> int:
-        """Do what the leader does when something is due; how many commands that were."""
+        """Apply the timer commands that are due, as a leader would, and return their number."""
         commands = self.machine.due(self.now_ms)
         if commands:
             for status, _ in self.entry(*commands):
@@ -117,7 +117,7 @@ class World:
         self.expire()
 
     def reload(self) -> None:
-        """Continue on a machine restored from a snapshot."""
+        """Replace the machine with one that is restored from its snapshot."""
         data = self.machine.snapshot()
         restored = LockMachine()
         restored.restore(data)

@@ -1,4 +1,4 @@
-"""Lock commands as the items of a stream message, and their encoder."""
+"""Builders for lock commands in the item format of stream messages."""
 
 import msgspec
 from machine_world import sid

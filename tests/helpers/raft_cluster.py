@@ -1,8 +1,8 @@
-"""A tiny in-memory cluster that carries out the Raft core's effects, for tests.
+"""A small in-memory cluster that executes the Raft core's effects, for tests.
 
-Every step is explicit: a test decides which messages arrive, when disks sync and how time
-passes. After each step the core's own invariants and the cluster's (one leader per term, log
-matching, what was applied never changes) are checked.
+Every step is explicit: a test decides which messages arrive, when disks sync and how time passes.
+After each step the cluster checks the core's invariants and its own: one leader per term, and the
+same applied entries on every node.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def members_of(configuration: msg.Configuration) -> dict[str, str]:
 
 
 def entries_of(terms: Iterable[int], first: int = 1) -> list[msg.Entry]:
-    """A log as the paper draws it: the terms of its entries."""
+    """Build a log from the terms of its entries, as in the figures of the Raft paper."""
     return [
         msg.Entry(i, term, msg.COMMAND, 0, b"%d@%d" % (i, term))
         for i, term in enumerate(terms, first)
@@ -43,7 +43,7 @@ def entries_of(terms: Iterable[int], first: int = 1) -> list[msg.Entry]:
 
 
 class Node:
-    """One member with its disk: what is synced survives a restart, the rest does not."""
+    """One member and its disk. Only synced writes survive a restart."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class Node:
         self.cluster = cluster
         self.name = name
         self.incarnation = incarnation or "i-" + name
-        # durable too: the configuration at the snapshot, or the founding one
+        # The durable configuration, from the snapshot or the bootstrap record.
         self.configuration = cluster.configuration if configuration is None else configuration
         self.up = True
         self.auto_sync = True
@@ -110,7 +110,7 @@ class Node:
             self.cluster.watch(self, effects)
         for effect in effects:
             if isinstance(effect, fx.ReadReady):
-                # §6.4: a read sees all that anyone had applied when it was asked for.
+                # A read must see everything that any node had applied when the read began (§6.4).
                 assert effect.index >= self.reads.pop(effect.ref), "a stale read"
         for effect in effects:
             self.carry_out(effect)
@@ -156,7 +156,7 @@ class Node:
         self.log = [e for e in self.log if e.index < entries[0].index] + list(entries)
 
     def sync(self) -> None:
-        """The disk syncs: what waited for it leaves, and the core is told."""
+        """Sync the disk, send the messages that waited for the sync, and notify the core."""
         while self.unsynced or self.after_sync:
             for write in self.unsynced:
                 write()
@@ -171,7 +171,7 @@ class Node:
                 self.auto_sync = auto
 
     def restart(self) -> None:
-        """Crash and come back: what was not synced is gone."""
+        """Crash and restart the node, losing all writes that were not synced."""
         self.unsynced.clear()
         self.after_sync.clear()
         self.synced = None
@@ -200,7 +200,7 @@ class Node:
         self.prune()
 
     def prune(self) -> None:
-        """Older snapshots stay only as long as the core wants one."""
+        """Delete the older snapshots that the core is no longer sending."""
         keep = self.raft.snapshot_in_transfer
         self.older = {i: s for i, s in self.older.items() if keep is not None and i >= keep}
 
@@ -208,7 +208,7 @@ class Node:
         meta, whole, configuration = self.snapshot, self.snapshot_data, self.configuration
         assert meta is not None
         if meta.index != effect.index:
-            meta, whole, configuration = self.older[effect.index]  # what is sent is still there
+            meta, whole, configuration = self.older[effect.index]  # A snapshot in transfer is kept.
         data = whole[effect.offset : effect.offset + CHUNK_BYTES]
         chunk = msg.SnapshotChunk(
             GROUP,
@@ -253,7 +253,7 @@ class Node:
 
 
 class Cluster:
-    """Nodes and the messages between them; nothing moves unless a test says so."""
+    """A set of nodes and the messages between them. Nothing happens until the test triggers it."""
 
     def __init__(
         self,
@@ -286,20 +286,20 @@ class Cluster:
     # --- members ---------------------------------------------------------------------------
 
     def join(self, name: str, incarnation: str = "") -> Node:
-        """An empty node, with a group that knows no members yet."""
+        """Create an empty node whose group has no configuration yet."""
         assert name not in self.nodes
         node = self.nodes[name] = Node(self, name, (), incarnation, msg.Configuration(()))
         return node
 
     def wipe(self, name: str) -> None:
-        """The node and its disk are gone."""
+        """Delete a node together with its disk."""
         del self.nodes[name]
         for queue in (self.later, self.now_first):
             queue[:] = [(node, event) for node, event in queue if node.name != name]
         self.wire = [m for m in self.wire if name not in m[:2]]
 
     def change(self, name: str, member: str, *, remove: bool = False, incarnation: str = "") -> str:
-        """Ask `name` to add or remove a member; the refusal's code, or "" when it was proposed."""
+        """Make `name` add or remove a member. Return the refusal code, or "" if it was proposed."""
         of = msg.Member(member, incarnation or "i-" + member)
         effects = self.nodes[name].step(fx.ChangeMembers(1, of, remove))
         refused = [e.code for e in effects if isinstance(e, fx.ChangeRefused)]
@@ -316,7 +316,7 @@ class Cluster:
             self.wire.append((source, target, message))
 
     def deliver(self, source: str, target: str, message: msg.RaftMessage) -> None:
-        """As the engine does: what is counted must come from the incarnation that is listed."""
+        """Deliver a message. Like the engine, drop responses from an unlisted incarnation."""
         if (source, target) in self.cut or source not in self.nodes or target not in self.nodes:
             return
         listed = self.nodes[target].members.get(source)
@@ -326,13 +326,13 @@ class Cluster:
         self.settle_local()
 
     def settle_local(self) -> None:
-        """Hand back what the embedder owes: installations first, then Applied."""
+        """Deliver the pending local events: snapshot installations first, then Applied."""
         while self.now_first or self.later:
             node, event = (self.now_first or self.later).pop(0)
             node.step(event)
 
     def settle(self, rounds: int = 10_000) -> None:
-        """Deliver everything, in order, until nothing moves."""
+        """Deliver all messages, in order, until none are left."""
         self.settle_local()
         while self.wire:
             rounds -= 1
@@ -340,7 +340,7 @@ class Cluster:
             self.deliver(*self.wire.pop(0))
 
     def isolate(self, *names: str) -> None:
-        """Cut `names` off from the rest (they still hear each other)."""
+        """Partition `names` from the other nodes. They can still reach each other."""
         for a in self.nodes:
             for b in self.nodes:
                 if (a in names) != (b in names):
@@ -361,7 +361,7 @@ class Cluster:
         self.settle_local()
 
     def watch_nodes(self) -> None:
-        """What the engine does for quiescent groups: a node that is not heard rouses them."""
+        """Wake the quiescent groups that have an unreachable peer, as the engine does."""
         for name, node in list(self.nodes.items()):
             raft = node.raft
             if not raft.quiescent:
@@ -377,13 +377,13 @@ class Cluster:
                 node.step(fx.Rouse())
 
     def run(self, ms: int, step_ms: int = 10) -> None:
-        """Let time pass, delivering everything."""
+        """Advance the clock by `ms`, delivering all messages."""
         for _ in range(ms // step_ms):
             self.tick(step_ms)
             self.settle()
 
     def elect(self, name: str) -> Node:
-        """Make `name` campaign now (others' stickiness expires first) and win."""
+        """Advance the clock past all election timeouts, and let only `name` campaign and win."""
         node = self.nodes[name]
         self.now += self.settings.election_max_ms + 1
         node.step(fx.Tick())
@@ -403,10 +403,10 @@ class Cluster:
                 return node
         raise AssertionError({n.name: list(n.raft.story) for n in self.nodes.values()})
 
-    # --- what must always hold ----------------------------------------------------------------
+    # --- invariants ------------------------------------------------------------------------
 
     def note_applied(self, node: Node, entry: msg.Entry) -> None:
-        """State machine safety (§3.6.3): the same entry at the same index, everywhere."""
+        """Check state machine safety: all nodes apply the same entry at an index (§3.6.3)."""
         known = self.applied.setdefault(entry.index, entry)
         assert known == entry, f"{node.name} applied {entry}, another applied {known}"
         last = self.applied_by.get(node.name, 0)
@@ -414,13 +414,13 @@ class Cluster:
         self.applied_by[node.name] = entry.index
 
     def check(self, node: Node) -> None:
-        """Election safety (§3.4): at most one leader in a term."""
+        """Check election safety: each term has at most one leader (§3.4)."""
         if node.raft.role == "leader":
             known = self.leaders.setdefault(node.raft.term, node.name)
             assert known == node.name, f"{known} and {node.name} lead term {node.raft.term}"
 
     def check_log_matching(self) -> None:
-        """§3.5: the same index and term mean the same log up to there."""
+        """Check log matching: logs that agree on an entry agree on all earlier ones (§3.5)."""
         rafts = [n.raft for n in self.nodes.values()]
         for a in rafts:
             for b in rafts:

@@ -1,4 +1,4 @@
-"""Several nodes' links and hosts in one process, over real TCP and a simulated or real disk."""
+"""Runs several consensus hosts in one process, with real TCP links and simulated disks."""
 
 import asyncio
 import random
@@ -42,7 +42,7 @@ def make_links(name, nodes, **who):
 
 
 class Sink:
-    """Remembers every answer, so that a doubled one is seen."""
+    """A sink that records every response, so that tests can detect duplicates."""
 
     def __init__(self):
         self.answers = []
@@ -60,7 +60,7 @@ class Sink:
 
 
 class Process:
-    """One node: links, host, a Tally machine, a simulated disk."""
+    """One test node, with its links, host, Tally state machine and simulated disk."""
 
     def __init__(self, name, nodes, *, disk=None, level=FEATURE_LEVEL):
         self.name = name
@@ -112,7 +112,7 @@ class Trio:
         return [m for m in self.members.values() if not m.host.is_leader(GROUP)]
 
     async def settled(self):
-        """One leader that everybody knows and reaches."""
+        """Wait until there is a leader that every member knows and is connected to."""
         await until(
             lambda: (
                 self.leader is not None
@@ -125,7 +125,7 @@ class Trio:
         )
 
     async def drop(self, member):
-        """End it without a hand-over, as a crash would."""
+        """Stop a member without a leader transfer, as a crash would."""
         del self.members[member.name]
         member.host._stopped = True
         member.host._abandon()
@@ -147,7 +147,7 @@ async def trio(*, start=("n1", "n2", "n3")):
 
 
 def run_with_hosts(scenario):
-    """`scenario(world)` with three settled processes."""
+    """Run `scenario(world)` against three hosts that have elected a leader."""
 
     async def within():
         async with trio() as world:

@@ -1,23 +1,23 @@
-"""The engine on an asyncio loop, and what the nodes of a group arrange between them.
+"""Runs the engine on an asyncio loop, and coordinates the nodes of each Raft group.
 
-* `host.py`: the groups of one process: submit, read, roles; it runs the engine
-* `group_views.py`: what can be seen of them
-* `call_sink.py`: answers as futures
-* `sync_policy.py`: whether the disk is waited for in a thread
-* `forwarder.py`: a proposal's way to the leader, wherever that is
-* `backlog.py`: proposals that wait until there is one
-* `forward_messages.py`: what nodes say to each other about them
-* `link_watch.py`: does the leader hear this node at all
-* `watcher.py`: a part that looks around while the node runs
-* `cut_off.py`: does this node reach a leader, or a majority to elect one
-* `bridge.py`: who leads when two nodes do not reach each other
-* `founding.py`: how the lock nodes' groups begin, once
-* `members.py`: who belongs to them: look, add, remove
-* `export.py`: a group's state, for a backup
-* `seeding.py`: groups that are founded with a backup's state
-* `level_keeper.py`: raises groups to a feature level that all members support
-* `planned_stop.py`: before a node stops, another one leads
-* `admin.py`: what administrators see and ask for
-* `metrics.py`: `dss_raft_*`
-* `split_vote.py`: TEST_MODE: elections that nobody can win
+* `host.py`: runs the engine, and implements the `Consensus` interface for services
+* `group_views.py`: the host's queries and per-group operations
+* `call_sink.py`: delivers responses through futures
+* `sync_policy.py`: decides whether fdatasync runs inline or in a thread
+* `forwarder.py`: routes proposals to the leader
+* `backlog.py`: holds proposals while no leader is reachable
+* `forward_messages.py`: the wire messages for forwarded proposals
+* `link_monitor.py`: detects links that deliver in one direction only
+* `monitor.py`: the base class for background monitors
+* `isolation.py`: detects that this node can reach neither a leader nor a quorum
+* `bridge.py`: transfers leadership to a better-connected node during a partial partition
+* `bootstrap.py`: creates the lock nodes' groups when a cluster first starts
+* `members.py`: lists, adds and removes the members of those groups
+* `export.py`: copies a group's state for a backup
+* `seeding.py`: bootstraps groups from a backup
+* `level_upgrader.py`: raises each group to the feature level that all its members support
+* `graceful_shutdown.py`: transfers leadership and drains requests before a node stops
+* `admin.py`: Raft status, backoff and leader transfer for administrators
+* `metrics.py`: the `dss_raft_*` metrics
+* `split_vote.py`: a test mode that forces split votes
 """

@@ -1,7 +1,7 @@
-"""What an administrator sees of this node's Raft groups, and may ask of them.
+"""Administrative operations on this node's Raft groups: status, backoff and leader transfer.
 
-Always of this node's own members: nothing is forwarded, because who asks means this process (the
-operator acts on one member of a stuck election).
+These requests are never forwarded, because the caller means this particular process. For example,
+the operator makes one specific member back off to resolve a stuck election.
 """
 
 from __future__ import annotations
@@ -17,17 +17,19 @@ from dss.consensus.host import Host
 from dss.transport.ports import Transport
 
 BACKOFF_ELECTIONS: Final = 2
-"""Longest election timeouts that a backoff lasts by default: whoever else campaigns does so
-within one of them, so this member sits out at least one round."""
+"""The default length of a backoff, as a multiple of the maximum election timeout.
+
+Every other voter campaigns within one such timeout, so this member sits out at least one round.
+"""
 TRANSFER_POLL_S: Final = 0.01
 
 
 class RaftAdmin:
-    """This node's part in its Raft groups.
+    """Serves the administrative Raft API for this node.
 
     Args:
-        host: None on a node without groups (cache).
-        ignores_backoff: TEST_MODE only: a backoff is answered as if it were obeyed.
+        host: None on a cache node, which has no Raft groups.
+        ignores_backoff: in TEST_MODE only, report success for backoff requests but ignore them.
     """
 
     def __init__(
@@ -50,7 +52,7 @@ class RaftAdmin:
         self._feature_level = feature_level
 
     def status(self) -> dict[str, Any]:
-        """The body of `GET /v1/raft/status`."""
+        """Return the body of `GET /v1/raft/status`."""
         links = {
             peer: {"up": bool(link["up"]), "since_ms": int(link["since_ms"])}
             for peer, link in self._links.links().items()
@@ -66,16 +68,16 @@ class RaftAdmin:
         }
 
     def backoff(self, group: int, wait_ms: int | None, boot_id: str | None) -> dict[str, Any]:
-        """Give up this member's candidacy in `group`, and do not campaign for `wait_ms`.
+        """Make this node abandon its candidacy in `group` and not campaign for `wait_ms`.
 
         Args:
-            wait_ms: default BACKOFF_ELECTIONS longest election timeouts.
-            boot_id: when given, of the process that is meant.
+            wait_ms: defaults to BACKOFF_ELECTIONS times the maximum election timeout.
+            boot_id: if given, the request applies only to the process with this boot id.
 
         Raises:
             NotFound: this node has no such group.
-            Conflict: `boot_mismatch`, another process answers; `not_candidate`, it follows a live
-                leader, leads, or has no vote.
+            Conflict: `boot_mismatch` if the node has restarted; `not_candidate` if it is the
+                leader, follows a live leader, or is not a voter.
         """
         host = self._member_of(group)
         if boot_id is not None and boot_id != self._boot_id:
@@ -100,13 +102,16 @@ class RaftAdmin:
         return before
 
     async def transfer(self, group: int, to: str | None) -> dict[str, Any]:
-        """Hand the leadership of `group` to `to` (None: the most caught-up voter), and wait.
+        """Transfer leadership of `group`, and wait until another node has become the leader.
+
+        Args:
+            to: the target, or None for the most up-to-date voter.
 
         Raises:
             NotFound: this node has no such group.
-            NoQuorum: this node does not lead it (`leader` says who does, if it is known).
-            Invalid: `to` is no other voter of the group.
-            Unavailable: the target has not taken over within one election timeout.
+            Conflict: `not_leader` if this node is not the leader. `leader` names it, if known.
+            Invalid: `to` is not another voter of the group.
+            Unavailable: no other node has taken over within two election timeouts.
         """
         host = self._member_of(group)
         raft = host.engine.groups[group].raft

@@ -1,4 +1,4 @@
-"""Batches that wait in this process for a leader that can be reached: one election timeout each."""
+"""Holds submitted batches for up to one election timeout while no leader is reachable."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Batch(msgspec.Struct):
-    """A submitted batch that this node answers for."""
+    """A batch of submitted commands, and the sink to which this node owes their responses."""
 
     group: int
     rids: list[int]
@@ -26,17 +26,17 @@ class Batch(msgspec.Struct):
     deadline_ms: int = 0
 
     def answer(self, status: int, body: Any) -> None:
-        """One for all."""
+        """Send the same response to every request in the batch."""
         for rid in self.rids:
             self.sink.answer(rid, status, body)
         self.sink.flush()
 
 
 class Backlog:
-    """Of all groups; bounded in items and bytes.
+    """The batches of all groups that are waiting for a leader, bounded in items and bytes.
 
     Args:
-        hold_ms: how long a batch is held, then it is answered 503 `no_quorum`.
+        hold_ms: how long a batch may wait before it fails with 503 `no_quorum`.
     """
 
     def __init__(self, host: Host, hold_ms: int) -> None:
@@ -46,7 +46,7 @@ class Backlog:
         self.items = 0
         self.bytes = 0
         self.holds = True
-        """Whether a leader may be found soon; else what comes is answered 503 at once."""
+        """False if no leader is expected soon. New batches then fail with 503 immediately."""
 
     def groups(self) -> list[int]:
         return list(self._batches)
@@ -67,20 +67,21 @@ class Backlog:
         self._host.loop.call_later(delay_s, self.expire, batch.group)
 
     def take(self, group: int) -> list[Batch]:
-        """Those of `group`, which are held no longer."""
+        """Remove and return the batches held for `group`."""
         batches = self._batches.pop(group, [])
         for batch in batches:
             self._count(batch, -1)
         return batches
 
     def expire(self, group: int) -> None:
-        """Answer those whose time is over."""
+        """Fail the batches of `group` whose deadline has passed with 503 `no_quorum`."""
         now_ms = self._host.now_ms()
         batches = self._batches.pop(group, [])
         keep = [batch for batch in batches if batch.deadline_ms > now_ms]
         if keep:
             self._batches[group] = keep
-            # Its own timer may have been this one, fired a little early by the loop's clock.
+            # Set a new timer, because the loop may have fired a remaining batch's own timer
+            # slightly early.
             soonest_ms = min(batch.deadline_ms for batch in keep)
             delay_s = max(1, soonest_ms - now_ms) / 1000
             self._host.loop.call_later(delay_s, self.expire, group)

@@ -1,9 +1,10 @@
-"""Who leads when two nodes do not reach each other, though both reach a third: the third.
+"""Moves leadership to a bridge node during a partial network partition.
 
-Neither of the two may notice that anything is wrong: the follower hears of a leader, and the leader
-has its quorum without the follower. But who asks the follower gets no answer from the leader. So a
-leader that does not reach one of its voters asks the others whether they do, and gives a group to
-one that reaches more of its voters than itself.
+Suppose that the leader and a follower cannot reach each other, but both can reach a third node, the
+bridge. Raft does not react, because the leader still has a quorum. But the follower cannot forward
+its clients' requests to the leader. So a leader that cannot reach one of its voters asks the others
+which nodes they can reach, and transfers leadership to a voter that reaches more voters than it
+does.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ log = logging.getLogger("dss.raft")
 
 ROUND_S: Final = 0.5
 ROUNDS: Final = 2
-"""So many echoes in a row must be missing: a node may be held up for a moment."""
+"""The number of consecutive pings that a voter must miss. A single miss may be a short pause."""
 
 
 class Bridge(Watcher):
-    """See the module."""
+    """Pings the voters of the groups that this node leads, to detect a partial partition."""
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
@@ -46,7 +47,7 @@ class Bridge(Watcher):
                 await self._give_away(led, here, list(others))
 
     def _led(self) -> dict[int, tuple[str, ...]]:
-        """The voters of each group that this node leads."""
+        """Return the voters of each group that this node leads, by group id."""
         groups = self._host.engine.groups
         return {
             group: tuple(groups[group].raft.membership.voters)
@@ -57,7 +58,7 @@ class Bridge(Watcher):
     async def _give_away(
         self, led: dict[int, tuple[str, ...]], here: dict[str, None], others: list[str]
     ) -> None:
-        """Each group to the voter that reaches most of the others, if that is not this node."""
+        """Transfer each group to the voter that reaches the most voters, if it beats this node."""
         host = self._host
         asked = [probe_via(host.links, node, others, 2 * self._echo_ms) for node in here]
         answers = await asyncio.gather(*asked, return_exceptions=True)
@@ -66,7 +67,7 @@ class Bridge(Watcher):
             for node, answer in zip(here, answers, strict=True)
             if isinstance(answer, bytes)
         }
-        # Anew: what kept this node from reaching one may have ended before the others looked.
+        # Ping again, because the fault may have ended before the other nodes ran their checks.
         here = await probe_reachable(host.links, others, self._echo_ms)
         for group, voters in led.items():
             reach = {

@@ -1,4 +1,4 @@
-"""Answers as futures: the sink of HTTP handlers and of the services' own calls."""
+"""A sink that delivers responses through futures, for HTTP handlers and calls by services."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dss.base.errors import Indeterminate
 
 
 class CallSink:
-    """See the module."""
+    """Assigns request ids, and resolves one future per request with its (status, body)."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -29,9 +29,9 @@ class CallSink:
             future.set_result((status, body))
 
     def flush(self) -> None:
-        """Nothing is buffered: each future wakes its own handler."""
+        """Do nothing, because responses are not buffered."""
 
     def close(self, reason: str) -> None:
-        """The node ends: whatever has no answer by now gets this one."""
+        """Resolve all outstanding futures with 504 `indeterminate`, at shutdown."""
         for rid in list(self._futures):
             self.answer(rid, Indeterminate.status, Indeterminate(reason).body())

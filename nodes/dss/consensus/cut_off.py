@@ -1,8 +1,9 @@
-"""Whether this node is cut off: it reaches no leader, and no majority that could elect one.
+"""Detects that this node is isolated: it can reach neither a leader nor a quorum to elect one.
 
-Its clients are better off at another node then, and nobody need wait here for a leader. Without a
-leader alone it may as well stand in the middle of an election, so the other members are asked for
-an echo: twice, since this node may have been held up itself. It may take as long as a vote may.
+An isolated node sends its clients to other nodes, and does not hold requests for a leader. The
+absence of a leader is not enough evidence, because an election may be in progress, so the node also
+pings the other voters. A ping may take as long as the minimum election timeout. Two rounds must
+fail, because this node may itself have been paused during one.
 """
 
 from __future__ import annotations
@@ -22,16 +23,17 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.raft")
 
 ROUNDS: Final = 2
-"""Rounds of echoes without a majority."""
+"""The number of consecutive ping rounds without a quorum after which the node counts as isolated.
+"""
 STARTS_S: Final = 10.0
-"""A node that has just started may take so long to meet the others."""
+"""How long a newly started node may take to reach its peers before isolation is detected."""
 
 
 class CutOff(Watcher):
-    """See the module.
+    """Monitors whether this node can reach a leader or a quorum.
 
     Args:
-        begun: called when this node is found to be cut off.
+        on_isolated: called each time this node becomes isolated.
     """
 
     def __init__(self, host: Host, begun: Callable[[], None]) -> None:
@@ -42,7 +44,7 @@ class CutOff(Watcher):
         self._lasts = False
 
     def refusal(self) -> NoQuorum | None:
-        """Why a client should ask another node; None: it should not."""
+        """Return the error that sends clients to another node, or None if not isolated."""
         if not self._lasts:
             return None
         return NoQuorum(
@@ -51,7 +53,7 @@ class CutOff(Watcher):
         )
 
     async def _meet(self) -> None:
-        """Wait until this process has reached the others once, but not for ever."""
+        """Wait until this node first reaches a leader or a quorum, for at most STARTUP_GRACE_S."""
         end_s = self._host.loop.time() + STARTS_S
         while self._host.loop.time() < end_s:
             if self._host.engine.groups and (
@@ -84,7 +86,7 @@ class CutOff(Watcher):
             log.info("not cut off any more")
 
     def _reaches_leader(self) -> bool:
-        """Of any group; or there is no group yet."""
+        """Return True if the leader of any group is reachable, or if there are no groups yet."""
         host = self._host
         leaders = dict.fromkeys(map(host.leader_of, host.engine.groups))
         return not leaders or any(
@@ -95,7 +97,7 @@ class CutOff(Watcher):
         )
 
     async def _reaches_majority(self) -> bool:
-        """Of the voters of any group. It takes a round's time at least."""
+        """Return True if a quorum of any group responds to a ping. Takes at least one interval."""
         host = self._host
         members = [group.raft.membership for group in host.engine.groups.values()]
         others = dict.fromkeys(voter for one in members for voter in one.voters)

@@ -1,4 +1,4 @@
-"""A group's whole state for a backup, with all that was acknowledged before it was asked for."""
+"""Copies a group's state for a backup, including every write acknowledged before the request."""
 
 from __future__ import annotations
 
@@ -22,12 +22,13 @@ async def export(host: Host, gid: int) -> AsyncIterator[Export]:
     The copy is valid within the `async with` block.
 
     Raises:
-        NoQuorum: it does not lead it. Unavailable: not now.
+        NoQuorum: this node is not the leader.
+        Unavailable: another snapshot is in progress, or the node is stopping.
     """
     await host.read(gid)
     group = host.engine.groups[gid]
     cut: asyncio.Future[Export | None] = host.loop.create_future()
-    if not host.is_leader(gid):  # it may even have given the group's data up since
+    if not host.is_leader(gid):  # The node may even have left the group during the read.
         raise host.no_quorum(gid)
     host.engine.snapshotter.export(group, cut.set_result)
     try:

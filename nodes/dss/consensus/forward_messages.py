@@ -1,4 +1,4 @@
-"""What nodes say to each other about batches that go to a leader and come back as answers."""
+"""The wire messages that forward a batch to the leader and return its responses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ encode = msgspec.msgpack.Encoder().encode
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True):
-    """A batch on its way to the leader of `group`."""
+    """A batch of commands forwarded to the leader of `group`."""
 
     forward_id: int
     group: int
@@ -28,12 +28,12 @@ class Forward(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Answers(msgspec.Struct, frozen=True, array_like=True):
-    """Some of the answers to one Forward."""
+    """Responses to some or all of the requests in one `Forward` message."""
 
     forward_id: int
     answers: list[tuple[int, int, Any]]
     placed: list[tuple[int, int, int]] = []
-    """(request id, entry index, position) of those that wait."""
+    """The (request id, entry index, position) of each request that is blocked in the machine."""
 
 
 decode_forward = msgspec.msgpack.Decoder(Forward).decode
@@ -41,9 +41,10 @@ decode_answers = msgspec.msgpack.Decoder(Answers).decode
 
 
 class PeerSink(Relay):
-    """Collects answers for a batch that came from another node's process.
+    """Collects the responses to a forwarded batch, and sends them back to the forwarding node.
 
-    Only that process may get them: after its restart the same forward id means another batch.
+    The responses are dropped if that node has restarted, because its new process reuses forward
+    ids.
     """
 
     __slots__ = ("_answers", "_forward_id", "_links", "_peer", "_placed", "hops")

@@ -1,10 +1,13 @@
-"""Proposals on their way to the leader: here, on another node, or nowhere yet.
+"""Routes proposals to their group's leader, whether it is local, remote or not yet known.
 
-A batch for a leader elsewhere travels as the client's own bytes in one cast, and its answers come
-back in casts. The leader also says which of the requests wait in the machine: these this node can
-answer by itself, whatever becomes of the leader (engine/waits.py). While no leader is known, or it
-does not hear this node (link_watch.py), a batch is held for one election timeout, then answered 503
-`no_quorum`. A hop guard slows down loops between nodes that disagree about the leader.
+A batch for a remote leader is sent as the client's original bytes in a one-way message (a cast),
+and its responses come back in casts. The leader also reports which requests are blocked in the
+state machine. This node can respond to those from its own log, even if the leader fails (see
+engine/waits.py).
+
+While no leader is known, or messages to it are being lost (see link_monitor.py), a batch is held
+for one election timeout and then fails with 503 `no_quorum`. A hop limit slows down forwarding
+loops between nodes that disagree about the leader.
 """
 
 from __future__ import annotations
@@ -39,16 +42,17 @@ if TYPE_CHECKING:
     from dss.consensus.host import Host
 
 OUTGOING_MS_MAX: Final = limits.WAIT_MS_MAX + 5_000
-"""A forwarded batch has its answers by then: the longest wait of a command, and some."""
+"""The deadline for all responses to a forwarded batch: a command's longest wait, plus a margin."""
 SWEEP_EVERY_S: Final = 5.0
 HOP_PAUSE_S: Final = 0.05
-"""A batch that was sent on too often rests for so long: about one heartbeat."""
+"""How long a batch is held after it reaches the hop limit: about one heartbeat interval."""
 
 
 class _Outgoing(msgspec.Struct):
-    """A batch that went to `leader`; `waiting` are the request ids it has not answered yet.
+    """A batch that was forwarded to `leader` and is not complete yet.
 
-    `placed` are those that wait in the machine, as this node knows.
+    `waiting` holds the ids of the requests that the leader has not reported on. `blocked` holds the
+    requests that the leader has reported as blocked in the state machine.
     """
 
     leader: str
@@ -57,17 +61,17 @@ class _Outgoing(msgspec.Struct):
     sink: Sink
     deadline_ms: int
     doubtful_ms: int = 0
-    """Since when `leader` is not the leader any longer; 0: it still is."""
+    """When this node learned that `leader` no longer leads the group, or 0 if it still does."""
     placed: dict[int, CommandId] = {}
 
 
 class Forwarder:
-    """See the module's docstring. `hold_ms` is how long a batch waits for a leader."""
+    """Routes batches to the leader, and holds them for up to `hold_ms` while there is none."""
 
     def __init__(self, host: Host, links: Links, *, hold_ms: int) -> None:
         self._host = host
         self._links = links
-        self._grace_ms = 2 * hold_ms  # a deposed leader without a successor gives up after one
+        self._grace_ms = 2 * hold_ms  # A deposed leader itself gives up after `hold_ms`.
         self._outgoing: dict[int, _Outgoing] = {}
         self._next_id = 1
         self._backlog = Backlog(host, hold_ms)
@@ -90,7 +94,7 @@ class Forwarder:
         sink: Sink,
         hops: int = 0,
     ) -> None:
-        """To the engine when this node leads, else to the leader, else hold."""
+        """Propose the batch if this node is the leader. Otherwise forward it, or hold it."""
         host = self._host
         if self._closed:
             self._refuse_all(Batch(group, list(rids), items, commands, sink, hops))
@@ -108,7 +112,7 @@ class Forwarder:
             )
         elif leader is not None and self._links.peer(leader) is not None:
             if batch.hops >= limits.FORWARD_HOPS_MAX:
-                # Nodes disagree about the leader, as they do for a moment when it changes.
+                # The nodes disagree about the leader, as they briefly do during a leader change.
                 self._backlog.hold(batch)
                 self._host.loop.call_later(HOP_PAUSE_S, self._release, batch.group)
                 return
@@ -121,18 +125,18 @@ class Forwarder:
             self._backlog.hold(batch)
 
     def hears(self, leader: str) -> bool:
-        """Whether nothing says that `leader` does not hear this node."""
+        """Return False if this node's messages to `leader` are known to be getting lost."""
         return self._link_watch.hears(leader)
 
     def expect_leader(self, expected: bool) -> None:
-        """Whether one may be found soon: else nothing is held until there is one."""
+        """Set whether a leader is expected soon. If not, fail batches instead of holding them."""
         self._backlog.holds = expected
         if not expected:
             for group in self._backlog.groups():
                 self._release(group)
 
     def _owes(self, leader: str) -> bool:
-        """Whether `leader` has requests of this node unanswered, or shall have some."""
+        """Return True if any request awaits a response from `leader`, or is held for it."""
         return any(
             out.waiting and out.leader == leader for out in reversed(self._outgoing.values())
         ) or any(self._host.leader_of(group) == leader for group in self._backlog.groups())
@@ -170,7 +174,7 @@ class Forwarder:
         self._links.cast(leader, FORWARD, encode(body))
 
     def _sweep(self) -> None:
-        """A net under everything else: no batch stays unanswered for ever."""
+        """Fail batches that are past their deadline, as a safety net against lost responses."""
         self._sweep_timer = None
         now_ms = self._host.now_ms()
         late = [fid for fid, out in self._outgoing.items() if out.deadline_ms <= now_ms]
@@ -181,10 +185,11 @@ class Forwarder:
             self._sweep_timer = self._host.loop.call_later(SWEEP_EVERY_S, self._sweep)
 
     def role_changed(self, group: int, leader: str | None) -> None:
-        """A leader became known or unknown.
+        """Handle a change of the group's leader, and release held batches if a leader is known.
 
-        A deposed leader still answers what it took, as soon as it learns what the next one
-        committed (engine/engine.py); but it may also be stopped or cut off.
+        A deposed leader still responds to the requests that it accepted, once it learns what its
+        successor committed (see engine/applier.py). But it may also have stopped or be isolated, so
+        those requests fail after a grace period.
         """
         now_ms = self._host.now_ms()
         doubtful = False
@@ -199,7 +204,7 @@ class Forwarder:
         if doubtful:
             self._host.loop.call_later(self._grace_ms / 1000, self._give_up, group)
         if leader is not None and group in self._backlog.groups():
-            # Soon, not now: we may be inside an engine step.
+            # Defer the release, because this call may come from inside an engine step.
             self._host.loop.call_soon(self._release, group)
 
     def _give_up(self, group: int) -> None:
@@ -218,14 +223,14 @@ class Forwarder:
             self._elsewhere(batch)
 
     def refused(self, group: int, flight: Flight, code: str, leader: str | None) -> None:
-        """The engine could not append these: try the leader, or say why not."""
+        """Handle a proposal that the local engine refused: route it again, hold it, or fail it."""
         position = 0
         for count, sink in flight.sinks:
             rids = flight.rids[position : position + count]
             commands = flight.commands[position : position + count]
             position += count
             if sink is NULL_SINK:
-                continue  # what is due is proposed again by whoever leads
+                continue  # The leader will propose the timer commands again.
             hops = sink.hops if isinstance(sink, PeerSink) else 0
             codec = self._host.machine(group).codec
             items = b"".join(
@@ -249,14 +254,14 @@ class Forwarder:
         batch.answer(503, {"code": "unavailable", "message": message})
 
     def owed_groups(self) -> list[int]:
-        """Whose batches are held, or have gone to a leader that has not answered all."""
+        """Return the groups with batches that are held or are awaiting the leader's response."""
         return [
             *self._backlog.groups(),
             *(out.group for out in self._outgoing.values() if out.waiting),
         ]
 
     def close(self) -> None:
-        """The node ends: answer everything held or forwarded, and refuse what still comes."""
+        """Fail all held and forwarded batches and refuse new ones, because the node is stopping."""
         self._closed = True
         self._link_watch.close()
         if self._sweep_timer is not None:
@@ -264,13 +269,16 @@ class Forwarder:
             self._sweep_timer = None
         for forward_id in list(self._outgoing):
             self._lose(forward_id, f"{self._host.node_id} stops")
-        self._outgoing.clear()  # what waits is the engine's to answer
+        self._outgoing.clear()  # The engine responds to the blocked requests.
         for group in self._backlog.groups():
             for batch in self._backlog.take(group):
                 self._refuse_all(batch)
 
     def _lose(self, forward_id: int, reason: str) -> None:
-        """What is known to wait is not lost: this node hears of its end from the log."""
+        """Fail the outstanding requests of a forwarded batch with 504 `indeterminate`.
+
+        Requests known to be blocked are kept, because this node learns their outcome from the log.
+        """
         out = self._outgoing[forward_id]
         waiting, out.waiting = out.waiting, {}
         for rid in waiting:
@@ -280,7 +288,11 @@ class Forwarder:
             del self._outgoing[forward_id]
 
     def _forget_placed(self, forward_id: int) -> None:
-        """A net as well: by now its wait has ended, or this node applies nothing any more."""
+        """Forget an expired batch, and fail any of its requests that are still blocked.
+
+        This is a safety net: the waits have ended by now unless this node has stopped applying
+        entries.
+        """
         out = self._outgoing.pop(forward_id, None)
         if out is None:
             return
@@ -302,7 +314,8 @@ class Forwarder:
         codec = self._codec(forward.group)
         triples = codec.split(forward.payload) if codec else []
         if codec is None:
-            # Not a member of that group (yet): the sender must look again.
+            # This node is not (yet) a member of the group, so the sender must find the leader
+            # again.
             items = msgspec.msgpack.decode(
                 forward.payload, type=list[tuple[int, msgspec.Raw, msgspec.Raw]]
             )
@@ -344,7 +357,7 @@ class Forwarder:
                 out.sink.answer(rid, status, answer)
             elif (
                 rid in out.placed
-                and status != Indeterminate.status  # its own word; this node will know
+                and status != Indeterminate.status  # The local log will give the real outcome.
                 and self._host.claim_wait(out.group, out.placed.pop(rid))
             ):
                 out.sink.answer(rid, status, answer)

@@ -1,16 +1,18 @@
-"""How the lock nodes' groups come into being, once; and how a node comes to them later.
+"""Bootstraps the lock nodes' Raft groups, exactly once, and lets other nodes join them later.
 
-The lock node with the smallest id is the only founder. It founds when *every* listed lock node
-answers and reports an empty data directory; the founding record (ids and incarnations) is durable
-on the founder before anyone else hears of it, and another node adopts it only if it is empty and
-the record names its own incarnation. So two different foundings cannot both gather members, and a
-node whose disk was lost never votes under its old name.
+The lock node with the smallest id is the bootstrap coordinator. It creates the groups once *every*
+listed lock node has responded and reported an empty data directory. The bootstrap record (the ids
+and incarnations of the members) is durable on the coordinator before any other node sees it.
+Another node adopts the record only if its own data directory is empty and the record names its
+incarnation. As a result, two different bootstraps cannot both gain members, and a node that lost
+its disk never votes under its old identity.
 
-Such a node, or a new one, waits until a leader lets it join (members.py): it then has groups
-that know no members, and learns everything from the log.
+A node that lost its disk, or a new node, waits until a leader invites it to join (members.py). It
+then creates groups with an empty configuration, and learns everything from the log.
 
-A restored cluster (seeding.py) asks for more: every listed lock and queue node is empty and has the
-same backup. So lock nodes that have all lost their disks cannot take live queues back in time.
+Restoring from a backup (seeding.py) has a stricter condition: every listed lock and queue node must
+be empty and have the same backup. This keeps lock nodes that have all lost their disks from rolling
+live queues back in time.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ log = logging.getLogger("dss.raft")
 GROUPS: Final = (META_GROUP, LOCK_GROUP)
 STATUS: Final = "found.status"
 RESTORE: Final = "found.restore"
-"""As `found.adopt`, with the origin beside the founding record."""
+"""The call that offers a bootstrap record like `found.adopt`, plus the origin of a restore."""
 JOIN: Final = "found.join"
 LOOK_EVERY_S: Final = 0.1
 LOOK_EVERY_S_MAX: Final = 2.0
@@ -51,16 +53,16 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class FoundingStatus(msgspec.Struct, frozen=True, array_like=True):
-    """What a node says of itself: its incarnation, and whether it belongs to a group."""
+    """A node's response to the coordinator: its incarnation, and whether it has no groups yet."""
 
     incarnation: str
     empty: bool
     backup: str = ""
-    """The one of which it has a copy to begin with."""
+    """The name of the backup that the node is prepared to restore, or "" if there is none."""
 
 
 def answer_founder(host: Host, links: Links, seeding: Seeding | None) -> None:
-    """A queue node's part: it says how it is."""
+    """Respond to the coordinator's status requests on a queue node, as a restore requires."""
 
     def on_status(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         empty = not host.engine.groups and not host.has_recovered()
@@ -71,11 +73,11 @@ def answer_founder(host: Host, links: Links, seeding: Seeding | None) -> None:
 
 
 class Founding:
-    """Opens or founds the groups of a lock node.
+    """Opens the Raft groups of a lock node, or creates them by bootstrapping or joining.
 
     Args:
-        machines: makes a fresh machine per group id.
-        seeding: where `dss restore` has left a backup.
+        machines: a state machine factory for each group id.
+        seeding: the backup that `dss restore` left in the data directory, if any.
     """
 
     def __init__(
@@ -108,8 +110,9 @@ class Founding:
         opened = [gid for gid in GROUPS if self._host.open_group(gid, self._machines[gid]())]
         if opened:
             if len(opened) < len(GROUPS):
-                # The power failed within the one write that founds both groups, so this node has
-                # never acknowledged anything in either: it may finish that write now.
+                # A crash interrupted the single write that creates both groups. This node has
+                # therefore never acknowledged anything in either group, and can safely complete the
+                # write now.
                 log.warning("finishing a founding that was cut short")
             await self._create(self._host.engine.groups[opened[0]].configuration)
         if self._config.node_id == self._founder:
@@ -125,7 +128,7 @@ class Founding:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def readiness(self) -> str | None:
-        """None once this node belongs to the groups; else what it waits for."""
+        """Return None if this node is an up-to-date member, or else the reason why it is not."""
         if self.founded.is_set():
             return self._outside() or self._lagging()
         if self._config.node_id == self._founder:
@@ -141,7 +144,7 @@ class Founding:
         return f"catching up in group {lagging[0]}" if lagging else None
 
     def _outside(self) -> str | None:
-        """Why this node is no member although it has the groups."""
+        """Return why this node is not a member of the groups that it has, or None if it is one."""
         for gid in GROUPS:
             raft = self._host.engine.groups[gid].raft
             membership = raft.membership
@@ -197,7 +200,10 @@ class Founding:
         reply(200, self._status())
 
     def _on_join(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        """A leader is about to add this node, by the incarnation that its link has proved."""
+        """Create empty groups at the request of a leader that is about to add this node.
+
+        The request names the incarnation that the leader will add, which must be the current one.
+        """
         incarnation = msgspec.msgpack.decode(body, type=str)
         if (self._config.role_of(peer.node_id) or peer.role) != "lock":
             raise Invalid(f"{peer.node_id} is no lock node")
@@ -222,7 +228,7 @@ class Founding:
         reply(200, self._status())
 
     async def _create(self, configuration: Configuration, origin: Origin | None = None) -> None:
-        async with self._creating:  # the founder asks again while a large backup is read in
+        async with self._creating:  # The coordinator retries while a large backup is being loaded.
             if self.founded.is_set():
                 return
             machines: dict[int, Machine] = {gid: self._machines[gid]() for gid in GROUPS}
@@ -234,14 +240,14 @@ class Founding:
                 if not await self._seeding.found(machines, configuration, origin):
                     return
                 log.info("restored backup %s: tokens begin above %d", origin.backup, origin.floor)
-            # Nobody may count this node as a member before the record is on its disk.
+            # No peer may count this node as a member before the record is durable here.
             await self._host.durable()
             self.founded.set()
             if self._seeding is not None:
                 await self._seeding.discard()
 
     async def _lead(self) -> None:
-        """The founder's work: found if nobody has, then bring the record to every member."""
+        """Bootstrap the cluster if necessary, then deliver the bootstrap record to every member."""
         delay_s = LOOK_EVERY_S
         while True:
             statuses = await self._statuses(self._host.others(LOCK_GROUP, self._voters))
@@ -259,7 +265,8 @@ class Founding:
         statuses: dict[str, FoundingStatus] = {}
         for node_id, answer in zip(others, answers, strict=True):
             if isinstance(answer, bytes):
-                # An unreadable answer is like none: it must not end the founder's work.
+                # Treat a malformed response as no response, so that it cannot end the coordinator's
+                # task.
                 with contextlib.suppress(msgspec.MsgspecError):
                     statuses[node_id] = msgspec.msgpack.decode(answer, type=FoundingStatus)
             elif not isinstance(answer, DssError):
@@ -306,7 +313,7 @@ class Founding:
             log.info("founded the cluster with %s", ", ".join(self._voters))
 
     async def _lacking_for_restore(self, statuses: dict[str, FoundingStatus]) -> str:
-        """What is waited for until all nodes begin alike, with one backup or none; "": nothing."""
+        """Return what keeps the nodes from starting with the same backup (or none), or ""."""
         if self._backup:
             queue_nodes = [node.id for node in self._config.queue_nodes]
             statuses = statuses | await self._statuses(queue_nodes)
@@ -324,7 +331,7 @@ class Founding:
         return ""
 
     async def _spread(self, statuses: dict[str, FoundingStatus]) -> bool:
-        """Offer the record to members that are empty. True: every member has it."""
+        """Offer the bootstrap record to the empty members. Return True if all members have it."""
         configuration = self._host.engine.groups[LOCK_GROUP].configuration
         metadata = self._host.machine(META_GROUP)
         origin = metadata.origin if isinstance(metadata, MetaMachine) else None

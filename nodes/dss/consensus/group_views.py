@@ -1,6 +1,6 @@
-"""What the Raft groups of one process are like now, and what they can be asked for.
+"""Queries and per-group operations on the Raft groups of one process.
 
-`Host` adds what makes them move.
+`Host` extends this class with the code that drives the engine.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from dss.storage.wal import GroupState
 from dss.transport.links import Links
 
 CHANGE_TIMEOUT_MS: Final = 5_000
-"""A change of members is one commit."""
+"""How long to wait for a membership change, which takes only a single commit."""
 
 
 class GroupViews:
-    """The half of ports.Consensus that only looks, or leaves an event for the next cycle."""
+    """The methods of `ports.Consensus` that only read state or queue an event for a group."""
 
     engine: Engine
     forwarder: Forwarder
@@ -35,12 +35,12 @@ class GroupViews:
     settings: RaftSettings
 
     def now_ms(self) -> int:
-        """Monotonic ms."""
+        """Return the monotonic time in milliseconds."""
         raise NotImplementedError
 
     @property
     def stopped(self) -> bool:
-        """Nothing is written, sent or answered any more."""
+        """True once the host has stopped writing, sending and responding."""
         raise NotImplementedError
 
     async def read(self, group: int) -> None:
@@ -64,7 +64,7 @@ class GroupViews:
             raise self.no_quorum(group)
 
     def no_quorum(self, group: int) -> NoQuorum:
-        """The error for a request that needs a leader which is not here or not known."""
+        """Return a NoQuorum error that explains why no leader can serve a request for `group`."""
         leader = self.leader_of(group)
         if leader is None or leader == self.node_id:
             reason = f"no leader with a quorum is known for group {group}"
@@ -101,7 +101,7 @@ class GroupViews:
         return self.engine.recovered
 
     def transfer(self, group: int, target: str | None) -> None:
-        """Hand the leadership of `group` to `target` (None: the most caught-up voter)."""
+        """Transfer leadership to `target`, or to the most up-to-date voter if it is None."""
         if not self.is_leader(group):
             raise self.no_quorum(group)
         self.engine.event(group, fx.Transfer(target))
@@ -110,7 +110,7 @@ class GroupViews:
         return self.engine.groups[group].raft.membership.configuration
 
     def others(self, group: int, listed: Iterable[str]) -> list[str]:
-        """The other nodes that are `listed`, or belong to `group` as far as is applied here."""
+        """Return the ids in `listed` plus the known members of `group`, excluding this node."""
         found = self.engine.groups.get(group)
         known = dict.fromkeys([*listed, *(found.members if found is not None else ())])
         return [node_id for node_id in known if node_id != self.node_id]
@@ -144,19 +144,22 @@ class GroupViews:
             return "indeterminate"
 
     def backoff(self, group: int, wait_ms: int) -> bool:
-        """Ask this node's member of `group` not to campaign for `wait_ms`; False: it would not
-        anyway, since it follows a live leader, leads, or has no vote."""
+        """Keep this node from campaigning in `group` for `wait_ms`.
+
+        Return False if it would not campaign anyway, because it is the leader, follows a live
+        leader, or is not a voter.
+        """
         if not self.engine.groups[group].raft.stands_for_election:
             return False
         self.engine.event(group, fx.Backoff(wait_ms))
         return True
 
     def adopt_wait(self, group: int, command_id: CommandId, sink: Sink, request_id: int) -> None:
-        """A request that this node forwarded waits as that command: its end is the answer."""
+        """Register a forwarded request as blocked, so that the local log provides its response."""
         self.engine.groups[group].waits.adopt(command_id, sink, request_id)
 
     def claim_wait(self, group: int, command_id: CommandId) -> bool:
-        """The leader answers an adopted wait. False: it was answered here already."""
+        """Remove an adopted wait. Return False if it has already received its response."""
         return self.engine.groups[group].waits.claim(command_id)
 
     def waits_here(self, group: int) -> list[CommandId]:
@@ -171,6 +174,6 @@ class GroupViews:
         ]
 
     def caught_up(self, group: int) -> bool:
-        """Has this node applied what a leader had committed when it was first heard?"""
+        """Return True if this node has applied the first commit index that a leader sent it."""
         found = self.engine.groups[group]
         return found.applied_index >= (found.commit_heard or 0)

@@ -1,7 +1,8 @@
-"""The consensus of one process: the engine on an asyncio loop (implements ports.Consensus).
+"""Runs the Raft engine of one process on an asyncio loop, and implements `ports.Consensus`.
 
-It wakes the engine once per loop iteration at most, chooses where the fsync runs, forwards
-proposals to leaders on other nodes and holds them for one election timeout while there is none.
+The host runs at most one engine cycle per loop iteration and decides whether the fsync runs in a
+thread. It forwards proposals to leaders on other nodes, and holds them for up to one election
+timeout while there is no leader.
 """
 
 from __future__ import annotations
@@ -42,23 +43,26 @@ from dss.transport.ports import Peer
 log = logging.getLogger("dss.raft")
 
 GATHER_FROM: Final = 4
-"""Separate proposals answered in one cycle that make the next one wait for more."""
+"""If a cycle completes at least this many submissions, the next cycle lingers to batch more."""
 GATHER_TURNS: Final = 3
-"""Loop turns it waits (docs/decisions/0003-gathering-cycles.md)."""
+"""The number of loop iterations that a cycle lingers (docs/decisions/0003-gathering-cycles.md)."""
 RECLAIM_EVERY_S: Final = 5.0
 SPARE_EVERY_BYTES: Final = limits.WAL_SEGMENT_BYTES // 2
-"""Also after so much log: a segment may fill much sooner, and the next one must be there."""
+"""Reclaim space and prepare a spare WAL segment each time this many bytes have been written.
+
+Under load a segment can fill up well before the periodic reclaim runs.
+"""
 
 
 class Host(GroupViews):
-    """All Raft groups of this process, on the running loop.
+    """Runs all Raft groups of this process on the current event loop.
 
     Args:
-        stop_node: called with a reason when the node must end: an fsync error, or a state that
-            cannot be (AssertionError): going on could break what was promised.
-        split_vote: TEST_MODE only.
-        calls_gather: the first `call` for a cycle makes it wait GATHER_TURNS, for what belongs
-            with it and takes some turns of the loop to be proposed.
+        stop_node: called with a reason when the node must stop, after a storage error or a violated
+            invariant. Continuing could lose acknowledged writes.
+        split_vote: forces split votes, in TEST_MODE only.
+        linger_on_call: if True, the first `call` of a cycle delays the cycle by LINGER_ITERATIONS,
+            so that related proposals made in the next few loop iterations share its fsync.
     """
 
     def __init__(
@@ -88,14 +92,14 @@ class Host(GroupViews):
         self.split_vote = split_vote
         self._stop_node = stop_node
         self.unsupported = False
-        """Stopped because a group is at a level that this node does not support."""
+        """True if the node stopped because it does not support a group's feature level."""
         self._wal = wal
         self._scheduled = False
         self._turns = 0
-        """Of the loop, until the cycle that is scheduled."""
+        """The loop iterations that remain until the scheduled cycle runs."""
         self.calls_gather = calls_gather
         self._called = False
-        """Since the last cycle."""
+        """True if `call` has already made the next cycle linger."""
         self._syncing = False
         self._stopped = False
         self._timer: asyncio.TimerHandle | None = None
@@ -107,7 +111,7 @@ class Host(GroupViews):
         self._offloads = 0
         self._preparing = False
         self._spare_at_bytes = SPARE_EVERY_BYTES
-        # A thread of its own: an fsync must not queue behind snapshots in the common pool.
+        # A dedicated thread, so that an fsync never queues behind snapshots in the default pool.
         self._sync_thread = ThreadPoolExecutor(1, "wal-sync")
         seeds = random.SystemRandom()
         self.engine = Engine(
@@ -150,7 +154,8 @@ class Host(GroupViews):
     def wake(self) -> None:
         if not self._scheduled and not self._syncing and not self._stopped:
             self._scheduled = True
-            # Many clients were just answered: let the loop read what they ask next.
+            # Many clients have just received responses. Linger so that their next requests join
+            # this cycle.
             if self.engine.applier.proposals_answered >= GATHER_FROM:
                 self._turns = GATHER_TURNS
             self.loop.call_soon(self._gather)
@@ -258,11 +263,11 @@ class Host(GroupViews):
         elif isinstance(error, OSError | StorageFailed):
             self._fail(f"the log cannot be written: {error}")
         else:
-            # The core's text ends with its story; the traceback says which step.
+            # The core's message ends with its trace, and the traceback shows the failing step.
             self._fail(f"a defect of DSS, please report it: {type(error).__name__}: {error}", error)
 
     def _fail(self, reason: str, defect: BaseException | None = None) -> None:
-        """Stop for good: nothing is written, sent or acknowledged after this."""
+        """Stop permanently. Nothing is written, sent or acknowledged afterwards."""
         if self._stopped:
             return
         self._stopped = True
@@ -271,13 +276,13 @@ class Host(GroupViews):
         self._abandon()
 
     def _abandon(self) -> None:
-        """Answer everything that still waits: nobody shall hang on a node that has ended."""
+        """Fail all outstanding requests, so that no client waits on a stopped node."""
         self.forwarder.close()
         self.engine.abandon()
         self._calls.close(f"{self.node_id} stops: the write may or may not happen")
 
     def _arm(self) -> None:
-        """Set the timer to the engine's next deadline, unless one at or before it is set."""
+        """Set the timer for the engine's next deadline, unless it already fires by then."""
         at_ms = self.engine.next_tick_ms()
         if self._timer is not None:
             if self._timer_at_ms <= at_ms:
@@ -293,8 +298,8 @@ class Host(GroupViews):
             return
         late_ms = self.now_ms() - self._timer_at_ms
         if late_ms > self.settings.heartbeat_ms and not self._deferred_tick:
-            # The loop was held up: what peers sent meanwhile must be read before an election
-            # timer may fire. One more turn of the loop reads it.
+            # The event loop was blocked. Read the messages that peers sent in the meantime before
+            # an election timer can fire, which takes one more loop iteration.
             self._deferred_tick = True
             self._timer_at_ms = self.now_ms()
             self._timer = self.loop.call_later(0.001, self._tick)
@@ -302,7 +307,7 @@ class Host(GroupViews):
         self._deferred_tick = False
         try:
             self.engine.tick()
-            if not self.engine.pending:  # else the cycle that is due arms it
+            if not self.engine.pending:  # Otherwise the pending cycle sets the timer.
                 self._arm()
         except Exception as error:
             self._broken(error)
@@ -321,10 +326,10 @@ class Host(GroupViews):
             except Exception as error:
                 self._broken(error)
                 return
-        self._have_spare()  # unless an old segment has just become one
+        self._have_spare()  # The reclaim may already have recycled a segment as the spare.
 
     def _have_spare(self) -> None:
-        """Zero-filling a segment takes tens of ms: never on the loop."""
+        """Prepare a spare WAL segment if needed, in a thread: zero-filling takes tens of ms."""
         self._spare_at_bytes = self._wal.bytes_written + SPARE_EVERY_BYTES
         if not self._wal.prepared and not self._preparing:
             self._preparing = True
@@ -338,17 +343,18 @@ class Host(GroupViews):
             log.warning("no spare log segment: %s", self._wal.prepare_error)
 
     def start(self) -> None:
-        """Begin to tick (groups may be opened before or after)."""
+        """Start the engine's timer. Groups may be opened before or after this call."""
         self._arm()
 
     async def stop(self) -> None:
-        """Hand leadership over where possible, stop cycling, answer the rest, close the WAL."""
+        """Shut down gracefully, fail the remaining requests, and close the WAL."""
         await self.hand_over()
         failed, self._stopped = self._stopped, True
         self._reclaim_timer.cancel()
         if self._timer is not None:
             self._timer.cancel()
-        # Polling is fine here: once in a process's life, and bounded by one fsync.
+        # Polling is acceptable here: it happens once per process, and only until the running disk
+        # work ends.
         while self._syncing or self._offloads:  # noqa: ASYNC110
             await asyncio.sleep(0.005)
         if not failed:
@@ -357,18 +363,18 @@ class Host(GroupViews):
         self._wal.close()
 
     async def hand_over(self) -> None:
-        """Before a planned stop: see planned_stop.py."""
+        """Transfer leadership to other nodes and drain in-flight requests, before a shutdown."""
         if not self._stopped:
             await self._planned_stop.run()
 
     def transfer(self, group: int, target: str | None) -> None:
-        """Not to a node that stops."""
+        """Transfer leadership of `group` to `target`, unless that node is shutting down."""
         if not self._planned_stop.is_leaving(target):
             super().transfer(group, target)
 
     @property
     def stopped(self) -> bool:
-        """Nothing is written, sent or answered any more."""
+        """True once the host has stopped writing, sending and responding."""
         return self._stopped
 
     def _received(self, peer: Peer, messages: list[RaftMessage]) -> None:
@@ -376,7 +382,8 @@ class Host(GroupViews):
             return
         try:
             self.engine.receive(peer.node_id, peer.incarnation, messages)
-        except Exception as error:  # a full disk, when a snapshot begins to arrive
+        # For example, the disk is full when a snapshot starts to arrive.
+        except Exception as error:
             self._broken(error)
 
     # --- ports.Consensus ----------------------------------------------------------------
@@ -391,7 +398,7 @@ class Host(GroupViews):
     ) -> None:
         found = self.engine.groups.get(group)
         if found is not None and found.machine.codec.newest_level > found.level:
-            # Here already: a leader of an older release would not know what it is asked for.
+            # Check before forwarding, because a leader of an older release would not know the op.
             admitted = levels.admitted(found, request_ids, items, commands, sink)
             request_ids, items, commands = admitted
             if not request_ids:
@@ -443,9 +450,9 @@ class Host(GroupViews):
         """Return once everything written to the WAL so far is synced."""
         if not self.engine.pending and not self._syncing and not self._stopped:
             return
-        # What is buffered beside a running cycle belongs to the next one.
+        # Records that were buffered during a running cycle are synced by the next cycle.
         cycle = self.engine.cycles + (1 if self.engine.pending else 0)
         while self.engine.cycles_finished < cycle:
             if self._stopped:
                 raise Unavailable(f"{self.node_id} stops")
-            await asyncio.sleep(0.001)  # cycles run by themselves; rare, so no event for it
+            await asyncio.sleep(0.001)  # This wait is rare, so polling is simpler than an event.

@@ -1,4 +1,4 @@
-"""Looks now and then whether the groups that this node leads may be raised to a feature level."""
+"""Periodically raises the feature level of the groups that this node leads."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.raft")
 
 LOOK_EVERY_S: Final = 0.5
-"""How soon after the last node of an upgrade the level rises; a look costs next to nothing."""
+"""The interval between checks, which bounds how soon the level rises after a rolling upgrade."""
 
 
 class LevelKeeper:
-    """Raises the groups that this node leads, as soon as that may be."""
+    """Raises the feature level of each group that this node leads, once all members support it."""
 
     def __init__(self, host: Host) -> None:
         self._host = host

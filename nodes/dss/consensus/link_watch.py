@@ -1,10 +1,12 @@
-"""Whether the nodes that owe this one an answer hear it at all: a link may carry one way only.
+"""Detects one-way links: a peer's messages arrive here, but this node's do not reach the peer.
 
-TCP finds a dead network within seconds, but not a balancer or firewall between two nodes that
-swallows one direction; and Raft minds only silence from the leader, not towards it. So a node that
-owes something is asked for an echo. It does not hear this node when it is itself heard all the
-while but brings no echo back: a node that is silent altogether is Raft's matter (an election), and
-one that is only slow to take what is sent TCP's.
+TCP detects a dead network within seconds, but not a load balancer or firewall that drops one
+direction. Raft does not help either, because a follower only checks that it hears from the leader.
+So this node pings each peer from which it awaits responses. If other traffic keeps arriving from
+the peer but the ping goes unanswered, the link is one-way.
+
+Two other cases are left alone: Raft handles a completely silent peer with an election, and TCP
+handles a peer that is only slow to read.
 """
 
 from __future__ import annotations
@@ -24,29 +26,31 @@ from dss.transport.reachability import ECHO
 log = logging.getLogger("dss.transport")
 
 LOOKS: Final = 6
-"""So often, evenly over the time that is allowed, a peer must have been heard without an echo: one
-long pause, of that node or of this one, is one look."""
+"""The number of checks that must see traffic but no ping response before a link counts as one-way.
+
+The checks are spread evenly over the allowed time, so a long pause of either node counts only once.
+"""
 ECHO_MS_MAX: Final = 10_000
-"""An echo is asked for anew after this time."""
+"""The timeout of a ping, after which a new one is sent."""
 
 
 class _Watch(msgspec.Struct):
-    """One peer that owes something."""
+    """The monitoring state for one peer from which this node awaits responses."""
 
     asked: asyncio.Future[bytes] | None = None
     frames: int = 0
-    """What had come from it when it was last looked at."""
+    """The number of frames received from the peer as of the last check."""
     looks: int = 0
-    """How often it was heard since it was asked."""
+    """The number of checks since the ping was sent that saw new traffic from the peer."""
 
 
 class LinkWatch:
-    """See the module.
+    """Pings the peers from which this node awaits responses, to detect one-way links.
 
     Args:
-        allowed_ms: how long a peer may be heard without an echo.
-        owes: whether a peer still owes something.
-        changed: changed(node_id, hears) when a peer is found not to hear this node, or to again.
+        allowed_ms: how long a peer may keep sending traffic without responding to a ping.
+        awaits_response: returns True if this node still awaits a response from the given peer.
+        on_change: called with (node_id, reachable) when a link becomes one-way or recovers.
     """
 
     def __init__(
@@ -69,21 +73,21 @@ class LinkWatch:
         links.on_call(ECHO, _echo)
 
     def hears(self, node_id: str) -> bool:
-        """Whether nothing says that `node_id` does not hear this node."""
+        """Return False if this node's messages to `node_id` are known to be getting lost."""
         return node_id not in self._deaf
 
     def watch(self, node_id: str) -> None:
-        """`node_id` owes something from now on."""
+        """Start monitoring `node_id`, because this node now awaits a response from it."""
         if node_id in self._watched:
             return
         self._watched[node_id] = _Watch()
         if node_id in self._deaf:
-            self._ask(node_id)  # the first word that it hears again
+            self._ask(node_id)  # Ping immediately, to notice a recovery as early as possible.
         if self._timer is None:
             self._arm()
 
     def link_changed(self, node_id: str) -> None:
-        """A new link carries both ways, as its handshake has shown; a broken one is known."""
+        """Reset the peer's state, because its link is down or has just passed a handshake."""
         self._watched.pop(node_id, None)
         self._deaf.pop(node_id, None)
 
@@ -131,10 +135,10 @@ class LinkWatch:
         error = asked.exception()
         watch = self._watched.get(node_id)
         if watch is None or watch.asked is not asked:
-            return  # of a link that is gone
+            return  # The ping was sent on a link that no longer exists.
         watch.asked = None
         if isinstance(error, Indeterminate | Unavailable):
-            return  # no echo came; whoever still owes something is asked again
+            return  # The ping failed. The next check retries if a response is still awaited.
         if node_id in self._deaf:
             del self._deaf[node_id]
             log.info("%s hears this node again", node_id)

@@ -1,9 +1,9 @@
-"""Who belongs to the lock nodes' groups: looking, adding, removing. On every lock node.
+"""Lists, adds and removes the members of the lock nodes' Raft groups. Runs on every lock node.
 
-Whoever is asked leads the change through all groups, one after another; each step happens at that
-group's leader, which is found with the call `raft.members`. A new member need not be in RAFT_PEERS
-of the others: it dials them, and once it belongs to group 0 that says where it is
-(services/metadata/service.py).
+The node that receives a request coordinates the change, one group after another. Each step runs on
+that group's leader, through the peer call `raft.members`. A new member does not have to be in the
+other nodes' RAFT_PEERS: it dials them, and once it belongs to group 0, that group records its
+address (services/metadata/service.py).
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ VIEW, ADD, REMOVE = "view", "add", "remove"
 
 RETRY_S: Final = 0.1
 REPEAT_S: Final = 5.0
-"""For so long a change that comes between two leaders, or behind another change, is repeated."""
+"""How long a change is retried while it is blocked by a leader change or by another change."""
 
 _AGAIN: Final = frozenset(("not_leader", "transferring", "not_ready", "change_under_way"))
-"""The core's refusals that pass by themselves."""
+"""The Raft core's refusal codes for conditions that are temporary."""
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class _Step(msgspec.Struct, frozen=True, array_like=True):
-    """One group's part of a request, for its leader."""
+    """The part of a membership request that the leader of one group executes."""
 
     op: str
     group: int
@@ -55,7 +55,7 @@ _status = msgspec.msgpack.Decoder(FoundingStatus)
 
 
 class RaftMembers:
-    """See the module."""
+    """Serves the membership API for the lock nodes' Raft groups."""
 
     def __init__(self, config: NodeConfig, host: Host, links: Transport) -> None:
         self._config = config
@@ -65,7 +65,7 @@ class RaftMembers:
         links.on_call(METHOD, self._on_call)
 
     async def start(self) -> None:
-        """Nothing runs by itself."""
+        """Do nothing, because this service has no background task."""
 
     async def stop(self) -> None:
         for task in list(self._tasks):
@@ -78,34 +78,36 @@ class RaftMembers:
     # --- for the API --------------------------------------------------------------------
 
     async def view(self) -> dict[str, Any]:
-        """The members of every group as its leader sees them.
+        """Return the members of every group, as seen by the group's leader.
 
         Raises:
-            NoQuorum: a group has no leader that could be asked.
+            NoQuorum: a group has no reachable leader.
         """
         return {"groups": [await self._at_leader(_Step(VIEW, group)) for group in GROUPS]}
 
     async def add(self, node_id: str) -> dict[str, Any]:
-        """Make `node_id` a learner of every group; it becomes a voter when it has caught up.
+        """Add `node_id` to every group as a learner. It becomes a voter once it has caught up.
+
+        Adding an existing member has no effect.
 
         Returns:
-            The view. A node that is a member already is left as it is.
+            The resulting membership, as from `view`.
 
         Raises:
-            Invalid: it is no lock node.
-            Unavailable: it cannot be reached.
-            Conflict: `other_incarnation`, `change_under_way`, `not_empty`, `feature_level`.
+            Invalid: the node is not a lock node.
+            Unavailable: the node cannot be reached.
+            Conflict: `other_incarnation`, `change_under_way`, `not_empty` or `feature_level`.
         """
         self._refuse_other_roles(node_id)
         return await self._everywhere(_Step(ADD, GROUPS[0], node_id))
 
     async def remove(self, node_id: str) -> dict[str, Any]:
-        """Take `node_id` out of every group; a leader hands over first.
+        """Remove `node_id` from every group. If it is a leader, it transfers leadership first.
 
         Raises:
-            NotFound: no group has it.
-            Invalid: it is no lock node.
-            Conflict: `breaks_quorum`, `change_under_way`, `last_voter`.
+            NotFound: the node is not a member of any group.
+            Invalid: the node is not a lock node.
+            Conflict: `breaks_quorum`, `change_under_way` or `last_voter`.
         """
         view = await self.view()
         if not any(node_id == m["node_id"] for g in view["groups"] for m in g["members"]):
@@ -124,7 +126,7 @@ class RaftMembers:
             raise Invalid(f"{node_id} is a cache node: it belongs to no Raft group; just start it")
 
     def _role_of(self, node_id: str) -> str:
-        """Empty for one that is neither listed nor linked."""
+        """Return the node's role, or "" if the node is neither configured nor connected."""
         peer = self._links.peer(node_id)
         return self._config.role_of(node_id) or (peer.role if peer is not None else "")
 
@@ -136,22 +138,21 @@ class RaftMembers:
     # --- finding the leader -------------------------------------------------------------
 
     async def _at_leader(self, step: _Step) -> dict[str, Any]:
-        """Carry `step` out at its group's leader; again while that is only a matter of time."""
+        """Execute `step` on its group's leader, retrying temporary failures for RETRY_TIMEOUT_S."""
         loop = asyncio.get_running_loop()
         until = loop.time() + REPEAT_S
         while True:
             try:
                 return await self._try(step)
             except DssError as error:
-                # An unknown outcome may be asked for again too: adding a member, or removing
-                # what is gone, changes nothing.
+                # An unknown outcome can be retried too, because adding and removing are idempotent.
                 passes = error.code in _AGAIN or error.status in (503, 504)
                 if not passes or loop.time() + RETRY_S > until:
                     raise
             await asyncio.sleep(RETRY_S)
 
     async def _try(self, step: _Step) -> dict[str, Any]:
-        """At the leader as far as it is known here, else as far as another lock node knows it."""
+        """Send `step` to the known leader, or try each lock node if no leader is known."""
         host = self._host
         if host.is_leader(step.group):
             return await self._carry_out(step)
@@ -161,7 +162,8 @@ class RaftMembers:
         for node_id in [leader] if leader is not None else others:
             if self._links.peer(node_id) is None:
                 continue
-            timeout_ms = CHANGE_TIMEOUT_MS + CALL_TIMEOUT_MS  # an addition asks the new one first
+            # An addition calls the new member first.
+            timeout_ms = CHANGE_TIMEOUT_MS + CALL_TIMEOUT_MS
             try:
                 answer = await self._links.call(node_id, METHOD, _encode(step), timeout_ms)
             except DssError as failure:
@@ -240,7 +242,7 @@ class RaftMembers:
 
     async def _add(self, group: int, node_id: str) -> None:
         if node_id == self._host.node_id:
-            return  # who leads is a member
+            return  # The leader is already a member.
         peer = self._links.peer(node_id)
         if peer is None:
             reason = self._links.links().get(node_id, {}).get("reason") or "it has not come"
@@ -256,7 +258,7 @@ class RaftMembers:
         if peer.feature_level < self._host.engine.groups[group].level:
             raise self._refusal("feature_level", group, member)
         if known is None:
-            # Its groups must be there, durably, before anybody sends it a log.
+            # The new member must have created its groups durably before it is sent any entries.
             body = _encode(peer.incarnation)
             joined = await self._links.call(node_id, JOIN, body, CALL_TIMEOUT_MS)
             if _status.decode(joined).empty:
@@ -275,7 +277,7 @@ class RaftMembers:
         await self._change(group, member, remove=True)
 
     async def _hand_over(self, group: int) -> None:
-        """This leader is to go: another one must carry its removal out."""
+        """Transfer leadership away, because a leader cannot remove itself."""
         raft = self._host.engine.groups[group].raft
         if len(raft.membership.voters) == 1:
             raise Conflict(
@@ -286,7 +288,7 @@ class RaftMembers:
         self._host.transfer(group, None)
         loop = asyncio.get_running_loop()
         until = loop.time() + 2 * self._host.settings.election_max_ms / 1_000
-        # Bounded, and rare: a hand-over takes a few round trips.
+        # Polling is acceptable here: a transfer is rare and takes only a few round trips.
         while self._host.is_leader(group) and loop.time() < until:  # noqa: ASYNC110
             await asyncio.sleep(RETRY_S / 10)
 

@@ -1,4 +1,4 @@
-"""`dss_raft_*`: the consensus figures, read on scrape from plain ints."""
+"""The `dss_raft_*` metrics, which are read from the engine's counters at scrape time."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The planned stop of a node's Raft groups: somebody else leads, and what is owed is answered.
+"""Graceful shutdown of a node's Raft groups: transfer leadership, then drain in-flight requests.
 
-Nodes tell each other that they go, so that none hands over to another that goes as well: when all
-stop at once nobody is left to wait for.
+A node announces its shutdown to its peers, so that they do not transfer leadership to it. When all
+nodes stop at once, none of them waits for a successor.
 """
 
 from __future__ import annotations
@@ -18,17 +18,22 @@ if TYPE_CHECKING:
 
 LEAVING: Final = "node.leaving"
 LOOK_S: Final = 0.01
-"""Polling is fine here: at the end of a life, and bounded."""
+"""The interval between checks during a shutdown. Polling is acceptable for this short phase."""
 DRAIN_MS: Final = 1_500
-"""After the hand-over: time for the next leader to commit what is in our log, and to answer what
-was sent to it. A busy machine may need all of it."""
+"""The maximum time to wait for in-flight requests after leadership has been transferred.
+
+The new leader must commit this node's entries and respond to forwarded requests, which can take
+this long on a busy machine.
+"""
 DRAIN_QUIET_MS: Final = 150
-"""The drain is over when nothing has waited for so long: peers that have not heard of the next
-leader yet still forward to this node."""
+"""The drain ends once no request has been in flight for this long.
+
+It does not end immediately, because peers keep forwarding here until they learn of the new leader.
+"""
 
 
 class PlannedStop:
-    """See the module."""
+    """Runs this node's graceful shutdown, and tracks which peers are shutting down."""
 
     def __init__(self, host: Host, links: Links) -> None:
         self._host = host
@@ -38,7 +43,7 @@ class PlannedStop:
         links.on_link(self._on_link)
 
     async def run(self) -> None:
-        """Let others lead, then wait until what we took is answered, or cannot be any more."""
+        """Transfer leadership, then wait until in-flight requests complete or cannot complete."""
         host = self._host
         for node_id in self._links.known:
             self._links.cast(node_id, LEAVING, b"")
@@ -57,16 +62,19 @@ class PlannedStop:
             await asyncio.sleep(LOOK_S)
 
     def is_leaving(self, node_id: str | None) -> bool:
-        """Whether that node has said that it goes."""
+        """Return True if the node has announced that it is shutting down."""
         return node_id in self._leaving
 
     def _leading(self) -> list[int]:
-        """The groups that this node leads, and another one could."""
+        """Return the groups that this node leads and that have a possible successor."""
         return [gid for gid in self._host.engine.groups
                 if self._host.is_leader(gid) and self._heirs(gid)]  # fmt: skip
 
     def _pass_on(self, led: dict[int, int]) -> bool:
-        """Hand each over once in a term, which is noted in `led`; whether there was one."""
+        """Start a leader transfer for each group, once per term. Return True if any was started.
+
+        `led` records, by group id, the term in which a transfer was last started.
+        """
         engine = self._host.engine
         new = [gid for gid in self._leading() if led.get(gid) != engine.groups[gid].raft.term]
         for gid in new:
@@ -78,7 +86,7 @@ class PlannedStop:
         return list(self._host.engine.groups[gid].raft.membership.voters)
 
     def _heirs(self, gid: int) -> list[str]:
-        """Who may lead the group after this node."""
+        """Return the other voters that are connected and not shutting down."""
         return [
             voter
             for voter in self._voters(gid)
@@ -88,17 +96,17 @@ class PlannedStop:
         ]
 
     def _target(self, gid: int) -> str | None:
-        """None: the most caught-up voter, when all of them stay."""
+        """Return the transfer target, or None to let Raft choose if all voters are eligible."""
         heirs = self._heirs(gid)
         return None if len(heirs) == len(self._voters(gid)) - 1 else heirs[0]
 
     def _owes(self) -> bool:
-        """Whether this node owes answers that may still come."""
+        """Return True if any request is in flight in a group that can still commit."""
         host = self._host
         return any(map(self._may_commit, host.forwarder.owed_groups() + host.engine.owed_groups()))
 
     def _may_commit(self, gid: int) -> bool:
-        """Whether a quorum is there, those who are about to go included."""
+        """Return True if a quorum is connected, counting the nodes that are shutting down."""
         if gid not in self._host.engine.groups:
             return False
         membership = self._host.engine.groups[gid].raft.membership
@@ -113,4 +121,4 @@ class PlannedStop:
         self._leaving[peer.node_id] = None
 
     def _on_link(self, node_id: str, up: bool, reason: str) -> None:
-        self._leaving.pop(node_id, None)  # up: another process by that name
+        self._leaving.pop(node_id, None)  # If the link comes up, the peer is a new process.

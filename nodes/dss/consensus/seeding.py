@@ -1,8 +1,9 @@
-"""Groups that are founded with a backup's state instead of an empty one (implements ports.Seeds).
+"""Bootstraps groups from a backup instead of an empty state. Implements `ports.Seeds`.
 
-Only the founding differs: each founding member begins with the same snapshot, at index 1 of term 1.
-Who may found is decided as in any cluster, by incarnations. So a node that comes later, with a seed
-or without, joins empty and gets its state from a leader.
+The seed is the copy of the backup that `dss restore` leaves in the data directory. Every initial
+member converts it into the same snapshot, at index 1 and term 1. The initial members are determined
+by incarnation, as in any other cluster. A node that joins later therefore starts empty and gets its
+state from the leader, whether or not it has a seed.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ FIRST_TERM: Final = 1
 
 
 def check_fit(manifest: Manifest, config: NodeConfig) -> None:
-    """Raises ConfigProblem unless a node with these settings can begin with this backup."""
+    """Raise ConfigProblem if a node with this configuration cannot restore this backup."""
     what = f"backup {manifest.name}"
     level = max(manifest.feature_level, RESTORED_LEVEL)
     if level > config.feature_level_max:
@@ -56,11 +57,12 @@ def check_fit(manifest: Manifest, config: NodeConfig) -> None:
 
 
 def origin_at(manifest: Manifest, now_us: int) -> Origin | None:
-    """Of a cluster that is founded at this Unix time; None: the clock cannot be right.
+    """Return the Origin of a cluster restored at Unix time `now_us`, or None if the clock is wrong.
 
-    The floor is the time itself. No group counts a million a second over its life, so the clock is
-    ahead of every earlier cluster, however often that was restored. A fixed step above the backup
-    would give two restores of one backup the same tokens.
+    The restored cluster's fencing tokens start above `now_us`. No group issues a million tokens per
+    second over its lifetime, so the clock is ahead of every earlier cluster, however often it was
+    restored. A fixed offset from the backup's counters would give two restores of the same backup
+    the same tokens.
     """
     least = max(manifest.counter_max, int(manifest.created.timestamp() * 1_000_000))
     return Origin(manifest.name, now_us) if least < now_us <= TOKEN_FLOOR_MAX else None
@@ -69,14 +71,18 @@ def origin_at(manifest: Manifest, now_us: int) -> Origin | None:
 def finish_foundings(
     seed: Seed, wal: Wal, recovered: dict[int, GroupState], snapshots: SnapshotStore
 ) -> None:
-    """Before the engine starts: complete in `recovered` and the log what a crash has cut short."""
+    """Complete or undo a restore that a crash interrupted, in both the WAL and `recovered`.
+
+    Call this before the engine starts.
+    """
     begun = bool(recovered)
     for part in seed.manifest.parts:
         first, state = snapshots.meta(part.group, FIRST_INDEX), recovered.get(part.group)
         if first is None:
             continue
         if not begun:
-            # Nobody has heard of that founding, and the next one has another floor.
+            # No peer knows of the interrupted bootstrap, and the next one will choose a different
+            # token floor.
             snapshots.prune_all(part.group)
         elif state is None or (state.configuration == Configuration(()) and not state.entries):
             recovered[part.group] = _log_founding(wal, first, state)
@@ -85,7 +91,10 @@ def finish_foundings(
 
 
 def _log_founding(wal: Wal, first: SnapshotMeta, logged: GroupState | None) -> GroupState:
-    """The members come with the last record: without the state, this node is no voter."""
+    """Write the WAL records that create a group from its first snapshot, and return its state.
+
+    The members are in the last record, so a crash cannot leave a voter that has no state.
+    """
     if logged is None:
         wal.create_group(first.group, Configuration(()))
     term, vote = (logged.term, logged.voted_for) if logged and logged.term else (first.term, None)
@@ -96,7 +105,10 @@ def _log_founding(wal: Wal, first: SnapshotMeta, logged: GroupState | None) -> G
 
 
 class Seeding:
-    """See the module. `stop_node` is called when the seed cannot be read, or the disk written."""
+    """Creates Raft groups from this node's copy of a backup.
+
+    `stop_node` is called if the backup cannot be read or the disk cannot be written.
+    """
 
     def __init__(self, host: Host, seed: Seed, stop_node: Callable[[str], None]) -> None:
         self._host = host
@@ -105,7 +117,7 @@ class Seeding:
         self.backup = seed.manifest.name
 
     def new_origin(self) -> Origin | None:
-        """See `origin_at`."""
+        """Return the Origin of a cluster restored now, or None if the clock is clearly wrong."""
         return origin_at(self._seed.manifest, time.time_ns() // 1_000)
 
     async def found(
@@ -131,9 +143,10 @@ class Seeding:
     def _prepare(
         self, group: int, machine: Machine, configuration: Configuration, origin: Origin
     ) -> tuple[SnapshotMeta, Callable[[], None]]:
-        """In a thread: the first snapshot is made durable. The call puts it into `machine`.
+        """Save the group's first snapshot. This method runs in a thread.
 
-        At most two copies of the state exist at a time, as when the node that was backed up ran.
+        Return the snapshot's metadata and a function that loads the snapshot into `machine`. At
+        most two copies of the state exist at a time, as on the node that was backed up.
         """
         seed, log_ms = self._seed.read(group)
         old = machine_from(group, seed)

@@ -1,12 +1,12 @@
-"""TEST_MODE=split-vote: elections that nobody can win, so that their remedy can be proven.
+"""TEST_MODE=split-vote: forces every election to split, so that remediation can be tested.
 
-The cause of a real split vote is that members campaign at the same moment, again and again. Here
-they do so on purpose: every election deadline is the next multiple of the longest election timeout
-on the machines' wall clocks, there is no pre-vote and no quick fail-over (RaftSettings), and vote
-requests leave late, after everybody has voted for itself. It ends as a real one does: one member
-sits out a round, because it backs off or is started again, and votes for another.
+A real split vote persists when members keep campaigning at the same moment. This mode causes that
+deliberately. Every election deadline is the next multiple of the maximum election timeout on the
+wall clock. Pre-vote and fast failover are disabled, and vote requests are delayed until every
+member has voted for itself. The split ends as a real one does: one member backs off or restarts,
+misses a round, and votes for another.
 
-Refused unless ALLOW_TEST_MODE=1 (topology/config.py). Nothing here runs without TEST_MODE.
+The mode requires ALLOW_TEST_MODE=1 (topology/config.py). None of this code runs without TEST_MODE.
 """
 
 from __future__ import annotations
@@ -19,21 +19,24 @@ import msgspec
 from dss.core.raft.settings import RaftSettings
 
 FOUNDING_PHASE = 0.6
-"""Where in a period groups are founded: 0.6 + 1.5 periods later is far from any multiple, so all
-members have the same first deadline even if they are founded some hundred ms apart."""
+"""The point within a period, as a fraction, at which the groups are bootstrapped.
+
+The first deadline is the next multiple of the period after 0.6 + 1.5 periods. All members round up
+to the same multiple even if they are bootstrapped a few hundred milliseconds apart.
+"""
 
 
 def settings_of(settings: RaftSettings) -> RaftSettings:
-    """`settings` without what ends split votes early."""
+    """Return `settings` with pre-vote and fast failover disabled: both end split votes early."""
     return msgspec.structs.replace(settings, pre_vote=False, link_failover=False)
 
 
 class SplitVote:
-    """The timing of one node's elections.
+    """Aligns this node's elections with the wall clock, so that all nodes campaign at once.
 
     Args:
-        period_ms: ELECTION_MAX_MS, the same on every node.
-        wall_ms: Unix ms; all nodes' clocks agree to within a quarter of a period.
+        period_ms: ELECTION_MAX_MS, which must be the same on every node.
+        wall_ms: returns the Unix time in ms. The nodes' clocks must agree within a quarter period.
     """
 
     def __init__(
@@ -42,14 +45,14 @@ class SplitVote:
         self.period_ms = period_ms
         self.wall_ms = wall_ms
         self.vote_delay_s = period_ms / 4_000
-        """A quarter: a member that is late by less has voted for itself before it is asked."""
+        """The delay of vote requests: a quarter period, so that slower members self-vote first."""
 
     def timeouts(self) -> AlignedTimeouts:
-        """The randomness of one group's core: it draws nothing but timeouts."""
+        """Return the random source for one Raft core, which uses it only for election timeouts."""
         return AlignedTimeouts(self)
 
     def pause_before_founding_s(self) -> float:
-        """Until the clock stands at FOUNDING_PHASE of a period."""
+        """Return the seconds until the wall clock reaches BOOTSTRAP_PHASE of a period."""
         phase_ms = self.wall_ms() % self.period_ms
         return (FOUNDING_PHASE * self.period_ms - phase_ms) % self.period_ms / 1_000
 
@@ -62,7 +65,10 @@ class AlignedTimeouts:
         self._started = False
 
     def randrange(self, start: int, stop: int, /) -> int:
-        """The first timeout is at least 1.5 periods: whoever is started again misses a round."""
+        """Return the time until a later multiple of the period, ignoring `start` and `stop`.
+
+        The first timeout lasts at least 1.5 periods, so that a restarted node misses a round.
+        """
         period_ms, now_ms = self._of.period_ms, self._of.wall_ms()
         earliest_ms = now_ms + (period_ms // 4 if self._started else 3 * period_ms // 2)
         self._started = True

@@ -1,26 +1,26 @@
-"""Where fdatasync runs."""
+"""Decides whether the WAL's fdatasync runs on the event loop or in a thread."""
 
 from __future__ import annotations
 
 from typing import Final
 
 SYNC_WINDOW: Final = 128
-"""Syncs between two looks at how long they took."""
+"""The number of syncs that are measured for each decision."""
 SYNC_SLOW_NS: Final = 1_000_000
-"""A sync that takes longer is slow: then the loop gains more from a thread than the hop costs."""
+"""A sync that takes longer than this is slow: a thread would gain more than the switch costs."""
 SYNC_STALL_MEAN_NS: Final = 4_000_000
-"""Above this mean it goes to a thread although most are quick: the loop stands still too long."""
+"""If the mean sync time exceeds this, syncs move to a thread even if most of them are fast."""
 THREADED_WINDOWS: Final = 16
-"""So many windows in a thread, then one inline again, to see whether the disk has recovered."""
+"""After this many windows in a thread, one window runs inline to test if the disk has recovered."""
 
 
 class SyncPolicy:
-    """Where fdatasync runs: inline, and in a thread while most syncs are slow, or stalls are long.
+    """Runs fdatasync inline, unless most syncs are slow or some stall for a long time.
 
-    Neither the p99 of the design nor the mean: on a busy machine a twentieth of all syncs take some
-    ms because the process waits for a processor, and a thread would wait for one twice
-    (docs/decisions/0002-inline-fdatasync.md). Only inline syncs are measured, because a thread's
-    figure includes its wait for the interpreter lock.
+    A high percentile or a low threshold on the mean would be the wrong signal. On a busy machine
+    about one sync in twenty takes several milliseconds only because the process waits for a CPU,
+    and a thread would have to wait twice (docs/decisions/0002-inline-fdatasync.md). Only inline
+    syncs are measured, because the time in a thread includes waiting for the GIL.
     """
 
     def __init__(self) -> None:
@@ -30,6 +30,7 @@ class SyncPolicy:
         self._sum_ns = 0
 
     def note(self, ns: int) -> None:
+        """Record the duration of one sync, and update `threaded` at the end of a window."""
         self._seen += 1
         if self.threaded:
             if self._seen == SYNC_WINDOW * THREADED_WINDOWS:

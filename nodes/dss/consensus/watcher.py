@@ -1,4 +1,4 @@
-"""A part of a node that looks around for as long as the node runs."""
+"""The base class for monitors that run in the background for the lifetime of a node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class Watcher:
-    """A service whose whole work is `_watch`."""
+    """A service that runs `_run` as a background task from `start` until `stop`."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -27,9 +27,12 @@ class Watcher:
                 await self._task
 
     def readiness(self) -> str | None:
-        """None: see docs/decisions/0004-readiness-without-leaders.md."""
+        """Return None: monitors never affect readiness.
+
+        See docs/decisions/0004-readiness-without-leaders.md.
+        """
         return None
 
     async def _watch(self) -> None:
-        """Until it is cancelled."""
+        """Run the monitoring loop until the task is cancelled."""
         raise NotImplementedError

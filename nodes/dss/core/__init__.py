@@ -1,14 +1,15 @@
-"""The pure cores: deterministic state machines fed with events, time passed in as an argument.
+"""The pure cores: deterministic state machines that take events and the time as arguments.
 
-No asyncio, time, random, os, socket, logging, iteration over sets, `hash()`
-(tests/unit/core/test_core_purity.py reads the syntax trees and refuses them).
+Every replica must compute the same state, so this package may not use asyncio, time, random, os,
+socket, logging, `hash()` or iteration over sets. tests/unit/core/test_core_purity.py enforces the
+rule.
 
-* `machine.py`: what a replicated state machine is, and the codec of its commands
-* `raft/`: consensus of one group
-* `locks/`: the lock group's machine
-* `queueing/`: a queue partition's machine
-* `meta/`: the cluster's own data
-* `restoring.py`: what a new cluster makes of their states in a backup
-* `ring/`: which node owns which key
-* `mesi/`: the cache's coherence protocol
+* `machine.py`: the interface of a replicated state machine, and the command codec
+* `raft/`: consensus for one group
+* `locks/`: the state machine of the lock group
+* `queueing/`: the state machine of a queue partition
+* `meta/`: the state machine of the cluster metadata
+* `restoring.py`: converts the states in a backup into the initial states of a new cluster
+* `ring/`: consistent hashing and partition placement
+* `mesi/`: the cache coherence protocol
 """

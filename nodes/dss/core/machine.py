@@ -1,8 +1,9 @@
-"""The contract of a replicated state machine, and the codec of its commands.
+"""The interface of a replicated state machine, and the codec for its commands.
 
-A log entry's payload is a msgpack array of items `[request_id, op, args]`: exactly what a client
-sends on a stream, so that the leader logs the client's own bytes. `request_id` means nothing to
-a machine; `args` is a msgpack map decoded into the struct registered for `op`.
+The payload of a log entry is a msgpack array of items `[request_id, op, args]`. Clients send the
+same format on a stream, so the leader can log a client's bytes without encoding them again. State
+machines ignore `request_id`. `args` is a msgpack map, which is decoded into the struct registered
+for `op`.
 """
 
 from __future__ import annotations
@@ -18,18 +19,26 @@ from dss.base.errors import Invalid
 from dss.base.levels import BASE_LEVEL
 
 Result = tuple[int, Any]
-"""(status, body): an HTTP status and a msgpack/JSON-able body; status >= 400 bodies carry
-`code` and `message`."""
+"""The outcome of a command: an HTTP status and a body that can be encoded as msgpack or JSON.
+
+If the status is 400 or above, the body contains `code` and `message`.
+"""
 
 SnapshotData = bytes | memoryview
-"""A snapshot's bytes. A view may be of a mapped file: a machine must keep no reference to it."""
+"""The bytes of a snapshot. They may be memory-mapped, so a machine must not keep a reference."""
 
 PENDING: Final[Result] = (0, None)
-"""The command waits inside the machine (a lock waiter): its answer comes later as a Wake."""
+"""The result of a command that blocks, such as an acquire that joins a lock's wait queue.
+
+The state machine delivers the final result later, as a `Wake`.
+"""
 
 
 class Wake(msgspec.Struct, frozen=True, gc=False):
-    """The late answer to the command that stood at `position` in entry `index`."""
+    """The final result of a command that returned PENDING.
+
+    The command is identified by the `index` of its log entry and its `position` in that entry.
+    """
 
     index: int
     position: int
@@ -38,99 +47,117 @@ class Wake(msgspec.Struct, frozen=True, gc=False):
 
 
 class Machine(Protocol):
-    """Deterministic: the same entries in the same order give the same state on every node.
+    """A deterministic state machine: the same entries in the same order yield the same state.
 
-    `apply` is called with decoded commands of one entry, in log order. Reads are plain methods
-    of the concrete machine, called by the service after a ReadIndex round.
+    The engine calls `apply` once per entry, in log order. Reads are not part of this interface: a
+    service calls methods of the concrete machine after a ReadIndex round.
     """
 
     codec: CommandCodec
 
     @property
     def level(self) -> int:
-        """The feature level (base/levels.py): what a machine does may differ by it, and by nothing
-        else that differs between releases. A machine begins at BASE_LEVEL."""
+        """The machine's current feature level (see base/levels.py), initially BASE_LEVEL.
+
+        Replicas may run different releases, so any change in behaviour must depend on this level
+        and on nothing else.
+        """
         ...
 
     def apply(self, index: int, log_ms: int, commands: Sequence[Any]) -> list[Result]:
-        """One result per command, in order. Never raises for any decodable command."""
+        """Apply the commands of one entry and return one result per command, in order.
+
+        This method must not raise for any command that the codec can decode.
+        """
         ...
 
     def take_wakes(self) -> list[Wake]:
-        """Late answers that the last `apply` calls produced; empties the list."""
+        """Return and clear the final results that recent entries produced for blocked commands."""
         ...
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """A new leader's no-op is applied: leases get their full length from `log_ms`."""
+        """Handle a new leader's no-op entry: restart leases at their full length from `log_ms`."""
         ...
 
     def set_level(self, index: int, log_ms: int, level: int) -> None:
-        """The level entry at `index` is applied: from here on the machine behaves as of `level`.
+        """Switch to feature level `level`, as the LEVEL entry at `index` requires.
 
-        It never falls. State that needs another shape is converted here, like in `apply`.
+        The level never decreases. If the new level needs a different state layout, convert the
+        state here, as deterministically as in `apply`.
         """
         ...
 
     def next_due_ms(self) -> int | None:
-        """The log time at which `due` will have something to do; None: nothing is scheduled."""
+        """Return the log time at which the next timer fires, or None if no timer is scheduled."""
         ...
 
     def due(self, log_ms: int) -> list[Any]:
-        """Commands (structs of the codec) that the leader should propose now, at most 1,000.
+        """Return up to 1,000 commands that the leader should propose for timers that have fired.
 
-        None above the machine's level: other nodes could not decode it. They must be conditional
-        (on a renewal count, a delivery id), so that a late or repeated one does nothing.
+        No command may need a feature level above the machine's, because other nodes might be unable
+        to decode it. Each command must be conditional (on a renewal count or a delivery id, for
+        example), so that a late or duplicate proposal has no effect.
         """
         ...
 
     def snapshot(self) -> bytes:
-        """The whole state, `level` included; `restore` on an empty machine gives an equal state.
+        """Serialize the whole state, including `level`, for `restore`.
 
-        At BASE_LEVEL the bytes are those that a release without levels reads.
+        At BASE_LEVEL the format must be readable by releases that predate feature levels.
         """
         ...
 
     def restore(self, data: SnapshotData) -> None: ...
 
     def check_invariants(self) -> None:
-        """Raise AssertionError with the state's story when the state is impossible."""
+        """Raise AssertionError, with diagnostic details, if the state violates an invariant."""
         ...
 
 
 @runtime_checkable
 class PiecewiseMachine(Protocol):
-    """A machine whose state may be so large that encoding it in one go would hold the loop up."""
+    """A state machine that can serialize a large state in pieces, off the event loop."""
 
     def snapshot_pieces(self) -> Iterator[bytes]:
-        """The bytes of `Machine.snapshot`, a bounded amount of work at a time.
+        """Yield the bytes of `Machine.snapshot` in pieces, each a bounded amount of work.
 
-        They may be drawn in another thread. Until the last one is, nothing may be applied; after a
-        `restore` in between they are worthless.
+        The iterator may be consumed in another thread. The caller must not apply entries until the
+        iterator is exhausted, and must discard the pieces if `restore` was called in the meantime.
         """
         ...
 
     def snapshot_rows(self) -> int:
-        """How large a snapshot would be, roughly: what is encoded one by one."""
+        """Return the approximate number of records that a snapshot would have to encode."""
         ...
 
 
 @runtime_checkable
 class PreparedMachine(Protocol):
-    """A machine whose `restore` may take so long that it would hold the loop up."""
+    """A state machine that can decode a large snapshot off the event loop."""
 
     def prepare(self, data: SnapshotData) -> Callable[[], None]:
-        """`Machine.restore` in two parts. This one only reads `data`, and may run in another
-        thread while entries are applied; the call that it returns replaces the state, at once."""
+        """Decode a snapshot, and return a function that quickly swaps in the decoded state.
+
+        Together the two steps equal `Machine.restore`. This method only reads `data`, so it may run
+        in another thread while entries are being applied.
+        """
         ...
 
 
 def effort_of(machine: Machine) -> int:
-    """Its `effort`, if it has small commands about many things: a count of these, and no state."""
+    """Return the machine's running count of work done, or 0 if the machine keeps no count.
+
+    A machine whose small commands can touch many items counts those items in `effort`, so that the
+    engine knows when to yield to the event loop. The count is not replicated state.
+    """
     return getattr(machine, "effort", 0)
 
 
 def swap_state(machine: Any, fresh: Any, fields: Sequence[str]) -> None:
-    """Give `machine` the state of `fresh`, which keeps the old one: to be freed in a thread."""
+    """Swap the given fields of `machine` and `fresh`.
+
+    `fresh` ends up holding the old state, so the caller can free that state in a thread.
+    """
     for field in fields:
         old = getattr(machine, field)
         setattr(machine, field, getattr(fresh, field))
@@ -138,28 +165,30 @@ def swap_state(machine: Any, fresh: Any, fields: Sequence[str]) -> None:
 
 
 UNREADABLE: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
-"""What msgspec raises for bytes that are not what was asked for."""
+"""The exceptions that msgspec raises for malformed input or input of the wrong type."""
 
 
 class CommandCodec:
-    """Typed encoding of command items.
+    """Encodes, decodes and validates the commands of one state machine.
 
-    A command that came with a feature level says so, and is proposed at that level only:
+    A command that was introduced with a feature level declares that level, and is refused until its
+    group has reached the level:
 
         since_level: ClassVar[int] = 2                         the whole command
         field_levels: ClassVar[dict[str, int]] = {"fair": 2}   a field, when it is not its default
 
-    The fields of a struct that stands in a field of the command count likewise.
+    A struct nested directly in a command can declare `field_levels` too.
 
-    A new field is for commands that refuse unknown ones (`forbid_unknown_fields=True`), because
-    a node of an older release must not take one for its own command: else make a new command.
+    Add a field only to a command that has `forbid_unknown_fields=True`. Otherwise a node of an
+    older release would silently ignore the field, so define a new command instead.
 
     Args:
-        ops: op name -> struct type of its args (`msgspec.Struct`, `omit_defaults=True`, bounds
-            written as `Annotated[..., msgspec.Meta(...)]`, so that decoding validates).
+        ops: maps each op name to the struct type of its args. The structs use `omit_defaults=True`,
+            and declare their bounds as `Annotated[..., msgspec.Meta(...)]` so that decoding
+            validates them.
 
     Attributes:
-        newest_level: what its newest command needs.
+        newest_level: the highest feature level that any of the commands can need.
     """
 
     def __init__(self, ops: Mapping[str, type[msgspec.Struct]]) -> None:
@@ -175,7 +204,7 @@ class CommandCodec:
             )
 
     def level_of(self, command: msgspec.Struct) -> int:
-        """The feature level that `command` needs."""
+        """Return the lowest feature level at which `command` may be proposed."""
         since, fields = self._since[type(command)]
         for (parent, field), (default, level) in fields.items():
             held = getattr(command, parent) if parent else command
@@ -188,10 +217,10 @@ class CommandCodec:
         return frozenset(self._decoders)
 
     def split(self, payload: bytes | memoryview) -> list[tuple[int, str, msgspec.Raw]]:
-        """Cut a batch into (request_id, op, raw args) without decoding the args.
+        """Split a batch into (request_id, op, raw args) triples without decoding the args.
 
         Raises:
-            Invalid: the bytes are not a msgpack array of such triples.
+            Invalid: the payload is not a msgpack array of such triples.
         """
         try:
             return self._items.decode(payload)
@@ -199,10 +228,11 @@ class CommandCodec:
             raise Invalid(f"a message must be [[request_id, op, args], …]: {error}") from error
 
     def decode_args(self, op: str, args: bytes | msgspec.Raw) -> Any:
-        """Decode and validate one item's args.
+        """Decode and validate the args of one item.
 
         Raises:
-            Invalid: unknown op, missing field, wrong type or beyond a limit; names the field.
+            Invalid: the op is unknown, or a field is missing, of the wrong type or out of bounds.
+                The message names the field.
         """
         decoder = self._decoders.get(op)
         if decoder is None:
@@ -213,18 +243,20 @@ class CommandCodec:
             raise Invalid(f"{op}: {error}") from error
 
     def decode(self, payload: bytes) -> list[Any]:
-        """All commands of a log entry."""
+        """Decode all commands in the payload of a log entry."""
         decoders = self._decoders
         return [decoders[op].decode(args) for _, op, args in self._items.decode(payload)]
 
     def encode_item(self, request_id: int, command: msgspec.Struct) -> bytes:
-        """One `[request_id, op, args]` item, to be joined by `join_items`."""
+        """Encode one `[request_id, op, args]` item, ready for `join_items`."""
         return self._encoder.encode((request_id, self._names[type(command)], command))
 
 
 _Levels = dict[tuple[str, str], tuple[Any, int]]
-"""(field of the command that holds the struct, or "" for the command itself; field) -> (default,
-level)."""
+"""Maps (parent, field name) to (default value, feature level that a non-default value needs).
+
+`parent` names the command's field that holds a nested struct, and is "" for the command itself.
+"""
 
 
 @cache
@@ -248,23 +280,27 @@ def _field_levels(kind: type[msgspec.Struct], parent: str) -> _Levels:
 
 
 def join_items(count: int, items: Sequence[bytes]) -> bytes:
-    """A batch payload out of encoded items: a msgpack array header and their bytes.
+    """Build a batch payload by concatenating encoded items behind a msgpack array header.
 
     Args:
-        count: how many items `items` hold together (a piece may hold several).
+        count: the total number of items. One element of `items` may contain several.
     """
     return b"\xdd" + count.to_bytes(4, "big") + b"".join(items)
 
 
 def array_header(length: int) -> bytes:
-    """The head of a msgpack array, the shortest one."""
+    """Return the shortest msgpack header for an array of `length` elements."""
     if length < 16:
         return pack("B", 0x90 | length)
     return pack(">BH", 0xDC, length) if length < 2**16 else pack(">BI", 0xDD, length)
 
 
 def strip_array_header(payload: bytes) -> tuple[int, bytes]:
-    """The inverse: (count, bytes of the items) of a msgpack array. Raises Invalid otherwise."""
+    """Split a msgpack array into its element count and the bytes of its elements.
+
+    Raises:
+        Invalid: the payload does not start with an array header.
+    """
     first = payload[0] if payload else 0
     if 0x90 <= first <= 0x9F:
         return first & 0x0F, payload[1:]

@@ -1,6 +1,7 @@
-"""What a new cluster makes of the groups' states in a backup (docs/backup.md).
+"""Converts the group states in a backup into the initial states of a new cluster.
 
-Every replica does this by itself, so it depends on the backup and the `Origin` alone.
+Every replica runs the conversion independently, so the result must depend only on the backup and
+the `Origin`. See docs/backup.md.
 """
 
 from __future__ import annotations
@@ -18,12 +19,15 @@ from dss.core.queueing.machine import QueueMachine
 AnyMachine = MetaMachine | LockMachine | QueueMachine
 
 RESTORED_LEVEL: Final = 3
-"""A restored group begins at this feature level at least. Below it a partition keeps no token, and
-the old cluster may have risen and handed some out after the backup."""
+"""The minimum feature level of a restored group.
+
+Below this level a partition does not store fencing tokens, and the old cluster may have been
+upgraded and issued such tokens after the backup was taken.
+"""
 
 
 def machine_from(group: int, data: bytes) -> AnyMachine:
-    """The machine of `group` in the state of a snapshot."""
+    """Create the right state machine for `group` and restore the snapshot `data` into it."""
     machine: AnyMachine
     if group == META_GROUP:
         machine = MetaMachine()
@@ -45,8 +49,9 @@ def _freed(machine: AnyMachine) -> Iterator[AnyMachine]:
     try:
         yield machine
     finally:
-        # Its handlers refer to it, and messages do not count towards the next collection: one
-        # partition after another would pile up.
+        # The machine's handlers form a reference cycle with it, and queued messages do not count
+        # towards triggering the garbage collector. Without this, old partitions would pile up in
+        # memory.
         vars(machine).clear()
 
 

@@ -1,16 +1,17 @@
-"""Carries out what the Raft cores ask for, for all groups of a process; also in the simulator.
+"""Runs all Raft groups of a process and executes their effects, in production and in simulation.
 
-Pure but for its log: no asyncio, no clock, no randomness (tests/unit/core/test_core_purity.py).
+Apart from storage, the package is pure: it uses no asyncio, clock or randomness of its own
+(tests/unit/core/test_core_purity.py).
 
-* `engine.py`: the cycle: step, write, sync, apply, answer
-* `group.py`: one Raft group as the engine keeps it
-* `applier.py`: what is committed goes to the machines, and answers to who waits for them
-* `waits.py`: requests that wait inside a machine
-* `ticker.py`: time: ticks, what is due, silence between nodes
-* `snapshotter.py`: snapshots: taking, sending, receiving
-* `copy_slot.py`: one in-memory copy of a large state at a time
+* `engine.py`: the cycle: step, write, sync, apply, respond
+* `group.py`: the engine's state for one group, and the hooks that its host must provide
+* `applier.py`: applies committed entries and delivers the results
+* `waits.py`: tracks requests that are blocked inside a state machine
+* `ticker.py`: Raft timers, state machine timers and node-level heartbeats
+* `snapshotter.py`: takes, sends and receives snapshots
+* `snapshot_installer.py`: prepares a received snapshot in a thread and swaps it in
+* `copy_slot.py`: allows one in-memory copy of a large state at a time
 * `log_budget.py`: one memory limit for the logs of all groups
-* `snapshot_installer.py`: one that comes from another node, until it is the machine's state
-* `levels.py`: which feature level data and commands need, and when a group may be raised
-* `ports.py`: what services use of consensus, as protocols
+* `levels.py`: feature level checks for stored data, commands and upgrades
+* `ports.py`: the interfaces through which services use consensus
 """

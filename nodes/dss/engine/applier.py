@@ -1,4 +1,4 @@
-"""Applying what is committed, and answering whoever waits for it in this process."""
+"""Applies committed entries to the state machines, and responds to this node's requests."""
 
 from __future__ import annotations
 
@@ -23,11 +23,12 @@ log = logging.getLogger("dss.raft")
 
 
 class Applier:
-    """For all groups of one engine.
+    """Applies committed entries and delivers their results, for all groups of one engine.
 
     Attributes:
-        sinks: those that were answered since their last flush, in order.
-        proposals_answered: since the cycle began; separate ones (a stream message is one).
+        sinks: the sinks that have responses to flush, in order.
+        submissions_completed: the number of submissions (for example stream messages) applied since
+            the current cycle began.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -38,16 +39,20 @@ class Applier:
         self.commands_applied = 0
 
     def flush(self) -> None:
-        """Send the answers."""
+        """Flush every sink that has received responses."""
         sinks, self.sinks = self.sinks, {}
         for sink in sinks:
             sink.flush()
 
     def apply(self, group: Group) -> None:
-        """What is committed, up to about BATCH_ITEMS_MAX commands, APPLY_STEP_BYTES or
-        APPLY_STEP_EFFORT; then the loop turns before the rest, even while the disk syncs."""
+        """Apply a bounded amount of the group's committed entries, and schedule the rest.
+
+        After about BATCH_ITEMS_MAX commands, APPLY_STEP_BYTES or APPLY_STEP_EFFORT, the method
+        yields to the event loop so that heartbeats are not delayed. It resumes on the next loop
+        iteration, even during a sync.
+        """
         if group.cutting:
-            return  # snapshotter.py calls again
+            return  # The snapshotter resumes applying when it has finished.
         entries, group.to_apply = group.to_apply, []
         machine = group.machine
         applied = False
@@ -65,7 +70,7 @@ class Applier:
                 break
             if entry.index != group.applied_index + 1:
                 if entry.index <= group.applied_index:
-                    continue  # a snapshot overtook it within this cycle
+                    continue  # A snapshot installed in this cycle already covers the entry.
                 raise AssertionError(
                     f"group {group.gid}: applied {group.applied_index}, then {entry.index}"
                 )
@@ -73,7 +78,7 @@ class Applier:
                 self._apply_commands(group, entry)
             elif entry.kind == NOOP:
                 machine.leader_changed(entry.index, entry.log_ms)
-                # The core starts its log time when it hears that the no-op is applied.
+                # The leader's log time starts once the core learns that its no-op is applied.
                 self._engine.touch(group)
             elif entry.kind in (CONFIGURATION, LEVEL):
                 self._apply_configuration(group, entry)
@@ -90,8 +95,8 @@ class Applier:
         group.note(fx.Applied(group.applied_index))
         self._engine.ticker.moved[group] = None
         if group.raft.commit_index > group.applied_index or group.raft.quiescent:
-            # The core hands out a bounded number of entries at a time; and a resting group has no
-            # next step of its own in which it would hear of this one.
+            # Step the core now. It emits a bounded number of entries at a time, and a quiescent
+            # group has no upcoming step that would deliver the Applied event.
             self._engine.touch(group)
         for wake in machine.take_wakes():
             waiting = group.waits.woken(wake)
@@ -114,7 +119,8 @@ class Applier:
         flight = group.flights.pop(entry.index, None)
         machine = group.machine
         if flight is None or flight.term != entry.term:
-            # On a follower, or another leader's entry took our index: nobody here to answer.
+            # No local request waits for this entry: this node is a follower, or another leader's
+            # entry replaced the local proposal at this index.
             commands = machine.codec.decode(entry.payload)
             self.commands_applied += len(commands)
             machine.apply(entry.index, entry.log_ms, commands)
@@ -176,13 +182,13 @@ class Applier:
                 sink.answer(rid, status, body)
 
     def abandon(self) -> None:
-        """The node ends: answer everything that waits. No cycle may follow."""
+        """Fail the outstanding requests of all groups at shutdown. No cycle may follow."""
         for group in self._engine.groups.values():
             self._abandon(group, "stops")
         self.flush()
 
     def end_group(self, group: Group) -> None:
-        """This node leaves it: the same for what waits there."""
+        """Fail the outstanding requests of a group that this node is leaving."""
         self._abandon(group, f"has left group {group.gid}")
         self.flush()
 
@@ -208,11 +214,12 @@ class Applier:
             done(None, False)
 
     def role_changed(self, group: Group, effect: fx.RoleChanged) -> None:
-        """What a deposed leader has in its log is not lost yet: as a rule the next one commits it.
+        """Handle a role change: fail reads if this node is not the leader, and notify the host.
 
-        Its proposals and waits are answered when that is applied here, which index and term tell
-        for certain; they end when their entries are overwritten, or no leader comes in time
-        (waits.py: waits of a node's own clients outlive any leader).
+        A deposed leader does not fail its proposals yet, because the next leader usually commits
+        them. They get their results when this node applies an entry with the same index and term.
+        They fail only if their entries are overwritten or no leader is elected in time. Blocked
+        requests of this node's own clients also survive leader changes (see waits.py).
         """
         if effect.role != "leader":
             group.due_in_flight = False
@@ -226,16 +233,17 @@ class Applier:
         )
 
     def gives_up_ms(self, group: Group) -> int:
-        """When a group without a leader gives up on what was proposed, or waits, here."""
+        """Return the time at which a group without a leader fails its outstanding requests."""
         assert group.leaderless_ms is not None
         after_ms = self._engine.settings.election_max_ms
         if group.waits and not group.flights and not group.changes:
-            # What waits is committed: the next leader, whoever it is, has it.
+            # Blocked requests are already committed, so any future leader has them and they can
+            # wait longer.
             after_ms = max(after_ms, limits.WAITS_LEADERLESS_MS)
         return group.leaderless_ms + after_ms
 
     def give_up(self, group: Group, now_ms: int) -> None:
-        """No leader for too long (see `gives_up_ms`)."""
+        """Fail the group's proposals, and its blocked requests if their deadline has passed too."""
         self.lose_from(group, 0)
         if not group.waits or self.gives_up_ms(group) <= now_ms:
             self.end_flights(group)
@@ -243,19 +251,19 @@ class Applier:
             self._engine.hooks.wake()
 
     def lose_from(self, group: Group, index: int) -> None:
-        """Another leader's entries replace ours from `index` on."""
+        """Fail the proposals and configuration changes at `index` and later as indeterminate."""
         for at in [at for at in group.flights if at >= index]:
             self._lose(group.flights.pop(at))
         for at in [at for at in group.changes if at >= index]:
             group.changes.pop(at)[1]("indeterminate")
 
     def end_flights(self, group: Group) -> None:
-        """The outcome of everything that was proposed or waits here will not be known here."""
+        """Fail all of the group's appended proposals and blocked requests as indeterminate."""
         group.leaderless_ms = None
         self.lose_from(group, 0)
         self._end_waits(group)
         if self.sinks:
-            self._engine.hooks.wake()  # the cycle flushes them
+            self._engine.hooks.wake()  # The next cycle flushes the sinks.
 
     def _end_waits(self, group: Group) -> None:
         body = {

@@ -1,12 +1,13 @@
-"""The engine: carries out the Raft cores' effects for all groups of one process. No asyncio.
+"""The engine: executes the effects of all Raft groups of one process, with group commit.
 
 One cycle serves everything that is pending in all groups:
 
-    begin()   step every group that has events; hand sends to the transport; write the WAL
-    sync()    one fdatasync for all groups (inline or in a thread: the host's choice)
-    finish()  release what had to wait for the sync, apply what is committed, answer
+    begin()   step every group that has events, send messages, write the WAL
+    sync()    one fdatasync for all groups, inline or in a thread as the host chooses
+    finish()  send the messages that waited for the sync, apply committed entries, respond
 
-`consensus/host.py` runs it on an asyncio loop, the simulator in virtual time: the same code.
+The engine does not use asyncio. `consensus/host.py` runs it on an event loop, and the simulator
+runs the same code in virtual time.
 """
 
 from __future__ import annotations
@@ -54,24 +55,26 @@ log = logging.getLogger("dss.raft")
 
 
 class Engine:
-    """All Raft groups of one process over one WAL.
+    """Runs all Raft groups of one process on a shared WAL.
 
     Args:
         node_id: this node's id.
-        incarnation: of its data directory: groups that list another do not count this node.
-        wal: opened; everything recovered is in `recovered`.
-        recovered: what `Wal.open` gave, by group id.
-        snapshots: where snapshots live.
-        rng: gives each group its own seeded randomness.
-        feature_level: what this node supports: its release's, or less when it is held back.
-        log_budget_bytes: the memory for the logs of all groups. None: only each group's own limits
-            apply.
+        incarnation: the incarnation of this node's data directory. The node is not a member of
+            groups that list it with a different one.
+        wal: the open write-ahead log.
+        recovered: the group states that `Wal.open` returned, by group id.
+        snapshots: the store for snapshot files.
+        rng: returns a seeded random source for a group id.
+        feature_level: the highest feature level that this node supports. It may be configured lower
+            than the release allows.
+        log_budget_bytes: the memory limit for the logs of all groups. If it is None, only each
+            group's own limits apply.
 
     Attributes:
-        admission: decides on every command before this node proposes it as a leader.
+        admission: the admission check for every command that this node proposes as a leader.
 
     Raises:
-        ConfigProblem: what was recovered needs a higher level, or a newer release.
+        ConfigProblem: the recovered data needs a higher feature level or a newer release.
     """
 
     def __init__(
@@ -123,22 +126,22 @@ class Engine:
     # --- groups -------------------------------------------------------------------------
 
     def create_group(self, gid: int, configuration: Configuration, machine: Machine) -> None:
-        """Found `gid` with its first configuration; durable with the next cycle's sync."""
+        """Create a group unless it exists. The group becomes durable with the next cycle's sync."""
         if gid in self.groups or gid in self.recovered:
             return
-        # Whatever its members' level is by now: what the log begins with is of the first one.
+        # Every log starts at the base level, whatever level the members support by now.
         configuration = msgspec.structs.replace(configuration, feature_level=BASE_LEVEL)
         self.wal.create_group(gid, configuration)
         self.start_logged(GroupState(gid, configuration, 0, None, 0, 0, 0, []), machine)
 
     def start_logged(self, state: GroupState, machine: Machine) -> None:
-        """Start a new group whose first records the WAL has just been given."""
+        """Start a new group whose initial records have just been added to the WAL."""
         self.unsynced = True
         self._start(state, machine)
         self.hooks.wake()
 
     def open_group(self, gid: int, machine: Machine) -> bool:
-        """Start `gid` from what the WAL and snapshots hold; False when they hold nothing."""
+        """Start a group from its recovered log and snapshot. Return False if there are none."""
         state = self.recovered.pop(gid, None)
         if state is None:
             return False
@@ -153,25 +156,29 @@ class Engine:
         return self.cycles == self.cycles_finished and not self.unsynced
 
     def between_cycles(self, action: Callable[[], None]) -> None:
-        """Call `action` now, or at the end of the cycle that is due or under way."""
+        """Call `action` now if no cycle is due or running, and otherwise when that cycle ends."""
         if self._is_between:
             action()
         else:
             self._at_end.append(action)
 
     def reset_group(self, gid: int, machine: Machine, left_at: int) -> bool:
-        """Begin `gid` anew with an empty `machine`: this node has left it, and gives its data up.
+        """Discard the data of a group that this node has left, and restart it with `machine`.
 
-        It stays as one that knows no members (as after joining), with its term and vote: so it can
-        be let in again, and votes twice in no term. False: something is under way, ask again (best
-        `between_cycles`).
+        The group remains with an empty configuration, like a newly joined one, so the node can be
+        added again. It keeps its term and vote, so the node cannot vote twice in one term.
 
         Args:
-            left_at: a committed entry at which this node was no member.
+            machine: an empty state machine.
+            left_at: a committed index at which this node was not a member.
+
+        Returns:
+            False if the group is busy. The caller should retry, preferably through
+            `between_cycles`.
         """
         old = self.groups[gid]
         if not self._is_between:
-            return False  # a snapshot's mark may be on its way to the log: its file must be there
+            return False  # A snapshot record may be in flight to the WAL, so its file must stay.
         if old.snapshot_busy or old.incoming is not None or old.to_apply or old.cutting:
             return False
         self.applier.end_group(old)
@@ -218,19 +225,19 @@ class Engine:
     # --- input --------------------------------------------------------------------------
 
     def push(self, group: Group, event: fx.Event) -> None:
-        """Give the group's core an event, with the next cycle."""
+        """Queue an event for the group's Raft core, and include the group in the next cycle."""
         group.inbox.append(event)
         if not group.listed:
             self.touch(group)
 
     def touch(self, group: Group) -> None:
-        """Step the group's core in the next cycle."""
+        """Make the next cycle step the group's Raft core."""
         if not group.listed:
             group.listed = True
             self._dirty.append(group)
 
     def receive(self, peer: str, incarnation: str, messages: Sequence[RaftMessage]) -> None:
-        """Messages from an authenticated link, in order."""
+        """Dispatch messages from an authenticated peer to their groups, in order."""
         groups = self.groups
         self.ticker.heard(peer)
         for message in messages:
@@ -253,7 +260,7 @@ class Engine:
         if self._warned.get((group.gid, peer)) != incarnation:
             self._warned[(group.gid, peer)] = incarnation
             known = group.members.get(peer)
-            if known is None:  # it may just have been removed
+            if known is None:  # The peer may have just been removed.
                 log.info("group %d: %s is no member, and is not listened to", group.gid, peer)
                 return
             log.warning(
@@ -273,7 +280,7 @@ class Engine:
         commands: Sequence[Any],
         sink: Sink,
     ) -> None:
-        """Join these commands to the entry that the next cycle appends."""
+        """Add commands to the entry that the next cycle appends. Their results go to `sink`."""
         if len(rids) > limits.BATCH_ITEMS_MAX:
             self._propose_cut(gid, rids, items, commands, sink)
             return
@@ -307,14 +314,18 @@ class Engine:
     def _propose_cut(
         self, gid: int, rids: Sequence[int], items: bytes, commands: Sequence[Any], sink: Sink
     ) -> None:
-        """One message with more commands than an entry may have; each item keeps its bytes."""
+        """Propose a batch that is too large for one entry in parts, keeping each item's bytes."""
         raws = msgspec.msgpack.decode(join_items(len(rids), [items]), type=list[msgspec.Raw])
         for start in range(0, len(rids), limits.BATCH_ITEMS_MAX):
             part = slice(start, start + limits.BATCH_ITEMS_MAX)
             self.propose(gid, rids[part], b"".join(raws[part]), commands[part], sink)
 
     def read(self, gid: int, done: Callable[[str | None, bool], None]) -> None:
-        """ReadIndex: done(leader, ok) once the machine of `gid` may be read (ok), or not."""
+        """Start a linearizable read (ReadIndex).
+
+        `done(leader, ok)` is called with `ok` True once the group's state machine may be read, or
+        with `ok` False if the read fails.
+        """
         group = self.groups[gid]
         ref = self._next_ref
         self._next_ref += 1
@@ -331,13 +342,18 @@ class Engine:
         done: ChangeDone,
         feature_level: int = BASE_LEVEL,
     ) -> None:
-        """Add `member`, which supports `feature_level`, as a learner, or remove it: `done` once
-        that is committed, or is not."""
+        """Add `member` as a learner, or remove it, and call `done` with the outcome.
+
+        `feature_level` is the highest level that a new member supports.
+        """
         ref = self._change(gid, done)
         self.event(gid, fx.ChangeMembers(ref, member, remove, feature_level))
 
     def raise_level(self, gid: int, level: int, done: ChangeDone) -> None:
-        """To what each of the present members supports: `done` as for a change of members."""
+        """Propose raising the group's feature level, and call `done` with the outcome.
+
+        The caller must have checked that all current members support `level`.
+        """
         configuration = self.groups[gid].raft.membership.configuration
         members = configuration.voters + configuration.learners
         self.event(gid, fx.RaiseLevel(self._change(gid, done), level, members))
@@ -349,7 +365,7 @@ class Engine:
         return ref
 
     def event(self, gid: int, event: fx.Event) -> None:
-        """Any other event for one group (Transfer, …)."""
+        """Queue an event, such as a leader transfer, for one group and schedule a cycle."""
         self.push(self.groups[gid], event)
         self.hooks.wake()
 
@@ -361,24 +377,27 @@ class Engine:
             self.hooks.wake()
 
     def tick(self) -> None:
-        """See Ticker.tick."""
+        """Fire the timers that are due in all groups."""
         self.ticker.tick()
 
     def next_tick_ms(self) -> int:
-        """See Ticker.next_tick_ms."""
+        """Return the monotonic time at which `tick` should be called next."""
         return self.ticker.next_tick_ms()
 
     def reclaim(self, *, early: bool = False) -> None:
-        """See Snapshotter.reclaim."""
+        """Enforce the log memory budget, and free unneeded WAL segments and snapshot files."""
         self.log_budget.enforce()
         self.snapshotter.reclaim(early=early)
 
     def abandon(self) -> None:
-        """See Applier.abandon."""
+        """Fail all outstanding requests because the node is stopping. No cycle may follow."""
         self.applier.abandon()
 
     def owed_groups(self) -> list[int]:
-        """Where proposals wait for their commit (waits inside a machine do not count)."""
+        """Return the groups with proposals that have not been applied yet.
+
+        Requests that are blocked inside a state machine do not count.
+        """
         return [
             gid
             for gid, group in self.groups.items()
@@ -392,7 +411,7 @@ class Engine:
         return bool(self._dirty or self.unsynced)
 
     def begin(self) -> bool:
-        """Step all groups that have events. True: the WAL must be synced before `finish`."""
+        """Step all groups that have events. Return True if `sync` must precede `finish`."""
         self.cycles += 1
         self.applier.proposals_answered = 0
         now_ms = self.hooks.now_ms()
@@ -406,20 +425,20 @@ class Engine:
             self.ticker.moved[group] = None
             if group.incoming is not None:
                 self.snapshotter.end_unwanted(group)
-        self.hooks.flush()  # before the write: followers begin with theirs meanwhile
+        self.hooks.flush()  # Send before writing, so that the followers write in parallel.
         if self.unsynced:
             self.wal.write()
-        # From here on it says what the *next* sync is for: groups may be created, and snapshots
-        # noted, while this one runs in a thread.
+        # From here on `unsynced` refers to the next sync: groups may be created and snapshots
+        # recorded while this sync runs in a thread.
         must_sync, self.unsynced = self.unsynced, False
         return must_sync
 
     def sync(self) -> None:
-        """Make everything written durable. Raises StorageFailed: the node must stop."""
+        """Make all WAL writes durable. If this raises StorageFailed, the node must stop."""
         self.wal.sync()
 
     def finish(self) -> None:
-        """After the sync: acknowledge, apply, answer."""
+        """Complete the cycle after the sync: acknowledge, apply committed entries, and respond."""
         after_sync, self.after_sync = self.after_sync, []
         if after_sync:
             for peer, message in after_sync:
@@ -444,8 +463,11 @@ class Engine:
             self.hooks.wake()
 
     def _note_synced(self, group: Group, event: fx.Synced) -> None:
-        """Where others are needed for a quorum, this changes nothing before one of them answers:
-        then it waits for the step that takes the answer, and costs none of its own."""
+        """Tell the group's Raft core that its appended entries are durable.
+
+        If the quorum needs other nodes, nothing can commit until one of them responds. The event is
+        then deferred to the step that handles the response, which saves a step.
+        """
         if group.raft.membership.quorum > 1:
             group.note(event)
             return
@@ -489,7 +511,8 @@ class Engine:
             else:
                 self._carry_out_rare(group, effect)
         if group.install is not None:
-            # Only now: what this step appended must be in the WAL before the snapshot's mark.
+            # Install last: the entries appended in this step must precede the snapshot record in
+            # the WAL.
             chunk, group.install = group.install, None
             event = self.snapshotter.install(group, chunk)
             self._carry_out(group, group.raft.step([event], now_ms), now_ms)
@@ -498,14 +521,15 @@ class Engine:
             self.hooks.applied(group.gid)
 
     def _carry_out_rare(self, group: Group, effect: fx.Effect) -> None:
-        """The effects that are not on the path of every request."""
+        """Execute an effect that is not on the hot path."""
         if isinstance(effect, fx.SaveState):
             self.wal.save_state(group.gid, effect.term, effect.voted_for)
             self.unsynced = True
         elif isinstance(effect, fx.Refused):
             flight = group.flights_by_ref.pop(effect.ref)
             if any(sink is NULL_SINK for _, sink in flight.sinks):
-                group.due_in_flight = False  # it may have joined clients' proposals
+                # The timer commands may share an entry with client commands.
+                group.due_in_flight = False
             self.hooks.refused(group.gid, flight, effect.code, effect.leader)
         elif isinstance(effect, fx.ReadReady):
             reader = group.reads.pop(effect.ref)

@@ -1,4 +1,4 @@
-"""One Raft group as the engine keeps it, and what the engine asks of whoever runs it."""
+"""The engine's state for one Raft group, and the hooks that the engine needs from its host."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from dss.storage.snapshots import SnapshotReceiver
 
 
 class Flight(msgspec.Struct):
-    """Proposals that share one log entry, until it is applied or lost."""
+    """The commands that share one log entry, tracked until the entry is applied or lost."""
 
     rids: list[int]
     sinks: list[tuple[int, Sink]]
-    """(how many of the following commands, where their answers go), in order."""
+    """One (number of commands, sink for their results) pair per submission, in command order."""
     commands: list[Any]
     items: list[bytes]
     size: int = 0
@@ -29,51 +29,51 @@ class Flight(msgspec.Struct):
 
 
 class IncomingSnapshot(msgspec.Struct):
-    """A whole snapshot that has come, on its way into the machine."""
+    """A snapshot from the leader that has arrived completely and is being prepared for install."""
 
     peer: str
     chunk: SnapshotChunk
-    """The last piece: kept back from the core until all is ready."""
+    """The last chunk, which is withheld from the Raft core until the snapshot is decoded."""
     replace: Callable[[], None] | None = None
-    """Puts it in the machine's place."""
+    """Swaps the decoded state into the state machine. None until the snapshot is decoded."""
     ready: bool = False
-    """The core has the piece among its next events: that step tells whether it wants it."""
+    """True once the last chunk is queued for the core, whose next step accepts or rejects it."""
 
 
 class EngineHooks(Protocol):
-    """What the engine needs from whoever runs it."""
+    """The clock, transport and scheduling that the engine needs from its host."""
 
     def now_ms(self) -> int:
-        """Monotonic ms."""
+        """Return the monotonic time in milliseconds."""
 
     def send(self, peer: str, message: RaftMessage) -> None:
-        """Queue it; `flush` follows before anything else happens."""
+        """Buffer a message for `peer` until the next `flush`."""
 
     def flush(self) -> None:
-        """Send everything handed to `send` now."""
+        """Send all buffered messages now."""
 
     def wake(self) -> None:
-        """Run a cycle soon: something is pending."""
+        """Schedule a cycle, because work is pending."""
 
     def soon(self, step: Callable[[], None]) -> None:
-        """Run `step` when the loop has turned: between two cycles, or while a sync runs."""
+        """Run `step` on the next loop iteration, which is between cycles or during a sync."""
 
     def refused(self, group: int, flight: Flight, code: str, leader: str | None) -> None:
-        """These proposals were not appended anywhere."""
+        """Handle a proposal that the Raft core refused. It is not in any log, so retry is safe."""
 
     def role_changed(
         self, group: int, role: str, term: int, leader: str | None, reason: str
     ) -> None: ...
 
     def applied(self, group: int) -> None:
-        """Entries of `group` were applied in this cycle."""
+        """Notify the host that entries of `group` were applied in this cycle."""
 
     def offload(self, work: Callable[[], None], done: Callable[[], None]) -> None:
-        """Run blocking `work` off the loop, then `done` between two cycles."""
+        """Run the blocking `work` in a thread, then call `done` on the event loop."""
 
 
 class _Null:
-    """Where the answers to the engine's own proposals (expiry) go."""
+    """A sink that discards the results of the engine's own proposals, such as lease expiries."""
 
     def answer(self, request_id: int, status: int, body: Any) -> None: ...
 
@@ -91,11 +91,15 @@ def incarnations(configuration: Configuration) -> dict[str, str]:
 
 
 ChangeDone = Callable[[str], None]
-"""done(code): "" when the change is made, `indeterminate`, or the core's refusal."""
+"""A callback for the outcome of a configuration change.
+
+Its argument is "" on success, `indeterminate` if the outcome is unknown, or else the Raft core's
+refusal code.
+"""
 
 
 class Group:
-    """One Raft group on this node: its core, its machine and what waits for them."""
+    """One Raft group on this node: its Raft core, state machine and outstanding requests."""
 
     __slots__ = (
         "applied_bytes",
@@ -137,11 +141,14 @@ class Group:
         self.gid = gid
         self.raft = raft
         self.machine = machine
-        self.configuration = configuration  # at `applied_index`
+        self.configuration = configuration  # As of `applied_index`.
         self.members = incarnations(raft.membership.configuration)
         self.level = raft.membership.configuration.feature_level
-        """Of the log as it stands; the machine's is that of what is applied. What a leader appends
-        comes behind the entry that raised it, or, with that entry, not at all."""
+        """The feature level at the end of the log, which may be ahead of the state machine's.
+
+        A leader can safely admit commands at this level: they follow the LEVEL entry in the log, so
+        they commit only if that entry does.
+        """
         self.changes_by_ref: dict[int, ChangeDone] = {}
         self.changes: dict[int, tuple[int, ChangeDone]] = {}
         self.inbox: list[fx.Event] = []
@@ -157,21 +164,21 @@ class Group:
         self.applied_index = 0
         self.applied_log_ms = 0
         self.commit_heard: int | None = None
-        self.leaderless_ms: int | None = None  # since when no leader is known
+        self.leaderless_ms: int | None = None  # None while a leader is known.
         self.due_in_flight = False
         self.entries_since_snapshot = 0
         self.applied_bytes = 0
         self.snapshot_busy = False
-        self.cutting = False  # its snapshot is being encoded in a thread: nothing is applied
+        self.cutting = False  # True while a thread encodes a snapshot. Nothing is applied then.
         self.snapshot_index = 0
         self.receiver: SnapshotReceiver | None = None
         self.install: SnapshotChunk | None = None
-        self.incoming: IncomingSnapshot | None = None  # a whole one that is made ready in a thread
+        self.incoming: IncomingSnapshot | None = None  # A received snapshot being prepared.
 
     def note(self, event: fx.Event) -> None:
-        """An event that costs the core no step of its own: it goes with the next one's.
+        """Queue an event for the core's next step, without causing a step.
 
-        Whatever the core must hear of soon goes through `Engine.push`.
+        Use `Engine.push` for events that the core must handle promptly.
         """
         self.inbox.append(event)
 
@@ -183,7 +190,7 @@ def refuse(
     refusals: Sequence[Result | None],
     sink: Sink,
 ) -> tuple[Sequence[int], bytes, Sequence[Any]]:
-    """Answer the commands that have a refusal. Return the ids, items and commands of the rest."""
+    """Respond to the commands that have a refusal. Return ids, items and commands of the rest."""
     kept: list[int] = []
     for at, refusal in enumerate(refusals):
         if refusal is None:

@@ -1,8 +1,9 @@
-"""Feature levels at work: what data needs, what commands need, and when a group is raised.
+"""Feature level checks for recovered data, proposed commands and group upgrades.
 
-A leader raises its group once every member is connected and supports more than the group's level:
-in one entry, to what all of them support. No vote and no clock decides: one member that is away,
-or held back, holds the level back (docs/decisions/0012-feature-levels.md).
+A leader raises its group's level once every member is connected and supports a higher one. A single
+entry raises it to the highest level that all members support. A quorum is not enough and there is
+no timeout: one member that is offline or capped at a lower level blocks the upgrade
+(docs/decisions/0012-feature-levels.md).
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ from dss.storage.wal import GroupState
 
 
 def check_recovered(recovered: Mapping[int, GroupState], supported: int) -> None:
-    """Before anything is served: may this release, as it is set up, read what the disk holds?
+    """Check at startup that this node supports all data recovered from disk.
 
     Raises:
-        ConfigProblem: a group has a higher level, or an entry of a kind that is not known.
+        ConfigProblem: a group has a level above `supported`, or an entry of an unknown kind.
     """
     for gid, state in sorted(recovered.items()):
         check_level(gid, state.configuration.feature_level, supported)
@@ -35,7 +36,7 @@ def check_recovered(recovered: Mapping[int, GroupState], supported: int) -> None
 
 
 def check_level(gid: int, level: int, supported: int) -> None:
-    """Raises ConfigProblem when this node must not go on with a group of that level."""
+    """Raise ConfigProblem if the group's `level` is above the level that this node supports."""
     if level <= supported:
         return
     if level <= FEATURE_LEVEL:
@@ -59,9 +60,9 @@ def unknown_kind(gid: int, entry: Entry) -> ConfigProblem:
 def admitted(
     group: Group, rids: Sequence[int], items: bytes, commands: Sequence[Any], sink: Sink
 ) -> tuple[Sequence[int], bytes, Sequence[Any]]:
-    """The part of a batch that may be logged at the group's level; the rest is answered 409.
+    """Refuse with 409 the commands that need a higher feature level, and return the rest.
 
-    A node of an older release could not carry it out.
+    A member that runs an older release could not apply such commands.
     """
     codec, level = group.machine.codec, group.level
     needs = [codec.level_of(command) for command in commands]
@@ -73,13 +74,15 @@ def admitted(
 
 
 def not_known(status: int, body: Any) -> bool:
-    """Whether a command was refused because it is too new: by its group's level, or by a node of an
-    older release, which knows no such op. Nothing was done."""
+    """Return True if a response means that the command is too new and was not executed.
+
+    Either the group's feature level is too low, or a node of an older release does not know the op.
+    """
     return status == 422 or (status == 409 and body.get("code") == "feature_level")
 
 
 def refusal(gid: int, level: int, need: int) -> dict[str, Any]:
-    """The body of a 409 `feature_level`."""
+    """Return the body of a 409 `feature_level` response for a command that needs level `need`."""
     return {
         "code": "feature_level",
         "message": f"this needs feature level {need} ({LEVELS.get(need, 'of a newer release')}), "
@@ -91,10 +94,11 @@ def refusal(gid: int, level: int, need: int) -> dict[str, Any]:
 
 
 def wanted(group: Group, own: int, supports: Callable[[Member], int]) -> int:
-    """The level to which this node may raise a group that it leads; 0: there is none.
+    """Return the highest feature level that all members support, or 0 if the group is there.
 
     Args:
-        supports: what a member other than this node tells over its link; 0 when there is none.
+        own: the highest level that this node, the leader, supports.
+        supports: returns the level that another member advertises, or 0 if it is not connected.
     """
     raft = group.raft
     configuration = raft.membership.configuration

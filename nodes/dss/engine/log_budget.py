@@ -39,7 +39,7 @@ SNAPSHOTS_MAX: Final = 4
 
 
 class LogBudget:
-    """See the module. With `limit_bytes` None, it only reports the usage."""
+    """Keeps the logs of all groups within `limit_bytes`. If that is None, only reports usage."""
 
     def __init__(self, engine: Engine, limit_bytes: int | None) -> None:
         self._engine = engine
@@ -47,7 +47,7 @@ class LogBudget:
         self._check_at_bytes = 0
 
     def usage(self) -> int:
-        """Return the memory of all logs."""
+        """Return the number of bytes that the logs of all groups occupy in memory."""
         logs = (group.raft.log for group in self._engine.groups.values())
         return sum(_memory(log, log.base_index, log.last_index) for log in logs)
 

@@ -1,7 +1,7 @@
-"""What the services use of consensus: protocols, implemented by `consensus/host.py`.
+"""The interfaces through which services use consensus. `consensus/host.py` implements them.
 
-Services never touch the engine or the WAL: they submit commands, ask for linearizable reads,
-and are told about roles.
+Services never access the engine or the WAL directly. They submit commands, request linearizable
+reads, and subscribe to role changes.
 """
 
 from __future__ import annotations
@@ -16,42 +16,46 @@ from dss.core.meta.commands import Origin
 from dss.core.raft.messages import Configuration, Member
 
 Admission = Callable[[int, Any], Result | None]
-"""admission(group, command): the response that refuses the command, or None to propose it."""
+"""An admission check: given a group id and a command, it returns an error result or None.
+
+None lets the command be proposed.
+"""
 
 
 class Sink(Protocol):
-    """Where answers go: a stream connection, an HTTP multiplexer, a peer link."""
+    """A destination for responses, such as a client stream, HTTP handlers or a peer link."""
 
     def answer(self, request_id: int, status: int, body: Any) -> None:
-        """Called once per submitted request id. Must not block and must not raise."""
+        """Accept the response to one request. Called once per request; must not block or raise."""
 
     def flush(self) -> None:
-        """Called at the end of each engine cycle in which `answer` was called."""
+        """Send buffered responses. Called at the end of each cycle that produced any."""
 
 
 class Seeds(Protocol):
-    """This node's copy of the backup from which its cluster is to be founded."""
+    """This node's copy of the backup from which a restored cluster is bootstrapped."""
 
     backup: str
-    """Its name; empty once it is discarded."""
+    """The name of the backup, or "" once the copy has been discarded."""
 
     async def found(
         self, machines: Mapping[int, Machine], configuration: Configuration, origin: Origin
     ) -> bool:
-        """As `Consensus.create_group` for each of these groups, with the backup's state in them.
+        """Create the groups in `machines`, each initialized with its state from the backup.
 
-        False: none was founded, because one is here already or the node stops.
+        Return False, and create nothing, if one of the groups already exists or the node is
+        stopping.
         """
 
     async def discard(self) -> None:
-        """Nothing is left to found: remove the copy, once what was founded is durable."""
+        """Delete the copy of the backup, once the groups created from it are durable."""
 
 
 class Consensus(Protocol):
-    """Submit to any group of this node; followers forward to the leader over the peer link.
+    """Access to this node's Raft groups. A follower forwards proposals to the leader.
 
-    Errors arrive as answers: 503 `no_quorum` (nothing happened), 504 `indeterminate`
-    (unknown outcome), 429/503 `overloaded`.
+    Failed proposals are reported as responses, not as exceptions: 503 `no_quorum` (nothing
+    happened), 504 `indeterminate` (the outcome is unknown), or 429/503 `overloaded`.
     """
 
     def submit(
@@ -62,87 +66,103 @@ class Consensus(Protocol):
         commands: Sequence[Any],
         sink: Sink,
     ) -> None:
-        """Propose validated commands.
+        """Propose validated commands, and deliver one response per request id to `sink`.
 
         Args:
-            items: the msgpack bytes of the items `[request_id, op, args]`, joined, no header.
-            commands: the same items' args, decoded by the machine's codec, in the same order.
+            items: the concatenated msgpack items `[request_id, op, args]`, without an array header.
+            commands: the decoded args of the same items, in the same order.
         """
 
     def call(self, group: int, command: msgspec.Struct) -> Awaitable[tuple[int, Any]]:
-        """Submit one command of the group's codec; (status, body), errors included."""
+        """Propose one command and return its (status, body), which may describe an error."""
         ...
 
     def read(self, group: int) -> Awaitable[None]:
-        """A linearizable point: when it returns, the *local* machine of `group` (this node must
-        be its leader) may be read. Raises NoQuorum (with `leader` in extra) otherwise."""
+        """Wait until the local state machine of `group` can serve a linearizable read.
+
+        Raises:
+            NoQuorum: this node is not the leader, or could not confirm its leadership. The error's
+                `leader` field names the leader if one is known.
+        """
         ...
 
     def leader_of(self, group: int) -> str | None:
-        """The leader's node id as far as this node knows; None: unknown or no such group."""
+        """Return the leader's node id, or None if the leader or the group is unknown here."""
         ...
 
     def is_leader(self, group: int) -> bool: ...
 
     def machine(self, group: int) -> Any:
-        """This node's machine of `group`. KeyError when this node has no such group."""
+        """Return the local state machine of `group`. Raise KeyError if there is no such group."""
         ...
 
     def log_ms(self, group: int) -> int:
-        """The log time now, as the leader would stamp it; on followers the last applied."""
+        """Return the current log time on the leader, or else that of the last applied entry."""
         ...
 
     def create_group(self, group: int, configuration: Any, machine: Any) -> None:
-        """Found `group` on this node with its first configuration (a no-op if it exists)."""
+        """Create `group` on this node with its initial configuration, unless it exists."""
 
     def durable(self) -> Awaitable[None]:
-        """Return once all that was written here before, new groups included, is on the disk."""
+        """Wait until all earlier writes on this node, including new groups, are on disk."""
         ...
 
     def members(self, group: int) -> Configuration:
-        """Who belongs to `group` as this node's log has it; nobody: it joined, and knows nothing
-        yet, or has left. KeyError when it has no such group."""
+        """Return the latest configuration of `group` in this node's log.
+
+        It is empty if the node has left the group, or has joined and not yet received the log.
+        Raise KeyError if there is no such group.
+        """
         ...
 
     def outside(self, group: int, node_id: str) -> int:
-        """A committed entry of `group` at which `node_id` is no member; 0: it is one, or may be."""
+        """Return a committed index at which `node_id` is not a member, or 0 if it may be one."""
         ...
 
     def change_member(
         self, group: int, member: Member, *, remove: bool, feature_level: int
     ) -> Awaitable[str]:
-        """Let `member`, which supports `feature_level`, into a group that this node leads, or
-        remove it: "" once that is committed, else the core's reason, or `indeterminate`."""
+        """Add or remove a member of a group that this node leads.
+
+        `feature_level` is the highest level that a new member supports. Return "" once the change
+        is committed, `indeterminate` if the outcome is unknown, or else the Raft core's refusal
+        code.
+        """
         ...
 
     def log_end(self, group: int) -> tuple[int, int]:
-        """(index, term) of the last entry that this node holds of `group`."""
+        """Return the (index, term) of the last entry in this node's log of `group`."""
         ...
 
     def between_cycles(self, action: Callable[[], None]) -> None:
-        """Call `action` when nothing is being written: now, or as soon as that is done."""
+        """Call `action` as soon as no WAL write is in progress, which may be immediately."""
 
     def leave_group(self, group: int, machine: Any, log_end: tuple[int, int], left_at: int) -> bool:
-        """Give up the data of a group, and go on with an empty `machine`: `between_cycles`.
+        """Discard the data of a group that this node has left. Call it via `between_cycles`.
 
-        This node was no member at the entry `left_at`, when its own log ended at `log_end`. False:
-        not now, or it has got something since.
+        Args:
+            machine: an empty state machine that replaces the current one.
+            log_end: the end of this node's log when its removal was confirmed.
+            left_at: a committed index at which this node was not a member.
+
+        Returns:
+            False if the group is busy, or if its log has changed since `log_end`.
         """
         ...
 
     def open_group(self, group: int, machine: Any) -> bool:
-        """Start `group` from what recovery found; False when nothing was recovered for it."""
+        """Start `group` from its recovered state. Return False if nothing was recovered."""
         ...
 
     def has_recovered(self) -> dict[int, Any]:
-        """Recovered groups that nobody has opened yet: group id -> its GroupState."""
+        """Return the GroupState of each recovered group that is not open yet, by group id."""
         ...
 
     def on_role(self, listener: Callable[[int, str, int, str | None], None]) -> None:
-        """listener(group, role, term, leader) on every change on this node."""
+        """Call `listener(group, role, term, leader)` whenever one of these changes here."""
 
     def on_applied(self, group: int, listener: Callable[[], None]) -> None:
-        """listener() at the end of each cycle in which entries of `group` were applied here."""
+        """Call `listener()` each time this node has applied entries of `group`."""
 
     def set_admission(self, admission: Admission) -> None:
         """Check every command that this node proposes as a leader, including forwarded ones."""
@@ -152,28 +172,27 @@ class Consensus(Protocol):
         ...
 
     def group_status(self) -> list[dict[str, Any]]:
-        """The `groups` of `GET /v1/raft/status`."""
+        """Return the `groups` list of `GET /v1/raft/status`."""
         ...
 
     def waits_here(self, group: int) -> list[tuple[int, int]]:
-        """Places (entry index, position) of the requests of this node's own clients that wait
-        inside the machine of `group`."""
+        """Return (entry index, position) for each blocked request of this node's own clients."""
         ...
 
     def transfer(self, group: int, target: str | None) -> None:
-        """Hand the leadership of `group` to `target` (None: the most caught-up voter)."""
+        """Transfer leadership to `target`, or to the most up-to-date voter if it is None."""
 
 
 class StreamSink(Sink, Protocol):
-    """A client's stream connection, whose unanswered requests are bounded (api/stream.py)."""
+    """A client's stream connection, which limits its requests in flight (api/stream.py)."""
 
     def take(self, request_ids: Sequence[int]) -> int:
-        """Announce the requests of one message, before any of them is answered.
+        """Register the requests of one message as in flight, before responding to any of them.
 
         Returns:
-            How many of them, from the first, may go on; the rest must be answered 429.
+            How many of the leading requests may proceed. The caller must refuse the rest with 429.
 
         Raises:
-            Invalid: an id is 0, or still unanswered: the stream cannot go on.
+            Invalid: an id is 0 or is already in flight. The stream must be closed.
         """
         ...

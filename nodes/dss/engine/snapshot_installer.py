@@ -1,9 +1,10 @@
-"""Snapshots that come from another node, until they stand in the machine's place.
+"""Prepares a snapshot received from the leader in a thread, then swaps it into the machine.
 
-The last piece is kept back from the core. Meanwhile a thread writes it, syncs the file, checks it
-and decodes the state, which may take a second; then the core gets the piece, and if it still wants
-the snapshot, that is installed within the same cycle (core/raft/raft.py). The node goes on
-meanwhile; so does its leader, which repeats the piece until it is acknowledged.
+Writing, syncing, verifying and decoding a snapshot can take a second, which is too long for the
+event loop. The installer therefore withholds the last chunk from the Raft core while a thread does
+that work. It then delivers the chunk, and if the core still wants the snapshot, installs it within
+the same cycle (see core/raft/raft.py). The node keeps running in the meantime, and the leader
+resends the chunk until it is acknowledged.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
 
 LARGE_BYTES: Final = limits.MIB
-"""From here on decoding takes longer than a heartbeat."""
+"""Snapshots of at least this size take longer than a heartbeat interval to decode."""
 
 
 def is_last(chunk: SnapshotChunk) -> bool:
@@ -34,7 +35,7 @@ def is_last(chunk: SnapshotChunk) -> bool:
 
 
 def _prepare(machine: PreparedMachine, data: SnapshotData) -> Callable[[], None]:
-    """The collector is kept off the many new objects: its passes would hold the loop up."""
+    """Decode a snapshot. If it is large, pause garbage collection, which would stall the loop."""
     if len(data) < LARGE_BYTES:
         return machine.prepare(data)
     gc.disable()
@@ -50,7 +51,7 @@ def _identity(chunk: SnapshotChunk) -> tuple[int, int, int, int]:
 
 
 class SnapshotInstaller:
-    """For all groups of one engine."""
+    """Receives and installs snapshots for all groups of one engine."""
 
     def __init__(self, engine: Engine, store: SnapshotStore, slot: CopySlot) -> None:
         self._slot = slot
@@ -58,9 +59,12 @@ class SnapshotInstaller:
         self._store = store
 
     def keeps_back(self, group: Group, peer: str, chunk: SnapshotChunk) -> bool:
-        """Whether the core shall not hear of this piece (now)."""
+        """Return True if `chunk` must be withheld from the Raft core for now.
+
+        If the chunk completes a snapshot, start preparing that snapshot in a thread.
+        """
         if group.incoming is not None:
-            return True  # whoever sent it repeats it
+            return True  # A snapshot is being prepared. The sender will resend this chunk.
         raft = group.raft
         if (
             not is_last(chunk)
@@ -68,21 +72,21 @@ class SnapshotInstaller:
             or chunk.index <= raft.commit_index
             or chunk.configuration.feature_level > self._engine.feature_level
         ):
-            return False  # for the core, or store_chunk, to refuse
+            return False  # The core or `store_chunk` handles or refuses this chunk.
         receiver = self.receiver(group, chunk)
         if receiver.received != chunk.offset:
-            return False  # the core asks for what is missing
+            return False  # The response will request the missing part.
         self._make_ready(group, receiver, IncomingSnapshot(peer, chunk))
         return True
 
     def end_unwanted(self, group: Group) -> None:
-        """After a step of the core: what it was told of and did not install, it does not want."""
+        """Discard a prepared snapshot that the core has seen in its last step and not installed."""
         incoming = group.incoming
         if incoming is not None and incoming.ready:
             self._drop(group, incoming)
 
     def receiver(self, group: Group, chunk: SnapshotChunk) -> SnapshotReceiver:
-        """Of the snapshot that `chunk` is a piece of; another one's is thrown away."""
+        """Return the receiver for the snapshot of `chunk`, abandoning any other partial one."""
         receiver = group.receiver
         if receiver is not None and receiver.identity == _identity(chunk):
             return receiver
@@ -131,7 +135,7 @@ class SnapshotInstaller:
         return incoming is not None and incoming.chunk is chunk
 
     def put_in_place(self, group: Group) -> None:
-        """Replace the machine's state by what is ready."""
+        """Replace the machine's state with the prepared snapshot."""
         incoming = group.incoming
         assert incoming is not None
         assert incoming.replace is not None
@@ -139,7 +143,7 @@ class SnapshotInstaller:
         self._drop(group, incoming)
 
     def _drop(self, group: Group, incoming: IncomingSnapshot) -> None:
-        """Free it, or the state that it has replaced, in a thread: there may be many objects."""
+        """Free the unused or replaced state in a thread, because it may hold many objects."""
         group.incoming = None
 
         def free() -> None:

@@ -1,4 +1,4 @@
-"""Snapshots of all groups of one engine: taking, sending, receiving and installing them."""
+"""Takes, sends, receives and installs the snapshots of all groups of one engine."""
 
 from __future__ import annotations
 
@@ -26,18 +26,26 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.raft")
 
 SNAPSHOTS_PER_RECLAIM: Final = 2
-"""Each may copy a machine's state on the loop: many in one turn would hold heartbeats up."""
+"""The maximum number of snapshots that one reclaim pass starts.
+
+Each may serialize a state machine on the event loop, so many at once would delay heartbeats.
+"""
 SMALL_BYTES: Final = 16 * limits.KIB
 SMALL_SHARE: Final = 1 / 16
-"""What a smaller one counts of these. Most partitions are nearly empty, and until the last of them
-has its snapshot no segment is used again: each new one has to be filled with zeros first."""
+"""The fraction of a snapshot that one below SMALL_BYTES counts towards SNAPSHOTS_PER_RECLAIM.
+
+Most partitions are nearly empty, yet no WAL segment can be recycled until all of them have a
+snapshot, and until then every new segment must be zero-filled.
+"""
 LOG_PER_SNAPSHOT: Final = 16
-"""After a snapshot, an early reclaim takes none until the log has grown by so many times its size.
-Else a growing backlog would be written again and again, at the square of its cost."""
+"""Early reclaims pause after a snapshot until the WAL has grown by this multiple of its size.
+
+Otherwise a growing queue backlog would be rewritten over and over, at quadratic cost.
+"""
 
 
 class SnapshotMark(msgspec.Struct, frozen=True):
-    """Where in the log a snapshot stands."""
+    """The log position of a snapshot, and the configuration at that position."""
 
     index: int
     term: int
@@ -46,25 +54,26 @@ class SnapshotMark(msgspec.Struct, frozen=True):
 
 
 class Export(msgspec.Struct, frozen=True):
-    """A machine's state after the entry `index`."""
+    """The serialized state of a machine after the entry at `index`, for use in a backup."""
 
     index: int
     log_ms: int
     pieces: list[bytes]
     release: Callable[[], None] = lambda: None
-    """The reader calls this once, when it has finished. Until then large snapshots wait."""
+    """Frees the copy. The reader must call it exactly once; large snapshots wait until then."""
 
 
 class Snapshotter:
-    """See the module.
+    """Manages the snapshots of all groups of one engine.
 
     Args:
-        every_entries, every_bytes: a group's snapshot is due after so much has been applied.
+        every_entries, every_bytes: a group's next snapshot is due once it has applied this many
+        entries or bytes.
 
     Attributes:
-        chunk_bytes: of one piece on the wire.
-        inline_rows: a larger machine's state is encoded in a thread.
-        refused: snapshots not saved because they were too large.
+        chunk_bytes: the size of the chunks sent to followers.
+        inline_rows: states with more rows than this are encoded in a thread.
+        refused: the number of snapshots that were too large to save.
     """
 
     def __init__(
@@ -81,7 +90,7 @@ class Snapshotter:
         self.refused = 0
         self._retry_at: dict[int, int] = {}
         self._paid_at_bytes = 0
-        """Of the log: see LOG_PER_SNAPSHOT."""
+        """The value of `wal.bytes_written` from which early reclaims may take snapshots again."""
         self._slot = CopySlot()
         self._installer = SnapshotInstaller(engine, store, self._slot)
 
@@ -89,13 +98,14 @@ class Snapshotter:
         if group.snapshot_busy or group.applied_index == group.snapshot_index:
             return
         align = self._engine.settings.apply_align_entries
-        bytes_max = self._every_bytes + self._every_bytes // 4  # few, large entries do not wait
+        # A few large entries must not wait for an aligned index.
+        bytes_max = self._every_bytes + self._every_bytes // 4
         if (
             group.applied_index % align
             and self._every_entries >= align
             and group.applied_bytes < bytes_max
         ):
-            return  # soon: at an index where the other nodes take theirs
+            return  # Wait for an aligned index, so that all replicas take the same snapshot.
         if (
             group.entries_since_snapshot >= self._every_entries
             or group.applied_bytes >= self._every_bytes
@@ -125,11 +135,11 @@ class Snapshotter:
                 taken += SMALL_SHARE if self.take(group) else 1
 
     def take(self, group: Group) -> bool:
-        """Save the machine's state; the log up to here may then go. True: it was small.
+        """Start a snapshot so that the log can be compacted. Return True if it was a small one.
 
-        Not while this node does not know who the members were at that point: it has joined, and
-        applied no configuration yet (consensus/founding.py). A large state is skipped while another
-        one is being copied; its snapshot stays due.
+        No snapshot is taken on a node that has joined but not yet applied a configuration, because
+        the snapshot must record the members (consensus/bootstrap.py). A large state is skipped
+        while another one is being copied; its snapshot stays due.
         """
         machine = self._large(group.machine)
         if not group.configuration.voters or (machine is not None and self._slot.busy):
@@ -159,8 +169,11 @@ class Snapshotter:
         self._slot.release()
 
     def _cut(self, group: Group, mark: SnapshotMark, pieces: Iterator[bytes]) -> None:
-        """Encode a large state in a thread. The group goes on appending, acknowledging and beating
-        meanwhile, but applies nothing: its clients wait a little, it loses no leadership."""
+        """Encode a large state in a thread, then save it.
+
+        Meanwhile the group keeps appending, acknowledging and sending heartbeats, but applies
+        nothing. Clients see a short delay, but the leader keeps its leadership.
+        """
         group.cutting = True
         cut: list[bytes] = []
 
@@ -171,7 +184,7 @@ class Snapshotter:
             if mark.index <= group.snapshot_index:
                 group.snapshot_busy = False
                 self._release(cut)
-                return  # the leader's snapshot overtook ours, and changed the state below it
+                return  # A snapshot from the leader replaced the state during encoding.
             group.cutting = False
             self._save(group, mark, cut, partial(self._release, cut))
             self._go_on(group)
@@ -185,9 +198,9 @@ class Snapshotter:
         self._engine.hooks.wake()
 
     def export(self, group: Group, deliver: Callable[[Export | None], None]) -> None:
-        """The state as it is now, for a backup: encoded as by `_cut`, and saved nowhere.
+        """Serialize the group's current state for a backup, and pass it to `deliver`.
 
-        None is delivered when another snapshot is in the way.
+        Nothing is saved to disk. `deliver` receives None if another snapshot interferes.
         """
         machine = self._large(group.machine)
         if machine is None:
@@ -211,7 +224,7 @@ class Snapshotter:
             group.snapshot_busy = group.cutting = False
             if group.applied_index == found.index:
                 deliver(found)
-            else:  # a new leader's snapshot has replaced the state meanwhile
+            else:  # A snapshot from a new leader replaced the state during encoding.
                 found.release()
                 deliver(None)
             self._go_on(group)
@@ -238,7 +251,7 @@ class Snapshotter:
             group.snapshot_busy = False
             release()
             if index <= group.snapshot_index:
-                return  # the leader's snapshot overtook ours
+                return  # A newer snapshot from the leader was installed in the meantime.
             group.snapshot_index = index
             self.taken += 1
             self._engine.wal.snapshot(group.gid, index, term, log_ms, configuration)
@@ -250,8 +263,11 @@ class Snapshotter:
         self._engine.hooks.offload(work, done)
 
     def _refuse(self, group: Group, index: int, size: int) -> None:
-        """The group goes on and its log grows: stopping would help nobody, and again not after a
-        restart. The next try is when the next snapshot is due."""
+        """Skip a snapshot that is too large, log an error, and retry when the next one is due.
+
+        The group keeps running and its log keeps growing. Stopping the node would not help, because
+        the state would be just as large after a restart.
+        """
         group.snapshot_busy = False
         self.refused += 1
         self._retry_at[group.gid] = index + self._every_entries
@@ -266,17 +282,18 @@ class Snapshotter:
         )
 
     def reclaim(self, *, early: bool) -> None:
-        """Free WAL segments and snapshot files that nothing needs, at a quiet moment.
+        """Free the WAL segments and snapshot files that are no longer needed.
 
         Args:
-            early: not its time has come, but much has been written.
+            early: True if the call was triggered by the volume of writes rather than by the timer.
         """
         wal = self._engine.wal
         wal.reclaim()
         if not early or wal.bytes_written >= self._paid_at_bytes:
             self.take_pinned()
         for gid, group in self._engine.groups.items():
-            # Only behind a mark that is durable: recovery may still ask for the older file.
+            # Prune only up to a snapshot whose WAL record is durable, because recovery may still
+            # need the older file.
             keep_index = wal.durable_snapshot(gid)
             in_transfer = group.raft.snapshot_in_transfer
             if in_transfer is not None:
@@ -284,12 +301,14 @@ class Snapshotter:
             if keep_index:
                 self._store.prune(gid, keep_index)
             elif not group.snapshot_busy and group.incoming is None and not group.snapshot_index:
-                self._store.prune_all(gid)  # of a group that this node has left
+                self._store.prune_all(gid)  # This node may have left the group.
 
     def send_chunk(self, group: Group, effect: fx.SendSnapshot) -> None:
         meta = self._store.meta(group.gid, effect.index)
         if meta is None:
-            return  # given up and pruned since: the core goes on with the newest one
+            # The transfer stalled and the file was pruned. The core will switch to the newest
+            # snapshot.
+            return
         data, size = self._store.read(group.gid, effect.index, effect.offset, self.chunk_bytes)
         self._engine.hooks.send(
             effect.peer,
@@ -308,17 +327,18 @@ class Snapshotter:
         )
 
     def end_unwanted(self, group: Group) -> None:
-        """See SnapshotInstaller.end_unwanted."""
+        """Discard a prepared snapshot that the core has seen in its last step and not installed."""
         self._installer.end_unwanted(group)
 
     def keeps_back(self, group: Group, peer: str, chunk: SnapshotChunk) -> bool:
-        """See SnapshotInstaller.keeps_back."""
+        """Return True if the installer withholds `chunk` from the Raft core for now."""
         return self._installer.keeps_back(group, peer, chunk)
 
     def store_chunk(self, group: Group, effect: fx.StoreChunk) -> None:
-        """A piece that the core takes.
+        """Store and acknowledge a snapshot chunk that the Raft core has accepted.
 
-        The last one comes when all of it is ready (snapshot_installer.py).
+        The last chunk arrives here only once the snapshot is ready to install (see
+        snapshot_installer.py).
         """
         chunk = effect.chunk
         level = chunk.configuration.feature_level
@@ -327,7 +347,7 @@ class Snapshotter:
             group.install = chunk
             return
         if group.incoming is not None:
-            return  # a thread has the file open that another piece would begin anew
+            return  # A thread is using the file, which this chunk would start over.
         receiver = self._installer.receiver(group, chunk)
         if chunk.offset == receiver.received and not is_last(chunk):
             receiver.write_chunk(chunk.offset, chunk.data)
@@ -335,13 +355,13 @@ class Snapshotter:
         self._engine.after_sync.append((effect.peer, response))
 
     def install(self, group: Group, chunk: SnapshotChunk) -> fx.SnapshotInstalled:
-        """Put a whole received snapshot in the machine's place; the core must hear the event."""
-        # The core asks only for snapshots beyond its commit index.
+        """Install a prepared snapshot. The caller must pass the returned event to the Raft core."""
+        # The core accepts only snapshots beyond its commit index.
         assert chunk.index > group.applied_index
         assert not group.to_apply or chunk.index > group.to_apply[-1].index
-        group.to_apply.clear()  # all of it is in the snapshot
+        group.to_apply.clear()  # The snapshot covers all of these entries.
         group.cutting = False
-        self._engine.applier.end_flights(group)  # what became of them is inside the snapshot
+        self._engine.applier.end_flights(group)  # The snapshot hides their outcomes.
         self._installer.put_in_place(group)
         level = chunk.configuration.feature_level
         assert group.machine.level == level, (group.gid, group.machine.level, level)

@@ -1,6 +1,6 @@
-"""Time for all groups of one engine: ticks, what a machine has due, silence between nodes.
+"""Drives the timers of all groups: Raft ticks, state machine timers and node-level heartbeats.
 
-The clock and the timer are the host's.
+The host provides the clock, and calls `tick` at the time that `next_tick_ms` returns.
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ if TYPE_CHECKING:
 
 
 class Ticker:
-    """See the module."""
+    """Computes the next deadline across all groups of one engine, and fires due timers."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._heard_ms: dict[str, int] = {}
         self._node_beat_due_ms = 0
         self._next_ms: int | None = None
-        """What `next_tick_ms` said last; None: all groups have to be asked."""
+        """The cached result of `next_tick_ms`, or None if all groups must be scanned again."""
         self.moved: dict[Group, None] = {}
-        """Groups whose times may be others since."""
+        """The groups whose deadlines may have changed since the last call of `next_tick_ms`."""
 
     def heard(self, peer: str) -> None:
-        """Anything came from `peer`: it lives."""
+        """Record that a message from `peer` has arrived, which shows that the peer is alive."""
         if self._engine.settings.quiesce_after:
             self._heard_ms[peer] = self._engine.hooks.now_ms()
 
     def tick(self) -> None:
-        """Give Tick to every group whose deadline has passed, and propose what is due."""
+        """Tick every group whose deadline has passed, and propose any due timer commands."""
         self._next_ms = None
         now_ms = self._engine.hooks.now_ms()
         for group in self._engine.groups.values():
@@ -54,7 +54,7 @@ class Ticker:
             self._engine.hooks.wake()
 
     def _watch_nodes(self, now_ms: int) -> None:
-        """For quiescent groups one message between two nodes stands for all their heartbeats."""
+        """Send node-level heartbeats for quiescent groups, and wake groups with a silent peer."""
         every_ms = self._engine.settings.heartbeat_ms
         self._node_beat_due_ms = now_ms - now_ms % every_ms + every_ms
         heard_since_ms = now_ms - self._engine.settings.election_min_ms
@@ -95,10 +95,10 @@ class Ticker:
         )
 
     def next_tick_ms(self) -> int:
-        """Monotonic ms before which `tick` has nothing to do; within the next second.
+        """Return the monotonic time at which `tick` should run next, at most a second from now.
 
-        Called after every cycle, of which most concern one group out of many: the others are asked
-        again after a tick.
+        The host calls this after every cycle, and most cycles affect one group out of many. So only
+        the changed groups are examined, except after a tick.
         """
         now_ms = self._engine.hooks.now_ms()
         groups: Iterable[Group] = self.moved
@@ -112,7 +112,7 @@ class Ticker:
         return soonest
 
     def _due_ms(self, group: Group, now_ms: int) -> int:
-        """When a tick has something to do for `group`."""
+        """Return the monotonic time at which `group` next needs a tick."""
         raft = group.raft
         soonest = self._node_beat_due_ms if raft.quiescent else raft.next_deadline_ms
         if group.leaderless_ms is not None:

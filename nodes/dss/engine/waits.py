@@ -1,8 +1,9 @@
-"""Requests that wait inside a group's machine, and where their answers go in this process.
+"""Tracks requests that are blocked inside a state machine, such as acquires of a held lock.
 
-A wait is named by the command that it began with: its log entry, and its position in that. Every
-node of a group applies the whole log, so each can answer the waits of its own clients, whoever
-leads by then: the leader tells a node that has forwarded a request where it stands.
+Such a request is called a wait, and is identified by the log index and position of its command.
+Every member applies the whole log, so each node can respond to the waits of its own clients
+regardless of which node leads by then. For a forwarded request, the leader reports the index and
+position to the forwarding node.
 """
 
 from __future__ import annotations
@@ -13,24 +14,28 @@ from dss.core.machine import Wake
 from dss.engine.ports import Sink
 
 CommandId = tuple[int, int]
-"""(entry index, position in it)"""
+"""Identifies a command by its log entry's index and its position within that entry."""
 
 UNCLAIMED_MAX: Final = 1_024
-"""Answers kept for waits that nobody here has asked about yet: a wait may end before this node
-has been told that it is one of its own. More than a node applies within a message's way."""
+"""The number of recent wakes to keep that matched no local wait.
+
+A forwarded request can be woken before the leader's report of its position arrives. The limit
+exceeds the number of wakes that a node applies while such a report is in flight.
+"""
 
 
 class Relay:
-    """A sink that passes answers on to another node; it tells that node which commands wait."""
+    """A sink that passes responses to another node, and also reports which requests block."""
 
     __slots__ = ()
 
     def placed(self, request_id: int, command_id: CommandId) -> None:
+        """Report that the request is blocked in the state machine as the command `command_id`."""
         raise NotImplementedError
 
 
 class Waits:
-    """Those of one group."""
+    """The blocked requests of one group, and the sinks for their responses."""
 
     __slots__ = ("_open", "_unclaimed")
 
@@ -42,13 +47,16 @@ class Waits:
         return len(self._open)
 
     def add(self, command_id: CommandId, sink: Sink, request_id: int) -> None:
-        """This command, proposed here, waits."""
+        """Register a request whose command returned PENDING."""
         self._open[command_id] = (sink, request_id)
         if isinstance(sink, Relay):
             sink.placed(request_id, command_id)
 
     def adopt(self, command_id: CommandId, sink: Sink, request_id: int) -> None:
-        """As `add`, on word of the leader; answered at once when it has ended already."""
+        """Register a forwarded request that the leader has reported as blocked.
+
+        If its wake has already been applied, respond immediately.
+        """
         self.add(command_id, sink, request_id)
         wake = self._unclaimed.pop(command_id, None)
         if wake is not None:
@@ -56,7 +64,7 @@ class Waits:
             sink.answer(request_id, wake.status, wake.body)
 
     def woken(self, wake: Wake) -> tuple[Sink, int] | None:
-        """Who waited for it; None: nobody here."""
+        """Remove and return the (sink, request id) that waits for `wake`, or None if none does."""
         command_id = (wake.index, wake.position)
         waiting = self._open.pop(command_id, None)
         if waiting is None:
@@ -67,11 +75,11 @@ class Waits:
         return waiting
 
     def claim(self, command_id: CommandId) -> bool:
-        """Its answer comes another way. False: it was answered already."""
+        """Remove a wait. Return False if it has already received its response."""
         return self._open.pop(command_id, None) is not None
 
     def here(self) -> list[CommandId]:
-        """The waits of this node's own clients."""
+        """Return the waits of this node's own clients, excluding those forwarded by other nodes."""
         return [
             command_id
             for command_id, (sink, _) in self._open.items()
@@ -79,7 +87,7 @@ class Waits:
         ]
 
     def take_all(self) -> list[tuple[Sink, int]]:
-        """Empties it."""
+        """Remove all waits and return their (sink, request id) pairs."""
         waiting = list(self._open.values())
         self._open.clear()
         return waiting

@@ -1,4 +1,4 @@
-"""Three lock nodes in one process: real links, real directories, founding and members."""
+"""Three lock nodes in one process, with real links and data directories, for membership tests."""
 
 from raft_world import SETTINGS, make_links, specs
 from waiting import run

@@ -20,7 +20,7 @@ CONFIGURATION = Configuration(tuple(Member(n, f"inc-{n}") for n in "abc"))
 
 
 class WaitingTally(Tally):
-    """An Add with padding waits; the next without wakes all that wait."""
+    """A Tally in which an Add with padding blocks, and an Add without padding wakes all waiters."""
 
     def __init__(self):
         super().__init__()
@@ -49,7 +49,7 @@ class WaitingTally(Tally):
 
 
 class Node:
-    """One engine and its hooks; `world` moves its messages and its clock."""
+    """One engine and its hooks. `world` delivers its messages and advances its clock."""
 
     def __init__(self, world, name, configuration):
         self.world, self.name, self.configuration = world, name, configuration
@@ -153,7 +153,7 @@ class World:
         return self.nodes[name]
 
     def run(self, ms=0):
-        """Let time pass; at each ms everything sent arrives and every engine cycles."""
+        """Advance the clock by `ms`, delivering messages and running cycles every millisecond."""
         for _ in range(ms + 1):
             for node in self.nodes.values():
                 if node.up:

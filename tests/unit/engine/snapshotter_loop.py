@@ -32,7 +32,7 @@ class Answers:
 
 
 class Loop:
-    """The engine's hooks. What is offloaded waits until a test runs it."""
+    """An engine and its hooks. Offloaded work stays queued until the test runs it."""
 
     def __init__(self, configuration: Configuration = ALONE, **options: Any) -> None:
         self.now = 0
@@ -88,7 +88,7 @@ class Loop:
             self.engine.finish()
 
     def beside(self, at: int = 0) -> None:
-        """A piece of offloaded work (the oldest), to its end."""
+        """Run one offloaded job, by default the oldest, and then its completion callback."""
         work, done = self.offloaded.pop(at)
         work()
         done()
@@ -107,7 +107,7 @@ class Loop:
 
 
 class Counting(LockMachine):
-    """Counts what is encoded, by piece."""
+    """A lock machine that counts its whole snapshots and its snapshot pieces."""
 
     def __init__(self) -> None:
         super().__init__()

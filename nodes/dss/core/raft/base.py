@@ -1,7 +1,7 @@
-"""What one Raft member is in every role: its state, its timers, and how role and term change.
+"""The state, timers and role transitions that a Raft member has in every role.
 
-The layers of a member, each knowing only those below it: this one, elections.py, follower.py,
-raft.py (`step`). Source: Raft thesis (Ongaro 2014) §3.3, §3.4, §4.1, §4.2.3.
+A member is built as a chain of subclasses, each of which uses only the ones before it: `RaftBase`,
+`Elections`, `Follower`, `Raft`. Source: Raft thesis (Ongaro 2014) §3.3, §3.4, §4.1, §4.2.3.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ NEVER_MS: Final = 2**62
 
 
 class RaftBase:
-    """See the module, and for the arguments `Raft`."""
+    """The state that is common to all roles. `Raft` documents the constructor arguments."""
 
     def __init__(
         self,
@@ -60,31 +60,34 @@ class RaftBase:
         self.synced_index = self.log.last_index
         self.membership = Membership(configuration, entries, Member(node_id, incarnation))
         self.story: deque[str] = deque(maxlen=TRACE_LINES_MAX)
-        # Each election that was started ends as one of the three. `lost`: another leader of its
-        # term is heard of, or a quorum could never be had because the own log is behind.
-        # `split`: its term ends without either.
+        # Every started election ends with one of three outcomes. It is `won`; or `lost`, if another
+        # node leads the term or this node's log is too far behind to win a quorum; or `split`, if
+        # the term ends in neither way.
         self.counters = {"started": 0, "won": 0, "lost": 0, "split": 0, "pre_votes": 0}
-        self._stood_in = 0  # the term of our own election while its outcome is open
+        self._stood_in = 0  # The term of this node's undecided election, or 0.
         self._rng = rng
         self.now_ms = now_ms
         self._out: list[fx.Effect] = []
-        self._handed_index = self.commit_index  # up to here Apply has been emitted
-        self.unwritten: list[Entry] = []  # appended in this step: one Append at its end
-        self._ack_index = -1  # follower: durable match to acknowledge at the step's end
-        self._state_saved = False  # SaveState in this step
+        self._handed_index = self.commit_index  # The last index emitted in an Apply effect.
+        self.unwritten: list[Entry] = []  # Appended in this step; emitted at its end.
+        self._ack_index = -1  # The index to acknowledge at the end of this step, or -1.
+        self._state_saved = False  # True if this step has emitted SaveState.
         self._tick_due = False
-        self._holds_apply = False  # a whole snapshot left in this step for installation
-        # follower, candidate
+        self._holds_apply = False  # True if this step has passed on a complete snapshot.
+        # State of a follower or candidate.
         self._leader_contact_ms = -NEVER_MS
         self._timeout_ms = 0
         self._election_ms = 0
         self._backoff_until_ms = -NEVER_MS
         self._votes: dict[str, bool] = {}
-        self._behind = 0  # votes refused because our log is behind
-        self._retrying = False  # a round of ours has failed since we last heard a leader
+        self._behind = 0  # Votes refused because this node's log is behind.
+        self._retrying = False  # True if a campaign has failed since a leader was last known.
         self._leading: Leadership | None = None
-        self.removed_at = 0  # told that we are no member at this committed index: do not campaign
-        self.quiescent = False  # idle: no heartbeats, no timer, until anything happens
+        # A committed index at which a peer reported that this node is not a member, or 0. A removed
+        # node does not campaign.
+        self.removed_at = 0
+        # True while the group is idle, with heartbeats and timers suspended.
+        self.quiescent = False
         if not self.membership.votes:
             self.role = LEARNER
         self._redraw_timeout()
@@ -94,7 +97,7 @@ class RaftBase:
         return self.log.last_index
 
     def log_ms(self, now_ms: int) -> int:
-        """Log time: what a leader would stamp now; elsewhere that of the last applied entry."""
+        """Return the current log time on a leader, or else that of the last applied entry."""
         if self._leading is not None:
             return self._leading.log_ms(now_ms)
         return self.log.log_ms_at(self.applied_index)
@@ -103,11 +106,11 @@ class RaftBase:
         self._out.append(effect)
 
     def note(self, line: str) -> None:
-        """One line of the story."""
+        """Add a line to the trace of recent events that accompanies assertion failures."""
         self.story.append(f"{self.now_ms} {line}")
 
     def send(self, peer: str, message: msg.RaftMessage) -> None:
-        """Send beside the fsync, unless our term itself is only being written in this step."""
+        """Send a message without waiting for the fsync, unless this step changed term or vote."""
         if self._state_saved:
             self._out.append(fx.SendAfterSync(peer, message))
         else:
@@ -119,7 +122,7 @@ class RaftBase:
     # --- roles -----------------------------------------------------------------------------
 
     def _turn(self, role: str, leader: str | None, reason: str, term: int | None = None) -> None:
-        """The one place where role, leader and term change."""
+        """Change role, leader and term. All such changes go through this method."""
         before = (self.role, self.term, self.leader)
         self.quiescent = False
         if term is not None and term != self.term:
@@ -150,8 +153,9 @@ class RaftBase:
 
     def _become_follower(self, term: int, leader: str | None, reason: str) -> None:
         if term != self.term:
-            # In one step the old leader brings entry 7, and a new one is heard: told that we have
-            # up to 7, it would count on its own entry 7.
+            # Drop the pending acknowledgement. Suppose that the old leader sends entry 7 and a new
+            # leader makes contact in the same step. The new leader would take an acknowledgement of
+            # index 7 to mean its own entry 7.
             self._ack_index = -1
         if leader is not None:
             self._backoff_until_ms = -NEVER_MS
@@ -160,8 +164,9 @@ class RaftBase:
         waits = self.role == FOLLOWER and leader is None
         self._turn(FOLLOWER, leader, reason, term)
         if not waits:
-            # A follower's timer starts anew only for a leader or a granted vote (§3.4): else one
-            # hasty candidate with an old log could keep everybody from campaigning for ever.
+            # A follower resets its timer only when it hears from a leader or grants a vote (§3.4).
+            # Otherwise a candidate with a stale log and a short timeout could keep all other nodes
+            # from ever campaigning.
             self._redraw_timeout()
 
     def _lay_down_leadership(self, leader: str | None) -> None:
@@ -171,10 +176,10 @@ class RaftBase:
         self._leading = None
 
     def _redraw_timeout(self) -> None:
-        """A fresh random election timeout, from now; a lone voter need not wait for anyone.
+        """Pick a new random election timeout and restart the timer. A sole voter does not wait.
 
-        After a round that nobody won, each voter draws from a slot of its own, in id order: the
-        same two do not meet again.
+        After an election without a winner, the timeout range is divided into one slot per voter, in
+        id order, so that the same two candidates do not collide again.
         """
         low, high = self.settings.election_min_ms, self.settings.election_max_ms + 1
         voters = list(self.membership.voters)
@@ -188,11 +193,11 @@ class RaftBase:
         self._restart_timer()
 
     def _restart_timer(self) -> None:
-        """Wait the drawn timeout from now, and at least as long as a backoff lasts."""
+        """Restart the election timer with the current timeout, but not to fire during a backoff."""
         self._election_ms = max(self.now_ms + self._timeout_ms, self._backoff_until_ms)
 
     def hears_leader(self) -> bool:
-        """Whether a live leader is known: then nobody gets a vote (§4.2.3, §9.6)."""
+        """Return True if a live leader is known. Such a node refuses all votes (§4.2.3, §9.6)."""
         if self.role == LEADER or self.quiescent:
             return True
         silence_ms = self.now_ms - self._leader_contact_ms
@@ -208,9 +213,9 @@ class RaftBase:
             self._leading.match_members()
             return
         self._turn(FOLLOWER, self.leader, "membership changed")
-        self._redraw_timeout()  # a lone voter's is 0
+        self._redraw_timeout()  # The timeout is 0 for a sole voter.
 
     def reconfigure(self, entry: Entry) -> None:
-        """The leader has appended a configuration: it counts at once (§4.1)."""
+        """Adopt a configuration entry as soon as the leader has appended it (§4.1)."""
         self.membership.append((entry,))
         self._members_changed()

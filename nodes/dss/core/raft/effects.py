@@ -1,15 +1,17 @@
-"""What goes into the Raft core (events) and what it asks for (effects). Plain values, no logic.
+"""The inputs (events) and outputs (effects) of the Raft core, as plain values.
 
-The embedder's contract (engine/engine.py carries it out, in production and in the simulator):
+The embedder is the code that runs a core: engine/engine.py, both in production and in the
+simulator. It must follow this contract:
 
-1. `step` a batch of events; collect the effects of all groups.
+1. Call `step` with a batch of events, and collect the effects of all groups.
 2. Write every `SaveState` and `Append` to the WAL, in order, in one write.
-3. `Send` messages may leave at once, before that write (append requests, heartbeats).
-4. fsync once for all groups.
-5. Only now send the `SendAfterSync` messages (votes, append acknowledgements), and give each group
-   that appended `Synced(index)` of its last appended entry: at once where it is a quorum of one,
-   else with its next events, since nothing is committed before somebody else answers.
-6. `Apply` entries in order; `Applied(index)` follows with the next batch.
+3. `Send` messages (append requests, heartbeats) may be sent immediately, even before that write.
+4. Call fsync once for all groups (group commit).
+5. Only then send the `SendAfterSync` messages (votes, append acknowledgements), and give each group
+   that appended a `Synced` event for its last entry. A group with a quorum of one needs the event
+   immediately. Any other group can get it with its next events, because nothing commits until a
+   follower responds.
+6. Apply the entries of each `Apply` in order, and report `Applied` with the next batch.
 """
 
 from __future__ import annotations
@@ -23,31 +25,31 @@ from dss.core.raft.messages import Configuration, Entry, Member, RaftMessage, Sn
 
 
 class Receive(msgspec.Struct, frozen=True, gc=False):
-    """A message of this group from `peer`, whose link proved its id."""
+    """A message for this group has arrived from `peer`, over an authenticated link."""
 
     peer: str
     message: RaftMessage
 
 
 class Propose(msgspec.Struct, frozen=True, gc=False):
-    """Append `payload` as a COMMAND entry. Answered in the same step: Proposed or Refused."""
+    """Append `payload` as a COMMAND entry. The same step emits Proposed or Refused."""
 
     ref: int
     payload: bytes
 
 
 class Read(msgspec.Struct, frozen=True, gc=False):
-    """ReadIndex (§6.4): answered by ReadReady(ref, index), or ReadFailed, some steps later."""
+    """Start a linearizable read (ReadIndex, §6.4). The core later emits ReadReady or ReadFailed."""
 
     ref: int
 
 
 class Tick(msgspec.Struct, frozen=True, gc=False):
-    """Time has passed: fire whatever is due at `now_ms`."""
+    """Time has passed: fire the timers that are due at the step's `now_ms`."""
 
 
 class Synced(msgspec.Struct, frozen=True, gc=False):
-    """All entries up to `index` (whose term is `term`) are durable here."""
+    """All entries up to `index`, whose entry has term `term`, are durable on this node."""
 
     index: int
     term: int
@@ -60,31 +62,33 @@ class Applied(msgspec.Struct, frozen=True, gc=False):
 
 
 class Transfer(msgspec.Struct, frozen=True, gc=False):
-    """Hand leadership to `target`, or to the most caught-up voter when None (§3.10)."""
+    """Transfer leadership to `target`, or to the most up-to-date voter if it is None (§3.10)."""
 
     target: str | None = None
 
 
 class ChangeMembers(msgspec.Struct, frozen=True, gc=False):
-    """Add `member` as a learner (voter once it has caught up), or remove it: one at a time (§4.1).
+    """Add `member` as a learner, or remove it. Only one change runs at a time (§4.1).
 
-    Answered in the same step: ChangeProposed or ChangeRefused. `remove` names an incarnation too,
-    so that a repeated removal never hits the node that took its place.
+    A learner is promoted to voter once it has caught up. The same step emits ChangeProposed or
+    ChangeRefused. A removal names the incarnation too, so that a retried removal cannot remove the
+    node's replacement.
     """
 
     ref: int
     member: Member
     remove: bool = False
     feature_level: int = BASE_LEVEL
-    """What a member to add supports: below the group's level it is refused."""
+    """The highest feature level that the new member supports. It must not be below the group's."""
 
 
 class RaiseLevel(msgspec.Struct, frozen=True, gc=False):
-    """Raise the group's feature level to `level`, which each of `members` supports and is there.
+    """Raise the group's feature level to `level`.
 
-    Answered in the same step: ChangeProposed or ChangeRefused. Members that the embedder has not
-    asked (the group has changed meanwhile) make it refused. From where the entry is applied on the
-    machines behave at `level`, whoever leads then.
+    `members` lists the nodes that the embedder has found to be connected and to support the level.
+    The request is refused if the membership has changed since that check. The same step emits
+    ChangeProposed or ChangeRefused. Each state machine switches to `level` when it applies the
+    entry, regardless of which node leads by then.
     """
 
     ref: int
@@ -93,28 +97,32 @@ class RaiseLevel(msgspec.Struct, frozen=True, gc=False):
 
 
 class Backoff(msgspec.Struct, frozen=True, gc=False):
-    """Give up a candidacy and do not campaign for `wait_ms`: how a split vote is ended.
+    """Abandon any candidacy and do not campaign for `wait_ms`, to break a repeated split vote.
 
-    Nothing happens where a live leader is known (or this is it). Hearing of a leader ends it.
+    The event is ignored by a leader and by a node that knows a live leader. The backoff ends early
+    when a leader makes contact.
     """
 
     wait_ms: int
 
 
 class Rouse(msgspec.Struct, frozen=True, gc=False):
-    """For a quiescent group: the leader's node (on a follower), or a member's (on the leader), has
-    not been heard for `election_min_ms`. The group goes back to heartbeats and timers."""
+    """Resume the heartbeats and timers of a quiescent group, because a peer has gone silent.
+
+    The embedder sends this event when nothing has arrived for `election_min_ms` from the leader's
+    node (on a follower) or from any one member's node (on the leader).
+    """
 
 
 class LinkChanged(msgspec.Struct, frozen=True, gc=False):
-    """The link to `peer` came up or broke. A broken link empties its in-flight window."""
+    """The link to `peer` came up or went down. A broken link clears the peer's in-flight window."""
 
     peer: str
     up: bool
 
 
 class SnapshotTaken(msgspec.Struct, frozen=True, gc=False):
-    """A snapshot at `index` is durable here: the log before it (less a tail) can go."""
+    """A local snapshot at `index` is durable, so the log before it can be compacted to a tail."""
 
     index: int
     term: int
@@ -129,7 +137,7 @@ class TrimLog(msgspec.Struct, frozen=True, gc=False):
 
 
 class SnapshotInstalled(msgspec.Struct, frozen=True, gc=False):
-    """The received snapshot is durable and restored: continue the log from `index`."""
+    """A snapshot from the leader is durable and restored, so the log continues from `index`."""
 
     index: int
     term: int
@@ -160,27 +168,27 @@ Event = (
 
 
 class SaveState(msgspec.Struct, frozen=True, gc=False):
-    """Persist term and vote."""
+    """Persist the current term and vote (the hard state)."""
 
     term: int
     voted_for: str | None
 
 
 class Append(msgspec.Struct, frozen=True, gc=False):
-    """Persist `entries` (consecutive); stored entries from the first one's index on are void."""
+    """Persist consecutive `entries`, replacing all stored entries from the first one's index on."""
 
     entries: tuple[Entry, ...]
 
 
 class Send(msgspec.Struct, frozen=True, gc=False):
-    """May leave before the fsync."""
+    """Send `message` to `peer` without waiting for the fsync."""
 
     peer: str
     message: RaftMessage
 
 
 class SendAfterSync(msgspec.Struct, frozen=True, gc=False):
-    """Must leave only after everything persisted so far is synced."""
+    """Send `message` to `peer` only after everything persisted so far has been synced."""
 
     peer: str
     message: RaftMessage
@@ -196,7 +204,11 @@ class SendSnapshot(msgspec.Struct, frozen=True, gc=False):
 
 
 class StoreChunk(msgspec.Struct, frozen=True, gc=False):
-    """Keep this chunk; answer `peer` after sync with SnapshotResponse, or install when whole."""
+    """Store a snapshot chunk received from `peer`.
+
+    If it completes the snapshot, install the snapshot. Otherwise send a SnapshotResponse after the
+    next sync.
+    """
 
     peer: str
     chunk: SnapshotChunk
@@ -209,12 +221,14 @@ class Apply(msgspec.Struct, frozen=True, gc=False):
 
 
 class Proposed(msgspec.Struct, frozen=True, gc=False):
+    """The proposal `ref` was appended to the leader's log at `index`."""
+
     ref: int
     index: int
 
 
 class Refused(msgspec.Struct, frozen=True, gc=False):
-    """Nothing was appended. `code` is `not_leader`, `overloaded` or `transferring`."""
+    """The proposal `ref` was not appended. `code`: `not_leader`, `overloaded` or `transferring`."""
 
     ref: int
     code: str
@@ -222,14 +236,20 @@ class Refused(msgspec.Struct, frozen=True, gc=False):
 
 
 class ChangeProposed(msgspec.Struct, frozen=True, gc=False):
-    """The configuration entry stands at `index`: it counts at once, and is made once applied."""
+    """The configuration change `ref` was appended at `index`.
+
+    Raft uses the new configuration immediately, but the change is final only once it is applied.
+    """
 
     ref: int
     index: int
 
 
 class ChangeRefused(msgspec.Struct, frozen=True, gc=False):
-    """Nothing was appended. `code` is `not_leader`, `transferring`, or one of leadership.py's."""
+    """The configuration change `ref` was not appended. `code` gives the reason.
+
+    It is `not_leader` or one of the refusal codes in leadership.py.
+    """
 
     ref: int
     code: str
@@ -237,26 +257,31 @@ class ChangeRefused(msgspec.Struct, frozen=True, gc=False):
 
 
 class MembersChanged(msgspec.Struct, frozen=True):
-    """From now on these are the members, and the level, as the log stands (a truncation may undo
-    it). The embedder must not go on with a level that it does not support."""
+    """The log now specifies different members or a different feature level.
+
+    A log truncation may still undo the change. The embedder must stop if it does not support the
+    level.
+    """
 
     configuration: Configuration
 
 
 class ReadReady(msgspec.Struct, frozen=True, gc=False):
-    """A read begun as `ref` is linearizable once `index` has been applied here."""
+    """The read `ref` may be served as soon as this node has applied the log up to `index`."""
 
     ref: int
     index: int
 
 
 class ReadFailed(msgspec.Struct, frozen=True, gc=False):
+    """The read `ref` failed, because this node is not the leader or has too many pending reads."""
+
     ref: int
     leader: str | None
 
 
 class RoleChanged(msgspec.Struct, frozen=True, gc=False):
-    """One per change of (role, term, leader); logged as one line with its reason.
+    """The role, term or leader has changed. The embedder logs the change with its `reason`.
 
     `role` is `follower`, `pre_candidate`, `candidate`, `leader` or `learner`.
     """

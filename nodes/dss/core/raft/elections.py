@@ -20,18 +20,18 @@ from dss.core.raft.leadership import Leadership
 
 
 class Elections(RaftBase):
-    """See the module."""
+    """The part of a Raft member that campaigns and votes."""
 
     @property
     def stands_for_election(self) -> bool:
-        """Whether this voter campaigns, or would at its next timeout: no live leader is known."""
+        """True if this node is a voter that knows no live leader, and so will campaign."""
         return (
             self.role not in (LEADER, LEARNER) and not self.removed_at and not self.hears_leader()
         )
 
     @property
     def backoff_ms(self) -> int:
-        """For how long (from the last step) it was asked not to campaign; 0: it was not."""
+        """The remaining backoff as of the last step, during which this node will not campaign."""
         return max(0, self._backoff_until_ms - self.now_ms)
 
     def _on_tick(self, event: fx.Tick) -> None:
@@ -49,7 +49,7 @@ class Elections(RaftBase):
             self._campaign(pre=self.settings.pre_vote, reason="election timeout")
 
     def _campaign(self, *, pre: bool, reason: str, transfer: bool = False) -> None:
-        self._retrying = True  # what is drawn now counts if this round fails
+        self._retrying = True  # The timeout picked now only matters if this round fails.
         self._redraw_timeout()
         self._votes = {}
         self._behind = 0
@@ -69,8 +69,9 @@ class Elections(RaftBase):
             pre,
             transfer,
         )
-        # Our vote for ourselves must be on disk before anybody hears of it. Else: we ask, crash,
-        # come back without it, and vote for another candidate of the same term. Both may win.
+        # The candidate's vote for itself must be durable before any peer learns of it. Otherwise
+        # the node could request votes, crash, restart without the vote, and vote for another
+        # candidate in the same term. Both candidates could win.
         send = self.send if pre else self._send_synced
         for voter in self.membership.voters:
             if voter != self.node_id:
@@ -101,10 +102,12 @@ class Elections(RaftBase):
         self._leading = Leadership(self)
 
     def _is_up_to_date(self, request: msg.VoteRequest) -> bool:
-        """§3.6.1: the candidate's log must be at least as good as ours."""
+        """Return True if the candidate's log is at least as up to date as this node's (§3.6.1)."""
         if not self.membership.members:
-            # We have left, or joined and heard nothing: whoever needs our vote has brought us a log
-            # that names us. A member that slept while its group moved would win with ours.
+            # This node has left the group, or has joined and not yet received its log. A group that
+            # needs its vote has already sent it a configuration that lists it. If it voted now, its
+            # empty log could elect a stale member that was offline while the group moved to other
+            # nodes.
             return False
         last_term = self.log.last_term
         if request.last_term != last_term:
@@ -112,8 +115,11 @@ class Elections(RaftBase):
         return request.last_index >= self.log.last_index
 
     def _on_vote_request(self, peer: str, request: msg.VoteRequest) -> None:
-        """Whoever asks gets an answer, from a learner too: the candidate's log may hold a newer
-        configuration, in which they are voters; it is the one who counts (§4.1)."""
+        """Respond to a vote or pre-vote request, even as a learner and even from a non-member.
+
+        The candidate's log may hold a newer configuration in which both nodes are voters, so the
+        candidate decides which votes count (§4.1).
+        """
         up_to_date = self._is_up_to_date(request)
         if request.pre:
             granted = request.term > self.term and not self.hears_leader() and up_to_date
@@ -123,9 +129,9 @@ class Elections(RaftBase):
             if not up_to_date:
                 self._stand_instead()
             return
-        # We gave no vote in this term, and yet know its leader: a candidate that asks late cannot
-        # win any more, and our vote would only put off the moment when we notice that the leader is
-        # gone.
+        # A node that already knows this term's leader refuses the vote even if it has not voted.
+        # The late candidate cannot win, and granting the vote would reset the timer and so delay
+        # the detection of a failed leader.
         free = self.voted_for is None and self.leader is None
         granted = (free or self.voted_for == peer) and up_to_date
         if granted:
@@ -135,34 +141,40 @@ class Elections(RaftBase):
             if self.role == PRE_CANDIDATE:
                 self._become_follower(self.term, None, f"voted for {peer}")
             self._restart_timer()
-        # It leaves once our vote is on disk. Else: we crash, come back without it, and vote for
-        # another candidate of this term as well.
+        # The response must wait until the vote is durable. Otherwise this node could crash, restart
+        # without the vote, and vote for a second candidate in the same term.
         behind, outside = not up_to_date, self.outside(peer)
         answer = msg.VoteResponse(self.group, self.term, granted, False, behind, outside)
         self._send_synced(peer, answer)
 
     def _stand_instead(self) -> None:
-        """Somebody whose log is behind ours asks for a pre-vote, as whom the last leader served
-        lazily must: it cannot win while we are needed, so that we need not wait any longer."""
+        """Campaign early, because a node with a less up-to-date log has requested a pre-vote.
+
+        This is normal with thrifty replication, where lazy voters lag behind. Such a candidate
+        cannot win if it needs this node's vote, so waiting for the full election timeout would only
+        prolong the outage.
+        """
         if self.role != FOLLOWER or not self.stands_for_election or self.backoff_ms:
             return
-        # Of three voters one leads no more and one has asked; among more, several may think so.
+        # With three voters, one is the failed leader and one sent the request, so no other node
+        # will react. With more voters several may react, so add jitter.
         spread_ms = self.settings.link_lost_min_ms if len(self.membership.voters) > 3 else 0
         wait_ms = self._rng.randrange(0, spread_ms + 1)
         self._election_ms = min(self._election_ms, self.now_ms + wait_ms)
         self._tick_due = True
 
     def outside(self, peer: str) -> int:
-        """Up to where `peer` is no member for certain; 0: it is one, or may be."""
+        """Return a committed index at which `peer` is not a member, or 0 if it may be a member."""
         membership, commit = self.membership, self.commit_index
         certain = membership.index <= commit and membership.members
         return commit if certain and peer not in membership.members else 0
 
     def _hear_outside(self, peer: str, index: int) -> None:
-        """A member says that at `index` we are none. Its farewell did not reach us (§4.2.3).
+        """Stop campaigning, because `peer` reports that this node is not a member as of `index`.
 
-        Our vote is not needed any more, and whoever lets us in again will write to us: so it costs
-        nobody anything that we do not campaign, until we hear from a leader.
+        This happens when the entry that removed this node never reached it (§4.2.3). Staying
+        passive until a leader makes contact is safe: the group no longer needs this node, and a
+        leader that adds it again will send it entries.
         """
         snapshot = self.log.snapshot
         known = max(self.membership.index, snapshot.index if snapshot is not None else 0)

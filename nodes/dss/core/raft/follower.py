@@ -1,4 +1,4 @@
-"""A follower's half: its log follows the leader's, by entries or by a snapshot.
+"""The follower's side of replication: accepting entries and snapshots from the leader.
 
 Source: Raft thesis (Ongaro 2014) §3.5, §3.6, §5.
 """
@@ -16,10 +16,10 @@ from dss.core.raft.messages import Entry
 
 
 class Follower(Elections):
-    """See the module."""
+    """The part of a Raft member that handles appends, heartbeats and snapshots from the leader."""
 
     def _follow(self, peer: str) -> None:
-        """A message from this term's leader."""
+        """Accept `peer` as the leader of the current term, and reset the election timer."""
         if self.leader != peer or self.role == PRE_CANDIDATE:
             assert self.leader is None, f"two leaders in term {self.term}: {self.leader} and {peer}"
             self._become_follower(self.term, peer, f"{peer} leads")
@@ -33,9 +33,9 @@ class Follower(Elections):
         prev, entries = request.prev_index, request.entries
         last = prev + len(entries)
         if prev < self.commit_index:
-            # A request that was held up on its way begins before what is committed here, where our
-            # log may be compacted: its first terms could not be compared. They need not be: what is
-            # committed here is the leader's too (leader completeness).
+            # A delayed request can start before this node's commit index, where the log may be
+            # compacted and terms cannot be compared. Those entries can be skipped: by leader
+            # completeness, the leader has every entry that is committed here.
             entries = entries[self.commit_index - prev :]
             prev = self.commit_index
             last = max(last, prev)
@@ -44,9 +44,10 @@ class Follower(Elections):
             return
         if entries:
             if prev < log.last_index:
-                # After its link broke, the leader sends 5 and 6 once more. We have up to 9, and our
-                # word for them may be on its way: only a difference cuts the log, never the end of
-                # a request.
+                # Truncate only at a real conflict, never at the end of a request. Suppose that the
+                # leader resends entries 5 and 6 after a broken link, while this node has entries up
+                # to 9. The acknowledgement of 7 to 9 may already be in flight, so those entries
+                # must stay.
                 same = log.first_conflict(entries)
                 entries = entries[same:]
             if entries:
@@ -54,8 +55,8 @@ class Follower(Elections):
                     self._truncate_from(entries[0].index)
                 self._append_received(entries)
         self._ack_index = max(self._ack_index, last)
-        # Not further than this request has compared: an empty one with prev 4 and commit 6 says
-        # nothing of the entries 5 and 6 that we may have from a deposed leader.
+        # Commit no further than this request has verified. An empty request with prev_index 4 and
+        # commit 6 says nothing about local entries 5 and 6, which may come from a deposed leader.
         self._follow_commit(min(request.commit, last))
 
     def _reject(self, peer: str, request: msg.AppendRequest) -> None:
@@ -89,7 +90,7 @@ class Follower(Elections):
             self.commit_index = commit
 
     def _send_ack(self) -> None:
-        """One acknowledgement for all append requests of this step."""
+        """Send a single acknowledgement for all append requests of this step."""
         index, self._ack_index = self._ack_index, -1
         if self.leader is not None and self.leader != self.node_id:
             answer = msg.AppendResponse(self.group, self.term, True, index)
@@ -97,7 +98,8 @@ class Follower(Elections):
 
     def _on_heartbeat(self, peer: str, heartbeat: msg.Heartbeat) -> None:
         self._follow(peer)
-        if self.membership.listed:  # else it may speak of what our lost disk acknowledged
+        # For a non-member, `commit` may rely on acknowledgements from a disk that was since lost.
+        if self.membership.listed:
             self._follow_commit(heartbeat.commit)
         if heartbeat.quiesce and heartbeat.commit == self.commit_index == self.log.last_index:
             self.quiescent = True
@@ -106,7 +108,7 @@ class Follower(Elections):
     def _on_snapshot_chunk(self, peer: str, chunk: msg.SnapshotChunk) -> None:
         self._follow(peer)
         if self.log.term_at(chunk.index) == chunk.snapshot_term:
-            self._follow_commit(chunk.index)  # our log reaches it already
+            self._follow_commit(chunk.index)  # The local log already contains that entry.
         if chunk.index <= self.commit_index:
             self._ack_index = max(self._ack_index, self.commit_index)
             return

@@ -1,8 +1,7 @@
-"""What a leader has beside a follower's state: followers' progress, reads, hand-over, log time.
+"""The leader's state and logic: commits, reads, membership changes, leader transfer, log time.
 
-Lives from the election to the step-down: `Raft` makes one, sends it events and drops it, so no
-state of one term can leak into the next. Source: Raft thesis §3.5-3.6, §3.10, §4.1-4.2, §6.2
-(check-quorum), §6.4.
+A `Leadership` object exists from the election until the step-down, so no leader state can leak from
+one term into the next. Source: Raft thesis §3.5-3.6, §3.10, §4.1-4.2, §6.2 (check-quorum), §6.4.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Leadership(Replication):
-    """One term of leadership. Methods named `on_*` take events; `finish` ends each step."""
+    """The leader's state for one term. `on_*` methods handle events; `finish` ends each step."""
 
     __slots__ = (
         "_log_clock_ms",
@@ -37,32 +36,32 @@ class Leadership(Replication):
 
     def __init__(self, raft: RaftBase) -> None:
         super().__init__(raft)
-        self._quiet = 0  # idle heartbeats in a row
-        self._quiet_index = -1  # the log's end at the last one
+        self._quiet = 0  # Consecutive heartbeats at which the group was idle.
+        self._quiet_index = -1  # The last log index at the previous heartbeat.
         self.reads = ReadRounds()
         self.heartbeat_due_ms = self._next_heartbeat_ms()
         self.transfer_until_ms = 0
         self._log_ms_base = raft.log.last_log_ms
-        self._log_clock_ms: int | None = None  # when the own no-op was applied
+        self._log_clock_ms: int | None = None  # When this term's no-op was applied.
         self.noop_index = self._append(msg.NOOP, b"", self._log_ms_base)
 
     def log_ms(self, now_ms: int) -> int:
-        """What this leader stamps: the clock stands still until its no-op is applied."""
-        # Three seconds without a leader: nobody could renew a lease. They do not count, so that a
-        # holder that did nothing wrong does not lose its lock to an election.
+        """Return the log time for a new entry. It is paused until this term's no-op is applied."""
+        # Time without a leader does not count, because clients cannot renew leases during it.
+        # Otherwise a healthy lock holder could lose its lock to a slow election.
         if self._log_clock_ms is None:
             return self._log_ms_base
         elapsed_ms = now_ms - self._log_clock_ms
         return max(self._log_ms_base + elapsed_ms, self._log.last_log_ms)
 
     def finish(self) -> None:
-        """Before the step's effects are collected: commit, then begin reads."""
+        """End a step: advance the commit index, then start a read round for any waiting reads."""
         if self._commit_dirty:
             self._advance_commit()
             self._promote_learners()
-        # Our predecessor may have committed and answered entry 9, and told us of 7 only. Our log
-        # has 9, but we do not know that it counts: a read now would miss it. Our no-op comes behind
-        # it.
+        # Reads wait until this term's no-op is committed. The previous leader may have committed
+        # and acknowledged entry 9 while this node only knows of a commit index of 7, so a read now
+        # would miss entry 9. Committing the no-op commits everything before it.
         if self.reads.waiting and self._raft.commit_index >= self.noop_index:
             self._begin_read_round()
 
@@ -102,23 +101,25 @@ class Leadership(Replication):
         self._commit_dirty = True
 
     def _quorum_value(self, own: int, others: dict[str, int]) -> int:
-        """The largest value that a quorum of voters has reached."""
+        """Return the largest value that a quorum of voters has reached."""
         raft = self._raft
         reached = [others[v] if v != raft.node_id else own for v in raft.membership.voters]
         reached.sort(reverse=True)
         return reached[raft.membership.quorum - 1]
 
     def _advance_commit(self) -> None:
-        """§3.6.2: count replicas only of this term's entries; ourselves only when synced."""
+        """Commit the newest entry of this term that is durable on a quorum (§3.6.2)."""
         self._commit_dirty = False
         raft = self._raft
         index = self._quorum_value(
             raft.synced_index, {peer: p.match for peer, p in self.peers.items()}
         )
-        # Of five, S1 leads term 2, brings entry 2 to S2 and dies. S5 leads term 3, writes another
-        # entry 2 and dies. S1 leads term 4 and brings its old entry to S3: three have it, and yet
-        # S5 can win term 5 and overwrite it, since its last term is the newer one. Not so once an
-        # entry of term 4 is on three disks; that one commits all before it (thesis fig. 3.7).
+        # Entries of earlier terms are never committed by counting replicas (thesis fig. 3.7). With
+        # five voters: S1 leads term 2, replicates entry 2 to S2 and crashes. S5 leads term 3,
+        # appends a different entry 2 and crashes. S1 leads term 4 and replicates its old entry to
+        # S3. Three nodes now have that entry, yet S5 can still win term 5 and overwrite it, because
+        # its last term is newer. That becomes impossible once an entry of term 4 is on three disks,
+        # which also commits all entries before it.
         if index > raft.commit_index and self._log.term_at(index) == raft.term:
             raft.commit_index = index
             if not self.thrift.eager and self.transfer_target is None:
@@ -141,7 +142,7 @@ class Leadership(Replication):
         raft.emit(fx.ChangeProposed(event.ref, self._reconfigure(configuration)))
 
     def on_raise_level(self, event: fx.RaiseLevel) -> None:
-        """One change at a time: no member can come or go between the question and the entry."""
+        """Append a LEVEL entry, unless the membership has changed since the embedder checked it."""
         raft = self._raft
         configuration = raft.membership.configuration
         code = self._why_no_change()
@@ -161,8 +162,12 @@ class Leadership(Replication):
         return self._append(msg.CONFIGURATION, payload, self.log_ms(self._raft.now_ms))
 
     def _why_no_change(self) -> str:
-        """§4.1: one change at a time; and the first one only after the no-op of this term is
-        committed, so that two leaders never work from configurations that differ by two steps."""
+        """Return the code that forbids a configuration change right now, or "" if there is none.
+
+        Only one change may be uncommitted at a time (§4.1). The first change must also wait until
+        this term's no-op is committed, so that two leaders never use configurations that differ by
+        two changes.
+        """
         raft = self._raft
         if self.transfer_target is not None:
             return "transferring"
@@ -171,6 +176,7 @@ class Leadership(Replication):
         return "change_under_way" if raft.commit_index < raft.membership.index else ""
 
     def _why_not_add(self, event: fx.ChangeMembers) -> str:
+        """Return the code that forbids adding this member, or "" if there is none."""
         member, membership = event.member, self._raft.membership
         known = membership.members.get(member.node_id)
         if known is None:
@@ -179,14 +185,16 @@ class Leadership(Replication):
         return "already_member" if known == member else "other_incarnation"
 
     def _why_not_remove(self, member: msg.Member) -> str:
+        """Return the code that forbids removing this member, or "" if there is none."""
         raft = self._raft
         if raft.membership.members.get(member.node_id) != member:
             return "not_member"
         if member.node_id == raft.node_id:
             return "is_leader"
         rest = [voter for voter in raft.membership.voters if voter != member.node_id]
-        # A new leader gives everybody time to answer, but counts nobody before: after a hand-over
-        # a stopped voter must not pass for one that is there.
+        # A new leader initializes `contact_ms` to give every follower time to respond, so count
+        # only followers that really have responded. Otherwise a stopped voter would appear to be
+        # alive right after a leader transfer.
         others = [self.peers[voter] for voter in rest if voter != raft.node_id]
         recent = [p for p in others if raft.now_ms - p.contact_ms <= self._settings.election_max_ms]
         answering = sum(p.heard for p in recent)
@@ -195,7 +203,7 @@ class Leadership(Replication):
         return "not_ready" if any(not p.heard for p in recent) else "breaks_quorum"
 
     def _promote_learners(self) -> None:
-        """§4.2.1: a learner that caught up within an election timeout becomes a voter."""
+        """Promote a learner that completed a catch-up round in one election timeout (§4.2.1)."""
         raft = self._raft
         if not raft.membership.learners or not self._settings.promote_learners:
             return
@@ -221,12 +229,12 @@ class Leadership(Replication):
 
     def _begin_read_round(self) -> None:
         self.reads.begin(self._raft.commit_index)
-        self._confirm_reads()  # a lone voter needs nobody
+        self._confirm_reads()  # A sole voter is its own quorum.
         if self.reads.rounds:
             self._broadcast_heartbeat()
 
     def _confirm_reads(self) -> None:
-        """Answer the rounds that a quorum has confirmed, counting ourselves."""
+        """Emit ReadReady for every read round that a quorum, including the leader, confirmed."""
         context = self._quorum_value(
             self.reads.context, {peer: p.read_context for peer, p in self.peers.items()}
         )
@@ -237,17 +245,20 @@ class Leadership(Replication):
     # --- time ------------------------------------------------------------------------------
 
     def _next_heartbeat_ms(self) -> int:
-        """The next multiple of heartbeat_ms: all groups of a process beat in one cycle."""
+        """Return the next multiple of `heartbeat_ms`, so that all groups send in the same cycle."""
         now, every = self._raft.now_ms, self._settings.heartbeat_ms
         return now - now % every + every
 
     def on_tick(self) -> bool:
-        """A heartbeat is due. False: no quorum has answered for too long, step down."""
+        """Send the heartbeats that are due. Return False if the leader must step down instead.
+
+        The leader steps down when no quorum has responded for `election_max_ms` (check-quorum).
+        """
         raft = self._raft
         now = raft.now_ms
         heard = self._quorum_value(now, {peer: p.contact_ms for peer, p in self.peers.items()})
-        # What we send arrives, but no answer does: the others hear a leader and never campaign, and
-        # nothing is committed for as long as we go on.
+        # If the leader's messages arrive but the responses do not, the followers never campaign,
+        # and nothing can be committed until this leader steps down.
         if now - heard > self._settings.election_max_ms:
             return False
         if self.transfer_target is not None and now >= self.transfer_until_ms:
@@ -264,7 +275,7 @@ class Leadership(Replication):
         return True
 
     def _is_idle(self) -> bool:
-        """Everybody has and has applied everything, answers, and nobody wants anything."""
+        """Return True if all followers are responsive and up to date, and no work is pending."""
         raft, last = self._raft, self._log.last_index
         before, self._quiet_index = self._quiet_index, last
         return (
@@ -282,9 +293,10 @@ class Leadership(Replication):
         )
 
     def rouse(self) -> None:
-        """No longer quiescent: heartbeats at once, and time for everybody to answer.
+        """Leave quiescence: make a heartbeat due now, and give the followers time to respond.
 
-        Not as if they just had: only who answers now may let the group rest again.
+        The contact times are set in the past, so that the group can quiesce again only after every
+        follower has really responded.
         """
         now = self.heartbeat_due_ms = self._raft.now_ms
         for progress in self.peers.values():
@@ -294,8 +306,8 @@ class Leadership(Replication):
         raft = self._raft
         context = self.reads.pending_context()
         for peer, progress in self.peers.items():
-            # It may hold entries of a deposed leader behind `match`, at indexes that we have
-            # committed with others: told of our commit index, it would apply its own.
+            # Beyond `match`, the follower may hold entries from a deposed leader at indexes that
+            # are now committed. Given the full commit index, it would apply those stale entries.
             commit = min(progress.match, raft.commit_index)
             beat = msg.Heartbeat(raft.group, raft.term, commit, context, quiesce)
             raft.send(peer, beat)
@@ -307,7 +319,7 @@ class Leadership(Replication):
         now = self._raft.now_ms
         progress.answered(now)
         if peer in self._raft.membership.learners:
-            self._commit_dirty = True  # look again whether it may be promoted
+            self._commit_dirty = True  # Check again whether the learner can be promoted.
         if response.context > progress.read_context:
             progress.read_context = response.context
             self._confirm_reads()
@@ -318,17 +330,22 @@ class Leadership(Replication):
             progress.waiting = False
             self._send_dirty = True
         elif progress.inflight:
-            # No acknowledgement between two heartbeats: slow disk, or requests were lost?
+            # If nothing was acknowledged between two heartbeats, either the follower's disk is slow
+            # or requests were lost. An empty append finds out which.
             if progress.match == progress.stuck_at:
                 self._ask(progress)
             progress.stuck_at = progress.match
         elif progress.match < self._log.last_index:
             self._send_dirty = True
 
-    # --- hand-over --------------------------------------------------------------------------
+    # --- leader transfer -------------------------------------------------------------------
 
     def on_transfer(self, event: fx.Transfer) -> None:
-        """§3.10: stop accepting proposals, bring the target up to date, let it campaign."""
+        """Start a leader transfer (§3.10).
+
+        The leader refuses new proposals, brings the target up to date, and then tells it to
+        campaign.
+        """
         raft = self._raft
         if self.transfer_target is not None:
             return

@@ -1,8 +1,8 @@
-"""The in-memory Raft log of one group: entries after a compacted base, plus the last snapshot.
+"""The in-memory Raft log of one group, and the metadata of its latest snapshot.
 
-Indexes are 1-based; `base_index` is the entry just before the first one held, whose term is still
-known. Source: Raft thesis §3.5, §5.1; conflict search after etcd-io/raft's `findConflictByTerm`
-idea.
+Indexes start at 1. `base_index` is the index just before the first entry in memory; its term is
+still known. Source: Raft thesis §3.5, §5.1. The conflict search follows `findConflictByTerm` in
+etcd-io/raft.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ import msgspec
 from dss.core.raft.messages import Entry
 
 ENTRY_OVERHEAD_BYTES: Final = 24
-"""What an entry costs beside its payload on the wire, roughly."""
+"""The approximate size of an entry on the wire, excluding its payload."""
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, gc=False):
-    """The newest durable snapshot: the state after `index`, whose entry had `term`."""
+    """Describes a durable snapshot of the state after the entry with this `index` and `term`."""
 
     index: int
     term: int
@@ -38,10 +38,10 @@ def _cost(entry: Entry) -> int:
 
 
 class RaftLog:
-    """Entries `base_index + 1 .. last_index`.
+    """The entries from `base_index + 1` to `last_index`.
 
-    `_bytes[i]` is the running cost of entries up to and including `_entries[i]`, so that byte
-    limits need a bisection, not a loop.
+    `_bytes[i]` is the cumulative size of the entries up to and including `_entries[i]`, so byte
+    limits can be found by binary search.
     """
 
     __slots__ = (
@@ -56,7 +56,7 @@ class RaftLog:
     )
 
     def __init__(self, snapshot: SnapshotMeta | None, entries: Sequence[Entry]) -> None:
-        """Continue from recovery: entries may overlap the snapshot (its tail) but have no gap."""
+        """Load a recovered log. `entries` may overlap the snapshot, but must not leave a gap."""
         self.snapshot = snapshot
         self.base_index = self.base_term = self.base_log_ms = 0
         self._base_bytes = 0
@@ -79,15 +79,18 @@ class RaftLog:
         self.base_index, self.base_term, self.base_log_ms = index, term, log_ms
 
     def _fit(self, held: list[Entry], snapshot: SnapshotMeta) -> list[Entry]:
-        """Keep the tail before the snapshot if it leads up to it, else only what follows."""
+        """Return the recovered entries that are consistent with `snapshot`, and set the base.
+
+        Entries before the snapshot are kept as a tail only if they lead up to the snapshot's entry.
+        """
         if not held or held[0].index > snapshot.index:
             return held
         position = snapshot.index - held[0].index
         if position >= len(held):
             return []
         if held[position].term != snapshot.term:
-            # The snapshot was installed over a log of another history: what follows in `held`
-            # belongs to that history too, unless it was appended after the installation.
+            # The snapshot was installed over a conflicting log. The later entries belong to that
+            # conflicting log too, unless they were appended after the installation.
             later = held[position + 1 :]
             return later if later and later[0].term >= snapshot.term else []
         first = held[0]
@@ -108,7 +111,7 @@ class RaftLog:
         return self._entries[-1].log_ms if self._entries else self.base_log_ms
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at `index`; None if it is compacted away or not there yet."""
+        """Return the term of the entry at `index`, or None if it is compacted or beyond the end."""
         offset = index - self.base_index
         if offset == 0:
             return self.base_term
@@ -117,19 +120,19 @@ class RaftLog:
         return self._entries[offset - 1].term
 
     def log_ms_at(self, index: int) -> int:
-        """The log time of the entry at `index`, which must be the base or held."""
+        """Return the log time of the entry at `index`, which must be the base or in memory."""
         offset = index - self.base_index
         return self.base_log_ms if offset == 0 else self._entries[offset - 1].log_ms
 
     def slice(self, first: int, last: int) -> tuple[Entry, ...]:
-        """Entries `first..last`, both held."""
+        """Return the entries from `first` to `last` inclusive, which must all be in memory."""
         base = self.base_index
         assert base < first, f"entry {first} is compacted (base {base})"
         assert last <= self.last_index, f"entry {last} is not there yet"
         return tuple(self._entries[first - base - 1 : last - base])
 
     def bytes_between(self, after: int, last: int) -> int:
-        """Cost of the entries `after + 1 .. last`."""
+        """Return the total size of the entries from `after + 1` to `last`."""
         return self._bytes_to(last) - self._bytes_to(after)
 
     def _bytes_to(self, index: int) -> int:
@@ -137,21 +140,25 @@ class RaftLog:
         return self._bytes[offset - 1] if offset > 0 else self._base_bytes
 
     def last_within(self, first: int, bytes_max: int) -> int:
-        """The last index such that `first..it` costs at most `bytes_max`; at least `first`."""
+        """Return the last index of a batch that starts at `first` and fits in `bytes_max`.
+
+        The batch always includes `first`, even if that entry alone is too large.
+        """
         limit = self._bytes_to(first - 1) + bytes_max
         if self._bytes[-1] <= limit:
             return self.last_index
         return max(first, self.base_index + bisect_right(self._bytes, limit))
 
     def count_within(self, last: int, bytes_max: int) -> int:
-        """How many of the entries that end with `last` cost at most `bytes_max`."""
+        """Return how many entries, counting backwards from `last`, fit in `bytes_max`."""
         held, before = last - self.base_index, self._bytes_to(last) - bytes_max
         return held if before <= self._base_bytes else held - bisect_left(self._bytes, before) - 1
 
     def last_with_term_at_most(self, index: int, term: int) -> int:
-        """The largest index <= `index` whose term is <= `term`: where two logs could agree.
+        """Return the largest index <= `index` whose term is <= `term`: where two logs may match.
 
-        base_index - 1 when even the base is of a later term (the caller needs a snapshot).
+        If even the base has a later term, return `base_index - 1`; the follower then needs a
+        snapshot.
         """
         index = min(index, self.last_index)
         if index < self.base_index:
@@ -163,10 +170,11 @@ class RaftLog:
         return self.base_index + found
 
     def first_conflict(self, entries: Sequence[Entry]) -> int:
-        """How many of `entries` are already here with the same term.
+        """Return how many leading `entries` are already in the log with the same term.
 
-        `entries` continue a matching prev. By log matching, agreement at one index means
-        agreement before it, so the matching ones are a prefix: usually all or none.
+        The caller must have matched the entry before them. By the log matching property, logs that
+        agree at one index agree at all earlier ones, so the matching entries form a prefix, which
+        is usually all or none of them.
         """
         first = entries[0].index
         overlap = min(len(entries), self.last_index - first + 1)
@@ -183,7 +191,7 @@ class RaftLog:
     # --- writing ---------------------------------------------------------------------------
 
     def append(self, entry: Entry) -> None:
-        """Add one entry; `entry.index` is last_index + 1."""
+        """Append one entry, whose index must be `last_index + 1`."""
         costs = self._bytes
         before = costs[-1] if costs else self._base_bytes
         costs.append(before + len(entry.payload) + ENTRY_OVERHEAD_BYTES)
@@ -191,7 +199,7 @@ class RaftLog:
         self.last_index = entry.index
 
     def extend(self, entries: Sequence[Entry]) -> None:
-        """Add consecutive entries; the first one's index is last_index + 1."""
+        """Append consecutive entries, the first of which must have index `last_index + 1`."""
         assert entries[0].index == self.last_index + 1, (entries[0].index, self.last_index)
         before = self._bytes[-1] if self._bytes else self._base_bytes
         running = accumulate(map(_cost, entries), initial=before)
@@ -201,7 +209,7 @@ class RaftLog:
         self.last_index = entries[-1].index
 
     def truncate_from(self, index: int) -> None:
-        """Forget the entries from `index` on."""
+        """Delete the entry at `index` and all later entries."""
         keep = index - self.base_index - 1
         assert keep >= 0, f"cannot truncate compacted entry {index}"
         del self._entries[keep:]
@@ -211,9 +219,10 @@ class RaftLog:
     def compact(
         self, snapshot: SnapshotMeta, tail_entries: int, keep_after: int | None = None
     ) -> None:
-        """Note a newer snapshot; drop what precedes it, except a tail for slow followers.
+        """Record a new snapshot and drop the entries that it covers.
 
-        Nothing after `keep_after` is dropped.
+        The last `tail_entries` of them are kept for slow followers, as are all entries after
+        `keep_after`.
         """
         assert self.term_at(snapshot.index) == snapshot.term, "snapshot of another history"
         self.snapshot = snapshot
@@ -230,7 +239,7 @@ class RaftLog:
             self._set_base(base, last.term, last.log_ms)
 
     def reset(self, snapshot: SnapshotMeta) -> None:
-        """Start again after an installed snapshot."""
+        """Discard all entries and restart the log at an installed snapshot."""
         self.snapshot = snapshot
         self._base_bytes = 0
         self._entries.clear()
@@ -239,7 +248,7 @@ class RaftLog:
         self.last_index = snapshot.index
 
     def check_invariants(self) -> None:
-        """Cheap enough for after every simulated step: the ends of the log, not all of it."""
+        """Check only the newest entries, so that the simulator can afford a check on every step."""
         entries = self._entries
         assert len(entries) == len(self._bytes) == self.last_index - self.base_index
         if self.snapshot is not None:

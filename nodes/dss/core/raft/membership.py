@@ -1,12 +1,14 @@
-"""Who belongs to a group, as its log says: the newest configuration entry counts once appended.
+"""Tracks a group's membership. A configuration takes effect as soon as its entry is appended.
 
-A level entry is one too: the same members, another feature level (the machine's changes when it
-is applied). The configurations behind it are kept, because a truncation brings the former one
-back. A member is an id *and* the incarnation of its data directory: a process that finds its id
-listed with another incarnation is no member (its disk was lost), and neither campaigns nor counts
-itself.
+A LEVEL entry counts as a configuration with the same members and a new feature level, although the
+state machine changes level only when it applies the entry. Earlier configurations are kept because
+a log truncation can bring one back.
 
-Source: Raft thesis §4.1; learners: §4.2.1.
+A member is identified by its node id and the incarnation of its data directory. A node that finds
+its id listed with a different incarnation has lost its disk and is not a member: it neither
+campaigns nor counts towards a quorum.
+
+Source: Raft thesis §4.1, and §4.2.1 for learners.
 """
 
 from __future__ import annotations
@@ -24,10 +26,16 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class Membership:
-    """`voters`, `learners` and `members` (both) are dicts by node id, in id order.
+    """The current configuration of a group, with lookups derived from it.
 
-    `listed`: whether this very process is a member, `votes`: a voter. `index`: of the newest
-    configuration entry; 0 when it is the founding record's or a snapshot's.
+    Attributes:
+        voters: the voters by node id, in id order.
+        learners: the learners by node id, in id order.
+        members: the voters and the learners.
+        is_member: True if this node, in its current incarnation, is a member.
+        is_voter: True if this node, in its current incarnation, is a voter.
+        index: the index of the latest configuration entry, or 0 if the configuration comes from the
+            bootstrap record or a snapshot.
     """
 
     __slots__ = (
@@ -44,7 +52,7 @@ class Membership:
     )
 
     def __init__(self, configuration: Configuration, entries: Sequence[Entry], me: Member) -> None:
-        """`me` with an empty incarnation is this id in whatever incarnation."""
+        """Replay `entries` over `configuration`. An empty incarnation in `me` matches any."""
         self._me = me
         self._history = [(0, configuration)]
         self.append(entries)
@@ -62,7 +70,7 @@ class Membership:
         self.votes = self.listed and self._me.node_id in self.voters
 
     def append(self, entries: Sequence[Entry]) -> bool:
-        """Entries were appended. True: the members are others now."""
+        """Process newly appended entries. Return True if any of them changes the configuration."""
         found = [entry for entry in entries if entry.kind in (CONFIGURATION, LEVEL)]
         for entry in found:
             self._history.append((entry.index, changed(self._history[-1][1], entry)))
@@ -71,7 +79,7 @@ class Membership:
         return bool(found)
 
     def truncate_from(self, index: int) -> bool:
-        """Entries from `index` on are gone. True: a former configuration counts again."""
+        """Undo the changes from `index` on. Return True if an earlier configuration is restored."""
         history = self._history
         if history[-1][0] < index:
             return False
@@ -81,19 +89,19 @@ class Membership:
         return True
 
     def compact(self, index: int) -> None:
-        """Everything up to `index` is committed: only its last configuration can come back."""
+        """Forget the configurations that were superseded at or before the committed `index`."""
         history = self._history
         while len(history) > 1 and history[1][0] <= index:
             del history[0]
 
     def reset(self, index: int, configuration: Configuration) -> None:
-        """Start again from a snapshot that was installed at `index`."""
+        """Discard the history and adopt the configuration of a snapshot installed at `index`."""
         self._history = [(0, known(self.configuration, index, configuration))]
         self._use()
 
 
 def encode(configuration: Configuration) -> bytes:
-    """The payload of a CONFIGURATION entry."""
+    """Encode `configuration` as the payload of a CONFIGURATION entry."""
     return _encoder.encode(configuration)
 
 
@@ -102,27 +110,31 @@ def decode(payload: bytes) -> Configuration:
 
 
 def encode_level(level: int) -> bytes:
-    """The payload of a LEVEL entry: an array, for what may be said beside the level one day."""
+    """Encode the payload of a LEVEL entry. It is an array so that fields can be added later."""
     return _encoder.encode((level,))
 
 
 def changed(configuration: Configuration, entry: Entry) -> Configuration:
-    """What a CONFIGURATION or LEVEL entry makes of the one before it."""
+    """Return the configuration that results from applying a CONFIGURATION or LEVEL entry."""
     if entry.kind == CONFIGURATION:
         return known(configuration, entry.index, decode(entry.payload))
     return replace(configuration, feature_level=level_in(entry))
 
 
 def known(before: Configuration, index: int, found: Configuration) -> Configuration:
-    """What a node that went by `before` makes of the configuration `found` at `index`: who has left
-    by then knows nobody yet."""
+    """Return the configuration to use after seeing the configuration `found` at `index`.
+
+    That is normally `found`. A node that left the group and is replaying the log ignores the
+    members of configurations up to `before.left_at`, which could make it a voter with an incomplete
+    log, and takes only their feature level.
+    """
     if index <= before.left_at:
         return replace(before, feature_level=found.feature_level)
     return found
 
 
 def level_in(entry: Entry) -> int:
-    """What a LEVEL entry raises the group to."""
+    """Return the feature level stored in a LEVEL entry."""
     (level,) = _level_decoder.decode(entry.payload)
     return level
 
@@ -132,7 +144,7 @@ def with_learner(configuration: Configuration, member: Member) -> Configuration:
 
 
 def promoted(configuration: Configuration, node_id: str) -> Configuration:
-    """The learner `node_id` as a voter."""
+    """Return `configuration` with the learner `node_id` promoted to voter."""
     (member,) = (m for m in configuration.learners if m.node_id == node_id)
     return replace(
         configuration,

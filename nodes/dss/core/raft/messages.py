@@ -1,8 +1,8 @@
-"""Raft's wire messages, log entries and configurations: frozen structs, encoded by position.
+"""Raft's wire messages, log entries and configurations, as structs encoded by position.
 
-A new field goes last, with a default (old nodes skip it, new nodes default it). The sender is
-not in the message: the link that carried it proved who it is. Source: Raft thesis (Ongaro 2014)
-§3, §4.2.1, §6.4, §9.6; etcd-io/raft for ReadIndex contexts.
+A new field must go last and have a default, so that old nodes skip it and new nodes can do without
+it. Messages do not name their sender, because the link is authenticated. Source: Raft thesis
+(Ongaro 2014) §3, §4.2.1, §6.4, §9.6; etcd-io/raft for ReadIndex contexts.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ NOOP: Final = 0
 COMMAND: Final = 1
 CONFIGURATION: Final = 2
 LEVEL: Final = 3
-"""Raises the group's feature level; the members stay. Any other kind is of a newer release."""
+"""The kind of entry that raises the group's feature level. Higher kinds are from newer releases."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One log entry. `payload` is opaque here: for COMMAND a msgpack array of command items."""
+    """A log entry. For a COMMAND entry, `payload` is a msgpack array that Raft does not inspect."""
 
     index: int
     term: int
@@ -31,27 +31,31 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A voter or learner: its id and the incarnation of its data directory."""
+    """A voter or learner, identified by its node id and the incarnation of its data directory."""
 
     node_id: str
     incarnation: str
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
-    """Who belongs to a group, and at which feature level. Members are sorted by node_id."""
+    """A group's members, sorted by node id, and its feature level."""
 
     voters: tuple[Member, ...]
     learners: tuple[Member, ...] = ()
     feature_level: int = BASE_LEVEL
     left_at: int = 0
-    """Of a node that has given the group's data up, and has no members here: at this entry it was
-    none. When it is let in again it gets the old entries anew, and must not vote by those."""
+    """On a node that left the group and discarded its data: an index at which it was not a member.
+
+    If the node is added again, it receives the old entries again, and must not vote on the basis of
+    configurations up to this index. The value is 0 on all other nodes.
+    """
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """RequestVote (§3.4), or with `pre` PreVote (§9.6: `term` is the term it would have).
+    """A RequestVote (§3.4) or, if `pre` is set, a PreVote (§9.6).
 
-    `transfer` marks a campaign ordered by TimeoutNow: it overrides leader stickiness (§4.2.3).
+    In a PreVote, `term` is the term in which the sender would campaign. `transfer` marks a campaign
+    started by TimeoutNow, which overrides leader stickiness (§4.2.3).
     """
 
     group: int
@@ -63,10 +67,12 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False)
 
 
 class VoteResponse(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """`term` echoes the request's term when granted, else is the responder's own term.
+    """The response to a VoteRequest.
 
-    `behind`: refused because the candidate's log is behind, whoever else gets the vote.
-    `outside`, if not 0: at this index, which is committed, the candidate is no member.
+    Attributes:
+        term: the request's term if the vote is granted, otherwise the responder's own term.
+        behind: True if the candidate's log is behind the responder's.
+        non_member_at: a committed index at which the candidate is not a member, or 0.
     """
 
     group: int
@@ -78,7 +84,7 @@ class VoteResponse(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False
 
 
 class AppendRequest(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """AppendEntries (§3.5). Empty `entries` probes; heartbeats are their own message."""
+    """An AppendEntries request (§3.5). An empty one is a probe; heartbeats use `Heartbeat`."""
 
     group: int
     term: int
@@ -89,10 +95,11 @@ class AppendRequest(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=Fals
 
 
 class AppendResponse(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """`index` is the durable match when `ok`, else the rejected prev_index.
+    """The response to an AppendRequest.
 
-    On rejection `hint_index`/`hint_term` say where the follower's log could agree: the largest
-    index <= prev_index whose term is <= the leader's prev_term (conflict backtracking).
+    If `ok`, the follower's log durably matches the leader's up to `index`. Otherwise `index` is the
+    rejected `prev_index`, and `hint_index` and `hint_term` tell the leader where to retry: at the
+    follower's largest index <= `prev_index` whose term is <= the request's `prev_term`.
     """
 
     group: int
@@ -104,10 +111,14 @@ class AppendResponse(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=Fal
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """`commit` is min(match, leader's commit); `context` numbers the ReadIndex round (0: none).
+    """The leader's periodic message to a follower.
 
-    `quiesce`: the group is idle and this is the last one: whoever has all of `commit` lets its
-    timer rest for as long as the leader's node is heard.
+    Attributes:
+        commit: the leader's commit index, capped at the follower's match index.
+        context: the number of the ReadIndex round to confirm, or 0.
+        quiesce: True if the group is idle and this is the last heartbeat. A follower whose log ends
+            at `commit` suspends its election timer for as long as the leader's node stays in
+            contact.
     """
 
     group: int
@@ -125,15 +136,18 @@ class HeartbeatResponse(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=
 
 NODE_GROUP: Final = 2**32 - 1
 NODE_BEAT: Final = HeartbeatResponse(NODE_GROUP, 0)
-"""What nodes with quiescent groups in common send each other instead of those groups' heartbeats.
-It belongs to no group; a version that does not know it ignores it."""
+"""A node-level heartbeat that replaces the heartbeats of all quiescent groups shared by two nodes.
+
+It is addressed to a group that does not exist, so releases that do not know it ignore it.
+"""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """A piece of a snapshot at `index`/`snapshot_term`; `size` is the whole length in bytes.
+    """One chunk of the snapshot taken at `index` and `snapshot_term`.
 
-    `checksum` is of the whole: pieces of two encodings of one state never come together. 0: the
-    sender's version does not tell.
+    `size` and `checksum` describe the whole snapshot. The checksum keeps a receiver from mixing
+    chunks of two different encodings of the same state; it is 0 if the sender's release predates
+    the field.
     """
 
     group: int
@@ -149,7 +163,7 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=Fals
 
 
 class SnapshotResponse(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """`offset` is how many bytes of the snapshot at `index` are held: the next one wanted."""
+    """Acknowledges the first `offset` bytes of the snapshot at `index`, and requests the rest."""
 
     group: int
     term: int
@@ -158,7 +172,7 @@ class SnapshotResponse(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=F
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """The leader asks this follower to campaign at once (§3.10)."""
+    """Tells a follower to campaign immediately, as the last step of a leader transfer (§3.10)."""
 
     group: int
     term: int
@@ -177,6 +191,9 @@ RaftMessage = (
 )
 
 ANSWERS: Final = (VoteResponse, AppendResponse, HeartbeatResponse, SnapshotResponse)
-"""What is counted. It counts only from a member, in the incarnation that the receiver's own
-configuration lists: a lost disk must not vote or acknowledge under its old name. Requests are
-looked at whoever sends them (§4.1): the receiver's configuration may lag behind the sender's."""
+"""The message types that count towards a quorum or towards a follower's progress.
+
+They are accepted only from a member with the incarnation listed in the receiver's configuration, so
+a node that lost its disk cannot vote or acknowledge under its old identity. Requests are accepted
+from any sender, because the receiver's configuration may be out of date (§4.1).
+"""

@@ -1,8 +1,12 @@
-"""What a leader knows about one follower, and how much it may send to it.
+"""The leader's view of one follower, and flow control for the messages sent to it.
 
-Three states: PROBE (one request at a time until the logs meet), REPLICATE (a pipelined window),
-SNAPSHOT (chunks, one in flight). Source: Raft thesis §10.2.1 (pipelining), §5.1; the three states
-as in etcd-io/raft's tracker.
+A follower is in one of three states, as in the tracker package of etcd-io/raft:
+
+* PROBE: the leader sends one request at a time until it finds where the logs match.
+* REPLICATE: the leader pipelines requests within an in-flight window.
+* SNAPSHOT: the leader sends a snapshot, one chunk at a time.
+
+Source: Raft thesis §5.1, §10.2.1.
 """
 
 from __future__ import annotations
@@ -16,14 +20,19 @@ SNAPSHOT: Final = "snapshot"
 
 
 class Progress:
-    """One follower or learner in the leader's term.
+    """The replication state of one follower or learner during the leader's term.
 
-    `match` is durable there; `next` is the next index to send; `waiting` (PROBE) means a request
-    is out; `contact_ms` is when it last answered, at first when the leader began; `heard` says
-    whether it ever did in this term; `read_context` is the last ReadIndex round it confirmed;
-    `stuck_at` is the match seen at the last heartbeat response. `round_target` and
-    `round_began_ms` are a learner's catch-up round: what it must have, and since when (§4.2.1).
-    `snapshot_moved_ms` is when a piece of the snapshot last arrived, or its first one left.
+    Attributes:
+        match: the highest index known to be durable on the follower.
+        next: the index of the next entry to send.
+        probe_sent: True if, in PROBE, the leader is waiting for a response.
+        contact_ms: when the follower last responded; initially when tracking began.
+        has_responded: True if the follower has responded at all in this term.
+        read_context: the last ReadIndex round that the follower confirmed.
+        match_at_heartbeat: `match` at the previous heartbeat response, to detect a stall.
+        round_target: the index that a learner must reach in its current catch-up round (§4.2.1).
+        round_began_ms: when that round began.
+        snapshot_progress_ms: when a snapshot chunk was last acknowledged, or the transfer began.
     """
 
     __slots__ = (
@@ -65,12 +74,12 @@ class Progress:
         self.snapshot_sent_ms = self.snapshot_moved_ms = 0
 
     def answered(self, now_ms: int) -> None:
-        """Any answer from it, whatever it says."""
+        """Record that the follower has responded, whether with success or a rejection."""
         self.contact_ms = now_ms
         self.heard = True
 
     def begin_round(self, target: int, now_ms: int) -> None:
-        """A learner must now reach `target` within an election timeout."""
+        """Start a catch-up round, in which a learner must reach `target` within a timeout."""
         self.round_target = target
         self.round_began_ms = now_ms
 
@@ -79,21 +88,21 @@ class Progress:
         self.inflight_bytes = 0
 
     def become_probe(self, next_index: int) -> None:
-        """Find where the logs meet, starting before `next_index`."""
+        """Enter PROBE, to search for the point where the logs match, starting at `next_index`."""
         self.state = PROBE
         self.waiting = False
         self.next = max(next_index, self.match + 1)
         self._clear_window()
 
     def become_replicate(self) -> None:
-        """The logs meet at `match`: send all that follows."""
+        """Enter REPLICATE, to pipeline all entries after `match`."""
         self.state = REPLICATE
         self.waiting = False
         self.next = self.match + 1
         self._clear_window()
 
     def become_snapshot(self, index: int, size: int, now_ms: int) -> None:
-        """It needs entries that are compacted: send the snapshot at `index` from its start."""
+        """Enter SNAPSHOT, because the follower needs entries that have been compacted."""
         self.state = SNAPSHOT
         self.waiting = False
         self._clear_window()
@@ -106,17 +115,17 @@ class Progress:
         self.snapshot_sent_ms = now_ms
 
     def has_room(self, count_max: int, bytes_max: int) -> bool:
-        """Whether another request may leave (a lone one may be larger than the window)."""
+        """Return True if the in-flight window is not full. A request may overshoot `bytes_max`."""
         return len(self.inflight) < count_max and self.inflight_bytes < bytes_max
 
     def sent(self, last_index: int, size: int) -> None:
-        """Entries up to `last_index`, costing `size` bytes, are on their way."""
+        """Add a request of `size` bytes that ends at `last_index` to the in-flight window."""
         self.next = last_index + 1
         self.inflight.append((last_index, size))
         self.inflight_bytes += size
 
     def acknowledged(self, index: int) -> bool:
-        """Everything up to `index` is durable there. True when that is news."""
+        """Record an acknowledgement up to `index`. Return True if it advances `match`."""
         if index <= self.match:
             return False
         self.match = index
@@ -128,10 +137,10 @@ class Progress:
         return True
 
     def is_stale_rejection(self, rejected: int) -> bool:
-        """A delayed or repeated refusal of a prev_index we no longer wonder about."""
-        # Of eight requests in flight the first one does not fit, so all eight are refused. The
-        # first refusal sends us back to where the logs may meet; the other seven must not, again
-        # and again.
+        """Return True if a rejection of prev_index `rejected` is outdated and must be ignored."""
+        # If the first of eight pipelined requests does not match, the follower rejects all eight.
+        # The first rejection makes the leader backtrack; the other seven must not make it start
+        # over.
         if self.state == PROBE:
             return rejected != self.next - 1
         return rejected <= self.match

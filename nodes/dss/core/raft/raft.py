@@ -1,12 +1,13 @@
-"""One Raft group as a pure state machine: `step(events, now_ms) -> effects`.
+"""One member of a Raft group, as a pure state machine: `step(events, now_ms) -> effects`.
 
-The embedder's contract stands in effects.py. Three rules on top of it:
+effects.py states the embedder's contract. Three more rules apply:
 
-* A `Tick` is looked at after all other events of its step, so a late answer beats a timer.
-* A whole snapshot (the `StoreChunk` that completes it) is installed within the cycle that
-  emitted it: `SnapshotInstalled` is the first event of the group's next step.
-* `SnapshotInstalled(index)` means the machine now stands at `index`, even if it had been
-  further: entries after it that are held here are handed out again.
+* A `Tick` is handled after all other events of its step, so a response that arrives just in time
+  prevents the timeout.
+* The embedder must install a snapshot in the same cycle as the `StoreChunk` that completes it.
+  `SnapshotInstalled` must be the first event of the group's next step.
+* `SnapshotInstalled(index)` means that the state machine is now at `index`, even if it had applied
+  more. The core emits any later committed entries again.
 
 Source: Raft thesis (Ongaro 2014) §3, §4.2, §6.4, §9.6, §10.2; etcd-io/raft for the corner cases.
 """
@@ -28,19 +29,19 @@ __all__ = ["NEVER_MS", "Raft"]
 
 
 class Raft(Follower):
-    """One group's member. `step` is the only mutator; everything else reads.
+    """One member of a Raft group. Callers change its state only through `step`.
 
     Args:
-        group: the Raft group's id, on every message.
-        node_id: this member.
-        incarnation: of its data directory: where the configuration lists its id with another one,
-            it is no member. Empty: its id is enough.
-        configuration: the group's members as recovery knows them (snapshot or founding record).
+        group: the group's id, which every message carries.
+        node_id: this node's id.
+        incarnation: the incarnation of this node's data directory. If the configuration lists the
+            node with a different one, the node is not a member. An empty string matches any.
+        configuration: the members according to the snapshot or the bootstrap record.
         term, voted_for: the recovered hard state.
-        snapshot: the newest durable snapshot, already restored into the machine.
-        entries: the recovered log; may overlap the snapshot, must leave no gap after it.
-        rng: seeded; draws the election timeouts.
-        now_ms: monotonic ms.
+        snapshot: the latest durable snapshot, already restored into the state machine.
+        entries: the recovered log. It may overlap the snapshot, but must not leave a gap after it.
+        rng: the source of the random election timeouts.
+        now_ms: the monotonic time.
     """
 
     @cached_property
@@ -77,12 +78,11 @@ class Raft(Follower):
             msg.TimeoutNow: self._on_timeout_now,
         }
 
-    # --- public reading --------------------------------------------------------------------
+    # --- read-only interface ---------------------------------------------------------------
 
     @property
     def next_deadline_ms(self) -> int:
-        """When a Tick is wanted next: heartbeat, entries that gather, or election; NEVER_MS: it has
-        no timer or rests."""
+        """The time at which the core next needs a Tick, or NEVER_MS if no timer is running."""
         if self.quiescent:
             return NEVER_MS
         leading = self._leading
@@ -93,7 +93,7 @@ class Raft(Follower):
 
     @property
     def snapshot_in_transfer(self) -> int | None:
-        """The oldest snapshot that this leader is sending: its file must stay until it is there."""
+        """The index of the oldest snapshot being sent to a follower. Its file must be kept."""
         return self._leading.snapshot_in_transfer() if self._leading is not None else None
 
     @property
@@ -107,7 +107,7 @@ class Raft(Follower):
         return min(useful, default=self.log.last_index)
 
     def status(self) -> dict[str, Any]:
-        """JSON-able; the `groups` item of GET /v1/raft/status."""
+        """Return this group's entry in the `groups` list of GET /v1/raft/status."""
         listed = self.membership.listed
         return {
             "group_id": self.group,
@@ -132,7 +132,7 @@ class Raft(Follower):
         }
 
     def check_invariants(self) -> None:
-        """Raise AssertionError, with the story, when this state is impossible."""
+        """Raise AssertionError, with the trace of recent events, if an invariant is violated."""
         try:
             self._check()
         except AssertionError as error:
@@ -162,11 +162,11 @@ class Raft(Follower):
     # --- step ------------------------------------------------------------------------------
 
     def step(self, events: Sequence[fx.Event], now_ms: int) -> list[fx.Effect]:
-        """Take in a batch of events; what must be done about them, in order.
+        """Process a batch of events and return the effects to execute, in order.
 
         Raises:
-            AssertionError: the impossible happened (its text ends with the story): this member
-                must not go on.
+            AssertionError: an invariant is violated, and the node must stop. The message ends with
+                the trace of recent events.
         """
         try:
             return self._step(events, now_ms)
@@ -203,10 +203,10 @@ class Raft(Follower):
 
     def _hand_out(self) -> None:
         applied, align = self.applied_index, self.settings.apply_align_entries
-        step_end = applied - applied % align + align  # a snapshot may be taken there
+        step_end = applied - applied % align + align  # A snapshot may be taken at this index.
         last = min(self.commit_index, applied + self.settings.max_apply_entries, step_end)
-        # A snapshot that was completed in this step replaces the machine's state within this cycle:
-        # what is applied beside it would be lost, or done twice. The next step hands it out.
+        # A snapshot completed in this step will replace the machine's state within this cycle, so
+        # entries applied alongside it would be lost or applied twice. The next step emits them.
         if last > self._handed_index and not self._holds_apply:
             self._out.append(fx.Apply(self.log.slice(self._handed_index + 1, last)))
             self._handed_index = last
@@ -224,7 +224,7 @@ class Raft(Follower):
         self._message_handlers[type(message)](event.peer, message)
 
     def _admit(self, peer: str, message: msg.RaftMessage) -> bool:
-        """A message of another term (§3.3): whether it goes on to its handler."""
+        """Handle a message from a different term (§3.3). Return True to process it further."""
         kind = type(message)
         if isinstance(message, msg.VoteRequest):
             return self._admit_vote_request(peer, message)
@@ -232,7 +232,7 @@ class Raft(Follower):
             self._refuse_old(peer, message)
             return False
         if isinstance(message, msg.VoteResponse) and message.pre and message.granted:
-            return True  # it echoes the term the pre-candidate would have
+            return True  # A granted pre-vote echoes the future term, which is not a newer term yet.
         if kind in (msg.AppendRequest, msg.Heartbeat, msg.SnapshotChunk, msg.TimeoutNow):
             self._become_follower(message.term, peer, f"{peer} leads a newer term")
             return True
@@ -249,12 +249,12 @@ class Raft(Follower):
             self._send_synced(peer, refusal)
             return False
         if self.hears_leader() and not request.transfer:
-            return False  # §4.2.3: a disruptive or removed server must not depose a live leader
+            return False  # A disruptive or removed server must not depose a live leader (§4.2.3).
         self._become_follower(request.term, None, f"{peer} campaigns in a newer term")
         return True
 
     def _refuse_old(self, peer: str, message: msg.RaftMessage) -> None:
-        """Tell a deposed leader the newer term; old answers are dropped."""
+        """Reply to a deposed leader with the current term. Drop responses from earlier terms."""
         if isinstance(message, msg.Heartbeat):
             self._send_synced(peer, msg.HeartbeatResponse(self.group, self.term))
         elif isinstance(message, msg.AppendRequest):
@@ -267,8 +267,8 @@ class Raft(Follower):
     # --- local events ----------------------------------------------------------------------
 
     def _on_synced(self, event: fx.Synced) -> None:
-        # While the disk synced entry 7 of term 2, a new leader's entry 7 of term 3 may have taken
-        # its place: that one is not on disk, and must not be acknowledged by this.
+        # Compare the term too. While entry 7 of term 2 was being synced, a new leader may have
+        # replaced it with entry 7 of term 3, which is not durable yet.
         if event.index > self.synced_index and self.log.term_at(event.index) == event.term:
             self.synced_index = event.index
             if self._leading is not None:
@@ -297,14 +297,14 @@ class Raft(Follower):
             self.log.compact(snapshot, 0, event.index)
 
     def needed_by_transfers(self) -> int | None:
-        """After which index entries stay for followers that are being sent a snapshot."""
+        """Return the index after which the log must be kept for snapshot transfers, or None."""
         index = self.snapshot_in_transfer
         if index is None or index < self.log.base_index:
             return None
         held = self.log.bytes_between(index, self.log.last_index)
         return index if held <= self.settings.transfer_log_bytes_max else None
 
-    # --- for the leader's half -------------------------------------------------------------
+    # --- events that only a leader can serve -----------------------------------------------
 
     def _on_propose(self, event: fx.Propose) -> None:
         self._rouse()
@@ -340,7 +340,7 @@ class Raft(Follower):
             self._out.append(fx.ChangeRefused(event.ref, "not_leader", self.leader))
 
     def _rouse(self) -> None:
-        """Something happens in a quiescent group: heartbeats and timers go on from here."""
+        """Resume heartbeats and timers if the group is quiescent."""
         if not self.quiescent:
             return
         self.quiescent = False
@@ -348,7 +348,7 @@ class Raft(Follower):
             self._leading.rouse()
             self._tick_due = True
         else:
-            self._leader_contact_ms = self.now_ms  # its node was heard until now
+            self._leader_contact_ms = self.now_ms  # The leader's node was in contact until now.
             self._restart_timer()
 
     def _on_rouse(self, event: fx.Rouse) -> None:
@@ -358,8 +358,8 @@ class Raft(Follower):
         if self._leading is None:
             settings = self.settings
             self._leader_contact_ms = -NEVER_MS
-            # It has been silent for the shortest timeout already: the rest is drawn, so that the
-            # many groups of a dead node do not elect all at once.
+            # The leader has already been silent for the minimum election timeout. Randomize the
+            # remainder, so that the many groups of a dead node do not all campaign at once.
             span_ms = settings.election_max_ms - settings.election_min_ms
             self._election_ms = self.now_ms + self._rng.randrange(1, span_ms + 1)
 
@@ -375,7 +375,7 @@ class Raft(Follower):
             leading.on_snapshot_response(peer, message)
 
     def _on_link_changed(self, event: fx.LinkChanged) -> None:
-        """Fail-over begins early when the leader's process breaks its link (EOF, RST)."""
+        """Handle a link change. A follower campaigns early if its link to the leader breaks."""
         if self._leading is not None or event.peer == self.leader:
             self._rouse()
         if self._leading is not None:
@@ -384,12 +384,12 @@ class Raft(Follower):
             settings = self.settings
             if not settings.link_failover:
                 return
-            self._leader_contact_ms = -NEVER_MS  # our own vote is no longer sticky to it
+            self._leader_contact_ms = -NEVER_MS  # End leader stickiness, so this node can vote.
             wait_ms = self._rng.randrange(settings.link_lost_min_ms, settings.link_lost_max_ms + 1)
             self._election_ms = min(self._election_ms, self.now_ms + wait_ms)
 
 
 def _lets_sleep(message: msg.RaftMessage) -> bool:
-    """What a quiescent member may hear without waking."""
+    """Return True if a quiescent member stays quiescent when it receives `message`."""
     kind = type(message)
     return kind is msg.HeartbeatResponse or (isinstance(message, msg.Heartbeat) and message.quiesce)

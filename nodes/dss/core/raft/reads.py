@@ -1,7 +1,7 @@
-"""ReadIndex rounds: reads of one step share one round of heartbeats (Raft thesis §6.4).
+"""Batches ReadIndex requests: all reads of one step share a round of heartbeats (thesis §6.4).
 
-A round's context is unique in its leader's life; an answer to a context confirms every earlier
-round too, because that heartbeat left after they began.
+Each round has a context number that is unique within the leader's term. A response to one context
+also confirms all earlier rounds, because its heartbeat was sent after they began.
 """
 
 from __future__ import annotations
@@ -10,32 +10,36 @@ from collections import deque
 
 
 class ReadRounds:
-    """`waiting` reads have no round yet; `rounds` are (context, commit index, refs)."""
+    """The leader's pending reads.
+
+    `waiting` holds the refs of reads that are not in a round yet. `rounds` holds a tuple (context,
+    commit index, refs) for each unconfirmed round.
+    """
 
     __slots__ = ("context", "count", "rounds", "waiting")
 
     def __init__(self) -> None:
         self.context = 0
-        self.count = 0  # waiting or in a round
+        self.count = 0  # The number of reads that are waiting or in a round.
         self.waiting: list[int] = []
         self.rounds: deque[tuple[int, int, list[int]]] = deque()
 
     def add(self, ref: int) -> None:
-        """A read that waits for the next round."""
+        """Queue a read for the next round."""
         self.count += 1
         self.waiting.append(ref)
 
     def begin(self, commit_index: int) -> int:
-        """Put all waiting reads into a new round; its context."""
-        # An answer to an earlier heartbeat may have left before another leader was elected, which
-        # took writes that these reads must see. So only heartbeats that leave from now on count.
+        """Start a round for all waiting reads, and return its context."""
+        # Only heartbeats sent from now on may confirm these reads. A response to an earlier
+        # heartbeat could predate the election of another leader, whose writes the reads must see.
         self.context += 1
         self.rounds.append((self.context, commit_index, self.waiting))
         self.waiting = []
         return self.context
 
     def confirmed(self, context: int) -> list[tuple[int, list[int]]]:
-        """(index, refs) of every round up to `context`, which a quorum answered."""
+        """Remove the rounds up to `context` and return (commit index, refs) for each of them."""
         done: list[tuple[int, list[int]]] = []
         rounds = self.rounds
         while rounds and rounds[0][0] <= context:
@@ -45,11 +49,11 @@ class ReadRounds:
         return done
 
     def pending_context(self) -> int:
-        """What a heartbeat should carry: the newest unconfirmed round, or 0."""
+        """Return the context for the next heartbeat: the newest unconfirmed round, or 0."""
         return self.context if self.rounds else 0
 
     def drain(self) -> list[int]:
-        """Give up on all reads; their refs."""
+        """Remove all pending reads and return their refs."""
         refs = [ref for _, _, round_refs in self.rounds for ref in round_refs]
         refs.extend(self.waiting)
         self.count = 0

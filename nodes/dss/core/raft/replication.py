@@ -1,4 +1,4 @@
-"""How a leader brings each follower's log up to its own: requests, windows, snapshots.
+"""The leader's side of replication: append requests, flow control and snapshot transfer.
 
 Source: Raft thesis §3.5, §5.1, §10.2.1.
 """
@@ -20,7 +20,7 @@ Shared = dict[tuple[int, int], msg.AppendRequest]
 
 
 class Replication:
-    """See the module. `Leadership` is built on it."""
+    """Brings each follower's log up to date with the leader's. The base class of `Leadership`."""
 
     __slots__ = (
         "_commit_dirty",
@@ -46,7 +46,7 @@ class Replication:
         self.match_members()
 
     def match_members(self) -> None:
-        """One Progress per other member; those that stay keep theirs."""
+        """Update `peers` to hold one Progress per other member, keeping the existing ones."""
         raft, old = self._raft, self.peers
         self.peers = {
             peer: old.get(peer) or Progress(peer, raft.last_index + 1, raft.now_ms)
@@ -58,10 +58,12 @@ class Replication:
         self._commit_dirty = self._send_dirty = True
 
     def replicate(self, written: tuple[Entry, ...]) -> None:
-        """Send each follower what it may get; equal requests are one object, encoded once.
+        """Send each follower the entries that flow control allows.
+
+        Followers that need the same entries share one request object, so it is encoded only once.
 
         Args:
-            written: what this step appends to our own log: the usual request, ready made.
+            written: the entries appended in this step. Most requests carry exactly these.
         """
         if self._leaving and self._raft.commit_index >= self._raft.membership.index:
             self._say_goodbye()
@@ -79,10 +81,11 @@ class Replication:
                 self._probe(progress, shared, written)
 
     def _say_goodbye(self) -> None:
-        """The last that removed members hear, if it arrives: that they were, and that for certain.
+        """Send removed members their remaining entries, so that they learn of their removal.
 
-        Not before it is committed: until then they may be needed. (Of two voters one is removed;
-        the leader dies before its own disk has that, and only the other one's log does.)
+        This is best effort, and must wait until the removal is committed, because until then the
+        member may still be needed. Suppose that one of two voters is removed and the leader crashes
+        before syncing the entry: only the removed voter would have it, and would not campaign.
         """
         leaving, self._leaving = self._leaving, []
         for progress in leaving:
@@ -114,7 +117,7 @@ class Replication:
         self._raft.send(progress.node_id, self._request(first, last, shared, written))
 
     def _ask(self, progress: Progress) -> None:
-        """An empty request: has all that we sent arrived?"""
+        """Send an empty append request, to find out whether the pipelined requests arrived."""
         first = progress.next
         if first > self._log.base_index:
             self._raft.send(progress.node_id, self._request(first, first - 1, {}, ()))
@@ -146,7 +149,7 @@ class Replication:
             return
         last_index = self._log.last_index
         if response.index > last_index:
-            return  # impossible for a peer that keeps the rules: never count it
+            return  # A correct follower cannot acknowledge entries that the leader lacks.
         if progress.acknowledged(response.index):
             self._commit_dirty = True
         if progress.state == PROBE:
@@ -156,14 +159,14 @@ class Replication:
             if progress.match >= self._log.base_index:
                 progress.become_replicate()
             elif progress.match >= progress.snapshot_index:
-                self._begin_snapshot(progress)  # so much was written meanwhile: another one
+                self._begin_snapshot(progress)  # The log was compacted again during the transfer.
         if progress.next <= last_index:
             self._send_dirty = True
         if peer == self.transfer_target and progress.match == last_index:
             self._raft.send(peer, msg.TimeoutNow(self._raft.group, self._raft.term))
 
     def _back_up(self, progress: Progress, response: msg.AppendResponse) -> None:
-        """§3.5: the logs differ at `index`; go where they could agree, a term at a time."""
+        """Handle a rejected append: probe where the logs may match, skipping whole terms (§3.5)."""
         if progress.state == SNAPSHOT or progress.is_stale_rejection(response.index):
             return
         hint = min(response.hint_index, response.index - 1)
@@ -180,15 +183,15 @@ class Replication:
         self._send_chunk(progress, 0)
 
     def _is_moving(self, progress: Progress) -> bool:
-        """Whether the snapshot that it is being sent is kept for it."""
+        """Return True if the follower's snapshot transfer advanced within `snapshot_keep_ms`."""
         silence_ms = self._raft.now_ms - progress.snapshot_moved_ms
         return silence_ms <= self._settings.snapshot_keep_ms
 
     def snapshot_in_transfer(self) -> int | None:
-        """The oldest snapshot that is being sent to somebody, and must stay until it is there.
+        """Return the index of the oldest snapshot that is actively being sent, or None.
 
-        Otherwise a follower whose transfer takes longer than the next snapshot is away would never
-        finish one.
+        That snapshot must be kept. Otherwise a transfer that takes longer than the interval between
+        snapshots would never complete.
         """
         return min(
             (
@@ -200,7 +203,11 @@ class Replication:
         )
 
     def _send_chunk(self, progress: Progress, offset: int) -> None:
-        """The chunk at `offset`; of the newest one from its start if this one is kept no more."""
+        """Send the snapshot chunk at `offset`.
+
+        If the transfer has stalled and a newer snapshot exists, start sending the newer one
+        instead.
+        """
         raft, snapshot = self._raft, self._log.snapshot
         assert snapshot is not None, "a compacted log has a snapshot"
         if snapshot.index != progress.snapshot_index and not self._is_moving(progress):
@@ -217,10 +224,11 @@ class Replication:
         if (
             progress.state == SNAPSHOT
             and response.index == progress.snapshot_index
-            and response.offset != progress.snapshot_offset  # else: a repeated answer
+            and response.offset != progress.snapshot_offset  # Ignore duplicate responses.
             and 0 <= response.offset < progress.snapshot_size
         ):
-            # In this order: what was given up before this answer came is gone.
+            # Send before updating the time. If the transfer had stalled, its snapshot may already
+            # be deleted, and `_send_chunk` must notice the stall.
             self._send_chunk(progress, response.offset)
             progress.snapshot_moved_ms = self._raft.now_ms
 
@@ -229,10 +237,11 @@ class Replication:
         if progress is None:
             return
         if progress.state == SNAPSHOT:
-            progress.snapshot_sent_ms = 0  # the chunk may be lost: repeat it when it answers
+            # The chunk may be lost, so resend it on the next heartbeat response.
+            progress.snapshot_sent_ms = 0
         elif not event.up:
             progress.become_probe(progress.match + 1)
-            progress.waiting = True  # nothing can arrive: until it answers a heartbeat
+            progress.waiting = True  # Pause until the follower responds to a heartbeat.
         else:
             progress.waiting = False
             self._send_dirty = True

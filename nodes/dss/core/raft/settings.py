@@ -1,4 +1,4 @@
-"""Settings of the Raft core and what it needs from outside: timings, bounds, randomness."""
+"""The Raft core's timeouts and limits, and the interface of its random source."""
 
 from __future__ import annotations
 
@@ -10,31 +10,35 @@ from dss.base import limits
 
 
 class RandomSource(Protocol):
-    """A seeded source; `random.Random` fits."""
+    """A seeded random number generator, such as `random.Random`."""
 
     def randrange(self, start: int, stop: int, /) -> int: ...
 
 
 class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Timings in ms of monotonic time; bounds default to base/limits.py."""
+    """Raft timeouts, in milliseconds of monotonic time, and limits from base/limits.py."""
 
     heartbeat_ms: int = 50
     election_min_ms: int = 300
     election_max_ms: int = 900
     pre_vote: bool = True
     link_failover: bool = True
-    """A follower whose link to the leader's process breaks does not wait its whole timeout."""
+    """If True, a follower shortens its election timeout when its link to the leader breaks."""
     link_lost_min_ms: int = 20
     link_lost_max_ms: int = 100
     promote_learners: bool = True
-    """A leader makes a learner that has caught up a voter, by itself."""
+    """If True, the leader automatically promotes learners to voters once they have caught up."""
     quiesce_after: int = 0
-    """A leader lets its group rest after so many idle heartbeats in a row; 0: never. Whoever runs
-    the cores must then watch the nodes (effects.Rouse)."""
+    """The number of consecutive idle heartbeats after which a group quiesces. 0 disables this.
+
+    If it is enabled, the embedder must monitor the peer nodes and send `effects.Unquiesce`.
+    """
     lazy_ms: int = 0
-    """For so long entries may gather for the voters that the quorum does not need; 0: everybody
-    gets everything at once. A request costs its receiver a wake-up, an fsync and an answer, which
-    many entries then share (docs/decisions/0011-thrifty-replication.md)."""
+    """How long the leader may batch entries for voters that the quorum does not need.
+
+    0 sends every entry to every voter immediately. Each request costs the receiver a wake-up, an
+    fsync and a response, which batching amortizes (docs/decisions/0011-thrifty-replication.md).
+    """
     lazy_bytes: int = limits.LAZY_BYTES_MAX
     max_inflight: int = limits.INFLIGHT_APPENDS_MAX
     max_inflight_bytes: int = limits.INFLIGHT_BYTES_MAX
@@ -45,7 +49,8 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     log_tail_entries: int = limits.LOG_TAIL_ENTRIES
     log_tail_bytes: int = limits.LOG_TAIL_BYTES
     apply_align_entries: int = limits.SNAPSHOT_ALIGN_ENTRIES
-    """Entries before and after a multiple of this index are never handed out together."""
+    """An Apply effect never crosses a multiple of this index, so that replicas can snapshot there.
+    """
     snapshot_keep_ms: int = limits.SNAPSHOT_KEEP_MS
     transfer_log_bytes_max: int = limits.TRANSFER_LOG_BYTES_MAX
 

@@ -1,15 +1,16 @@
-"""Thrifty replication: which voters a leader serves at once, and whose entries gather.
+"""Thrifty replication: the leader sends entries immediately only to the voters that a quorum needs.
 
-A quorum needs the leader and some voters: these, the *eager* ones, get every entry at once. For the
-other voters entries gather, and leave together: after `lazy_ms`, or `lazy_bytes` of them. Nothing
-else differs: what is committed is counted as ever, and whatever is in doubt goes to everybody.
+Those voters are called *eager*. For the other, *lazy* voters the leader defers entries and sends
+them in one batch, after `lazy_ms` or once `lazy_bytes` have accumulated. The commit rule does not
+change, and whenever there is doubt the leader sends to all voters.
 
-* The eager ones are those that made a quorum first, and stay it while they answer.
-* Nobody is eager (everybody gets everything at once) until the first commit after an election, a
-  change of members, a hand-over; when an eager one no longer takes a pipeline (its link broke, its
-  log differs); when it has not acknowledged the first of the entries that gathered until then. The
-  next commit chooses anew, as it does now and then (RACE_MS): somebody else may be nearer.
-* Learners do not wait: they are to catch up.
+* The eager voters are the ones that first formed a quorum. They stay eager while they respond.
+* The selection is reset, so that all voters get every entry immediately, after an election, a
+  membership change or the start of a leader transfer. It is also reset when an eager voter leaves
+  REPLICATE (its link broke or its log differs), or has not acknowledged the first deferred entry by
+  the time the batch is due. The next commit selects the eager voters again.
+* The selection is also reset every RESELECT_MS, because another voter may have become faster.
+* Entries for learners are never deferred, because learners need to catch up.
 
 Source: the thrifty variant of Moraru et al., "There is more consensus in egalitarian parliaments".
 """
@@ -27,16 +28,16 @@ if TYPE_CHECKING:
 
 NEVER_MS: Final = 2**62
 RACE_MS: Final = 2_000
-"""So often everybody gets the next entry at once, to see who is quick."""
+"""The interval at which the leader sends to all voters at once, to find the fastest ones again."""
 
 
 class Thrift:
-    """See the module.
+    """Decides which voters get entries immediately and which get them in deferred batches.
 
     Attributes:
-        eager: the voters that get everything at once; empty: everybody does.
-        due_ms: when what gathers must leave; NEVER_MS: nothing gathers.
-        race_ms: when to choose anew.
+        eager: the voters that get every entry immediately. If it is empty, all voters do.
+        due_ms: when the deferred entries must be sent, or NEVER_MS if there are none.
+        reselect_ms: when to select the eager voters again.
     """
 
     __slots__ = ("_gathers_from", "_lazy", "_settings", "due_ms", "eager", "race_ms")
@@ -45,19 +46,19 @@ class Thrift:
         self._settings = settings
         self.eager: tuple[str, ...] = ()
         self._lazy: tuple[str, ...] = ()
-        self._gathers_from = 0  # what comes before this index is not held back
+        self._gathers_from = 0  # Entries before this index are no longer deferred.
         self.due_ms = self.race_ms = NEVER_MS
 
     def is_lazy(self, peer: str) -> bool:
         return peer in self._lazy
 
     def reset(self) -> None:
-        """Everybody gets everything at once, until the next commit."""
+        """Clear the selection, so that all voters get entries immediately until the next commit."""
         self.eager = self._lazy = ()
         self.race_ms = NEVER_MS
 
     def choose(self, raft: RaftBase, peers: dict[str, Progress]) -> None:
-        """The commit index has moved: who has moved it?"""
+        """Select as eager the voters whose acknowledgements have just advanced the commit index."""
         needed = raft.membership.quorum - 1
         voters = raft.membership.voters
         if not self._settings.lazy_ms or needed == len(voters) - 1:
@@ -72,19 +73,20 @@ class Thrift:
         self.race_ms = raft.now_ms + RACE_MS
 
     def lazy(self, peers: dict[str, Progress], log: RaftLog, now_ms: int) -> tuple[str, ...]:
-        """Who gets nothing in this step."""
+        """Return the voters that the leader should not send entries to in this step."""
         if not self.eager:
             return self._let_go(log.last_index)
         first, due = self._gathers_from, now_ms >= self.due_ms
         for peer in self.eager:
             progress = peers[peer]
             if progress.state != REPLICATE or (due and progress.match < first):
-                self.reset()  # others may be quicker
+                self.reset()  # Other voters may be faster.
                 return self._let_go(log.last_index)
         last_index = log.last_index
         if due or log.bytes_between(first - 1, last_index) >= self._settings.lazy_bytes:
             return self._let_go(last_index)
-        # What was let go, and found no room in the window then, does not wait again.
+        # Entries that were released earlier, but did not fit in the in-flight window, are not
+        # deferred a second time.
         waiting = tuple(
             peer
             for peer in self._lazy
@@ -95,7 +97,7 @@ class Thrift:
         return waiting
 
     def _let_go(self, last_index: int) -> tuple[str, ...]:
-        """Nobody waits for what the log holds now."""
+        """Stop deferring the entries up to `last_index`, and return an empty tuple of peers."""
         self._gathers_from = last_index + 1
         self.due_ms = NEVER_MS
         return ()

@@ -1,5 +1,8 @@
-"""Each transcript still reads as it is written. To write them anew after a wanted change, look at
-the difference that `DSS_WRITE_TRANSCRIPTS=1 pytest tests/unit/core/raft` makes."""
+"""Checks that every transcript still produces its recorded output.
+
+After an intended change, regenerate them with `DSS_WRITE_TRANSCRIPTS=1 pytest tests/unit/core/raft`
+and review the diff.
+"""
 
 from __future__ import annotations
 

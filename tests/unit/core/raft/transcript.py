@@ -1,27 +1,27 @@
-"""Plays a transcript: a text of commands to a small cluster, and what came of each.
+"""Replays a transcript: a script of commands for a small cluster, with their expected output.
 
-A block is a command line, `----`, then the lines it must print, up to an empty line. Lines that
-begin with `#` explain. The form is that of etcd-io/raft's testdata; the commands are below.
+Each block consists of a command line, `----`, and the expected output up to the next empty line.
+Lines that start with `#` are comments. The format follows the testdata of etcd-io/raft.
 
-| command | does |
+| command | effect |
 |---|---|
-| `cluster n1 n2 n3 [learners=z] [n1=1,1,2] [setting=value]` | begins; `n1=…`: terms of its log |
-| `campaign n1` | time passes until n1's election timeout; only n1 notices |
-| `settle`, `settle quietly` | delivers all messages in order; quietly: only roles and members |
+| `cluster n1 n2 n3 [learners=z] [n1=1,1,2] [setting=value]` | starts; `n1=…`: n1's log terms |
+| `campaign n1` | advances the clock past the election timeout, and ticks only n1 |
+| `settle`, `settle quietly` | delivers all messages; `quietly` prints only roles and members |
 | `deliver n1 n2 [times]` | delivers the oldest message from n1 to n2 |
-| `drop n1 n2` | loses all messages from n1 to n2 |
-| `pass 100` | lets ms pass, ticking everybody, and settles quietly |
-| `watch 100` | the same, but shows everything except heartbeats |
-| `until snapshot` | as `watch`, up to a message that begins so, that one included |
-| `propose n1 a b` | proposes, in one step |
-| `hold n1`, `sync n1` | its disk does not sync by itself any more; it syncs now |
-| `cut n1 …`, `heal` | cuts these off from the rest |
-| `restart n1` | it loses what was not synced |
-| `snapshot n1` | it saves a snapshot and compacts its log |
-| `join n4 [incarnation]`, `wipe n3` | an empty node comes; a node and its disk go |
-| `add n1 n4 [incarnation]`, `remove n1 n3 [incarnation]` | asks n1 to change the members |
-| `transfer n1 [n2]` | asks n1 to hand over |
-| `status`, `elections n1` | one line for each node; how n1's elections ended |
+| `drop n1 n2` | drops all messages from n1 to n2 |
+| `pass 100` | advances the clock by 100 ms, ticking all nodes and settling quietly |
+| `watch 100` | like `pass`, but prints everything except heartbeats |
+| `until snapshot` | like `watch`, up to and including a message that starts with this word |
+| `propose n1 a b` | proposes the payloads in one step |
+| `hold n1`, `sync n1` | stops n1's disk from syncing automatically; syncs it now |
+| `cut n1 …`, `heal` | partitions these nodes from the rest; ends all partitions |
+| `restart n1` | restarts n1, which loses its unsynced writes |
+| `snapshot n1` | makes n1 save a snapshot and compact its log |
+| `join n4 [incarnation]`, `wipe n3` | creates an empty node; deletes a node and its disk |
+| `add n1 n4 [incarnation]`, `remove n1 n3 [incarnation]` | makes n1 change the membership |
+| `transfer n1 [n2]` | makes n1 transfer leadership |
+| `status`, `elections n1` | prints one line per node; prints n1's election counters |
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ KINDS = {msg.NOOP: "no-op", msg.COMMAND: "command", msg.CONFIGURATION: "members"
 
 
 def blocks(text: str) -> list[tuple[list[str], str, list[str]]]:
-    """(comment and blank lines before, command, expected output)."""
+    """Parse a transcript into (preceding comment and blank lines, command, expected output)."""
     found = []
     before: list[str] = []
     lines = iter(text.splitlines())
@@ -59,7 +59,7 @@ def blocks(text: str) -> list[tuple[list[str], str, list[str]]]:
 
 
 def replay(path: Path) -> str:
-    """The transcript as it is today."""
+    """Run a transcript's commands, and return its text with the output of the current code."""
     player = Player()
     written: list[str] = []
     for before, command, _ in blocks(path.read_text()):
@@ -68,7 +68,7 @@ def replay(path: Path) -> str:
 
 
 def describe(message: msg.RaftMessage) -> str:
-    """A message in one line, in the paper's words."""
+    """Describe a message in one line. `5@2` means index 5, term 2."""
     term = f"term {message.term}"
     match message:
         case msg.VoteRequest():
@@ -125,7 +125,7 @@ def members(configuration: msg.Configuration) -> str:
 
 
 class Player:
-    """Carries commands out; `play` gives the lines that each prints."""
+    """Executes transcript commands. `play` returns the lines that a command prints."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
