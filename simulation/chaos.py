@@ -142,7 +142,7 @@ class Chaos:
         def hand_over() -> None:
             if node.generation == generation and node.engine is not None:
                 for gid in node.engine.groups:
-                    node.engine.event(gid, fx.Transfer(None))
+                    node.engine.post_event(gid, fx.Transfer(None))
 
         def end() -> None:
             if node.generation == generation and node.engine is not None:
@@ -190,7 +190,7 @@ class Chaos:
             if node.alive and node.engine and not node.paused:
                 for gid in node.engine.groups:
                     target = self._rng.choice(list(self.sim.nodes))
-                    node.engine.event(gid, fx.Transfer(target))
+                    node.engine.post_event(gid, fx.Transfer(target))
 
     def _fight(self) -> None:
         """Let a leader replicate to a minority only, then crash or isolate it (Raft fig. 8)."""

@@ -84,11 +84,11 @@ class MemberChanges:
             raft = leader.raft(gid)
             assert raft is not None
             known = raft.membership.members.get(node.node_id)
-            gone[gid] = raft.outside(node.node_id)
+            gone[gid] = raft.non_member_at(node.node_id)
             if known is not None and leader is not node:
                 self._change(leader, gid, known, remove=True)
             elif known is not None and leader.engine is not None:
-                leader.engine.event(gid, fx.Transfer(None))
+                leader.engine.post_event(gid, fx.Transfer(None))
         if all(gone.values()) and node.keeps_disk:
             if node.leave(gone):
                 node.leaving, node.absent = False, True

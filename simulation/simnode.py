@@ -18,7 +18,7 @@ from dss.core.machine import Machine
 from dss.core.raft.messages import Configuration, RaftMessage, VoteResponse
 from dss.core.raft.raft import Raft
 from dss.engine.engine import Engine
-from dss.engine.group import Flight
+from dss.engine.group import Proposal
 from dss.engine.ports import Sink
 from dss.storage.snapshots import SnapshotStore
 from dss.storage.wal import Wal
@@ -125,11 +125,11 @@ class SimNode:
     def soon(self, step: Callable[[], None]) -> None:
         self.later(self.rng.random() * 0.3, step)
 
-    def refused(self, group: int, flight: Flight, code: str, leader: str | None) -> None:
+    def refused(self, group: int, proposal: Proposal, code: str, leader: str | None) -> None:
         position = 0
-        for count, sink in flight.sinks:
-            for rid in flight.rids[position : position + count]:
-                sink.answer(rid, 503, {"code": code, "leader": leader})
+        for count, sink in proposal.sinks:
+            for rid in proposal.rids[position : position + count]:
+                sink.respond(rid, 503, {"code": code, "leader": leader})
             position += count
 
     def role_changed(
@@ -402,7 +402,7 @@ class SimNode:
         assert self.engine is not None
         group = self.engine.groups.get(gid)
         if group is None:
-            sink.answer(rid, 503, {"code": "no_quorum", "leader": None})
+            sink.respond(rid, 503, {"code": "no_quorum", "leader": None})
             return
         item = group.machine.codec.encode_item(rid, command)
         self.engine.propose(gid, [rid], item, [command], sink)

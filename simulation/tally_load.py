@@ -86,7 +86,7 @@ class TallyWorkload:
         command = Add(self._proposed, b"x" * self._rng.choice([0, 10, 200, 2_000]))
         node.run_now(lambda: node.propose(self.gid, command.ident, command, self))
 
-    def answer(self, request_id: int, status: int, body: Any) -> None:
+    def respond(self, request_id: int, status: int, body: Any) -> None:
         """Record the result of a proposal. Implements `engine.ports.Sink`."""
         if status == 200:
             self._done[request_id] = None

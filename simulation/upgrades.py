@@ -103,7 +103,7 @@ class Upgrades:
             for gid, group in node.engine.groups.items():
                 if not node.leads(gid) or group.level == node.supported_level:
                     continue
-                level = levels.wanted(
+                level = levels.target_level(
                     group, node.supported_level, partial(self._announced_level, node)
                 )
                 if level:

@@ -70,7 +70,7 @@ class _Reply:
     def __init__(self, on_response: Callable[[Response], None]) -> None:
         self._on_response = on_response
 
-    def answer(self, request_id: int, status: int, body: Any) -> None:
+    def respond(self, request_id: int, status: int, body: Any) -> None:
         self._on_response((status, body))
 
     def flush(self) -> None:
@@ -122,7 +122,7 @@ class LockWorkload:
         command = SessionCreate(self.sim.plan.ttl_ms, "", ident)
         node.run_now(lambda: node.propose(self.gid, self.next_number(), command, self))
 
-    def answer(self, request_id: int, status: int, body: Any) -> None:
+    def respond(self, request_id: int, status: int, body: Any) -> None:
         """Count the sessions that `burst` and `probe` create. Implements `engine.ports.Sink`."""
         self.acknowledged += status == 201
 

@@ -67,11 +67,11 @@ class SimConsensus(GroupViews):
         while self.engine.cycles_finished < cycle and self.engine.pending:  # noqa: ASYNC110
             await asyncio.sleep(0.001)
 
-    def outside(self, group: int, node_id: str) -> int:
+    def non_member_at(self, group: int, node_id: str) -> int:
         raft = self.engine.groups[group].raft
         if raft.membership.index <= raft.commit_index:
             self._node.sim.note_members(group, raft.commit_index, raft.membership.configuration)
-        return super().outside(group, node_id)
+        return super().non_member_at(group, node_id)
 
     def leave_group(
         self, group: int, machine: Machine, log_end: tuple[int, int], left_at: int

@@ -191,7 +191,7 @@ class QueueWorkload:
         self._travels(lambda: node.run_now(lambda: node.propose(self.gid, number, command, self)))
         world.after(ANSWER_MS, lambda: self._finish(number, UNANSWERED))
 
-    def answer(self, request_id: int, status: int, body: Any) -> None:
+    def respond(self, request_id: int, status: int, body: Any) -> None:
         """Implements engine.ports.Sink."""
         self._travels(lambda: self._finish(request_id, (status, body)))
 

@@ -25,7 +25,7 @@ from simulation.tally import Tally
 @contextlib.contextmanager
 def acknowledge_before_fsync() -> Iterator[None]:
     """Send votes and append acknowledgements without waiting for the fsync."""
-    original = Engine._carry_out
+    original = Engine._execute_effects
 
     def broken(self: Engine, group: Group, effects: Any, now_ms: int) -> None:
         early = [
@@ -33,7 +33,7 @@ def acknowledge_before_fsync() -> Iterator[None]:
         ]
         original(self, group, early, now_ms)
 
-    with mock.patch.object(Engine, "_carry_out", broken):
+    with mock.patch.object(Engine, "_execute_effects", broken):
         yield
 
 
@@ -180,13 +180,13 @@ def wiped_voter_votes_again() -> Iterator[None]:
 @contextlib.contextmanager
 def applies_while_a_snapshot_is_cut() -> Iterator[None]:
     """Keep applying entries while a snapshot is being encoded, so that they leak into it."""
-    original = Snapshotter._cut
+    original = Snapshotter._encode_in_thread
 
     def broken(self: Snapshotter, group: Group, *args: Any) -> None:
         original(self, group, *args)
-        group.cutting = False
+        group.encoding_snapshot = False
 
-    with mock.patch.object(Snapshotter, "_cut", broken):
+    with mock.patch.object(Snapshotter, "_encode_in_thread", broken):
         yield
 
 

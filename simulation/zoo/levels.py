@@ -37,7 +37,7 @@ def quorum_raises_the_level() -> Iterator[None]:
         level = supported[raft.membership.quorum - 1]
         return level if level > group.level else 0
 
-    with mock.patch.object(levels, "wanted", broken):
+    with mock.patch.object(levels, "target_level", broken):
         yield
 
 
@@ -53,7 +53,7 @@ def level_changes_at_a_restart() -> Iterator[None]:
             machine.set_level(state.snapshot_index, state.snapshot_log_ms, level)
 
     def applied(self: Applier, group: Group, entry: Entry) -> None:
-        group.configuration = members.changed(group.configuration, entry)
+        group.configuration = members.apply_change(group.configuration, entry)
         term, done = group.changes.pop(entry.index, (entry.term, None))
         if done is not None:
             done("" if term == entry.term else "indeterminate")
@@ -68,13 +68,13 @@ def level_changes_at_a_restart() -> Iterator[None]:
 @contextlib.contextmanager
 def any_member_is_let_in() -> Iterator[None]:
     """Add a member even if it does not support the group's feature level."""
-    original = Leadership._why_not_add
+    original = Leadership._add_refusal
 
     def broken(self: Leadership, event: fx.ChangeMembers) -> str:
         code = original(self, event)
         return "" if code == "feature_level" else code
 
-    with mock.patch.object(Leadership, "_why_not_add", broken):
+    with mock.patch.object(Leadership, "_add_refusal", broken):
         yield
 
 

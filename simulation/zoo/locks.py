@@ -116,7 +116,7 @@ def token_lost_in_a_snapshot() -> Iterator[None]:
 class _NullSink:
     """A sink that discards the real response to a keepalive that was already acknowledged."""
 
-    def answer(self, request_id: int, status: int, body: Any) -> None: ...
+    def respond(self, request_id: int, status: int, body: Any) -> None: ...
 
     def flush(self) -> None: ...
 
@@ -136,7 +136,7 @@ def keepalive_acknowledged_at_once() -> Iterator[None]:
     ) -> None:
         group = self.groups[gid]
         if isinstance(commands[0], SessionKeepalive) and group.raft.role == "leader":
-            sink.answer(rids[0], 200, {})
+            sink.respond(rids[0], 200, {})
             sink = _NullSink()
         original(self, gid, rids, items, commands, sink)
 

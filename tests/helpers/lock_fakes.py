@@ -62,10 +62,10 @@ class FakeConsensus:
             if result == PENDING:
                 self.waits[self.index, position] = (sink, rid)
             else:
-                sink.answer(rid, *result)
+                sink.respond(rid, *result)
         for wake in self.lock_machine.take_wakes():
             target, rid = self.waits.pop((wake.index, wake.position))
-            target.answer(rid, wake.status, wake.body)
+            target.respond(rid, wake.status, wake.body)
             sinks[target] = None
         for listener in self.listeners:
             listener()
@@ -93,7 +93,7 @@ class FakeConsensus:
         if not self.is_leader(group):
             raise NoQuorum("not the leader", leader=self.leader)
 
-    def waits_here(self, group: int) -> list[tuple[int, int]]:
+    def local_waits(self, group: int) -> list[tuple[int, int]]:
         return list(self.waits)
 
     def leader_of(self, group: int) -> str | None:
@@ -115,7 +115,7 @@ class FakeConsensus:
 
 
 class _NullSink:
-    def answer(self, request_id: int, status: int, body: Any) -> None: ...
+    def respond(self, request_id: int, status: int, body: Any) -> None: ...
 
     def flush(self) -> None: ...
 
@@ -124,7 +124,7 @@ class _Future:
     def __init__(self, future: asyncio.Future[tuple[int, Any]]) -> None:
         self._future = future
 
-    def answer(self, request_id: int, status: int, body: Any) -> None:
+    def respond(self, request_id: int, status: int, body: Any) -> None:
         self._future.set_result((status, body))
 
     def flush(self) -> None: ...
@@ -178,7 +178,7 @@ class ListSink:
     def take(self, request_ids: Sequence[int]) -> int:
         return min(len(request_ids), self.capacity)
 
-    def answer(self, request_id: int, status: int, body: Any) -> None:
+    def respond(self, request_id: int, status: int, body: Any) -> None:
         self.pending.append((request_id, status, body))
 
     def track_wait(self, request_id: int, command: Any) -> None:

@@ -336,7 +336,7 @@ class FakeConsensus:
     ) -> None:
         def run() -> None:
             for request_id, command in zip(request_ids, commands, strict=True):
-                sink.answer(request_id, *self._apply(group, command))
+                sink.respond(request_id, *self._apply(group, command))
             sink.flush()
 
         self.world.loop.call_soon(run)
@@ -404,7 +404,7 @@ class FakeConsensus:
     def log_end(self, group: int) -> tuple[int, int]:
         return self.world.groups[group].ends.get(self.node_id, 0), 1
 
-    def outside(self, group: int, node_id: str) -> int:
+    def non_member_at(self, group: int, node_id: str) -> int:
         found = self.world.groups[group]
         listed = found.configuration.voters + found.configuration.learners
         return 0 if node_id in [member.node_id for member in listed] else found.index
@@ -433,7 +433,7 @@ class FakeConsensus:
         known[self.node_id] = machine
         return True
 
-    def has_recovered(self) -> dict[int, Any]:
+    def recovered_groups(self) -> dict[int, Any]:
         return {
             number: None
             for number, group in self.world.groups.items()

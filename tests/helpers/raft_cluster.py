@@ -15,7 +15,7 @@ import msgspec
 from dss.core.raft import effects as fx
 from dss.core.raft import messages as msg
 from dss.core.raft.log import SnapshotMeta
-from dss.core.raft.membership import changed
+from dss.core.raft.membership import apply_change
 from dss.core.raft.raft import Raft
 from dss.core.raft.settings import RaftSettings
 
@@ -113,14 +113,14 @@ class Node:
                 # A read must see everything that any node had applied when the read began (§6.4).
                 assert effect.index >= self.reads.pop(effect.ref), "a stale read"
         for effect in effects:
-            self.carry_out(effect)
+            self.execute(effect)
         self.raft.check_invariants()
         self.cluster.check(self)
         if self.auto_sync:
             self.sync()
         return effects
 
-    def carry_out(self, effect: fx.Effect) -> None:
+    def execute(self, effect: fx.Effect) -> None:
         if isinstance(effect, fx.SaveState):
             self.unsynced.append(lambda: self.write_state(effect))
             self.synced = self.synced or fx.Synced(0, 0)
@@ -138,7 +138,7 @@ class Node:
                 if entry.kind == msg.COMMAND:
                     self.machine.append(entry.payload)
                 elif entry.kind in (msg.CONFIGURATION, msg.LEVEL):
-                    self.applied_configuration = changed(self.applied_configuration, entry)
+                    self.applied_configuration = apply_change(self.applied_configuration, entry)
             self.cluster.later.append((self, fx.Applied(effect.entries[-1].index)))
         elif isinstance(effect, fx.SendSnapshot):
             self.send_chunk(effect)
@@ -232,8 +232,8 @@ class Node:
             data += chunk.data
         self.chunks = (chunk.index, data)
         if len(data) < chunk.size:
-            answer = msg.SnapshotResponse(GROUP, chunk.term, chunk.index, len(data))
-            self.after_sync.append((effect.peer, answer))
+            response = msg.SnapshotResponse(GROUP, chunk.term, chunk.index, len(data))
+            self.after_sync.append((effect.peer, response))
             return
         for write in self.unsynced:  # the disk writes in order
             write()
@@ -320,7 +320,7 @@ class Cluster:
         if (source, target) in self.cut or source not in self.nodes or target not in self.nodes:
             return
         listed = self.nodes[target].members.get(source)
-        if isinstance(message, msg.ANSWERS) and listed != self.nodes[source].incarnation:
+        if isinstance(message, msg.RESPONSES) and listed != self.nodes[source].incarnation:
             return
         self.nodes[target].step(fx.Receive(source, message))
         self.settle_local()
@@ -374,7 +374,7 @@ class Cluster:
                 and (p not in self.nodes or not self.nodes[p].up or (p, name) in self.cut)
             ]
             if silent:
-                node.step(fx.Rouse())
+                node.step(fx.Unquiesce())
 
     def run(self, ms: int, step_ms: int = 10) -> None:
         """Advance the clock by `ms`, delivering all messages."""
@@ -388,7 +388,7 @@ class Cluster:
         self.now += self.settings.election_max_ms + 1
         node.step(fx.Tick())
         self.settle()
-        assert node.raft.role == "leader", list(node.raft.story)
+        assert node.raft.role == "leader", list(node.raft.trace)
         return node
 
     def leader(self) -> Node | None:
@@ -401,7 +401,7 @@ class Cluster:
             node = self.leader()
             if node is not None and node.raft.commit_index >= node.raft._leading.noop_index:
                 return node
-        raise AssertionError({n.name: list(n.raft.story) for n in self.nodes.values()})
+        raise AssertionError({n.name: list(n.raft.trace) for n in self.nodes.values()})
 
     # --- invariants ------------------------------------------------------------------------
 

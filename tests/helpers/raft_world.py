@@ -48,7 +48,7 @@ class Sink:
         self.answers = []
         self.flushed = 0
 
-    def answer(self, request_id, status, body):
+    def respond(self, request_id, status, body):
         self.answers.append((request_id, status, body))
 
     def flush(self):

@@ -96,7 +96,7 @@ class NearCalls:
         near = self._service.near
         self._stream = self._stream or near.join(self._tell)
         lease_ms = near.renew(self._stream, fresh=args.fresh, gone=args.gone)
-        self._connection.answer(request_id, 200, Renewed(lease_ms))
+        self._connection.respond(request_id, 200, Renewed(lease_ms))
         return False
 
     def _get(self, request_id: int, args: KeyArgs, size: int) -> bool:
@@ -113,12 +113,12 @@ class NearCalls:
             service.ttl_left_ms(line) or None,
             near=service.near.grant(self._stream, line),
         )
-        self._connection.answer(request_id, 200, value)
+        self._connection.respond(request_id, 200, value)
         return False
 
     def _gone(self, request_id: int, args: GoneArgs, size: int) -> bool:
         self._service.near.dropped(self._stream, args.number)
-        self._connection.answer(request_id, 204, None)
+        self._connection.respond(request_id, 204, None)
         return False
 
     def _tell(self, number: int, key: str | None) -> None:

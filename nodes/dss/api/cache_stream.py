@@ -197,11 +197,11 @@ class CacheStream(StreamCalls):
             if line.expires_ms < FOREVER_MS:
                 self._now_ms = self._now_ms or boottime_ms()
                 left = line.expires_ms - self._now_ms
-            self.connection.answer(request_id, *_found(args, line, left))
+            self.connection.respond(request_id, *_found(args, line, left))
             return False
         found = service.read(key) if line is None else copy_of(service, line)
         if isinstance(found, Answer) and (visible := seen_here(service, found)) is not None:
-            self.connection.answer(request_id, *_read(args, visible))
+            self.connection.respond(request_id, *_read(args, visible))
             return False
         answer = asyncio.ensure_future(read(service, found))
         return self.when_done(request_id, answer, partial(_read, args))
@@ -259,7 +259,7 @@ class CacheStream(StreamCalls):
         found = [look(service, key) for key in args.keys]
         here = [one for one in found if isinstance(one, Answer) and TAGS not in one.content_type]
         if len(here) == len(found):
-            self.connection.answer(request_id, *_values(args.keys, here))
+            self.connection.respond(request_id, *_values(args.keys, here))
             return False
         answers = asyncio.ensure_future(read_all(service, found))
         return self.when_done(request_id, answers, partial(_values, args.keys))

@@ -43,7 +43,7 @@ class LockStream:
         """Register a request that may wait, so that it is cancelled if the client disconnects."""
         self._waits[request_id] = command
 
-    def answer(self, request_id: int, status: int, body: Any) -> None:
+    def respond(self, request_id: int, status: int, body: Any) -> None:
         """Queue a response. A grant that arrives after a disconnect is reported as undelivered."""
         if self._waits:
             wait = self._waits.pop(request_id, None)
@@ -51,7 +51,7 @@ class LockStream:
                 self._service.disconnects.on_undelivered_grant(wait, body)
         if status == 409:
             status, body = redact_result((status, body))
-        self._connection.answer(request_id, status, body)
+        self._connection.respond(request_id, status, body)
 
     @property
     def unread_bytes(self) -> int:

@@ -127,7 +127,7 @@ class QueueStream(StreamCalls):
         messages, single = messages_of(args)
         if not messages:
             check_name(args.queue)
-            self.connection.answer(request_id, 200, BatchResults([]))
+            self.connection.respond(request_id, 200, BatchResults([]))
             return False
         part = _Part(request_id, messages, single)
         return self._join(("send", args.queue, ()), part, size)
@@ -144,7 +144,7 @@ class QueueStream(StreamCalls):
             self._looking[args.request] = True
         elif args.request in self._polls:
             self._loop.call_soon(self._polls[args.request].cancel)  # it may not have begun yet
-        self.connection.answer(request_id, 200, {})
+        self.connection.respond(request_id, 200, {})
         return False
 
     def _ack(self, request_id: int, args: AckArgs, size: int) -> bool:

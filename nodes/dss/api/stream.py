@@ -132,7 +132,7 @@ class StreamConnection:
             raise Invalid("request id 0 is reserved for pushes")
         return max(0, min(len(request_ids), STREAM_IN_FLIGHT_MAX - before))
 
-    def answer(self, request_id: int, status: int, body: Any) -> None:
+    def respond(self, request_id: int, status: int, body: Any) -> None:
         """See engine.ports.Sink.answer. After the connection's end: nobody listens."""
         if self._open.pop(request_id, False) is None:
             self._answers.append((request_id, status, body))
@@ -174,7 +174,7 @@ class StreamConnection:
         """Close now, because the node is cut off. What it has taken may have happened."""
         lost = Indeterminate(f"{_CUT_OFF}: it may have happened or not").body()
         for request_id in list(self._open):
-            self.answer(request_id, Indeterminate.status, lost)
+            self.respond(request_id, Indeterminate.status, lost)
         self._say_answers()
         self.close(GOING_AWAY, _CUT_OFF)
 

@@ -19,7 +19,7 @@ from dss.api.problem import wrong_field
 from dss.api.stream import StreamConnection
 from dss.base.errors import DssError, Invalid, Overloaded
 from dss.base.limits import STREAM_IN_FLIGHT_BYTES_MAX, STREAM_IN_FLIGHT_MAX
-from dss.core.machine import UNREADABLE
+from dss.core.machine import DECODE_ERRORS
 from dss.observe.logs import log_unexpected
 
 Value = TypeVar("Value")
@@ -66,7 +66,7 @@ class StreamCalls:
         """See StreamSession."""
         try:
             triples = _split(payload)
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise Invalid(f"a message must be [[request_id, op, args], …]: {error}") from error
         connection = self.connection
         admitted = connection.take([triple[0] for triple in triples])
@@ -75,7 +75,7 @@ class StreamCalls:
                 later = self._handle(request_id, op, raw)
             except Exception as failed:
                 known = _known(failed)
-                connection.answer(request_id, known.status, known.body())
+                connection.respond(request_id, known.status, known.body())
                 continue
             if later:
                 size = self._sizes[request_id] = len(raw)
@@ -83,7 +83,7 @@ class StreamCalls:
         if admitted < len(triples):
             body = Overloaded(_TOO_MANY, retry_after_ms=RETRY_MS).body()
             for request_id, _, _ in triples[admitted:]:
-                connection.answer(request_id, Overloaded.status, body)
+                connection.respond(request_id, Overloaded.status, body)
         self.taken()
         connection.flush()
 
@@ -98,14 +98,14 @@ class StreamCalls:
             args = decoder.decode(raw)
         except msgspec.ValidationError as error:
             raise wrong_field(str(error), f"the args of {op}") from error
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise Invalid(f"the args of {op}: {error}") from error
         return handle(request_id, args, len(raw))
 
     def finish(self, request_id: int, status: int, body: Any) -> None:
         """Answer a request whose handler returned True, with whatever else is ready this turn."""
         self._held_bytes -= self._sizes.pop(request_id, 0)
-        self.connection.answer(request_id, status, body)
+        self.connection.respond(request_id, status, body)
         if not self._flushing:
             self._flushing = True
             self._loop.call_soon(self._flush)

@@ -25,10 +25,10 @@ class Batch(msgspec.Struct):
     hops: int
     deadline_ms: int = 0
 
-    def answer(self, status: int, body: Any) -> None:
+    def respond(self, status: int, body: Any) -> None:
         """Send the same response to every request in the batch."""
         for rid in self.rids:
-            self.sink.answer(rid, status, body)
+            self.sink.respond(rid, status, body)
         self.sink.flush()
 
 
@@ -57,7 +57,7 @@ class Backlog:
             or self.items + len(batch.rids) > limits.STREAM_IN_FLIGHT_MAX * 4
             or self.bytes + len(batch.items) > limits.UNCOMMITTED_BYTES_MAX
         ):
-            batch.answer(503, self._host.no_quorum(batch.group).body())
+            batch.respond(503, self._host.no_quorum(batch.group).body())
             return
         if not batch.deadline_ms:
             batch.deadline_ms = self._host.now_ms() + self._hold_ms
@@ -88,7 +88,7 @@ class Backlog:
         for batch in batches:
             if batch.deadline_ms <= now_ms:
                 self._count(batch, -1)
-                batch.answer(503, self._host.no_quorum(group).body())
+                batch.respond(503, self._host.no_quorum(group).body())
 
     def _count(self, batch: Batch, sign: int) -> None:
         self.items += sign * len(batch.rids)

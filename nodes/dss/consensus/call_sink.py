@@ -23,7 +23,7 @@ class CallSink:
         self._futures[rid] = future
         return rid, future
 
-    def answer(self, request_id: int, status: int, body: Any) -> None:
+    def respond(self, request_id: int, status: int, body: Any) -> None:
         future = self._futures.pop(request_id, None)
         if future is not None and not future.done():
             future.set_result((status, body))
@@ -34,4 +34,4 @@ class CallSink:
     def close(self, reason: str) -> None:
         """Resolve all outstanding futures with 504 `indeterminate`, at shutdown."""
         for rid in list(self._futures):
-            self.answer(rid, Indeterminate.status, Indeterminate(reason).body())
+            self.respond(rid, Indeterminate.status, Indeterminate(reason).body())

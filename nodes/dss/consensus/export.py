@@ -27,26 +27,26 @@ async def export(host: Host, gid: int) -> AsyncIterator[Export]:
     """
     await host.read(gid)
     group = host.engine.groups[gid]
-    cut: asyncio.Future[Export | None] = host.loop.create_future()
+    future: asyncio.Future[Export | None] = host.loop.create_future()
     if not host.is_leader(gid):  # The node may even have left the group during the read.
         raise host.no_quorum(gid)
-    host.engine.snapshotter.export(group, cut.set_result)
+    host.engine.snapshotter.export(group, future.set_result)
     try:
-        while not cut.done() and not host.stopped:
-            await asyncio.wait([cut], timeout=LOOK_EVERY_S)
-        found = cut.result() if cut.done() else None
-        if found is None:
+        while not future.done() and not host.stopped:
+            await asyncio.wait([future], timeout=LOOK_EVERY_S)
+        exported = future.result() if future.done() else None
+        if exported is None:
             raise Unavailable(
                 f"{host.node_id} is busy with another snapshot of group {gid}, or stops",
                 retry_after_ms=500,
             )
-        yield found
+        yield exported
     finally:
         # After a cancellation the copy may not exist yet.
-        cut.add_done_callback(partial(_release, host))
+        future.add_done_callback(partial(_release, host))
 
 
-def _release(host: Host, cut: asyncio.Future[Export | None]) -> None:
-    found = cut.result()
-    if found is not None and not host.stopped:
-        found.release()
+def _release(host: Host, future: asyncio.Future[Export | None]) -> None:
+    exported = future.result()
+    if exported is not None and not host.stopped:
+        exported.release()

@@ -32,7 +32,7 @@ class Answers(msgspec.Struct, frozen=True, array_like=True):
 
     forward_id: int
     answers: list[tuple[int, int, Any]]
-    placed: list[tuple[int, int, int]] = []
+    blocked: list[tuple[int, int, int]] = []
     """The (request id, entry index, position) of each request that is blocked in the machine."""
 
 
@@ -47,35 +47,35 @@ class PeerSink(Relay):
     ids.
     """
 
-    __slots__ = ("_answers", "_forward_id", "_links", "_peer", "_placed", "hops")
+    __slots__ = ("_answers", "_blocked", "_forward_id", "_links", "_peer", "hops")
 
     def __init__(self, links: Links, peer: Peer, forward_id: int, hops: int) -> None:
         self._links = links
         self._peer = peer
         self._forward_id = forward_id
         self._answers: list[tuple[int, int, Any]] = []
-        self._placed: list[tuple[int, int, int]] = []
+        self._blocked: list[tuple[int, int, int]] = []
         self.hops = hops
 
-    def answer(self, request_id: int, status: int, body: Any) -> None:
+    def respond(self, request_id: int, status: int, body: Any) -> None:
         self._answers.append((request_id, status, body))
 
-    def placed(self, request_id: int, command_id: CommandId) -> None:
-        self._placed.append((request_id, *command_id))
+    def report_blocked(self, request_id: int, command_id: CommandId) -> None:
+        self._blocked.append((request_id, *command_id))
 
     def flush(self) -> None:
         answers, self._answers = self._answers, []
-        placed, self._placed = self._placed, []
-        if (answers or placed) and self._links.peer(self._peer.node_id) == self._peer:
-            self._send(answers, placed)
+        blocked, self._blocked = self._blocked, []
+        if (answers or blocked) and self._links.peer(self._peer.node_id) == self._peer:
+            self._send(answers, blocked)
 
     def _send(
-        self, answers: list[tuple[int, int, Any]], placed: list[tuple[int, int, int]]
+        self, answers: list[tuple[int, int, Any]], blocked: list[tuple[int, int, int]]
     ) -> None:
-        body = encode(Answers(self._forward_id, answers, placed))
+        body = encode(Answers(self._forward_id, answers, blocked))
         if len(body) > ANSWERS_BYTES_MAX and len(answers) > 1:
             middle = len(answers) // 2
-            self._send(answers[:middle], placed)
+            self._send(answers[:middle], blocked)
             self._send(answers[middle:], [])
         else:
             self._links.cast(self._peer.node_id, ANSWERS, body)

@@ -32,7 +32,7 @@ from dss.consensus.forward_messages import (
 )
 from dss.consensus.link_watch import LinkWatch
 from dss.core.machine import strip_array_header
-from dss.engine.group import NULL_SINK, Flight
+from dss.engine.group import NULL_SINK, Proposal
 from dss.engine.ports import Sink
 from dss.engine.waits import CommandId
 from dss.transport.links import Links
@@ -62,7 +62,7 @@ class _Outgoing(msgspec.Struct):
     deadline_ms: int
     doubtful_ms: int = 0
     """When this node learned that `leader` no longer leads the group, or 0 if it still does."""
-    placed: dict[int, CommandId] = {}
+    blocked: dict[int, CommandId] = {}
 
 
 class Forwarder:
@@ -180,7 +180,7 @@ class Forwarder:
         late = [fid for fid, out in self._outgoing.items() if out.deadline_ms <= now_ms]
         for forward_id in late:
             self._lose(forward_id, "it has not answered in time")
-            self._forget_placed(forward_id)
+            self._expire_blocked(forward_id)
         if self._outgoing:
             self._sweep_timer = self._host.loop.call_later(SWEEP_EVERY_S, self._sweep)
 
@@ -222,12 +222,12 @@ class Forwarder:
             batch.hops = min(batch.hops, limits.FORWARD_HOPS_MAX - 1)
             self._elsewhere(batch)
 
-    def refused(self, group: int, flight: Flight, code: str, leader: str | None) -> None:
+    def refused(self, group: int, proposal: Proposal, code: str, leader: str | None) -> None:
         """Handle a proposal that the local engine refused: route it again, hold it, or fail it."""
         position = 0
-        for count, sink in flight.sinks:
-            rids = flight.rids[position : position + count]
-            commands = flight.commands[position : position + count]
+        for count, sink in proposal.sinks:
+            rids = proposal.rids[position : position + count]
+            commands = proposal.commands[position : position + count]
             position += count
             if sink is NULL_SINK:
                 continue  # The leader will propose the timer commands again.
@@ -243,7 +243,7 @@ class Forwarder:
                     "message": "too many writes wait for a quorum; repeat later",
                     "retry_after_ms": 100,
                 }
-                batch.answer(503, body)
+                batch.respond(503, body)
             elif code == "transferring":
                 self._backlog.hold(batch)
             else:
@@ -251,9 +251,9 @@ class Forwarder:
 
     def _refuse_all(self, batch: Batch) -> None:
         message = f"{self._host.node_id} stops; nothing was done"
-        batch.answer(503, {"code": "unavailable", "message": message})
+        batch.respond(503, {"code": "unavailable", "message": message})
 
-    def owed_groups(self) -> list[int]:
+    def groups_in_flight(self) -> list[int]:
         """Return the groups with batches that are held or are awaiting the leader's response."""
         return [
             *self._backlog.groups(),
@@ -282,12 +282,12 @@ class Forwarder:
         out = self._outgoing[forward_id]
         waiting, out.waiting = out.waiting, {}
         for rid in waiting:
-            out.sink.answer(rid, 504, _lost(out.leader, reason))
+            out.sink.respond(rid, 504, _lost(out.leader, reason))
         out.sink.flush()
-        if not out.placed:
+        if not out.blocked:
             del self._outgoing[forward_id]
 
-    def _forget_placed(self, forward_id: int) -> None:
+    def _expire_blocked(self, forward_id: int) -> None:
         """Forget an expired batch, and fail any of its requests that are still blocked.
 
         This is a safety net: the waits have ended by now unless this node has stopped applying
@@ -296,9 +296,9 @@ class Forwarder:
         out = self._outgoing.pop(forward_id, None)
         if out is None:
             return
-        for rid, command_id in out.placed.items():
-            if self._host.claim_wait(out.group, command_id):
-                out.sink.answer(rid, 504, _lost(out.leader, "its wait did not end in time"))
+        for rid, command_id in out.blocked.items():
+            if self._host.remove_wait(out.group, command_id):
+                out.sink.respond(rid, 504, _lost(out.leader, "its wait did not end in time"))
         out.sink.flush()
 
     def _on_link(self, node_id: str, up: bool, reason: str) -> None:
@@ -321,14 +321,14 @@ class Forwarder:
             )
             problem = self._host.no_quorum(forward.group).body()
             for rid, _, _ in items:
-                sink.answer(rid, 503, problem)
+                sink.respond(rid, 503, problem)
             sink.flush()
             return
         try:
             commands = [codec.decode_args(op, args) for _, op, args in triples]
         except Invalid as error:
             for rid, _, _ in triples:
-                sink.answer(rid, error.status, error.body())
+                sink.respond(rid, error.status, error.body())
             sink.flush()
             return
         rids = [rid for rid, _, _ in triples]
@@ -346,22 +346,22 @@ class Forwarder:
         out = self._outgoing.get(message.forward_id)
         if out is None or out.leader != peer.node_id:
             return
-        for rid, index, position in message.placed:
+        for rid, index, position in message.blocked:
             if rid in out.waiting:
                 del out.waiting[rid]
-                out.placed[rid] = (index, position)
+                out.blocked[rid] = (index, position)
                 self._host.adopt_wait(out.group, (index, position), out.sink, rid)
         for rid, status, answer in message.answers:
             if rid in out.waiting:
                 del out.waiting[rid]
-                out.sink.answer(rid, status, answer)
+                out.sink.respond(rid, status, answer)
             elif (
-                rid in out.placed
+                rid in out.blocked
                 and status != Indeterminate.status  # The local log will give the real outcome.
-                and self._host.claim_wait(out.group, out.placed.pop(rid))
+                and self._host.remove_wait(out.group, out.blocked.pop(rid))
             ):
-                out.sink.answer(rid, status, answer)
-        if not out.waiting and not out.placed:
+                out.sink.respond(rid, status, answer)
+        if not out.waiting and not out.blocked:
             del self._outgoing[message.forward_id]
         out.sink.flush()
 

@@ -65,7 +65,7 @@ def answer_founder(host: Host, links: Links, seeding: Seeding | None) -> None:
     """Respond to the coordinator's status requests on a queue node, as a restore requires."""
 
     def on_status(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        empty = not host.engine.groups and not host.has_recovered()
+        empty = not host.engine.groups and not host.recovered_groups()
         backup = seeding.backup if seeding else ""
         reply(200, _encode(FoundingStatus(host.incarnation, empty, backup)))
 
@@ -150,7 +150,7 @@ class Founding:
             membership = raft.membership
             if not membership.members:
                 return f"joined group {gid}, waiting for its log"
-            if not membership.listed or raft.removed_at:
+            if not membership.is_member or raft.removed_at:
                 me = self._config.node_id
                 return f"no member of group {gid} any longer: stop it, or dss members add {me}"
         return None
@@ -237,7 +237,7 @@ class Founding:
                     self._host.create_group(gid, configuration, machine)
             else:
                 assert self._seeding is not None
-                if not await self._seeding.found(machines, configuration, origin):
+                if not await self._seeding.bootstrap(machines, configuration, origin):
                     return
                 log.info("restored backup %s: tokens begin above %d", origin.backup, origin.floor)
             # No peer may count this node as a member before the record is durable here.

@@ -97,14 +97,14 @@ class GroupViews:
             return found.raft.log_ms(self.now_ms())
         return found.applied_log_ms
 
-    def has_recovered(self) -> dict[int, GroupState]:
+    def recovered_groups(self) -> dict[int, GroupState]:
         return self.engine.recovered
 
     def transfer(self, group: int, target: str | None) -> None:
         """Transfer leadership to `target`, or to the most up-to-date voter if it is None."""
         if not self.is_leader(group):
             raise self.no_quorum(group)
-        self.engine.event(group, fx.Transfer(target))
+        self.engine.post_event(group, fx.Transfer(target))
 
     def members(self, group: int) -> Configuration:
         return self.engine.groups[group].raft.membership.configuration
@@ -115,8 +115,8 @@ class GroupViews:
         known = dict.fromkeys([*listed, *(found.members if found is not None else ())])
         return [node_id for node_id in known if node_id != self.node_id]
 
-    def outside(self, group: int, node_id: str) -> int:
-        return self.engine.groups[group].raft.outside(node_id)
+    def non_member_at(self, group: int, node_id: str) -> int:
+        return self.engine.groups[group].raft.non_member_at(node_id)
 
     def between_cycles(self, action: Callable[[], None]) -> None:
         self.engine.between_cycles(action)
@@ -149,22 +149,22 @@ class GroupViews:
         Return False if it would not campaign anyway, because it is the leader, follows a live
         leader, or is not a voter.
         """
-        if not self.engine.groups[group].raft.stands_for_election:
+        if not self.engine.groups[group].raft.may_campaign:
             return False
-        self.engine.event(group, fx.Backoff(wait_ms))
+        self.engine.post_event(group, fx.Backoff(wait_ms))
         return True
 
     def adopt_wait(self, group: int, command_id: CommandId, sink: Sink, request_id: int) -> None:
         """Register a forwarded request as blocked, so that the local log provides its response."""
         self.engine.groups[group].waits.adopt(command_id, sink, request_id)
 
-    def claim_wait(self, group: int, command_id: CommandId) -> bool:
+    def remove_wait(self, group: int, command_id: CommandId) -> bool:
         """Remove an adopted wait. Return False if it has already received its response."""
-        return self.engine.groups[group].waits.claim(command_id)
+        return self.engine.groups[group].waits.remove(command_id)
 
-    def waits_here(self, group: int) -> list[CommandId]:
+    def local_waits(self, group: int) -> list[CommandId]:
         found = self.engine.groups.get(group)
-        return found.waits.here() if found is not None else []
+        return found.waits.local() if found is not None else []
 
     def group_status(self) -> list[dict[str, Any]]:
         return [
@@ -176,4 +176,4 @@ class GroupViews:
     def caught_up(self, group: int) -> bool:
         """Return True if this node has applied the first commit index that a leader sent it."""
         found = self.engine.groups[group]
-        return found.applied_index >= (found.commit_heard or 0)
+        return found.applied_index >= (found.first_leader_commit or 0)

@@ -31,7 +31,7 @@ from dss.core.raft.messages import Configuration, RaftMessage, VoteRequest
 from dss.core.raft.settings import RaftSettings
 from dss.engine import levels
 from dss.engine.engine import Engine
-from dss.engine.group import Flight
+from dss.engine.group import Proposal
 from dss.engine.ports import Admission, Sink
 from dss.observe.logs import event
 from dss.observe.metrics import Histogram
@@ -156,7 +156,7 @@ class Host(GroupViews):
             self._scheduled = True
             # Many clients have just received responses. Linger so that their next requests join
             # this cycle.
-            if self.engine.applier.proposals_answered >= GATHER_FROM:
+            if self.engine.applier.submissions_completed >= GATHER_FROM:
                 self._turns = GATHER_TURNS
             self.loop.call_soon(self._gather)
 
@@ -170,8 +170,8 @@ class Host(GroupViews):
             except Exception as error:
                 self._broken(error)
 
-    def refused(self, group: int, flight: Flight, code: str, leader: str | None) -> None:
-        self.forwarder.refused(group, flight, code, leader)
+    def refused(self, group: int, proposal: Proposal, code: str, leader: str | None) -> None:
+        self.forwarder.refused(group, proposal, code, leader)
 
     def role_changed(
         self, group: int, role: str, term: int, leader: str | None, reason: str
@@ -399,7 +399,7 @@ class Host(GroupViews):
         found = self.engine.groups.get(group)
         if found is not None and found.machine.codec.newest_level > found.level:
             # Check before forwarding, because a leader of an older release would not know the op.
-            admitted = levels.admitted(found, request_ids, items, commands, sink)
+            admitted = levels.refuse_too_new(found, request_ids, items, commands, sink)
             request_ids, items, commands = admitted
             if not request_ids:
                 return

@@ -7,7 +7,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from dss.core.raft.messages import Member
-from dss.engine.levels import wanted
+from dss.engine.levels import target_level
 
 if TYPE_CHECKING:
     from dss.consensus.host import Host
@@ -41,7 +41,7 @@ class LevelKeeper:
         own = self._host.engine.feature_level
         for gid, group in self._host.engine.groups.items():
             if group.level < own and self._host.is_leader(gid) and gid not in self._under_way:
-                level = wanted(group, own, self._supports)
+                level = target_level(group, own, self._supports)
                 if level:
                     self._raise(gid, level)
 

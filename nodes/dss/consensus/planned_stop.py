@@ -79,7 +79,7 @@ class PlannedStop:
         new = [gid for gid in self._leading() if led.get(gid) != engine.groups[gid].raft.term]
         for gid in new:
             led[gid] = engine.groups[gid].raft.term
-            engine.event(gid, fx.Transfer(self._target(gid)))
+            engine.post_event(gid, fx.Transfer(self._target(gid)))
         return bool(new)
 
     def _voters(self, gid: int) -> list[str]:
@@ -103,7 +103,11 @@ class PlannedStop:
     def _owes(self) -> bool:
         """Return True if any request is in flight in a group that can still commit."""
         host = self._host
-        return any(map(self._may_commit, host.forwarder.owed_groups() + host.engine.owed_groups()))
+        return any(
+            map(
+                self._may_commit, host.forwarder.groups_in_flight() + host.engine.groups_in_flight()
+            )
+        )
 
     def _may_commit(self, gid: int) -> bool:
         """Return True if a quorum is connected, counting the nodes that are shutting down."""

@@ -23,7 +23,7 @@ from dss.consensus.host import Host
 from dss.core.machine import Machine, PreparedMachine
 from dss.core.meta.commands import Origin
 from dss.core.raft.messages import Configuration
-from dss.core.restoring import RESTORED_LEVEL, first_state, machine_from
+from dss.core.restoring import RESTORED_LEVEL, initial_state, machine_from
 from dss.storage.manifest import Manifest
 from dss.storage.seed import Seed
 from dss.storage.snapshots import SnapshotMeta, SnapshotStore
@@ -120,7 +120,7 @@ class Seeding:
         """Return the Origin of a cluster restored now, or None if the clock is clearly wrong."""
         return origin_at(self._seed.manifest, time.time_ns() // 1_000)
 
-    async def found(
+    async def bootstrap(
         self, machines: Mapping[int, Machine], configuration: Configuration, origin: Origin
     ) -> bool:
         assert origin.backup == self.backup, (origin, self.backup)
@@ -151,7 +151,7 @@ class Seeding:
         seed, log_ms = self._seed.read(group)
         old = machine_from(group, seed)
         del seed
-        pieces, level = first_state(old, log_ms, origin)
+        pieces, level = initial_state(old, log_ms, origin)
         members = msgspec.structs.replace(configuration, feature_level=level)
         snapshots = self._host.engine.snapshots
         snapshots.save(group, FIRST_INDEX, FIRST_TERM, log_ms, members, pieces)

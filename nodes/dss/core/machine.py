@@ -164,7 +164,7 @@ def swap_state(machine: Any, fresh: Any, fields: Sequence[str]) -> None:
         setattr(fresh, field, old)
 
 
-UNREADABLE: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 """The exceptions that msgspec raises for malformed input or input of the wrong type."""
 
 
@@ -224,7 +224,7 @@ class CommandCodec:
         """
         try:
             return self._items.decode(payload)
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise Invalid(f"a message must be [[request_id, op, args], …]: {error}") from error
 
     def decode_args(self, op: str, args: bytes | msgspec.Raw) -> Any:
@@ -239,7 +239,7 @@ class CommandCodec:
             raise Invalid(f"unknown op {op!r}; known: {', '.join(sorted(self._decoders))}")
         try:
             return decoder.decode(args)
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise Invalid(f"{op}: {error}") from error
 
     def decode(self, payload: bytes) -> list[Any]:

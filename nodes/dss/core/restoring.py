@@ -55,7 +55,7 @@ def _freed(machine: AnyMachine) -> Iterator[AnyMachine]:
         vars(machine).clear()
 
 
-def first_state(machine: AnyMachine, log_ms: int, origin: Origin) -> tuple[list[bytes], int]:
+def initial_state(machine: AnyMachine, log_ms: int, origin: Origin) -> tuple[list[bytes], int]:
     """Return the snapshot and the feature level with which a restored group begins.
 
     `machine` holds the backup's state at `log_ms`. This call frees it.

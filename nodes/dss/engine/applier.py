@@ -13,7 +13,7 @@ from dss.core.raft import effects as fx
 from dss.core.raft import membership as members
 from dss.core.raft.messages import COMMAND, CONFIGURATION, LEVEL, NOOP, Entry
 from dss.engine import levels
-from dss.engine.group import NULL_SINK, Flight, Group
+from dss.engine.group import NULL_SINK, Group, Proposal
 from dss.engine.ports import Sink
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ class Applier:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.sinks: dict[Sink, None] = {}
-        self.proposals_answered = 0
+        self.submissions_completed = 0
         self.entries_applied = 0
         self.commands_applied = 0
 
@@ -51,7 +51,7 @@ class Applier:
         yields to the event loop so that heartbeats are not delayed. It resumes on the next loop
         iteration, even during a sync.
         """
-        if group.cutting:
+        if group.encoding_snapshot:
             return  # The snapshotter resumes applying when it has finished.
         entries, group.to_apply = group.to_apply, []
         machine = group.machine
@@ -66,7 +66,7 @@ class Applier:
                 or effort_of(machine) >= pause_at_effort
             ):
                 group.to_apply = entries[position:]
-                self._engine.hooks.soon(partial(self._go_on, group))
+                self._engine.hooks.soon(partial(self._resume_applying, group))
                 break
             if entry.index != group.applied_index + 1:
                 if entry.index <= group.applied_index:
@@ -79,7 +79,7 @@ class Applier:
             elif entry.kind == NOOP:
                 machine.leader_changed(entry.index, entry.log_ms)
                 # The leader's log time starts once the core learns that its no-op is applied.
-                self._engine.touch(group)
+                self._engine.mark_dirty(group)
             elif entry.kind in (CONFIGURATION, LEVEL):
                 self._apply_configuration(group, entry)
             else:
@@ -92,63 +92,63 @@ class Applier:
             self.entries_applied += 1
         if not applied:
             return
-        group.note(fx.Applied(group.applied_index))
-        self._engine.ticker.moved[group] = None
+        group.defer(fx.Applied(group.applied_index))
+        self._engine.ticker.changed_groups[group] = None
         if group.raft.commit_index > group.applied_index or group.raft.quiescent:
             # Step the core now. It emits a bounded number of entries at a time, and a quiescent
             # group has no upcoming step that would deliver the Applied event.
-            self._engine.touch(group)
+            self._engine.mark_dirty(group)
         for wake in machine.take_wakes():
-            waiting = group.waits.woken(wake)
+            waiting = group.waits.resolve(wake)
             if waiting is not None:
                 sink, rid = waiting
-                sink.answer(rid, wake.status, wake.body)
+                sink.respond(rid, wake.status, wake.body)
                 self.sinks[sink] = None
         if group.read_waiters:
             self.release_reads(group)
         self._engine.hooks.applied(group.gid)
         self._engine.snapshotter.take_if_due(group)
 
-    def _go_on(self, group: Group) -> None:
+    def _resume_applying(self, group: Group) -> None:
         self.apply(group)
         self.flush()
         if self._engine.pending:
             self._engine.hooks.wake()
 
     def _apply_commands(self, group: Group, entry: Entry) -> None:
-        flight = group.flights.pop(entry.index, None)
+        proposal = group.proposals.pop(entry.index, None)
         machine = group.machine
-        if flight is None or flight.term != entry.term:
+        if proposal is None or proposal.term != entry.term:
             # No local request waits for this entry: this node is a follower, or another leader's
             # entry replaced the local proposal at this index.
             commands = machine.codec.decode(entry.payload)
             self.commands_applied += len(commands)
             machine.apply(entry.index, entry.log_ms, commands)
-            if flight is not None:
-                self._lose(flight)
+            if proposal is not None:
+                self._fail_indeterminate(proposal)
             return
-        self.commands_applied += len(flight.commands)
-        self.proposals_answered += len(flight.sinks)
-        results = machine.apply(entry.index, entry.log_ms, flight.commands)
+        self.commands_applied += len(proposal.commands)
+        self.submissions_completed += len(proposal.sinks)
+        results = machine.apply(entry.index, entry.log_ms, proposal.commands)
         position = 0
-        rids = flight.rids
-        for count, sink in flight.sinks:
+        rids = proposal.rids
+        for count, sink in proposal.sinks:
             if sink is NULL_SINK:
                 group.due_in_flight = False
                 position += count
                 continue
             self.sinks[sink] = None
-            answer = sink.answer
+            respond = sink.respond
             for at in range(position, position + count):
                 result = results[at]
                 if result is PENDING:
                     group.waits.add((entry.index, at), sink, rids[at])
                 else:
-                    answer(rids[at], result[0], result[1])
+                    respond(rids[at], result[0], result[1])
             position += count
 
     def _apply_configuration(self, group: Group, entry: Entry) -> None:
-        group.configuration = members.changed(group.configuration, entry)
+        group.configuration = members.apply_change(group.configuration, entry)
         level = group.configuration.feature_level
         if level != group.machine.level:
             assert level > group.machine.level, f"group {group.gid} falls to level {level}"
@@ -166,20 +166,20 @@ class Applier:
             else:
                 group.read_waiters.append((index, done))
 
-    def _lose(self, flight: Flight) -> None:
+    def _fail_indeterminate(self, proposal: Proposal) -> None:
         body = {
             "code": "indeterminate",
             "message": "the leader changed before the write was committed: it may or may not "
             "happen; read the state, or repeat it if it is idempotent",
         }
-        self._answer_all(flight, 504, body)
+        self._respond_all(proposal, 504, body)
 
-    def _answer_all(self, flight: Flight, status: int, body: Any) -> None:
-        rids = iter(flight.rids)
-        for count, sink in flight.sinks:
+    def _respond_all(self, proposal: Proposal, status: int, body: Any) -> None:
+        rids = iter(proposal.rids)
+        for count, sink in proposal.sinks:
             self.sinks[sink] = None
             for rid in itertools.islice(rids, count):
-                sink.answer(rid, status, body)
+                sink.respond(rid, status, body)
 
     def abandon(self) -> None:
         """Fail the outstanding requests of all groups at shutdown. No cycle may follow."""
@@ -187,7 +187,7 @@ class Applier:
             self._abandon(group, "stops")
         self.flush()
 
-    def end_group(self, group: Group) -> None:
+    def abandon_group(self, group: Group) -> None:
         """Fail the outstanding requests of a group that this node is leaving."""
         self._abandon(group, f"has left group {group.gid}")
         self.flush()
@@ -198,14 +198,14 @@ class Applier:
             "message": f"{self._engine.node_id} {reason}; nothing was done",
         }
         pending, group.pending = group.pending, []
-        for flight in pending:
-            self._answer_all(flight, 503, refusal)
-        unplaced, group.flights_by_ref = group.flights_by_ref, {}
-        for flight in unplaced.values():
-            self._lose(flight)
-        self.lose_from(group, 0)
-        self._end_waits(group)
-        self._end_readers(group, None)
+        for proposal in pending:
+            self._respond_all(proposal, 503, refusal)
+        unplaced, group.proposals_by_ref = group.proposals_by_ref, {}
+        for proposal in unplaced.values():
+            self._fail_indeterminate(proposal)
+        self.fail_from(group, 0)
+        self._fail_waits(group)
+        self._fail_reads(group, None)
         refs, group.changes_by_ref = group.changes_by_ref, {}
         for change in refs.values():
             change("indeterminate")
@@ -223,59 +223,59 @@ class Applier:
         """
         if effect.role != "leader":
             group.due_in_flight = False
-            self._end_readers(group, effect.leader)
+            self._fail_reads(group, effect.leader)
         if effect.leader is not None:
-            group.leaderless_ms = None
-        elif group.leaderless_ms is None:
-            group.leaderless_ms = self._engine.hooks.now_ms()
+            group.leaderless_since_ms = None
+        elif group.leaderless_since_ms is None:
+            group.leaderless_since_ms = self._engine.hooks.now_ms()
         self._engine.hooks.role_changed(
             group.gid, effect.role, effect.term, effect.leader, effect.reason
         )
 
-    def gives_up_ms(self, group: Group) -> int:
+    def leaderless_deadline_ms(self, group: Group) -> int:
         """Return the time at which a group without a leader fails its outstanding requests."""
-        assert group.leaderless_ms is not None
+        assert group.leaderless_since_ms is not None
         after_ms = self._engine.settings.election_max_ms
-        if group.waits and not group.flights and not group.changes:
+        if group.waits and not group.proposals and not group.changes:
             # Blocked requests are already committed, so any future leader has them and they can
             # wait longer.
             after_ms = max(after_ms, limits.WAITS_LEADERLESS_MS)
-        return group.leaderless_ms + after_ms
+        return group.leaderless_since_ms + after_ms
 
-    def give_up(self, group: Group, now_ms: int) -> None:
+    def on_leaderless_timeout(self, group: Group, now_ms: int) -> None:
         """Fail the group's proposals, and its blocked requests if their deadline has passed too."""
-        self.lose_from(group, 0)
-        if not group.waits or self.gives_up_ms(group) <= now_ms:
-            self.end_flights(group)
+        self.fail_from(group, 0)
+        if not group.waits or self.leaderless_deadline_ms(group) <= now_ms:
+            self.fail_in_flight(group)
         elif self.sinks:
             self._engine.hooks.wake()
 
-    def lose_from(self, group: Group, index: int) -> None:
+    def fail_from(self, group: Group, index: int) -> None:
         """Fail the proposals and configuration changes at `index` and later as indeterminate."""
-        for at in [at for at in group.flights if at >= index]:
-            self._lose(group.flights.pop(at))
+        for at in [at for at in group.proposals if at >= index]:
+            self._fail_indeterminate(group.proposals.pop(at))
         for at in [at for at in group.changes if at >= index]:
             group.changes.pop(at)[1]("indeterminate")
 
-    def end_flights(self, group: Group) -> None:
+    def fail_in_flight(self, group: Group) -> None:
         """Fail all of the group's appended proposals and blocked requests as indeterminate."""
-        group.leaderless_ms = None
-        self.lose_from(group, 0)
-        self._end_waits(group)
+        group.leaderless_since_ms = None
+        self.fail_from(group, 0)
+        self._fail_waits(group)
         if self.sinks:
             self._engine.hooks.wake()  # The next cycle flushes the sinks.
 
-    def _end_waits(self, group: Group) -> None:
+    def _fail_waits(self, group: Group) -> None:
         body = {
             "code": "indeterminate",
             "message": "this node lost touch with the others while this request waited: it may be "
             "granted; repeat it: it joins its own place in the line if it still has one",
         }
         for sink, rid in group.waits.take_all():
-            sink.answer(rid, 504, body)
+            sink.respond(rid, 504, body)
             self.sinks[sink] = None
 
-    def _end_readers(self, group: Group, leader: str | None) -> None:
+    def _fail_reads(self, group: Group, leader: str | None) -> None:
         readers, group.read_waiters = group.read_waiters, []
         for _, done in readers:
             done(leader, False)

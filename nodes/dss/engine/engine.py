@@ -24,7 +24,7 @@ from dss.core.machine import Machine, join_items
 from dss.core.raft import effects as fx
 from dss.core.raft.log import SnapshotMeta
 from dss.core.raft.messages import (
-    ANSWERS,
+    RESPONSES,
     AppendRequest,
     Configuration,
     Member,
@@ -39,8 +39,8 @@ from dss.engine.group import (
     NULL_SINK,
     ChangeDone,
     EngineHooks,
-    Flight,
     Group,
+    Proposal,
     incarnations,
     refuse,
 )
@@ -152,12 +152,12 @@ class Engine:
         return True
 
     @property
-    def _is_between(self) -> bool:
+    def _is_idle(self) -> bool:
         return self.cycles == self.cycles_finished and not self.unsynced
 
     def between_cycles(self, action: Callable[[], None]) -> None:
         """Call `action` now if no cycle is due or running, and otherwise when that cycle ends."""
-        if self._is_between:
+        if self._is_idle:
             action()
         else:
             self._at_end.append(action)
@@ -177,21 +177,21 @@ class Engine:
             `between_cycles`.
         """
         old = self.groups[gid]
-        if not self._is_between:
+        if not self._is_idle:
             return False  # A snapshot record may be in flight to the WAL, so its file must stay.
-        if old.snapshot_busy or old.incoming is not None or old.to_apply or old.cutting:
+        if old.snapshot_busy or old.incoming is not None or old.to_apply or old.encoding_snapshot:
             return False
-        self.applier.end_group(old)
+        self.applier.abandon_group(old)
         if old.receiver is not None:
             old.receiver.abandon()
-        if old.listed:
+        if old.dirty:
             self._dirty.remove(old)
-        self.ticker.moved.pop(old, None)
+        self.ticker.changed_groups.pop(old, None)
         self.wal.reset_group(gid, left_at)
         self.unsynced = True
         raft = old.raft
-        nobody = Configuration((), left_at=left_at)
-        state = GroupState(gid, nobody, raft.term, raft.voted_for, 0, 0, 0, [])
+        empty = Configuration((), left_at=left_at)
+        state = GroupState(gid, empty, raft.term, raft.voted_for, 0, 0, 0, [])
         self._start(state, machine)
         self.hooks.wake()
         return True
@@ -220,42 +220,44 @@ class Engine:
         group.applied_index = group.snapshot_index = state.snapshot_index
         group.applied_log_ms = state.snapshot_log_ms
         self.groups[state.group] = group
-        self.ticker.moved[group] = None
+        self.ticker.changed_groups[group] = None
 
     # --- input --------------------------------------------------------------------------
 
     def push(self, group: Group, event: fx.Event) -> None:
         """Queue an event for the group's Raft core, and include the group in the next cycle."""
         group.inbox.append(event)
-        if not group.listed:
-            self.touch(group)
+        if not group.dirty:
+            self.mark_dirty(group)
 
-    def touch(self, group: Group) -> None:
+    def mark_dirty(self, group: Group) -> None:
         """Make the next cycle step the group's Raft core."""
-        if not group.listed:
-            group.listed = True
+        if not group.dirty:
+            group.dirty = True
             self._dirty.append(group)
 
     def receive(self, peer: str, incarnation: str, messages: Sequence[RaftMessage]) -> None:
         """Dispatch messages from an authenticated peer to their groups, in order."""
         groups = self.groups
-        self.ticker.heard(peer)
+        self.ticker.record_contact(peer)
         for message in messages:
             group = groups.get(message.group)
             if group is None:
                 continue
-            if group.members.get(peer) != incarnation and isinstance(message, ANSWERS):
-                self._mismatch(group, peer, incarnation)
+            if group.members.get(peer) != incarnation and isinstance(message, RESPONSES):
+                self._drop_from_non_member(group, peer, incarnation)
                 continue
-            if type(message) is SnapshotChunk and self.snapshotter.keeps_back(group, peer, message):
+            if type(message) is SnapshotChunk and self.snapshotter.withhold_chunk(
+                group, peer, message
+            ):
                 continue
             self.push(group, fx.Receive(peer, message))
-            if group.commit_heard is None and isinstance(message, AppendRequest):
-                group.commit_heard = message.commit
+            if group.first_leader_commit is None and isinstance(message, AppendRequest):
+                group.first_leader_commit = message.commit
         if self._dirty:
             self.hooks.wake()
 
-    def _mismatch(self, group: Group, peer: str, incarnation: str) -> None:
+    def _drop_from_non_member(self, group: Group, peer: str, incarnation: str) -> None:
         self.mismatched_incarnations += 1
         if self._warned.get((group.gid, peer)) != incarnation:
             self._warned[(group.gid, peer)] = incarnation
@@ -282,11 +284,11 @@ class Engine:
     ) -> None:
         """Add commands to the entry that the next cycle appends. Their results go to `sink`."""
         if len(rids) > limits.BATCH_ITEMS_MAX:
-            self._propose_cut(gid, rids, items, commands, sink)
+            self._propose_in_parts(gid, rids, items, commands, sink)
             return
         group = self.groups[gid]
         if group.machine.codec.newest_level > group.level:
-            rids, items, commands = levels.admitted(group, rids, items, commands, sink)
+            rids, items, commands = levels.refuse_too_new(group, rids, items, commands, sink)
             if not rids:
                 return
         if self.admission is not None:
@@ -301,17 +303,17 @@ class Engine:
             or pending[-1].size + len(items) > limits.ENTRY_BYTES_MAX
             or len(pending[-1].rids) + len(rids) > limits.BATCH_ITEMS_MAX
         ):
-            pending.append(Flight([], [], [], []))
-        flight = pending[-1]
-        flight.rids.extend(rids)
-        flight.sinks.append((len(rids), sink))
-        flight.commands.extend(commands)
-        flight.items.append(items)
-        flight.size += len(items)
-        self.touch(group)
+            pending.append(Proposal([], [], [], []))
+        proposal = pending[-1]
+        proposal.rids.extend(rids)
+        proposal.sinks.append((len(rids), sink))
+        proposal.commands.extend(commands)
+        proposal.items.append(items)
+        proposal.size += len(items)
+        self.mark_dirty(group)
         self.hooks.wake()
 
-    def _propose_cut(
+    def _propose_in_parts(
         self, gid: int, rids: Sequence[int], items: bytes, commands: Sequence[Any], sink: Sink
     ) -> None:
         """Propose a batch that is too large for one entry in parts, keeping each item's bytes."""
@@ -346,8 +348,8 @@ class Engine:
 
         `feature_level` is the highest level that a new member supports.
         """
-        ref = self._change(gid, done)
-        self.event(gid, fx.ChangeMembers(ref, member, remove, feature_level))
+        ref = self._register_change(gid, done)
+        self.post_event(gid, fx.ChangeMembers(ref, member, remove, feature_level))
 
     def raise_level(self, gid: int, level: int, done: ChangeDone) -> None:
         """Propose raising the group's feature level, and call `done` with the outcome.
@@ -356,15 +358,15 @@ class Engine:
         """
         configuration = self.groups[gid].raft.membership.configuration
         members = configuration.voters + configuration.learners
-        self.event(gid, fx.RaiseLevel(self._change(gid, done), level, members))
+        self.post_event(gid, fx.RaiseLevel(self._register_change(gid, done), level, members))
 
-    def _change(self, gid: int, done: ChangeDone) -> int:
+    def _register_change(self, gid: int, done: ChangeDone) -> int:
         ref = self._next_ref
         self._next_ref += 1
         self.groups[gid].changes_by_ref[ref] = done
         return ref
 
-    def event(self, gid: int, event: fx.Event) -> None:
+    def post_event(self, gid: int, event: fx.Event) -> None:
         """Queue an event, such as a leader transfer, for one group and schedule a cycle."""
         self.push(self.groups[gid], event)
         self.hooks.wake()
@@ -393,7 +395,7 @@ class Engine:
         """Fail all outstanding requests because the node is stopping. No cycle may follow."""
         self.applier.abandon()
 
-    def owed_groups(self) -> list[int]:
+    def groups_in_flight(self) -> list[int]:
         """Return the groups with proposals that have not been applied yet.
 
         Requests that are blocked inside a state machine do not count.
@@ -401,7 +403,7 @@ class Engine:
         return [
             gid
             for gid, group in self.groups.items()
-            if group.pending or group.flights or group.flights_by_ref
+            if group.pending or group.proposals or group.proposals_by_ref
         ]
 
     # --- one cycle ----------------------------------------------------------------------
@@ -413,18 +415,18 @@ class Engine:
     def begin(self) -> bool:
         """Step all groups that have events. Return True if `sync` must precede `finish`."""
         self.cycles += 1
-        self.applier.proposals_answered = 0
+        self.applier.submissions_completed = 0
         now_ms = self.hooks.now_ms()
         dirty, self._dirty = self._dirty, []
         for group in dirty:
-            group.listed = False
+            group.dirty = False
             events, group.inbox = group.inbox, []
             if group.pending:
                 self._take_pending(group, events)
-            self._carry_out(group, group.raft.step(events, now_ms), now_ms)
-            self.ticker.moved[group] = None
+            self._execute_effects(group, group.raft.step(events, now_ms), now_ms)
+            self.ticker.changed_groups[group] = None
             if group.incoming is not None:
-                self.snapshotter.end_unwanted(group)
+                self.snapshotter.discard_if_rejected(group)
         self.hooks.flush()  # Send before writing, so that the followers write in parallel.
         if self.unsynced:
             self.wal.write()
@@ -448,7 +450,7 @@ class Engine:
         for group in appended:
             upto, group.synced_upto = group.synced_upto, None
             if upto is not None:
-                self._note_synced(group, fx.Synced(upto[0], upto[1]))
+                self._report_synced(group, fx.Synced(upto[0], upto[1]))
         to_apply, self._to_apply = self._to_apply, []
         for group in to_apply:
             self.applier.apply(group)
@@ -462,29 +464,29 @@ class Engine:
         if self.unsynced or self._dirty:
             self.hooks.wake()
 
-    def _note_synced(self, group: Group, event: fx.Synced) -> None:
+    def _report_synced(self, group: Group, event: fx.Synced) -> None:
         """Tell the group's Raft core that its appended entries are durable.
 
         If the quorum needs other nodes, nothing can commit until one of them responds. The event is
         then deferred to the step that handles the response, which saves a step.
         """
         if group.raft.membership.quorum > 1:
-            group.note(event)
+            group.defer(event)
             return
         now_ms = self.hooks.now_ms()
-        self._carry_out(group, group.raft.step([event], now_ms), now_ms)
+        self._execute_effects(group, group.raft.step([event], now_ms), now_ms)
         self.hooks.flush()
 
     def _take_pending(self, group: Group, events: list[fx.Event]) -> None:
-        for flight in group.pending:
+        for proposal in group.pending:
             ref = self._next_ref
             self._next_ref += 1
-            group.flights_by_ref[ref] = flight
-            payload = join_items(len(flight.rids), flight.items)
+            group.proposals_by_ref[ref] = proposal
+            payload = join_items(len(proposal.rids), proposal.items)
             events.append(fx.Propose(ref, payload))
         group.pending = []
 
-    def _carry_out(self, group: Group, effects: Sequence[fx.Effect], now_ms: int) -> None:
+    def _execute_effects(self, group: Group, effects: Sequence[fx.Effect], now_ms: int) -> None:
         send = self.hooks.send
         for effect in effects:
             if isinstance(effect, fx.Send):
@@ -493,8 +495,8 @@ class Engine:
                 self.after_sync.append((effect.peer, effect.message))
             elif isinstance(effect, fx.Append):
                 entries = effect.entries
-                if (group.flights or group.changes) and group.raft.role != "leader":
-                    self.applier.lose_from(group, entries[0].index)
+                if (group.proposals or group.changes) and group.raft.role != "leader":
+                    self.applier.fail_from(group, entries[0].index)
                 self.wal.append(group.gid, entries)
                 self.unsynced = True
                 if group.synced_upto is None:
@@ -505,32 +507,32 @@ class Engine:
                     self._to_apply.append(group)
                 group.to_apply.extend(effect.entries)
             elif isinstance(effect, fx.Proposed):
-                flight = group.flights_by_ref.pop(effect.ref)
-                flight.term = group.raft.term
-                group.flights[effect.index] = flight
+                proposal = group.proposals_by_ref.pop(effect.ref)
+                proposal.term = group.raft.term
+                group.proposals[effect.index] = proposal
             else:
-                self._carry_out_rare(group, effect)
+                self._execute_rare_effect(group, effect)
         if group.install is not None:
             # Install last: the entries appended in this step must precede the snapshot record in
             # the WAL.
             chunk, group.install = group.install, None
             event = self.snapshotter.install(group, chunk)
-            self._carry_out(group, group.raft.step([event], now_ms), now_ms)
+            self._execute_effects(group, group.raft.step([event], now_ms), now_ms)
             if group.read_waiters:
                 self.applier.release_reads(group)
             self.hooks.applied(group.gid)
 
-    def _carry_out_rare(self, group: Group, effect: fx.Effect) -> None:
+    def _execute_rare_effect(self, group: Group, effect: fx.Effect) -> None:
         """Execute an effect that is not on the hot path."""
         if isinstance(effect, fx.SaveState):
             self.wal.save_state(group.gid, effect.term, effect.voted_for)
             self.unsynced = True
         elif isinstance(effect, fx.Refused):
-            flight = group.flights_by_ref.pop(effect.ref)
-            if any(sink is NULL_SINK for _, sink in flight.sinks):
+            proposal = group.proposals_by_ref.pop(effect.ref)
+            if any(sink is NULL_SINK for _, sink in proposal.sinks):
                 # The timer commands may share an entry with client commands.
                 group.due_in_flight = False
-            self.hooks.refused(group.gid, flight, effect.code, effect.leader)
+            self.hooks.refused(group.gid, proposal, effect.code, effect.leader)
         elif isinstance(effect, fx.ReadReady):
             reader = group.reads.pop(effect.ref)
             if group.applied_index >= effect.index:

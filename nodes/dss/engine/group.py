@@ -16,7 +16,7 @@ from dss.engine.waits import Waits
 from dss.storage.snapshots import SnapshotReceiver
 
 
-class Flight(msgspec.Struct):
+class Proposal(msgspec.Struct):
     """The commands that share one log entry, tracked until the entry is applied or lost."""
 
     rids: list[int]
@@ -58,7 +58,7 @@ class EngineHooks(Protocol):
     def soon(self, step: Callable[[], None]) -> None:
         """Run `step` on the next loop iteration, which is between cycles or during a sync."""
 
-    def refused(self, group: int, flight: Flight, code: str, leader: str | None) -> None:
+    def refused(self, group: int, proposal: Proposal, code: str, leader: str | None) -> None:
         """Handle a proposal that the Raft core refused. It is not in any log, so retry is safe."""
 
     def role_changed(
@@ -72,15 +72,15 @@ class EngineHooks(Protocol):
         """Run the blocking `work` in a thread, then call `done` on the event loop."""
 
 
-class _Null:
+class _NullSink:
     """A sink that discards the results of the engine's own proposals, such as lease expiries."""
 
-    def answer(self, request_id: int, status: int, body: Any) -> None: ...
+    def respond(self, request_id: int, status: int, body: Any) -> None: ...
 
     def flush(self) -> None: ...
 
 
-NULL_SINK = _Null()
+NULL_SINK = _NullSink()
 
 
 def incarnations(configuration: Configuration) -> dict[str, str]:
@@ -107,23 +107,23 @@ class Group:
         "applied_log_ms",
         "changes",
         "changes_by_ref",
-        "commit_heard",
         "configuration",
-        "cutting",
+        "dirty",
         "due_in_flight",
+        "encoding_snapshot",
         "entries_since_snapshot",
-        "flights",
-        "flights_by_ref",
+        "first_leader_commit",
         "gid",
         "inbox",
         "incoming",
         "install",
-        "leaderless_ms",
+        "leaderless_since_ms",
         "level",
-        "listed",
         "machine",
         "members",
         "pending",
+        "proposals",
+        "proposals_by_ref",
         "raft",
         "read_waiters",
         "reads",
@@ -152,10 +152,10 @@ class Group:
         self.changes_by_ref: dict[int, ChangeDone] = {}
         self.changes: dict[int, tuple[int, ChangeDone]] = {}
         self.inbox: list[fx.Event] = []
-        self.listed = False
-        self.pending: list[Flight] = []
-        self.flights_by_ref: dict[int, Flight] = {}
-        self.flights: dict[int, Flight] = {}
+        self.dirty = False
+        self.pending: list[Proposal] = []
+        self.proposals_by_ref: dict[int, Proposal] = {}
+        self.proposals: dict[int, Proposal] = {}
         self.waits = Waits()
         self.reads: dict[int, Callable[[str | None, bool], None]] = {}
         self.read_waiters: list[tuple[int, Callable[[str | None, bool], None]]] = []
@@ -163,19 +163,21 @@ class Group:
         self.synced_upto: tuple[int, int] | None = None
         self.applied_index = 0
         self.applied_log_ms = 0
-        self.commit_heard: int | None = None
-        self.leaderless_ms: int | None = None  # None while a leader is known.
+        self.first_leader_commit: int | None = None
+        self.leaderless_since_ms: int | None = None  # None while a leader is known.
         self.due_in_flight = False
         self.entries_since_snapshot = 0
         self.applied_bytes = 0
         self.snapshot_busy = False
-        self.cutting = False  # True while a thread encodes a snapshot. Nothing is applied then.
+        self.encoding_snapshot = (
+            False  # True while a thread encodes a snapshot. Nothing is applied then.
+        )
         self.snapshot_index = 0
         self.receiver: SnapshotReceiver | None = None
         self.install: SnapshotChunk | None = None
         self.incoming: IncomingSnapshot | None = None  # A received snapshot being prepared.
 
-    def note(self, event: fx.Event) -> None:
+    def defer(self, event: fx.Event) -> None:
         """Queue an event for the core's next step, without causing a step.
 
         Use `Engine.push` for events that the core must handle promptly.
@@ -192,11 +194,14 @@ def refuse(
 ) -> tuple[Sequence[int], bytes, Sequence[Any]]:
     """Respond to the commands that have a refusal. Return ids, items and commands of the rest."""
     kept: list[int] = []
-    for at, refusal in enumerate(refusals):
+    for position, refusal in enumerate(refusals):
         if refusal is None:
-            kept.append(at)
+            kept.append(position)
         else:
-            sink.answer(rids[at], *refusal)
+            sink.respond(rids[position], *refusal)
     sink.flush()
-    rids, commands = [rids[at] for at in kept], [commands[at] for at in kept]
+    rids, commands = (
+        [rids[position] for position in kept],
+        [commands[position] for position in kept],
+    )
     return rids, b"".join(map(group.machine.codec.encode_item, rids, commands)), commands

@@ -57,7 +57,7 @@ def unknown_kind(gid: int, entry: Entry) -> ConfigProblem:
     )
 
 
-def admitted(
+def refuse_too_new(
     group: Group, rids: Sequence[int], items: bytes, commands: Sequence[Any], sink: Sink
 ) -> tuple[Sequence[int], bytes, Sequence[Any]]:
     """Refuse with 409 the commands that need a higher feature level, and return the rest.
@@ -73,7 +73,7 @@ def admitted(
     return refuse(group, rids, commands, refusals, sink)
 
 
-def not_known(status: int, body: Any) -> bool:
+def is_too_new(status: int, body: Any) -> bool:
     """Return True if a response means that the command is too new and was not executed.
 
     Either the group's feature level is too low, or a node of an older release does not know the op.
@@ -93,7 +93,7 @@ def refusal(gid: int, level: int, need: int) -> dict[str, Any]:
     }
 
 
-def wanted(group: Group, own: int, supports: Callable[[Member], int]) -> int:
+def target_level(group: Group, own: int, supports: Callable[[Member], int]) -> int:
     """Return the highest feature level that all members support, or 0 if the group is there.
 
     Args:

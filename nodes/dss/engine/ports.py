@@ -25,7 +25,7 @@ None lets the command be proposed.
 class Sink(Protocol):
     """A destination for responses, such as a client stream, HTTP handlers or a peer link."""
 
-    def answer(self, request_id: int, status: int, body: Any) -> None:
+    def respond(self, request_id: int, status: int, body: Any) -> None:
         """Accept the response to one request. Called once per request; must not block or raise."""
 
     def flush(self) -> None:
@@ -38,7 +38,7 @@ class Seeds(Protocol):
     backup: str
     """The name of the backup, or "" once the copy has been discarded."""
 
-    async def found(
+    async def bootstrap(
         self, machines: Mapping[int, Machine], configuration: Configuration, origin: Origin
     ) -> bool:
         """Create the groups in `machines`, each initialized with its state from the backup.
@@ -115,7 +115,7 @@ class Consensus(Protocol):
         """
         ...
 
-    def outside(self, group: int, node_id: str) -> int:
+    def non_member_at(self, group: int, node_id: str) -> int:
         """Return a committed index at which `node_id` is not a member, or 0 if it may be one."""
         ...
 
@@ -154,7 +154,7 @@ class Consensus(Protocol):
         """Start `group` from its recovered state. Return False if nothing was recovered."""
         ...
 
-    def has_recovered(self) -> dict[int, Any]:
+    def recovered_groups(self) -> dict[int, Any]:
         """Return the GroupState of each recovered group that is not open yet, by group id."""
         ...
 
@@ -175,7 +175,7 @@ class Consensus(Protocol):
         """Return the `groups` list of `GET /v1/raft/status`."""
         ...
 
-    def waits_here(self, group: int) -> list[tuple[int, int]]:
+    def local_waits(self, group: int) -> list[tuple[int, int]]:
         """Return (entry index, position) for each blocked request of this node's own clients."""
         ...
 

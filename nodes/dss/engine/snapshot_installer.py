@@ -58,7 +58,7 @@ class SnapshotInstaller:
         self._engine = engine
         self._store = store
 
-    def keeps_back(self, group: Group, peer: str, chunk: SnapshotChunk) -> bool:
+    def withhold_chunk(self, group: Group, peer: str, chunk: SnapshotChunk) -> bool:
         """Return True if `chunk` must be withheld from the Raft core for now.
 
         If the chunk completes a snapshot, start preparing that snapshot in a thread.
@@ -76,10 +76,10 @@ class SnapshotInstaller:
         receiver = self.receiver(group, chunk)
         if receiver.received != chunk.offset:
             return False  # The response will request the missing part.
-        self._make_ready(group, receiver, IncomingSnapshot(peer, chunk))
+        self._prepare_in_thread(group, receiver, IncomingSnapshot(peer, chunk))
         return True
 
-    def end_unwanted(self, group: Group) -> None:
+    def discard_if_rejected(self, group: Group) -> None:
         """Discard a prepared snapshot that the core has seen in its last step and not installed."""
         incoming = group.incoming
         if incoming is not None and incoming.ready:
@@ -103,7 +103,7 @@ class SnapshotInstaller:
         )
         return receiver
 
-    def _make_ready(
+    def _prepare_in_thread(
         self, group: Group, receiver: SnapshotReceiver, incoming: IncomingSnapshot
     ) -> None:
         group.receiver = None
@@ -134,7 +134,7 @@ class SnapshotInstaller:
         incoming = group.incoming
         return incoming is not None and incoming.chunk is chunk
 
-    def put_in_place(self, group: Group) -> None:
+    def swap_in(self, group: Group) -> None:
         """Replace the machine's state with the prepared snapshot."""
         incoming = group.incoming
         assert incoming is not None

@@ -12,7 +12,7 @@ import msgspec
 from dss.base import limits
 from dss.core.machine import Machine, PiecewiseMachine
 from dss.core.raft import effects as fx
-from dss.core.raft.membership import known
+from dss.core.raft.membership import effective_configuration
 from dss.core.raft.messages import Configuration, SnapshotChunk, SnapshotResponse
 from dss.engine import levels
 from dss.engine.copy_slot import CopySlot
@@ -89,7 +89,7 @@ class Snapshotter:
         self.installed = 0
         self.refused = 0
         self._retry_at: dict[int, int] = {}
-        self._paid_at_bytes = 0
+        self._early_snapshot_at_bytes = 0
         """The value of `wal.bytes_written` from which early reclaims may take snapshots again."""
         self._slot = CopySlot()
         self._installer = SnapshotInstaller(engine, store, self._slot)
@@ -152,7 +152,9 @@ class Snapshotter:
         group.applied_bytes = 0
         mark = SnapshotMark(index, term, log_ms, group.configuration)
         if machine is not None:
-            self._slot.acquire(partial(self._cut, group, mark, machine.snapshot_pieces()))
+            self._slot.acquire(
+                partial(self._encode_in_thread, group, mark, machine.snapshot_pieces())
+            )
             return False
         state = group.machine.snapshot()
         self._save(group, mark, [state], lambda: None)
@@ -168,30 +170,30 @@ class Snapshotter:
         pieces.clear()
         self._slot.release()
 
-    def _cut(self, group: Group, mark: SnapshotMark, pieces: Iterator[bytes]) -> None:
+    def _encode_in_thread(self, group: Group, mark: SnapshotMark, pieces: Iterator[bytes]) -> None:
         """Encode a large state in a thread, then save it.
 
         Meanwhile the group keeps appending, acknowledging and sending heartbeats, but applies
         nothing. Clients see a short delay, but the leader keeps its leadership.
         """
-        group.cutting = True
-        cut: list[bytes] = []
+        group.encoding_snapshot = True
+        encoded: list[bytes] = []
 
         def work() -> None:
-            cut.extend(pieces)
+            encoded.extend(pieces)
 
         def done() -> None:
             if mark.index <= group.snapshot_index:
                 group.snapshot_busy = False
-                self._release(cut)
+                self._release(encoded)
                 return  # A snapshot from the leader replaced the state during encoding.
-            group.cutting = False
-            self._save(group, mark, cut, partial(self._release, cut))
-            self._go_on(group)
+            group.encoding_snapshot = False
+            self._save(group, mark, encoded, partial(self._release, encoded))
+            self._resume_applying(group)
 
         self._engine.hooks.offload(work, done)
 
-    def _go_on(self, group: Group) -> None:
+    def _resume_applying(self, group: Group) -> None:
         applier = self._engine.applier
         applier.apply(group)
         applier.flush()
@@ -215,21 +217,23 @@ class Snapshotter:
             self._slot.release()
             deliver(None)
             return
-        group.snapshot_busy = group.cutting = True
-        cut: list[bytes] = []
-        found = Export(group.applied_index, group.applied_log_ms, cut, partial(self._release, cut))
+        group.snapshot_busy = group.encoding_snapshot = True
+        encoded: list[bytes] = []
+        exported = Export(
+            group.applied_index, group.applied_log_ms, encoded, partial(self._release, encoded)
+        )
         pieces = machine.snapshot_pieces()
 
         def done() -> None:
-            group.snapshot_busy = group.cutting = False
-            if group.applied_index == found.index:
-                deliver(found)
+            group.snapshot_busy = group.encoding_snapshot = False
+            if group.applied_index == exported.index:
+                deliver(exported)
             else:  # A snapshot from a new leader replaced the state during encoding.
-                found.release()
+                exported.release()
                 deliver(None)
-            self._go_on(group)
+            self._resume_applying(group)
 
-        self._engine.hooks.offload(lambda: cut.extend(pieces), done)
+        self._engine.hooks.offload(lambda: encoded.extend(pieces), done)
 
     def _save(
         self, group: Group, mark: SnapshotMark, pieces: list[bytes], release: Callable[[], None]
@@ -241,8 +245,8 @@ class Snapshotter:
             release()
             return
         self._retry_at.pop(group.gid, None)
-        paid_at_bytes = self._engine.wal.bytes_written + LOG_PER_SNAPSHOT * size
-        self._paid_at_bytes = max(self._paid_at_bytes, paid_at_bytes)
+        resume_at_bytes = self._engine.wal.bytes_written + LOG_PER_SNAPSHOT * size
+        self._early_snapshot_at_bytes = max(self._early_snapshot_at_bytes, resume_at_bytes)
 
         def work() -> None:
             self._store.save(group.gid, index, term, log_ms, configuration, pieces)
@@ -289,7 +293,7 @@ class Snapshotter:
         """
         wal = self._engine.wal
         wal.reclaim()
-        if not early or wal.bytes_written >= self._paid_at_bytes:
+        if not early or wal.bytes_written >= self._early_snapshot_at_bytes:
             self.take_pinned()
         for gid, group in self._engine.groups.items():
             # Prune only up to a snapshot whose WAL record is durable, because recovery may still
@@ -326,13 +330,13 @@ class Snapshotter:
             ),
         )
 
-    def end_unwanted(self, group: Group) -> None:
+    def discard_if_rejected(self, group: Group) -> None:
         """Discard a prepared snapshot that the core has seen in its last step and not installed."""
-        self._installer.end_unwanted(group)
+        self._installer.discard_if_rejected(group)
 
-    def keeps_back(self, group: Group, peer: str, chunk: SnapshotChunk) -> bool:
+    def withhold_chunk(self, group: Group, peer: str, chunk: SnapshotChunk) -> bool:
         """Return True if the installer withholds `chunk` from the Raft core for now."""
-        return self._installer.keeps_back(group, peer, chunk)
+        return self._installer.withhold_chunk(group, peer, chunk)
 
     def store_chunk(self, group: Group, effect: fx.StoreChunk) -> None:
         """Store and acknowledge a snapshot chunk that the Raft core has accepted.
@@ -360,15 +364,17 @@ class Snapshotter:
         assert chunk.index > group.applied_index
         assert not group.to_apply or chunk.index > group.to_apply[-1].index
         group.to_apply.clear()  # The snapshot covers all of these entries.
-        group.cutting = False
-        self._engine.applier.end_flights(group)  # The snapshot hides their outcomes.
-        self._installer.put_in_place(group)
+        group.encoding_snapshot = False
+        self._engine.applier.fail_in_flight(group)  # The snapshot hides their outcomes.
+        self._installer.swap_in(group)
         level = chunk.configuration.feature_level
         assert group.machine.level == level, (group.gid, group.machine.level, level)
         group.applied_index = group.snapshot_index = chunk.index
         group.applied_log_ms = chunk.log_ms
         group.entries_since_snapshot = group.applied_bytes = 0
-        group.configuration = known(group.configuration, chunk.index, chunk.configuration)
+        group.configuration = effective_configuration(
+            group.configuration, chunk.index, chunk.configuration
+        )
         self._engine.wal.snapshot(
             group.gid, chunk.index, chunk.snapshot_term, chunk.log_ms, group.configuration
         )

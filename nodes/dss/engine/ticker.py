@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from dss.core.raft import effects as fx
-from dss.core.raft.messages import NODE_BEAT
+from dss.core.raft.messages import NODE_HEARTBEAT
 from dss.engine.group import NULL_SINK, Group
 
 if TYPE_CHECKING:
@@ -21,17 +21,17 @@ class Ticker:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._heard_ms: dict[str, int] = {}
-        self._node_beat_due_ms = 0
+        self._contact_ms: dict[str, int] = {}
+        self._node_heartbeat_due_ms = 0
         self._next_ms: int | None = None
         """The cached result of `next_tick_ms`, or None if all groups must be scanned again."""
-        self.moved: dict[Group, None] = {}
+        self.changed_groups: dict[Group, None] = {}
         """The groups whose deadlines may have changed since the last call of `next_tick_ms`."""
 
-    def heard(self, peer: str) -> None:
+    def record_contact(self, peer: str) -> None:
         """Record that a message from `peer` has arrived, which shows that the peer is alive."""
         if self._engine.settings.quiesce_after:
-            self._heard_ms[peer] = self._engine.hooks.now_ms()
+            self._contact_ms[peer] = self._engine.hooks.now_ms()
 
     def tick(self) -> None:
         """Tick every group whose deadline has passed, and propose any due timer commands."""
@@ -42,22 +42,22 @@ class Ticker:
             if raft.next_deadline_ms <= now_ms:
                 self._engine.push(group, fx.Tick())
             if (
-                group.leaderless_ms is not None
-                and self._engine.applier.gives_up_ms(group) <= now_ms
+                group.leaderless_since_ms is not None
+                and self._engine.applier.leaderless_deadline_ms(group) <= now_ms
             ):
-                self._engine.applier.give_up(group, now_ms)
+                self._engine.applier.on_leaderless_timeout(group, now_ms)
             if raft.role == "leader" and not group.due_in_flight:
                 self._propose_due(group, now_ms)
-        if self._engine.settings.quiesce_after and self._node_beat_due_ms <= now_ms:
-            self._watch_nodes(now_ms)
+        if self._engine.settings.quiesce_after and self._node_heartbeat_due_ms <= now_ms:
+            self._check_quiescent_peers(now_ms)
         if self._engine.pending:
             self._engine.hooks.wake()
 
-    def _watch_nodes(self, now_ms: int) -> None:
+    def _check_quiescent_peers(self, now_ms: int) -> None:
         """Send node-level heartbeats for quiescent groups, and wake groups with a silent peer."""
         every_ms = self._engine.settings.heartbeat_ms
-        self._node_beat_due_ms = now_ms - now_ms % every_ms + every_ms
-        heard_since_ms = now_ms - self._engine.settings.election_min_ms
+        self._node_heartbeat_due_ms = now_ms - now_ms % every_ms + every_ms
+        cutoff_ms = now_ms - self._engine.settings.election_min_ms
         peers: dict[str, None] = {}
         for group in self._engine.groups.values():
             raft = group.raft
@@ -68,10 +68,10 @@ class Ticker:
                 if peer is None or peer == self._engine.node_id:
                     continue
                 peers[peer] = None
-                if self._heard_ms.get(peer, 0) < heard_since_ms:
-                    self._engine.push(group, fx.Rouse())
+                if self._contact_ms.get(peer, 0) < cutoff_ms:
+                    self._engine.push(group, fx.Unquiesce())
         for peer in peers:
-            self._engine.hooks.send(peer, NODE_BEAT)
+            self._engine.hooks.send(peer, NODE_HEARTBEAT)
 
     def _propose_due(self, group: Group, now_ms: int) -> None:
         machine = group.machine
@@ -101,22 +101,22 @@ class Ticker:
         the changed groups are examined, except after a tick.
         """
         now_ms = self._engine.hooks.now_ms()
-        groups: Iterable[Group] = self.moved
+        groups: Iterable[Group] = self.changed_groups
         soonest = self._next_ms
         if soonest is None:
             groups, soonest = self._engine.groups.values(), now_ms + 1_000
         for group in groups:
             soonest = min(soonest, self._due_ms(group, now_ms))
-        self.moved.clear()
+        self.changed_groups.clear()
         self._next_ms = soonest
         return soonest
 
     def _due_ms(self, group: Group, now_ms: int) -> int:
         """Return the monotonic time at which `group` next needs a tick."""
         raft = group.raft
-        soonest = self._node_beat_due_ms if raft.quiescent else raft.next_deadline_ms
-        if group.leaderless_ms is not None:
-            soonest = min(soonest, self._engine.applier.gives_up_ms(group))
+        soonest = self._node_heartbeat_due_ms if raft.quiescent else raft.next_deadline_ms
+        if group.leaderless_since_ms is not None:
+            soonest = min(soonest, self._engine.applier.leaderless_deadline_ms(group))
         if raft.role == "leader" and not group.due_in_flight:
             due_ms = group.machine.next_due_ms()
             if due_ms is not None:

@@ -16,7 +16,7 @@ from dss.engine.ports import Sink
 CommandId = tuple[int, int]
 """Identifies a command by its log entry's index and its position within that entry."""
 
-UNCLAIMED_MAX: Final = 1_024
+UNMATCHED_WAKES_MAX: Final = 1_024
 """The number of recent wakes to keep that matched no local wait.
 
 A forwarded request can be woken before the leader's report of its position arrives. The limit
@@ -29,7 +29,7 @@ class Relay:
 
     __slots__ = ()
 
-    def placed(self, request_id: int, command_id: CommandId) -> None:
+    def report_blocked(self, request_id: int, command_id: CommandId) -> None:
         """Report that the request is blocked in the state machine as the command `command_id`."""
         raise NotImplementedError
 
@@ -37,11 +37,11 @@ class Relay:
 class Waits:
     """The blocked requests of one group, and the sinks for their responses."""
 
-    __slots__ = ("_open", "_unclaimed")
+    __slots__ = ("_open", "_unmatched")
 
     def __init__(self) -> None:
         self._open: dict[CommandId, tuple[Sink, int]] = {}
-        self._unclaimed: dict[CommandId, Wake] = {}
+        self._unmatched: dict[CommandId, Wake] = {}
 
     def __len__(self) -> int:
         return len(self._open)
@@ -50,7 +50,7 @@ class Waits:
         """Register a request whose command returned PENDING."""
         self._open[command_id] = (sink, request_id)
         if isinstance(sink, Relay):
-            sink.placed(request_id, command_id)
+            sink.report_blocked(request_id, command_id)
 
     def adopt(self, command_id: CommandId, sink: Sink, request_id: int) -> None:
         """Register a forwarded request that the leader has reported as blocked.
@@ -58,27 +58,27 @@ class Waits:
         If its wake has already been applied, respond immediately.
         """
         self.add(command_id, sink, request_id)
-        wake = self._unclaimed.pop(command_id, None)
+        wake = self._unmatched.pop(command_id, None)
         if wake is not None:
-            self.woken(wake)
-            sink.answer(request_id, wake.status, wake.body)
+            self.resolve(wake)
+            sink.respond(request_id, wake.status, wake.body)
 
-    def woken(self, wake: Wake) -> tuple[Sink, int] | None:
+    def resolve(self, wake: Wake) -> tuple[Sink, int] | None:
         """Remove and return the (sink, request id) that waits for `wake`, or None if none does."""
         command_id = (wake.index, wake.position)
         waiting = self._open.pop(command_id, None)
         if waiting is None:
-            unclaimed = self._unclaimed
-            unclaimed[command_id] = wake
-            if len(unclaimed) > UNCLAIMED_MAX:
-                del unclaimed[next(iter(unclaimed))]
+            unmatched = self._unmatched
+            unmatched[command_id] = wake
+            if len(unmatched) > UNMATCHED_WAKES_MAX:
+                del unmatched[next(iter(unmatched))]
         return waiting
 
-    def claim(self, command_id: CommandId) -> bool:
+    def remove(self, command_id: CommandId) -> bool:
         """Remove a wait. Return False if it has already received its response."""
         return self._open.pop(command_id, None) is not None
 
-    def here(self) -> list[CommandId]:
+    def local(self) -> list[CommandId]:
         """Return the waits of this node's own clients, excluding those forwarded by other nodes."""
         return [
             command_id

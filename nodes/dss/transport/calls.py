@@ -10,7 +10,7 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import Indeterminate, RemoteError, Unavailable
-from dss.core.machine import UNREADABLE
+from dss.core.machine import DECODE_ERRORS
 from dss.transport.wire import Return
 
 
@@ -65,7 +65,7 @@ class PendingCalls:
         if message.status == 200:
             future.set_result(message.body)
             return
-        with contextlib.suppress(*UNREADABLE):
+        with contextlib.suppress(*DECODE_ERRORS):
             body = msgspec.msgpack.decode(message.body, type=dict[str, Any])
             future.set_exception(RemoteError(message.status, body))
             return

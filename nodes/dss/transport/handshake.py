@@ -23,7 +23,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.levels import BASE_LEVEL
-from dss.core.machine import UNREADABLE
+from dss.core.machine import DECODE_ERRORS
 from dss.transport.ports import CacheList
 
 MAGIC: Final = "dss-peer/1"
@@ -117,7 +117,7 @@ class Identity(msgspec.Struct, frozen=True):
 def decode(data: bytes) -> HandshakeMessage:
     try:
         message: HandshakeMessage = _decoder.decode(data)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise HandshakeRefused(f"not a DSS peer: {error}") from error
     return message
 

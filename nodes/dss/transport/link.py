@@ -17,7 +17,7 @@ import msgspec
 
 from dss.base import limits
 from dss.base.levels import BASE_LEVEL
-from dss.core.machine import UNREADABLE
+from dss.core.machine import DECODE_ERRORS
 from dss.transport.handshake import (
     HANDSHAKE_BYTES_MAX,
     Acceptor,
@@ -251,7 +251,7 @@ class Link(asyncio.Protocol):
     def _on_frame(self, body: memoryview) -> None:
         try:
             messages = _frames.decode(body)
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             self.close(f"undecodable frame: {error}")
             return
         self.links.received(self, messages)

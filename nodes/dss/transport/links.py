@@ -22,7 +22,7 @@ import msgspec
 
 from dss.base.errors import DssError, Unavailable
 from dss.base.limits import PEER_HANDSHAKES_MAX
-from dss.core.machine import UNREADABLE
+from dss.core.machine import DECODE_ERRORS
 from dss.core.raft.messages import RaftMessage
 from dss.observe.logs import log_unexpected
 from dss.topology.nodes import NodeSpec
@@ -395,7 +395,7 @@ class Links:
     ) -> None:
         try:
             handler(peer, message.body)
-        except (DssError, *UNREADABLE) as error:
+        except (DssError, *DECODE_ERRORS) as error:
             log.warning("cast %s from %s: %s", message.method, peer.node_id, error)
         except Exception as error:  # one bad message must not break the link for all groups
             log_unexpected(log, f"cast {message.method} from {peer.node_id}", error)
@@ -415,7 +415,7 @@ class Links:
             handler(peer, call.body, reply)
         except DssError as error:
             reply(error.status, _encode(error.body()))
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             body = {"code": "invalid", "message": f"{call.method}: {error}"}
             reply(422, _encode(body))
         except Exception as error:

@@ -151,7 +151,7 @@ class FakeConnection:
     def take(self, request_ids: list[int]) -> int:
         return len(request_ids)
 
-    def answer(self, *answer: Any) -> None:
+    def respond(self, *answer: Any) -> None:
         self.pending.append(answer)
 
     def flush(self) -> None:

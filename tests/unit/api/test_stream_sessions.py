@@ -51,7 +51,7 @@ class Echo:
             if op == "wrong":
                 raise Invalid("not the protocol")
             if op != "never":
-                connection.answer(request_id, 200, args)
+                connection.respond(request_id, 200, args)
             if op == "unsaid":
                 return
         connection.flush()
@@ -207,7 +207,7 @@ async def test_graceful_shutdown_with_a_request_in_flight__1001_after_its_respon
         await ws.send_bytes(pack([[2, "echo", "too late"]]))
         await asyncio.sleep(0.02)
         connection = setting.sessions[0].connection
-        connection.answer(1, 200, "at last")
+        connection.respond(1, 200, "at last")
         connection.flush()
         assert await next_responses(ws) == [[1, 200, "at last"]]
         assert await next_responses(ws) == 1001

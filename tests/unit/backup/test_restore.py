@@ -21,7 +21,7 @@ from dss.core.locks.commands import Acquire, SessionCreate
 from dss.core.meta.commands import Origin
 from dss.core.queueing.commands import Message, Receive, Send
 from dss.core.raft.messages import Configuration, Member
-from dss.core.restoring import first_state, machine_from
+from dss.core.restoring import initial_state, machine_from
 from dss.storage.seed import Seed
 from dss.storage.snapshots import SnapshotStore
 from dss.storage.wal import GroupState, Wal
@@ -55,7 +55,7 @@ def restore(where: str) -> int:
 @pytest.mark.parametrize("level", [1, 2, 3])
 def test_first_states__no_nodes_sessions_or_leases_and_numbers_above_the_floor(level):
     meta, locks, queue = (
-        machine_from(group, b"".join(first_state(old, LOG_MS, Origin("b", FLOOR))[0]))
+        machine_from(group, b"".join(initial_state(old, LOG_MS, Origin("b", FLOOR))[0]))
         for group, old in States(level).machines.items()
     )
     assert (meta.level, locks.level, queue.level) == (3, 3, 3)

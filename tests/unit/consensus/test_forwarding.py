@@ -14,8 +14,8 @@ from dss.consensus import forwarder as forwarder_module
 from dss.consensus.forward_messages import Answers, Forward
 from dss.consensus.forwarder import Forwarder
 from dss.core.machine import Wake, join_items
-from dss.engine.group import NULL_SINK, Flight
-from dss.engine.waits import UNCLAIMED_MAX, Waits
+from dss.engine.group import NULL_SINK, Proposal
+from dss.engine.waits import UNMATCHED_WAKES_MAX, Waits
 from dss.transport.ports import Peer
 from simulation.tally import Add, Tally
 
@@ -112,7 +112,7 @@ class FakeHost:
     def adopt_wait(self, group, place, sink, rid):
         self.waits.adopt(place, sink, rid)
 
-    def claim_wait(self, group, place):
+    def remove_wait(self, group, place):
         return self.waits.claim(place)
 
     def machine(self, group):
@@ -153,9 +153,9 @@ class World:
         self.host.leader = node_id
         self.forwarder.role_changed(GROUP, node_id)
 
-    def answer(self, node_id, forward_id, *answers, boot="boot", placed=()):
+    def respond(self, node_id, forward_id, *answers, boot="boot", blocked=()):
         peer = Peer(node_id, f"inc-{node_id}", boot)
-        body = Answers(forward_id, list(answers), list(placed))
+        body = Answers(forward_id, list(answers), list(blocked))
         self.links.cast_handlers["raft.answers"](peer, encode(body))
 
     def woken(self, index, position, status=200, body="woken"):
@@ -163,7 +163,7 @@ class World:
         waiting = self.host.waits.woken(Wake(index, position, status, body))
         if waiting is not None:
             sink, rid = waiting
-            sink.answer(rid, status, body)
+            sink.respond(rid, status, body)
             sink.flush()
 
     def forwarded_here(self, *rids, hops=1, group=GROUP, forward_id=5, boot="boot"):
@@ -186,7 +186,7 @@ def test_leader_is_here__proposed_at_once():
         world.host.leader = "me"
         world.submit(1, 2)
         assert world.host.proposed[0][0] == [1, 2]
-        assert not world.forwarder.owed_groups()
+        assert not world.forwarder.groups_in_flight()
 
     run_with_world(scenario)
 
@@ -199,13 +199,13 @@ def test_leader_elsewhere__each_id_answered_once_and_nothing_is_kept():
         [(node, forward)] = world.links.forwards()
         assert (node, forward.hops) == ("l", 1)
         assert [rid for rid, _, _ in CODEC.split(forward.payload)] == [1, 2, 3]
-        world.answer("l", forward.forward_id, (2, 200, "b"))
-        world.answer("l", forward.forward_id, (2, 200, "again"), (1, 200, "a"), (9, 200, "?"))
-        world.answer("other", forward.forward_id, (3, 200, "not from the leader"))
-        world.answer("l", forward.forward_id, (3, 409, "c"))
-        world.answer("l", forward.forward_id, (3, 200, "again"))
+        world.respond("l", forward.forward_id, (2, 200, "b"))
+        world.respond("l", forward.forward_id, (2, 200, "again"), (1, 200, "a"), (9, 200, "?"))
+        world.respond("other", forward.forward_id, (3, 200, "not from the leader"))
+        world.respond("l", forward.forward_id, (3, 409, "c"))
+        world.respond("l", forward.forward_id, (3, 200, "again"))
         assert world.sink.answers == [(2, 200, "b"), (1, 200, "a"), (3, 409, "c")]
-        assert not world.forwarder.owed_groups()
+        assert not world.forwarder.groups_in_flight()
 
     run_with_world(scenario)
 
@@ -214,7 +214,7 @@ def test_leader_elsewhere__each_id_answered_once_and_nothing_is_kept():
 def test_leader_is_lost_after_forwarding__indeterminate_once(how):
     async def scenario(world):
         forward = world.forwarded(1, 2)
-        world.answer("l", forward.forward_id, (1, 200, "a"))
+        world.respond("l", forward.forward_id, (1, 200, "a"))
         if how == "link":
             world.links.down("l")
         elif how == "leader":
@@ -222,10 +222,10 @@ def test_leader_is_lost_after_forwarding__indeterminate_once(how):
             await asyncio.sleep(2.2 * HOLD_MS / 1000)
         else:
             world.forwarder.close()
-        world.answer("l", forward.forward_id, (2, 200, "late"))
+        world.respond("l", forward.forward_id, (2, 200, "late"))
         assert world.sink.statuses == {1: 200, 2: 504}
         assert len(world.sink.answers) == world.sink.flushed == 2
-        assert not world.forwarder.owed_groups()
+        assert not world.forwarder.groups_in_flight()
 
     run_with_world(scenario)
 
@@ -241,11 +241,11 @@ def test_deposed_leader_answers_in_time__nothing_is_lost():
         world.leads(None)
         world.leads("m")
         await asyncio.sleep(HOLD_MS / 1000)
-        world.answer("l", forward.forward_id, (1, 200, "a"), (2, 200, "b"))
+        world.respond("l", forward.forward_id, (1, 200, "a"), (2, 200, "b"))
         assert world.sink.statuses == {1: 200, 2: 200}
         await asyncio.sleep(1.5 * HOLD_MS / 1000)
         assert len(world.sink.answers) == 2
-        assert not world.forwarder.owed_groups()
+        assert not world.forwarder.groups_in_flight()
 
     run_with_world(scenario)
 
@@ -257,7 +257,7 @@ def test_the_same_leader_again__no_doubt_remains():
         world.leads("l")
         await asyncio.sleep(2.5 * HOLD_MS / 1000)
         assert not world.sink.answers
-        world.answer("l", forward.forward_id, (1, 200, "a"))
+        world.respond("l", forward.forward_id, (1, 200, "a"))
         assert world.sink.statuses == {1: 200}
 
     run_with_world(scenario)
@@ -286,7 +286,7 @@ def test_no_leader__held_then_503_after_one_election_timeout():
         await until(lambda: world.sink.answers)
         assert HOLD_MS <= (world.host.loop.time() - started) * 1000 + 1 < HOLD_MS + 300
         assert world.sink.statuses == {1: 503}
-        assert not world.forwarder.owed_groups()
+        assert not world.forwarder.groups_in_flight()
         assert world.forwarder._backlog.items == world.forwarder._backlog.bytes == 0
 
     run_with_world(scenario)
@@ -311,7 +311,7 @@ def test_leader_found_while_held__forwarded_and_not_answered_503_later():
         await asyncio.sleep(HOLD_MS / 1000 + 0.02)
         [(_, forward)] = world.links.forwards()
         assert not world.sink.answers
-        world.answer("l", forward.forward_id, (1, 200, "a"))
+        world.respond("l", forward.forward_id, (1, 200, "a"))
         assert world.sink.statuses == {1: 200}
 
     run_with_world(scenario)
@@ -379,7 +379,7 @@ def test_forwarded_twice__the_hops_are_counted_and_the_answer_goes_back():
         world.forwarded_here(1)
         [(node, forward)] = world.links.forwards()
         assert (node, forward.hops) == ("l", 2)
-        world.answer("l", forward.forward_id, (1, 200, "a"))
+        world.respond("l", forward.forward_id, (1, 200, "a"))
         assert world.links.answers()[0][1].answers == [(1, 200, "a")]
 
     run_with_world(scenario)
@@ -392,7 +392,7 @@ def test_asker_restarted__its_new_process_gets_no_old_answers():
         world.forwarded_here(1, boot="first")
         sink = world.host.proposed[0][3]
         world.links.up("asker", boot="second")
-        sink.answer(1, 200, "a")
+        sink.respond(1, 200, "a")
         sink.flush()
         assert not world.links.answers()
 
@@ -417,7 +417,7 @@ def test_huge_answers__cut_into_several_casts(monkeypatch):
         world.forwarded_here(*range(1, 9))
         sink = world.host.proposed[0][3]
         for rid in range(1, 9):
-            sink.answer(rid, 200, "x" * 400)
+            sink.respond(rid, 200, "x" * 400)
         sink.flush()
         assert len(world.links.answers()) == 4
         rids = [rid for _, message in world.links.answers() for rid, _, _ in message.answers]
@@ -428,22 +428,22 @@ def test_huge_answers__cut_into_several_casts(monkeypatch):
 
 def test_refused_by_the_engine__overloaded_or_held_or_sent_on():
     async def scenario(world):
-        def flight(*parts):
+        def proposal(*parts):
             rids = [rid for _, some in parts for rid in some]
             sinks = [(len(some), sink) for sink, some in parts]
-            return Flight(rids, sinks, [Add(rid) for rid in rids], [])
+            return Proposal(rids, sinks, [Add(rid) for rid in rids], [])
 
         own, other = Sink(), Sink()
         world.forwarder.refused(
-            GROUP, flight((own, [1, 2]), (NULL_SINK, [0]), (other, [1])), "overloaded", "me"
+            GROUP, proposal((own, [1, 2]), (NULL_SINK, [0]), (other, [1])), "overloaded", "me"
         )
         assert own.statuses == {1: 503, 2: 503}
         assert other.statuses == {1: 503}
-        world.forwarder.refused(GROUP, flight((own, [3]), (NULL_SINK, [0])), "transferring", "me")
+        world.forwarder.refused(GROUP, proposal((own, [3]), (NULL_SINK, [0])), "transferring", "me")
         world.links.up("l")
         world.leads("l")
         await asyncio.sleep(0)
-        world.forwarder.refused(GROUP, flight((own, [4])), "not_leader", "l")
+        world.forwarder.refused(GROUP, proposal((own, [4])), "not_leader", "l")
         sent = [[r for r, _, _ in CODEC.split(f.payload)] for _, f in world.links.forwards()]
         assert sent == [[3], [4]]
 
@@ -475,7 +475,7 @@ def test_leader_is_heard_and_brings_no_echo__indeterminate_soon_and_then_503():
         assert len(world.links.forwards()) == 1, "sent to a leader that does not hear"
         await until(lambda: len(world.sink.answers) == 2)
         assert world.sink.statuses[2] == 503
-        assert not world.forwarder.owed_groups()
+        assert not world.forwarder.groups_in_flight()
 
     run_with_world(scenario)
 
@@ -486,7 +486,7 @@ def test_leader_hears_again__what_is_held_goes_to_it():
         world.submit(2)
         world.links.echoes[-1].set_result(b"")
         await until(lambda: len(world.links.forwards()) == 2)
-        world.answer("l", 2, (2, 200, "b"))
+        world.respond("l", 2, (2, 200, "b"))
         assert world.sink.statuses == {1: 504, 2: 200}
 
     run_with_world(scenario)
@@ -509,7 +509,7 @@ def test_leader_is_slow_and_echoes__the_request_is_not_given_up(old):
                 world.links.echoes[-1].set_result(b"")
         await asyncio.sleep(0.8 * HOLD_MS / 1000)
         assert not world.sink.answers
-        world.answer("l", forward.forward_id, (1, 200, "a"))
+        world.respond("l", forward.forward_id, (1, 200, "a"))
         assert world.sink.statuses == {1: 200}
 
     run_with_world(scenario)
@@ -536,7 +536,7 @@ def test_request_waits_at_a_leader_that_hears_no_more__it_goes_on_waiting():
     async def scenario(world):
         world.links.one_way = True
         forward = world.forwarded(1, 2)
-        world.answer("l", forward.forward_id, placed=[(2, 40, 1)])
+        world.respond("l", forward.forward_id, blocked=[(2, 40, 1)])
         await until(lambda: world.sink.answers)
         assert world.sink.statuses == {1: 504}
         world.woken(40, 1)
@@ -560,7 +560,7 @@ def test_new_link_to_a_leader_that_did_not_hear__requests_go_to_it():
 def test_everything_is_answered__no_echo_is_asked_for():
     async def scenario(world):
         forward = world.forwarded(1)
-        world.answer("l", forward.forward_id, (1, 200, "a"))
+        world.respond("l", forward.forward_id, (1, 200, "a"))
         await asyncio.sleep(2 * HOLD_MS / 1000)
         assert not world.links.echoes
         assert world.forwarder._link_watch._timer is None
@@ -575,7 +575,7 @@ def test_everything_is_answered__no_echo_is_asked_for():
 def test_leader_is_lost_while_a_request_waits__this_node_answers_it_from_the_log(how):
     async def scenario(world):
         forward = world.forwarded(1, 2)
-        world.answer("l", forward.forward_id, placed=[(2, 40, 1)])
+        world.respond("l", forward.forward_id, blocked=[(2, 40, 1)])
         if how == "link":
             world.links.down("l")
         elif how == "leader":
@@ -585,12 +585,12 @@ def test_leader_is_lost_while_a_request_waits__this_node_answers_it_from_the_log
             world.links.down("l")
             world.links.up("l", boot="second")
         else:
-            world.answer("l", forward.forward_id, (1, 504, "stops"), (2, 504, "stops"))
+            world.respond("l", forward.forward_id, (1, 504, "stops"), (2, 504, "stops"))
         assert world.sink.statuses == {1: 504}
-        assert not world.forwarder.owed_groups()
+        assert not world.forwarder.groups_in_flight()
         world.woken(40, 1)
         assert world.sink.answers[1:] == [(2, 200, "woken")]
-        world.answer("l", forward.forward_id, (2, 200, "late"))
+        world.respond("l", forward.forward_id, (2, 200, "late"))
         assert len(world.sink.answers) == world.sink.flushed == 2
 
     run_with_world(scenario)
@@ -600,13 +600,13 @@ def test_leader_is_lost_while_a_request_waits__this_node_answers_it_from_the_log
 def test_wait_ends_while_the_leader_lives__answered_once_by_whoever_is_first(first):
     async def scenario(world):
         forward = world.forwarded(1)
-        world.answer("l", forward.forward_id, placed=[(1, 40, 0)])
+        world.respond("l", forward.forward_id, blocked=[(1, 40, 0)])
         if first == "leader":
-            world.answer("l", forward.forward_id, (1, 200, "woken"))
+            world.respond("l", forward.forward_id, (1, 200, "woken"))
             world.woken(40, 0)
         else:
             world.woken(40, 0)
-            world.answer("l", forward.forward_id, (1, 200, "woken"))
+            world.respond("l", forward.forward_id, (1, 200, "woken"))
         assert world.sink.answers == [(1, 200, "woken")]
         assert not world.forwarder._outgoing
         assert not world.host.waits
@@ -617,9 +617,9 @@ def test_wait_ends_while_the_leader_lives__answered_once_by_whoever_is_first(fir
 def test_wait_ended_before_the_leader_told_where_it_stands__answered_when_it_does():
     async def scenario(world):
         forward = world.forwarded(1)
-        for index in range(UNCLAIMED_MAX):
+        for index in range(UNMATCHED_WAKES_MAX):
             world.woken(40 + index, 0, 409)
-        world.answer("l", forward.forward_id, placed=[(1, 40, 0)])
+        world.respond("l", forward.forward_id, blocked=[(1, 40, 0)])
         world.links.down("l")
         assert world.sink.statuses == {1: 409}
         world.woken(40, 0)
@@ -635,10 +635,10 @@ def test_wait_forwarded_twice__the_asker_is_told_where_it_stands():
         world.leads("l")
         world.forwarded_here(1)
         [(_, forward)] = world.links.forwards()
-        world.answer("l", forward.forward_id, placed=[(1, 40, 2)])
+        world.respond("l", forward.forward_id, blocked=[(1, 40, 2)])
         [(node, message)] = world.links.answers()
         assert (node, message.forward_id, message.answers) == ("asker", 5, [])
-        assert message.placed == [(1, 40, 2)]
+        assert message.blocked == [(1, 40, 2)]
         assert world.host.waits.here() == [], "the asker's wait, not ours"
 
     run_with_world(scenario)
@@ -650,7 +650,7 @@ def test_wait_never_ends__indeterminate_in_the_end(monkeypatch):
 
     async def scenario(world):
         forward = world.forwarded(1)
-        world.answer("l", forward.forward_id, placed=[(1, 40, 0)])
+        world.respond("l", forward.forward_id, blocked=[(1, 40, 0)])
         assert world.host.waits.here() == [(40, 0)]
         await asyncio.sleep(0.08)
         assert world.sink.statuses == {1: 504}

@@ -23,7 +23,7 @@ def test_propose_through_a_follower__answered_and_applied_everywhere():
         assert sink.statuses == {1: 200, 2: 200, 3: 200}
         assert sink.flushed == 3
         await until(lambda: all(m.machine.idents == [1, 2, 3] for m in world.members.values()))
-        assert not world.followers[0].host.forwarder.owed_groups()
+        assert not world.followers[0].host.forwarder.groups_in_flight()
 
     run_with_hosts(scenario)
 
@@ -144,7 +144,7 @@ def test_no_room_for_a_snapshot_that_begins_to_arrive__the_node_stops():
         def full(*of):
             raise OSError(errno.ENOSPC, "No space left on device")
 
-        follower.host.engine.snapshotter.keeps_back = full
+        follower.host.engine.snapshotter.withhold_chunk = full
         term = leader.host.engine.groups[GROUP].raft.term
         chunk = SnapshotChunk(GROUP, term, 9, 1, 5, Configuration(()), 1, 0, b"x")
         leader.links.send(follower.name, chunk)

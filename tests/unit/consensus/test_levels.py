@@ -234,7 +234,7 @@ def test_entry_of_an_unknown_kind__stops_whoever_would_apply_it_and_its_next_sta
             leader = world.leader
             group = leader.host.engine.groups[GROUP]
             group.raft._leading._append(9, b"?", group.raft.log.last_log_ms)
-            leader.host.engine.touch(group)
+            leader.host.engine.mark_dirty(group)
             leader.host.wake()
             await until(lambda: leader.reasons)
             assert leader.host.unsupported

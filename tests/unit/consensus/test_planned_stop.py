@@ -97,7 +97,7 @@ def test_group_comes_back_to_a_node_that_goes__it_is_handed_over_again():
         [heir] = heirs()
         assert await written(heir) == 200
         term = heir.host.engine.groups[GROUP].raft.term
-        heir.host.engine.event(GROUP, fx.Transfer(going.name))
+        heir.host.engine.post_event(GROUP, fx.Transfer(going.name))
         await until(lambda: raft.term > term + 1 and heirs())
         stopping.cancel()
         await asyncio.wait([stopping])

@@ -173,7 +173,7 @@ def test_joined_node_without_its_log__takes_no_snapshot_and_is_not_ready(tmp_pat
             first.host.engine.snapshotter.take(first.host.engine.groups[group])
         await asyncio.sleep(0.05)
         assert first.host.engine.snapshotter.taken == 0
-        first.host.engine.event(LOCK_GROUP, fx.Tick())
+        first.host.engine.post_event(LOCK_GROUP, fx.Tick())
         await asyncio.sleep(0.5)
         assert first.host.engine.groups[LOCK_GROUP].raft.role == "learner"
 

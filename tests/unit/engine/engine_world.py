@@ -112,8 +112,8 @@ class Node:
     def soon(self, step):
         self.soon_steps.append(step)
 
-    def refused(self, group, flight, code, leader):
-        self.refusals.append((flight, code))
+    def refused(self, group, proposal, code, leader):
+        self.refusals.append((proposal, code))
 
     def role_changed(self, group, role, term, leader, reason):
         self.roles.append(role)

@@ -12,7 +12,7 @@ from dss.core.raft import messages as msg
 from dss.core.raft.messages import Configuration, Member
 from dss.core.raft.settings import RaftSettings
 from dss.engine.engine import Engine
-from dss.engine.group import Flight
+from dss.engine.group import Proposal
 from dss.storage.snapshots import SnapshotStore
 from dss.storage.wal import Wal
 from simulation.disk import SimFiles
@@ -25,7 +25,7 @@ class Answers:
     def __init__(self) -> None:
         self.statuses: list[int] = []
 
-    def answer(self, request_id: int, status: int, body: Any) -> None:
+    def respond(self, request_id: int, status: int, body: Any) -> None:
         self.statuses.append(status)
 
     def flush(self) -> None: ...
@@ -70,7 +70,7 @@ class Loop:
     def soon(self, step: Callable[[], None]) -> None:
         raise AssertionError("nothing here is so large")
 
-    def refused(self, group: int, flight: Flight, code: str, leader: str | None) -> None: ...
+    def refused(self, group: int, proposal: Proposal, code: str, leader: str | None) -> None: ...
 
     def role_changed(self, *of: Any) -> None: ...
 

@@ -8,7 +8,7 @@ from raft_world import Sink
 from dss.base import limits
 from dss.core.raft import effects as fx
 from dss.core.raft.messages import (
-    NODE_BEAT,
+    NODE_HEARTBEAT,
     AppendRequest,
     AppendResponse,
     Configuration,
@@ -318,7 +318,7 @@ def test_leader_is_cut_off__its_proposals_and_reads_end_once_and_in_the_end_its_
     assert old.machine.idents == new.machine.idents == [1, 3]
     assert len(sink.answers) == sink.flushed == 2
     group = old.group
-    assert not group.flights
+    assert not group.proposals
     assert not group.waits
     assert not group.reads
     assert not group.read_waiters
@@ -350,12 +350,12 @@ def test_leader_hands_over__what_is_in_its_log_is_answered_by_what_the_next_one_
     for ident in (2, 3, 4):
         old.propose(sink, ident, padding=b"waits")
         old.cycle()
-    assert len(old.group.flights) == 3
-    old.engine.event(GROUP, fx.Transfer(None))
+    assert len(old.group.proposals) == 3
+    old.engine.post_event(GROUP, fx.Transfer(None))
     world.run(60)
     new = world.elect()
     assert new is not old
-    assert not old.group.flights
+    assert not old.group.proposals
     assert len(old.group.waits) == 4, "they wait inside the machine, also here"
     assert not sink.answers
     new.propose(Sink(), 5)
@@ -371,8 +371,8 @@ def test_deposed_leader_is_overwritten__its_proposals_are_indeterminate_at_once(
     for ident in range(1, 6):
         old.propose(sink, ident)
         world.run(1)
-    first = min(old.group.flights)
-    assert len(old.group.flights) == 5
+    first = min(old.group.proposals)
+    assert len(old.group.proposals) == 5
     old.engine.receive(
         "b" if old.name != "b" else "a",
         "inc-b" if old.name != "b" else "inc-a",
@@ -384,7 +384,7 @@ def test_deposed_leader_is_overwritten__its_proposals_are_indeterminate_at_once(
     )
     world.run(1)
     assert sink.statuses == dict.fromkeys(range(1, 6), 504)
-    assert not old.group.flights
+    assert not old.group.proposals
 
 
 def test_waiting_command__answered_when_woken():
@@ -420,8 +420,8 @@ def test_refused_beside_clients__what_is_due_is_proposed_again():
     node.machine.due_ms = 0
     node.propose(sink, 1)
     node.engine.tick()
-    [flight] = node.group.pending
-    assert [part[1] for part in flight.sinks] == [sink, NULL_SINK]
+    [proposal] = node.group.pending
+    assert [part[1] for part in proposal.sinks] == [sink, NULL_SINK]
     node.group.raft._leading.transfer_target = "b"
     node.group.raft._leading.transfer_until_ms = world.now + 5
     node.cycle()
@@ -497,7 +497,7 @@ def test_transfer__the_other_node_leads_and_the_log_goes_on():
     world = World()
     old = world.elect()
     target = next(name for name in world.nodes if name != old.name)
-    old.engine.event(GROUP, fx.Transfer(target))
+    old.engine.post_event(GROUP, fx.Transfer(target))
     world.run(30)
     assert world[target].leads
     assert not old.leads
@@ -522,7 +522,7 @@ def test_idle_groups__one_message_between_two_nodes_stands_for_all_of_them():
         node.sent.clear()
     world.run(199)
     for node in world.nodes.values():
-        assert set(node.sent) == {NODE_BEAT}
+        assert set(node.sent) == {NODE_HEARTBEAT}
         assert len(node.sent) <= 2 * 20
     # A request wakes one group, and only that.
     leader, sink = world.elect(), Sink()

@@ -71,8 +71,8 @@ def test_writes_outpace_a_snapshot_transfer__one_snapshot_is_still_enough():
     for ident in range(20):
         write(world, GROUP, ident, size=10_000)
     absent.start()
-    keeps_back, absent.engine.snapshotter.keeps_back = (
-        absent.engine.snapshotter.keeps_back,
+    keeps_back, absent.engine.snapshotter.withhold_chunk = (
+        absent.engine.snapshotter.withhold_chunk,
         lambda *_: True,
     )
     world.run(30)
@@ -80,7 +80,7 @@ def test_writes_outpace_a_snapshot_transfer__one_snapshot_is_still_enough():
     for ident in range(20, 40):
         write(world, GROUP, ident, size=10_000)
     assert leader.group.raft.log.base_index <= sent
-    absent.engine.snapshotter.keeps_back = keeps_back
+    absent.engine.snapshotter.withhold_chunk = keeps_back
     world.run(300)
     assert (absent.engine.snapshotter.installed, absent.machine.idents) == (1, list(range(40)))
 

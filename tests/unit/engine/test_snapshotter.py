@@ -138,7 +138,7 @@ def test_leaders_snapshot_arrives_while_ours_is_cut__ours_is_dropped() -> None:
     loop.run()
     assert loop.group.applied_index == 1
     take(loop)
-    assert loop.group.cutting
+    assert loop.group.encoding_snapshot
     later = msg.Entry(2, 1, msg.NOOP, 0, b"")
     loop.engine.receive("b", "inc", [msg.AppendRequest(GROUP, 1, 1, 1, 2, (later,))])
     loop.run()

@@ -59,28 +59,28 @@ class RaftBase:
         self.commit_index = self.applied_index = snapshot.index if snapshot else 0
         self.synced_index = self.log.last_index
         self.membership = Membership(configuration, entries, Member(node_id, incarnation))
-        self.story: deque[str] = deque(maxlen=TRACE_LINES_MAX)
+        self.trace: deque[str] = deque(maxlen=TRACE_LINES_MAX)
         # Every started election ends with one of three outcomes. It is `won`; or `lost`, if another
         # node leads the term or this node's log is too far behind to win a quorum; or `split`, if
         # the term ends in neither way.
         self.counters = {"started": 0, "won": 0, "lost": 0, "split": 0, "pre_votes": 0}
-        self._stood_in = 0  # The term of this node's undecided election, or 0.
+        self._campaign_term = 0  # The term of this node's undecided election, or 0.
         self._rng = rng
         self.now_ms = now_ms
         self._out: list[fx.Effect] = []
-        self._handed_index = self.commit_index  # The last index emitted in an Apply effect.
+        self._applying_index = self.commit_index  # The last index emitted in an Apply effect.
         self.unwritten: list[Entry] = []  # Appended in this step; emitted at its end.
         self._ack_index = -1  # The index to acknowledge at the end of this step, or -1.
         self._state_saved = False  # True if this step has emitted SaveState.
         self._tick_due = False
-        self._holds_apply = False  # True if this step has passed on a complete snapshot.
+        self._apply_paused = False  # True if this step has passed on a complete snapshot.
         # State of a follower or candidate.
         self._leader_contact_ms = -NEVER_MS
         self._timeout_ms = 0
         self._election_ms = 0
         self._backoff_until_ms = -NEVER_MS
         self._votes: dict[str, bool] = {}
-        self._behind = 0  # Votes refused because this node's log is behind.
+        self._behind_rejections = 0  # Votes refused because this node's log is behind.
         self._retrying = False  # True if a campaign has failed since a leader was last known.
         self._leading: Leadership | None = None
         # A committed index at which a peer reported that this node is not a member, or 0. A removed
@@ -88,9 +88,9 @@ class RaftBase:
         self.removed_at = 0
         # True while the group is idle, with heartbeats and timers suspended.
         self.quiescent = False
-        if not self.membership.votes:
+        if not self.membership.is_voter:
             self.role = LEARNER
-        self._redraw_timeout()
+        self._reset_randomized_timeout()
 
     @property
     def last_index(self) -> int:
@@ -105,9 +105,9 @@ class RaftBase:
     def emit(self, effect: fx.Effect) -> None:
         self._out.append(effect)
 
-    def note(self, line: str) -> None:
+    def add_trace(self, line: str) -> None:
         """Add a line to the trace of recent events that accompanies assertion failures."""
-        self.story.append(f"{self.now_ms} {line}")
+        self.trace.append(f"{self.now_ms} {line}")
 
     def send(self, peer: str, message: msg.RaftMessage) -> None:
         """Send a message without waiting for the fsync, unless this step changed term or vote."""
@@ -116,12 +116,14 @@ class RaftBase:
         else:
             self._out.append(fx.Send(peer, message))
 
-    def _send_synced(self, peer: str, message: msg.RaftMessage) -> None:
+    def _send_after_sync(self, peer: str, message: msg.RaftMessage) -> None:
         self._out.append(fx.SendAfterSync(peer, message))
 
     # --- roles -----------------------------------------------------------------------------
 
-    def _turn(self, role: str, leader: str | None, reason: str, term: int | None = None) -> None:
+    def _transition(
+        self, role: str, leader: str | None, reason: str, term: int | None = None
+    ) -> None:
         """Change role, leader and term. All such changes go through this method."""
         before = (self.role, self.term, self.leader)
         self.quiescent = False
@@ -131,21 +133,21 @@ class RaftBase:
             self.voted_for = self.node_id if role == CANDIDATE else None
             self._save_state()
         if self.role == LEADER and role != LEADER:
-            self._lay_down_leadership(leader)
-        if role == FOLLOWER and not self.membership.votes:
+            self._step_down(leader)
+        if role == FOLLOWER and not self.membership.is_voter:
             role = LEARNER
         self.role = role
         self.leader = leader
-        if self._stood_in and (leader is not None or self.term != self._stood_in):
-            lost = self.term == self._stood_in
-            self._note_outcome("won" if role == LEADER else "lost" if lost else "split")
+        if self._campaign_term and (leader is not None or self.term != self._campaign_term):
+            lost = self.term == self._campaign_term
+            self._record_election_outcome("won" if role == LEADER else "lost" if lost else "split")
         if (role, self.term, leader) != before:
-            self.story.append(f"{self.now_ms} {role} term {self.term} leader {leader}: {reason}")
+            self.trace.append(f"{self.now_ms} {role} term {self.term} leader {leader}: {reason}")
             self._out.append(fx.RoleChanged(role, self.term, leader, reason))
 
-    def _note_outcome(self, outcome: str) -> None:
+    def _record_election_outcome(self, outcome: str) -> None:
         self.counters[outcome] += 1
-        self._stood_in = 0
+        self._campaign_term = 0
 
     def _save_state(self) -> None:
         self._state_saved = True
@@ -161,21 +163,21 @@ class RaftBase:
             self._backoff_until_ms = -NEVER_MS
             self._retrying = False
         self._votes = {}
-        waits = self.role == FOLLOWER and leader is None
-        self._turn(FOLLOWER, leader, reason, term)
-        if not waits:
+        keep_timer = self.role == FOLLOWER and leader is None
+        self._transition(FOLLOWER, leader, reason, term)
+        if not keep_timer:
             # A follower resets its timer only when it hears from a leader or grants a vote (§3.4).
             # Otherwise a candidate with a stale log and a short timeout could keep all other nodes
             # from ever campaigning.
-            self._redraw_timeout()
+            self._reset_randomized_timeout()
 
-    def _lay_down_leadership(self, leader: str | None) -> None:
+    def _step_down(self, leader: str | None) -> None:
         assert self._leading is not None
         for ref in self._leading.reads.drain():
             self._out.append(fx.ReadFailed(ref, leader))
         self._leading = None
 
-    def _redraw_timeout(self) -> None:
+    def _reset_randomized_timeout(self) -> None:
         """Pick a new random election timeout and restart the timer. A sole voter does not wait.
 
         After an election without a winner, the timeout range is divided into one slot per voter, in
@@ -183,10 +185,10 @@ class RaftBase:
         """
         low, high = self.settings.election_min_ms, self.settings.election_max_ms + 1
         voters = list(self.membership.voters)
-        if len(voters) == 1 and self.membership.votes:
+        if len(voters) == 1 and self.membership.is_voter:
             self._timeout_ms = 0
         else:
-            if self._retrying and self.membership.votes:
+            if self._retrying and self.membership.is_voter:
                 span, slot = high - low, voters.index(self.node_id)
                 low, high = low + span * slot // len(voters), low + span * (slot + 1) // len(voters)
             self._timeout_ms = self._rng.randrange(low, max(high, low + 1))
@@ -196,7 +198,7 @@ class RaftBase:
         """Restart the election timer with the current timeout, but not to fire during a backoff."""
         self._election_ms = max(self.now_ms + self._timeout_ms, self._backoff_until_ms)
 
-    def hears_leader(self) -> bool:
+    def has_live_leader(self) -> bool:
         """Return True if a live leader is known. Such a node refuses all votes (§4.2.3, §9.6)."""
         if self.role == LEADER or self.quiescent:
             return True
@@ -208,12 +210,12 @@ class RaftBase:
         self.removed_at = 0
         self._out.append(fx.MembersChanged(membership.configuration))
         voters, learners = " ".join(membership.voters), " ".join(membership.learners)
-        self.note(f"voters {voters}; learners {learners or 'none'}")
+        self.add_trace(f"voters {voters}; learners {learners or 'none'}")
         if self._leading is not None:
-            self._leading.match_members()
+            self._leading.sync_peers()
             return
-        self._turn(FOLLOWER, self.leader, "membership changed")
-        self._redraw_timeout()  # The timeout is 0 for a sole voter.
+        self._transition(FOLLOWER, self.leader, "membership changed")
+        self._reset_randomized_timeout()  # The timeout is 0 for a sole voter.
 
     def reconfigure(self, entry: Entry) -> None:
         """Adopt a configuration entry as soon as the leader has appended it (§4.1)."""

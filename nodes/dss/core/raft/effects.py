@@ -106,7 +106,7 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
     wait_ms: int
 
 
-class Rouse(msgspec.Struct, frozen=True, gc=False):
+class Unquiesce(msgspec.Struct, frozen=True, gc=False):
     """Resume the heartbeats and timers of a quiescent group, because a peer has gone silent.
 
     The embedder sends this event when nothing has arrived for `election_min_ms` from the leader's
@@ -157,7 +157,7 @@ Event = (
     | ChangeMembers
     | RaiseLevel
     | Backoff
-    | Rouse
+    | Unquiesce
     | LinkChanged
     | SnapshotTaken
     | TrimLog

@@ -23,10 +23,12 @@ class Elections(RaftBase):
     """The part of a Raft member that campaigns and votes."""
 
     @property
-    def stands_for_election(self) -> bool:
+    def may_campaign(self) -> bool:
         """True if this node is a voter that knows no live leader, and so will campaign."""
         return (
-            self.role not in (LEADER, LEARNER) and not self.removed_at and not self.hears_leader()
+            self.role not in (LEADER, LEARNER)
+            and not self.removed_at
+            and not self.has_live_leader()
         )
 
     @property
@@ -50,16 +52,16 @@ class Elections(RaftBase):
 
     def _campaign(self, *, pre: bool, reason: str, transfer: bool = False) -> None:
         self._retrying = True  # The timeout picked now only matters if this round fails.
-        self._redraw_timeout()
+        self._reset_randomized_timeout()
         self._votes = {}
-        self._behind = 0
+        self._behind_rejections = 0
         if pre:
             self.counters["pre_votes"] += 1
-            self._turn(PRE_CANDIDATE, None, reason)
+            self._transition(PRE_CANDIDATE, None, reason)
         else:
             self.counters["started"] += 1
-            self._turn(CANDIDATE, None, reason, self.term + 1)
-            self._stood_in = self.term
+            self._transition(CANDIDATE, None, reason, self.term + 1)
+            self._campaign_term = self.term
             self._ack_index = -1
         request = msg.VoteRequest(
             self.group,
@@ -72,7 +74,7 @@ class Elections(RaftBase):
         # The candidate's vote for itself must be durable before any peer learns of it. Otherwise
         # the node could request votes, crash, restart without the vote, and vote for another
         # candidate in the same term. Both candidates could win.
-        send = self.send if pre else self._send_synced
+        send = self.send if pre else self._send_after_sync
         for voter in self.membership.voters:
             if voter != self.node_id:
                 send(voter, request)
@@ -82,23 +84,26 @@ class Elections(RaftBase):
         votes = self._votes
         if voter not in votes:
             votes[voter] = granted
-            self._behind += behind
-        given = sum(votes.values())
+            self._behind_rejections += behind
+        granted_count = sum(votes.values())
         quorum = self.membership.quorum
-        if given >= quorum:
+        if granted_count >= quorum:
             if self.role == PRE_CANDIDATE:
                 self._campaign(pre=False, reason="pre-vote won")
             else:
                 self._become_leader()
-        elif len(votes) - given > len(self.membership.voters) - quorum:
-            if self._stood_in and self._behind > len(self.membership.voters) - quorum:
-                self._note_outcome("lost")
+        elif len(votes) - granted_count > len(self.membership.voters) - quorum:
+            if (
+                self._campaign_term
+                and self._behind_rejections > len(self.membership.voters) - quorum
+            ):
+                self._record_election_outcome("lost")
             self._become_follower(self.term, None, "election lost")
 
     def _become_leader(self) -> None:
         self._votes = {}
         self._retrying = False
-        self._turn(LEADER, self.node_id, "won the election")
+        self._transition(LEADER, self.node_id, "won the election")
         self._leading = Leadership(self)
 
     def _is_up_to_date(self, request: msg.VoteRequest) -> bool:
@@ -122,18 +127,20 @@ class Elections(RaftBase):
         """
         up_to_date = self._is_up_to_date(request)
         if request.pre:
-            granted = request.term > self.term and not self.hears_leader() and up_to_date
+            granted = request.term > self.term and not self.has_live_leader() and up_to_date
             term = request.term if granted else self.term
-            outside = self.outside(peer)
-            self.send(peer, msg.VoteResponse(self.group, term, granted, True, outside=outside))
+            non_member_at = self.non_member_at(peer)
+            self.send(
+                peer, msg.VoteResponse(self.group, term, granted, True, non_member_at=non_member_at)
+            )
             if not up_to_date:
-                self._stand_instead()
+                self._campaign_early()
             return
         # A node that already knows this term's leader refuses the vote even if it has not voted.
         # The late candidate cannot win, and granting the vote would reset the timer and so delay
         # the detection of a failed leader.
-        free = self.voted_for is None and self.leader is None
-        granted = (free or self.voted_for == peer) and up_to_date
+        can_vote = self.voted_for is None and self.leader is None
+        granted = (can_vote or self.voted_for == peer) and up_to_date
         if granted:
             if self.voted_for is None:
                 self.voted_for = peer
@@ -143,18 +150,18 @@ class Elections(RaftBase):
             self._restart_timer()
         # The response must wait until the vote is durable. Otherwise this node could crash, restart
         # without the vote, and vote for a second candidate in the same term.
-        behind, outside = not up_to_date, self.outside(peer)
-        answer = msg.VoteResponse(self.group, self.term, granted, False, behind, outside)
-        self._send_synced(peer, answer)
+        behind, non_member_at = not up_to_date, self.non_member_at(peer)
+        response = msg.VoteResponse(self.group, self.term, granted, False, behind, non_member_at)
+        self._send_after_sync(peer, response)
 
-    def _stand_instead(self) -> None:
+    def _campaign_early(self) -> None:
         """Campaign early, because a node with a less up-to-date log has requested a pre-vote.
 
         This is normal with thrifty replication, where lazy voters lag behind. Such a candidate
         cannot win if it needs this node's vote, so waiting for the full election timeout would only
         prolong the outage.
         """
-        if self.role != FOLLOWER or not self.stands_for_election or self.backoff_ms:
+        if self.role != FOLLOWER or not self.may_campaign or self.backoff_ms:
             return
         # With three voters, one is the failed leader and one sent the request, so no other node
         # will react. With more voters several may react, so add jitter.
@@ -163,13 +170,13 @@ class Elections(RaftBase):
         self._election_ms = min(self._election_ms, self.now_ms + wait_ms)
         self._tick_due = True
 
-    def outside(self, peer: str) -> int:
+    def non_member_at(self, peer: str) -> int:
         """Return a committed index at which `peer` is not a member, or 0 if it may be a member."""
         membership, commit = self.membership, self.commit_index
         certain = membership.index <= commit and membership.members
         return commit if certain and peer not in membership.members else 0
 
-    def _hear_outside(self, peer: str, index: int) -> None:
+    def _on_removal_notice(self, peer: str, index: int) -> None:
         """Stop campaigning, because `peer` reports that this node is not a member as of `index`.
 
         This happens when the entry that removed this node never reached it (§4.2.3). Staying
@@ -178,17 +185,17 @@ class Elections(RaftBase):
         """
         snapshot = self.log.snapshot
         known = max(self.membership.index, snapshot.index if snapshot is not None else 0)
-        if index > known and self.stands_for_election and not self.removed_at:
+        if index > known and self.may_campaign and not self.removed_at:
             self.removed_at = index
-            self.note(f"{peer} says that we are no member")
+            self.add_trace(f"{peer} says that we are no member")
             self._become_follower(self.term, None, "no member any more")
 
     def _on_vote_response(self, peer: str, response: msg.VoteResponse) -> None:
         if peer not in self.membership.voters:
             return
         if response.pre:
-            asked = response.term == self.term + 1 if response.granted else True
-            if self.role == PRE_CANDIDATE and asked:
+            is_current = response.term == self.term + 1 if response.granted else True
+            if self.role == PRE_CANDIDATE and is_current:
                 self._count_vote(peer, response.granted)
         elif self.role == CANDIDATE:
             self._count_vote(peer, response.granted, response.behind)
@@ -198,7 +205,7 @@ class Elections(RaftBase):
             self._campaign(pre=False, reason=f"leadership handed over by {peer}", transfer=True)
 
     def _on_backoff(self, event: fx.Backoff) -> None:
-        if self.stands_for_election:
+        if self.may_campaign:
             self._backoff_until_ms = self.now_ms + event.wait_ms
             self._become_follower(self.term, None, "backs off on request")
             self._restart_timer()

@@ -48,8 +48,8 @@ class Follower(Elections):
                 # leader resends entries 5 and 6 after a broken link, while this node has entries up
                 # to 9. The acknowledgement of 7 to 9 may already be in flight, so those entries
                 # must stay.
-                same = log.first_conflict(entries)
-                entries = entries[same:]
+                matching = log.first_conflict(entries)
+                entries = entries[matching:]
             if entries:
                 if entries[0].index <= log.last_index:
                     self._truncate_from(entries[0].index)
@@ -63,7 +63,7 @@ class Follower(Elections):
         hint = self.log.last_with_term_at_most(request.prev_index, request.prev_term)
         hint = max(hint, self.commit_index)
         term = self.log.term_at(hint) or 0
-        self._send_synced(
+        self._send_after_sync(
             peer,
             msg.AppendResponse(self.group, self.term, False, request.prev_index, hint, term),
         )
@@ -93,13 +93,13 @@ class Follower(Elections):
         """Send a single acknowledgement for all append requests of this step."""
         index, self._ack_index = self._ack_index, -1
         if self.leader is not None and self.leader != self.node_id:
-            answer = msg.AppendResponse(self.group, self.term, True, index)
-            self._send_synced(self.leader, answer)
+            response = msg.AppendResponse(self.group, self.term, True, index)
+            self._send_after_sync(self.leader, response)
 
     def _on_heartbeat(self, peer: str, heartbeat: msg.Heartbeat) -> None:
         self._follow(peer)
         # For a non-member, `commit` may rely on acknowledgements from a disk that was since lost.
-        if self.membership.listed:
+        if self.membership.is_member:
             self._follow_commit(heartbeat.commit)
         if heartbeat.quiesce and heartbeat.commit == self.commit_index == self.log.last_index:
             self.quiescent = True
@@ -113,7 +113,7 @@ class Follower(Elections):
             self._ack_index = max(self._ack_index, self.commit_index)
             return
         if chunk.offset + len(chunk.data) >= chunk.size:
-            self._holds_apply = True
+            self._apply_paused = True
         self._out.append(fx.StoreChunk(peer, chunk))
 
     def _on_snapshot_installed(self, event: fx.SnapshotInstalled) -> None:
@@ -132,6 +132,6 @@ class Follower(Elections):
             self._members_changed()
         self.commit_index = max(self.commit_index, index)
         self.synced_index = max(self.synced_index, index)
-        self.applied_index = self._handed_index = index
-        self.note(f"installed the snapshot at {index}")
+        self.applied_index = self._applying_index = index
+        self.add_trace(f"installed the snapshot at {index}")
         self._ack_index = max(self._ack_index, index)

@@ -24,10 +24,10 @@ class Leadership(Replication):
     """The leader's state for one term. `on_*` methods handle events; `finish` ends each step."""
 
     __slots__ = (
+        "_idle_heartbeats",
+        "_idle_last_index",
         "_log_clock_ms",
         "_log_ms_base",
-        "_quiet",
-        "_quiet_index",
         "heartbeat_due_ms",
         "noop_index",
         "reads",
@@ -36,8 +36,8 @@ class Leadership(Replication):
 
     def __init__(self, raft: RaftBase) -> None:
         super().__init__(raft)
-        self._quiet = 0  # Consecutive heartbeats at which the group was idle.
-        self._quiet_index = -1  # The last log index at the previous heartbeat.
+        self._idle_heartbeats = 0  # Consecutive heartbeats at which the group was idle.
+        self._idle_last_index = -1  # The last log index at the previous heartbeat.
         self.reads = ReadRounds()
         self.heartbeat_due_ms = self._next_heartbeat_ms()
         self.transfer_until_ms = 0
@@ -130,8 +130,8 @@ class Leadership(Replication):
     def on_change_members(self, event: fx.ChangeMembers) -> None:
         raft, member = self._raft, event.member
         configuration = raft.membership.configuration
-        code = self._why_not_remove(member) if event.remove else self._why_not_add(event)
-        code = code or self._why_no_change()
+        code = self._remove_refusal(member) if event.remove else self._add_refusal(event)
+        code = code or self._change_refusal()
         if code:
             raft.emit(fx.ChangeRefused(event.ref, code, raft.leader))
             return
@@ -145,7 +145,7 @@ class Leadership(Replication):
         """Append a LEVEL entry, unless the membership has changed since the embedder checked it."""
         raft = self._raft
         configuration = raft.membership.configuration
-        code = self._why_no_change()
+        code = self._change_refusal()
         if not code and event.members != configuration.voters + configuration.learners:
             code = "other_members"
         if not code and event.level <= configuration.feature_level:
@@ -161,7 +161,7 @@ class Leadership(Replication):
         payload = members.encode(configuration)
         return self._append(msg.CONFIGURATION, payload, self.log_ms(self._raft.now_ms))
 
-    def _why_no_change(self) -> str:
+    def _change_refusal(self) -> str:
         """Return the code that forbids a configuration change right now, or "" if there is none.
 
         Only one change may be uncommitted at a time (§4.1). The first change must also wait until
@@ -175,7 +175,7 @@ class Leadership(Replication):
             return "not_ready"
         return "change_under_way" if raft.commit_index < raft.membership.index else ""
 
-    def _why_not_add(self, event: fx.ChangeMembers) -> str:
+    def _add_refusal(self, event: fx.ChangeMembers) -> str:
         """Return the code that forbids adding this member, or "" if there is none."""
         member, membership = event.member, self._raft.membership
         known = membership.members.get(member.node_id)
@@ -184,7 +184,7 @@ class Leadership(Replication):
             return "feature_level" if low else ""
         return "already_member" if known == member else "other_incarnation"
 
-    def _why_not_remove(self, member: msg.Member) -> str:
+    def _remove_refusal(self, member: msg.Member) -> str:
         """Return the code that forbids removing this member, or "" if there is none."""
         raft = self._raft
         if raft.membership.members.get(member.node_id) != member:
@@ -197,10 +197,10 @@ class Leadership(Replication):
         # alive right after a leader transfer.
         others = [self.peers[voter] for voter in rest if voter != raft.node_id]
         recent = [p for p in others if raft.now_ms - p.contact_ms <= self._settings.election_max_ms]
-        answering = sum(p.heard for p in recent)
-        if 1 + answering >= len(rest) // 2 + 1:
+        responsive = sum(p.has_responded for p in recent)
+        if 1 + responsive >= len(rest) // 2 + 1:
             return ""
-        return "not_ready" if any(not p.heard for p in recent) else "breaks_quorum"
+        return "not_ready" if any(not p.has_responded for p in recent) else "breaks_quorum"
 
     def _promote_learners(self) -> None:
         """Promote a learner that completed a catch-up round in one election timeout (§4.2.1)."""
@@ -214,8 +214,8 @@ class Leadership(Replication):
             took_ms = raft.now_ms - progress.round_began_ms
             if took_ms > self._settings.election_min_ms:
                 progress.begin_round(self._log.last_index, raft.now_ms)
-            elif not self._why_no_change():
-                raft.note(f"{node_id} has caught up")
+            elif not self._change_refusal():
+                raft.add_trace(f"{node_id} has caught up")
                 self._reconfigure(members.promoted(raft.membership.configuration, node_id))
                 return
 
@@ -256,28 +256,30 @@ class Leadership(Replication):
         """
         raft = self._raft
         now = raft.now_ms
-        heard = self._quorum_value(now, {peer: p.contact_ms for peer, p in self.peers.items()})
+        quorum_contact_ms = self._quorum_value(
+            now, {peer: p.contact_ms for peer, p in self.peers.items()}
+        )
         # If the leader's messages arrive but the responses do not, the followers never campaign,
         # and nothing can be committed until this leader steps down.
-        if now - heard > self._settings.election_max_ms:
+        if now - quorum_contact_ms > self._settings.election_max_ms:
             return False
         if self.transfer_target is not None and now >= self.transfer_until_ms:
-            raft.note(f"gave up handing over to {self.transfer_target}")
+            raft.add_trace(f"gave up handing over to {self.transfer_target}")
             self.transfer_target = None
         self.heartbeat_due_ms = self._next_heartbeat_ms()
-        if now >= self.thrift.race_ms:
+        if now >= self.thrift.reselect_ms:
             self.thrift.reset()
-        self._quiet = self._quiet + 1 if self._is_idle() else 0
-        if 0 < self._settings.quiesce_after <= self._quiet:
+        self._idle_heartbeats = self._idle_heartbeats + 1 if self._is_idle() else 0
+        if 0 < self._settings.quiesce_after <= self._idle_heartbeats:
             raft.quiescent = True
-            self._quiet = 0
+            self._idle_heartbeats = 0
         self._broadcast_heartbeat(quiesce=raft.quiescent)
         return True
 
     def _is_idle(self) -> bool:
         """Return True if all followers are responsive and up to date, and no work is pending."""
         raft, last = self._raft, self._log.last_index
-        before, self._quiet_index = self._quiet_index, last
+        before, self._idle_last_index = self._idle_last_index, last
         return (
             before == last
             and raft.applied_index == raft.synced_index == last
@@ -292,7 +294,7 @@ class Leadership(Replication):
             )
         )
 
-    def rouse(self) -> None:
+    def unquiesce(self) -> None:
         """Leave quiescence: make a heartbeat due now, and give the followers time to respond.
 
         The contact times are set in the past, so that the group can quiesce again only after every
@@ -309,15 +311,15 @@ class Leadership(Replication):
             # Beyond `match`, the follower may hold entries from a deposed leader at indexes that
             # are now committed. Given the full commit index, it would apply those stale entries.
             commit = min(progress.match, raft.commit_index)
-            beat = msg.Heartbeat(raft.group, raft.term, commit, context, quiesce)
-            raft.send(peer, beat)
+            heartbeat = msg.Heartbeat(raft.group, raft.term, commit, context, quiesce)
+            raft.send(peer, heartbeat)
 
     def on_heartbeat_response(self, peer: str, response: msg.HeartbeatResponse) -> None:
         progress = self.peers.get(peer)
         if progress is None:
             return
         now = self._raft.now_ms
-        progress.answered(now)
+        progress.record_contact(now)
         if peer in self._raft.membership.learners:
             self._commit_dirty = True  # Check again whether the learner can be promoted.
         if response.context > progress.read_context:
@@ -327,14 +329,14 @@ class Leadership(Replication):
             if now - progress.snapshot_sent_ms >= self._settings.election_min_ms:
                 self._send_chunk(progress, progress.snapshot_offset)
         elif progress.state == PROBE:
-            progress.waiting = False
+            progress.probe_sent = False
             self._send_dirty = True
         elif progress.inflight:
             # If nothing was acknowledged between two heartbeats, either the follower's disk is slow
             # or requests were lost. An empty append finds out which.
-            if progress.match == progress.stuck_at:
-                self._ask(progress)
-            progress.stuck_at = progress.match
+            if progress.match == progress.match_at_heartbeat:
+                self._send_empty_append(progress)
+            progress.match_at_heartbeat = progress.match
         elif progress.match < self._log.last_index:
             self._send_dirty = True
 
@@ -357,7 +359,7 @@ class Leadership(Replication):
         target = max(voters, key=lambda p: (p.match, p.contact_ms))
         self.transfer_target = target.node_id
         self.transfer_until_ms = raft.now_ms + self._settings.election_max_ms
-        raft.note(f"hands over to {target.node_id}")
+        raft.add_trace(f"hands over to {target.node_id}")
         self.thrift.reset()
         self._send_dirty = True
         if target.match == self._log.last_index:

@@ -67,7 +67,7 @@ class RaftLog:
             assert right.index == left.index + 1, f"recovered log has a gap at {right.index}"
         if snapshot is not None:
             self._set_base(snapshot.index, snapshot.term, snapshot.log_ms)
-            held = self._fit(held, snapshot)
+            held = self._reconcile_with_snapshot(held, snapshot)
         assert not held or held[0].index == self.base_index + 1, (
             f"recovered log starts at {held[0].index}, after base {self.base_index}"
         )
@@ -78,7 +78,7 @@ class RaftLog:
     def _set_base(self, index: int, term: int, log_ms: int) -> None:
         self.base_index, self.base_term, self.base_log_ms = index, term, log_ms
 
-    def _fit(self, held: list[Entry], snapshot: SnapshotMeta) -> list[Entry]:
+    def _reconcile_with_snapshot(self, held: list[Entry], snapshot: SnapshotMeta) -> list[Entry]:
         """Return the recovered entries that are consistent with `snapshot`, and set the base.
 
         Entries before the snapshot are kept as a tail only if they lead up to the snapshot's entry.

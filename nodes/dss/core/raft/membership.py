@@ -43,12 +43,12 @@ class Membership:
         "_me",
         "configuration",
         "index",
+        "is_member",
+        "is_voter",
         "learners",
-        "listed",
         "members",
         "quorum",
         "voters",
-        "votes",
     )
 
     def __init__(self, configuration: Configuration, entries: Sequence[Entry], me: Member) -> None:
@@ -56,9 +56,9 @@ class Membership:
         self._me = me
         self._history = [(0, configuration)]
         self.append(entries)
-        self._use()
+        self._activate_latest()
 
-    def _use(self) -> None:
+    def _activate_latest(self) -> None:
         self.index, configuration = self._history[-1]
         self.configuration = configuration
         self.voters = {member.node_id: member for member in configuration.voters}
@@ -66,17 +66,17 @@ class Membership:
         self.members = self.voters | self.learners
         self.quorum = len(self.voters) // 2 + 1
         me = self.members.get(self._me.node_id)
-        self.listed = me is not None and self._me.incarnation in ("", me.incarnation)
-        self.votes = self.listed and self._me.node_id in self.voters
+        self.is_member = me is not None and self._me.incarnation in ("", me.incarnation)
+        self.is_voter = self.is_member and self._me.node_id in self.voters
 
     def append(self, entries: Sequence[Entry]) -> bool:
         """Process newly appended entries. Return True if any of them changes the configuration."""
-        found = [entry for entry in entries if entry.kind in (CONFIGURATION, LEVEL)]
-        for entry in found:
-            self._history.append((entry.index, changed(self._history[-1][1], entry)))
-        if found:
-            self._use()
-        return bool(found)
+        changes = [entry for entry in entries if entry.kind in (CONFIGURATION, LEVEL)]
+        for entry in changes:
+            self._history.append((entry.index, apply_change(self._history[-1][1], entry)))
+        if changes:
+            self._activate_latest()
+        return bool(changes)
 
     def truncate_from(self, index: int) -> bool:
         """Undo the changes from `index` on. Return True if an earlier configuration is restored."""
@@ -85,7 +85,7 @@ class Membership:
             return False
         while history[-1][0] >= index:
             history.pop()
-        self._use()
+        self._activate_latest()
         return True
 
     def compact(self, index: int) -> None:
@@ -96,8 +96,8 @@ class Membership:
 
     def reset(self, index: int, configuration: Configuration) -> None:
         """Discard the history and adopt the configuration of a snapshot installed at `index`."""
-        self._history = [(0, known(self.configuration, index, configuration))]
-        self._use()
+        self._history = [(0, effective_configuration(self.configuration, index, configuration))]
+        self._activate_latest()
 
 
 def encode(configuration: Configuration) -> bytes:
@@ -114,14 +114,16 @@ def encode_level(level: int) -> bytes:
     return _encoder.encode((level,))
 
 
-def changed(configuration: Configuration, entry: Entry) -> Configuration:
+def apply_change(configuration: Configuration, entry: Entry) -> Configuration:
     """Return the configuration that results from applying a CONFIGURATION or LEVEL entry."""
     if entry.kind == CONFIGURATION:
-        return known(configuration, entry.index, decode(entry.payload))
+        return effective_configuration(configuration, entry.index, decode(entry.payload))
     return replace(configuration, feature_level=level_in(entry))
 
 
-def known(before: Configuration, index: int, found: Configuration) -> Configuration:
+def effective_configuration(
+    before: Configuration, index: int, found: Configuration
+) -> Configuration:
     """Return the configuration to use after seeing the configuration `found` at `index`.
 
     That is normally `found`. A node that left the group and is replaying the log ignores the

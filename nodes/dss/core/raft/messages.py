@@ -80,7 +80,7 @@ class VoteResponse(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False
     granted: bool
     pre: bool = False
     behind: bool = False
-    outside: int = 0
+    non_member_at: int = 0
 
 
 class AppendRequest(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
@@ -135,7 +135,7 @@ class HeartbeatResponse(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=
 
 
 NODE_GROUP: Final = 2**32 - 1
-NODE_BEAT: Final = HeartbeatResponse(NODE_GROUP, 0)
+NODE_HEARTBEAT: Final = HeartbeatResponse(NODE_GROUP, 0)
 """A node-level heartbeat that replaces the heartbeats of all quiescent groups shared by two nodes.
 
 It is addressed to a group that does not exist, so releases that do not know it ignore it.
@@ -190,7 +190,7 @@ RaftMessage = (
     | TimeoutNow
 )
 
-ANSWERS: Final = (VoteResponse, AppendResponse, HeartbeatResponse, SnapshotResponse)
+RESPONSES: Final = (VoteResponse, AppendResponse, HeartbeatResponse, SnapshotResponse)
 """The message types that count towards a quorum or towards a follower's progress.
 
 They are accepted only from a member with the incarnation listed in the receiver's configuration, so

@@ -37,23 +37,23 @@ class Progress:
 
     __slots__ = (
         "contact_ms",
-        "heard",
+        "has_responded",
         "inflight",
         "inflight_bytes",
         "match",
+        "match_at_heartbeat",
         "next",
         "node_id",
+        "probe_sent",
         "read_context",
         "round_began_ms",
         "round_target",
         "snapshot_index",
-        "snapshot_moved_ms",
         "snapshot_offset",
+        "snapshot_progress_ms",
         "snapshot_sent_ms",
         "snapshot_size",
         "state",
-        "stuck_at",
-        "waiting",
     )
 
     def __init__(self, node_id: str, next_index: int, now_ms: int) -> None:
@@ -61,22 +61,22 @@ class Progress:
         self.match = 0
         self.next = next_index
         self.state = PROBE
-        self.waiting = False
+        self.probe_sent = False
         self.contact_ms = now_ms
-        self.heard = False
+        self.has_responded = False
         self.read_context = 0
         self.begin_round(next_index - 1, now_ms)
-        self.stuck_at = -1
+        self.match_at_heartbeat = -1
         self.inflight: deque[tuple[int, int]] = deque()
         self.inflight_bytes = 0
         self.snapshot_index = self.snapshot_size = 0
         self.snapshot_offset = 0
-        self.snapshot_sent_ms = self.snapshot_moved_ms = 0
+        self.snapshot_sent_ms = self.snapshot_progress_ms = 0
 
-    def answered(self, now_ms: int) -> None:
+    def record_contact(self, now_ms: int) -> None:
         """Record that the follower has responded, whether with success or a rejection."""
         self.contact_ms = now_ms
-        self.heard = True
+        self.has_responded = True
 
     def begin_round(self, target: int, now_ms: int) -> None:
         """Start a catch-up round, in which a learner must reach `target` within a timeout."""
@@ -90,31 +90,31 @@ class Progress:
     def become_probe(self, next_index: int) -> None:
         """Enter PROBE, to search for the point where the logs match, starting at `next_index`."""
         self.state = PROBE
-        self.waiting = False
+        self.probe_sent = False
         self.next = max(next_index, self.match + 1)
         self._clear_window()
 
     def become_replicate(self) -> None:
         """Enter REPLICATE, to pipeline all entries after `match`."""
         self.state = REPLICATE
-        self.waiting = False
+        self.probe_sent = False
         self.next = self.match + 1
         self._clear_window()
 
     def become_snapshot(self, index: int, size: int, now_ms: int) -> None:
         """Enter SNAPSHOT, because the follower needs entries that have been compacted."""
         self.state = SNAPSHOT
-        self.waiting = False
+        self.probe_sent = False
         self._clear_window()
         self.snapshot_index, self.snapshot_size = index, size
-        self.snapshot_moved_ms = now_ms
+        self.snapshot_progress_ms = now_ms
         self.snapshot_sent(0, now_ms)
 
     def snapshot_sent(self, offset: int, now_ms: int) -> None:
         self.snapshot_offset = offset
         self.snapshot_sent_ms = now_ms
 
-    def has_room(self, count_max: int, bytes_max: int) -> bool:
+    def can_send(self, count_max: int, bytes_max: int) -> bool:
         """Return True if the in-flight window is not full. A request may overshoot `bytes_max`."""
         return len(self.inflight) < count_max and self.inflight_bytes < bytes_max
 

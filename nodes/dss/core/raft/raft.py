@@ -57,7 +57,7 @@ class Raft(Follower):
             fx.ChangeMembers: self._on_change_members,
             fx.RaiseLevel: self._on_raise_level,
             fx.Backoff: self._on_backoff,
-            fx.Rouse: self._on_rouse,
+            fx.Unquiesce: self._on_unquiesce,
             fx.LinkChanged: self._on_link_changed,
             fx.SnapshotTaken: self._on_snapshot_taken,
             fx.TrimLog: self._on_trim_log,
@@ -70,11 +70,11 @@ class Raft(Follower):
             msg.VoteRequest: self._on_vote_request,
             msg.VoteResponse: self._on_vote_response,
             msg.AppendRequest: self._on_append_request,
-            msg.AppendResponse: self._on_answer,
+            msg.AppendResponse: self._on_response,
             msg.Heartbeat: self._on_heartbeat,
-            msg.HeartbeatResponse: self._on_answer,
+            msg.HeartbeatResponse: self._on_response,
             msg.SnapshotChunk: self._on_snapshot_chunk,
-            msg.SnapshotResponse: self._on_answer,
+            msg.SnapshotResponse: self._on_response,
             msg.TimeoutNow: self._on_timeout_now,
         }
 
@@ -88,8 +88,8 @@ class Raft(Follower):
         leading = self._leading
         if leading is not None:
             return min(leading.heartbeat_due_ms, leading.thrift.due_ms)
-        waits = self.role == LEARNER or self.removed_at
-        return NEVER_MS if waits else self._election_ms
+        passive = self.role == LEARNER or self.removed_at
+        return NEVER_MS if passive else self._election_ms
 
     @property
     def snapshot_in_transfer(self) -> int | None:
@@ -108,7 +108,7 @@ class Raft(Follower):
 
     def status(self) -> dict[str, Any]:
         """Return this group's entry in the `groups` list of GET /v1/raft/status."""
-        listed = self.membership.listed
+        is_member = self.membership.is_member
         return {
             "group_id": self.group,
             "term": self.term,
@@ -128,7 +128,7 @@ class Raft(Follower):
             "elections": dict(self.counters),
             "backoff_ms": self.backoff_ms,
             "quiescent": self.quiescent,
-            "removed": bool(self.removed_at or (self.membership.members and not listed)),
+            "removed": bool(self.removed_at or (self.membership.members and not is_member)),
         }
 
     def check_invariants(self) -> None:
@@ -136,16 +136,16 @@ class Raft(Follower):
         try:
             self._check()
         except AssertionError as error:
-            raise self._with_story(error) from error
+            raise self._with_trace(error) from error
 
-    def _with_story(self, error: AssertionError) -> AssertionError:
-        lines = [f"{self.node_id}, group {self.group}, term {self.term}: {error}", *self.story]
+    def _with_trace(self, error: AssertionError) -> AssertionError:
+        lines = [f"{self.node_id}, group {self.group}, term {self.term}: {error}", *self.trace]
         return AssertionError("\n".join(lines))
 
     def _check(self) -> None:
         log = self.log
         log.check_invariants()
-        assert self.applied_index <= self._handed_index <= self.commit_index <= log.last_index
+        assert self.applied_index <= self._applying_index <= self.commit_index <= log.last_index
         assert log.base_index <= self.applied_index, "compacted what was not applied"
         assert self.synced_index <= log.last_index
         assert log.last_term <= self.term
@@ -153,8 +153,8 @@ class Raft(Follower):
         assert (self.role == LEADER) == (self.leader == self.node_id)
         if self.role in (CANDIDATE, LEADER):
             assert self.voted_for == self.node_id
-            assert self.membership.votes
-        assert self.membership.votes != (self.role == LEARNER)
+            assert self.membership.is_voter
+        assert self.membership.is_voter != (self.role == LEARNER)
         assert (self._leading is not None) == (self.role == LEADER)
         if self._leading is not None:
             self._leading.check_invariants()
@@ -171,13 +171,13 @@ class Raft(Follower):
         try:
             return self._step(events, now_ms)
         except AssertionError as error:
-            raise self._with_story(error) from error
+            raise self._with_trace(error) from error
 
     def _step(self, events: Sequence[fx.Event], now_ms: int) -> list[fx.Effect]:
         out: list[fx.Effect] = []
         self._out = out
         self.now_ms = now_ms
-        self._state_saved = self._holds_apply = False
+        self._state_saved = self._apply_paused = False
         handlers = self._event_handlers
         for event in events:
             handlers[type(event)](event)
@@ -197,28 +197,28 @@ class Raft(Follower):
             leading.replicate(written)
         if self._ack_index >= 0:
             self._send_ack()
-        if self.commit_index > self._handed_index:
-            self._hand_out()
+        if self.commit_index > self._applying_index:
+            self._emit_apply()
         return out
 
-    def _hand_out(self) -> None:
+    def _emit_apply(self) -> None:
         applied, align = self.applied_index, self.settings.apply_align_entries
         step_end = applied - applied % align + align  # A snapshot may be taken at this index.
         last = min(self.commit_index, applied + self.settings.max_apply_entries, step_end)
         # A snapshot completed in this step will replace the machine's state within this cycle, so
         # entries applied alongside it would be lost or applied twice. The next step emits them.
-        if last > self._handed_index and not self._holds_apply:
-            self._out.append(fx.Apply(self.log.slice(self._handed_index + 1, last)))
-            self._handed_index = last
+        if last > self._applying_index and not self._apply_paused:
+            self._out.append(fx.Apply(self.log.slice(self._applying_index + 1, last)))
+            self._applying_index = last
 
     # --- messages --------------------------------------------------------------------------
 
     def _on_receive(self, event: fx.Receive) -> None:
         message = event.message
-        if isinstance(message, msg.VoteResponse) and message.outside:
-            self._hear_outside(event.peer, message.outside)
-        if self.quiescent and not _lets_sleep(message):
-            self._rouse()
+        if isinstance(message, msg.VoteResponse) and message.non_member_at:
+            self._on_removal_notice(event.peer, message.non_member_at)
+        if self.quiescent and not _keeps_quiescent(message):
+            self._unquiesce()
         if message.term != self.term and not self._admit(event.peer, message):
             return
         self._message_handlers[type(message)](event.peer, message)
@@ -229,7 +229,7 @@ class Raft(Follower):
         if isinstance(message, msg.VoteRequest):
             return self._admit_vote_request(peer, message)
         if message.term < self.term:
-            self._refuse_old(peer, message)
+            self._reject_stale_term(peer, message)
             return False
         if isinstance(message, msg.VoteResponse) and message.pre and message.granted:
             return True  # A granted pre-vote echoes the future term, which is not a newer term yet.
@@ -244,25 +244,27 @@ class Raft(Follower):
         if request.pre or request.term < self.term:
             if request.term >= self.term:
                 return True
-            outside = self.outside(peer)
-            refusal = msg.VoteResponse(self.group, self.term, False, request.pre, outside=outside)
-            self._send_synced(peer, refusal)
+            non_member_at = self.non_member_at(peer)
+            refusal = msg.VoteResponse(
+                self.group, self.term, False, request.pre, non_member_at=non_member_at
+            )
+            self._send_after_sync(peer, refusal)
             return False
-        if self.hears_leader() and not request.transfer:
+        if self.has_live_leader() and not request.transfer:
             return False  # A disruptive or removed server must not depose a live leader (§4.2.3).
         self._become_follower(request.term, None, f"{peer} campaigns in a newer term")
         return True
 
-    def _refuse_old(self, peer: str, message: msg.RaftMessage) -> None:
+    def _reject_stale_term(self, peer: str, message: msg.RaftMessage) -> None:
         """Reply to a deposed leader with the current term. Drop responses from earlier terms."""
         if isinstance(message, msg.Heartbeat):
-            self._send_synced(peer, msg.HeartbeatResponse(self.group, self.term))
+            self._send_after_sync(peer, msg.HeartbeatResponse(self.group, self.term))
         elif isinstance(message, msg.AppendRequest):
             refusal = msg.AppendResponse(self.group, self.term, False, message.prev_index)
-            self._send_synced(peer, refusal)
+            self._send_after_sync(peer, refusal)
         elif isinstance(message, msg.SnapshotChunk):
             refusal = msg.AppendResponse(self.group, self.term, False, message.index)
-            self._send_synced(peer, refusal)
+            self._send_after_sync(peer, refusal)
 
     # --- local events ----------------------------------------------------------------------
 
@@ -276,7 +278,7 @@ class Raft(Follower):
 
     def _on_applied(self, event: fx.Applied) -> None:
         if event.index > self.applied_index:
-            assert event.index <= self._handed_index, f"applied {event.index}, never handed out"
+            assert event.index <= self._applying_index, f"applied {event.index}, never handed out"
             self.applied_index = event.index
         if self._leading is not None:
             self._leading.on_applied(self.applied_index)
@@ -307,54 +309,54 @@ class Raft(Follower):
     # --- events that only a leader can serve -----------------------------------------------
 
     def _on_propose(self, event: fx.Propose) -> None:
-        self._rouse()
+        self._unquiesce()
         if self._leading is not None:
             self._leading.on_propose(event)
         else:
             self._out.append(fx.Refused(event.ref, "not_leader", self.leader))
 
     def _on_read(self, event: fx.Read) -> None:
-        self._rouse()
+        self._unquiesce()
         if self._leading is not None:
             self._leading.on_read(event)
         else:
             self._out.append(fx.ReadFailed(event.ref, self.leader))
 
     def _on_transfer(self, event: fx.Transfer) -> None:
-        self._rouse()
+        self._unquiesce()
         if self._leading is not None:
             self._leading.on_transfer(event)
 
     def _on_change_members(self, event: fx.ChangeMembers) -> None:
-        self._rouse()
+        self._unquiesce()
         if self._leading is not None:
             self._leading.on_change_members(event)
         else:
             self._out.append(fx.ChangeRefused(event.ref, "not_leader", self.leader))
 
     def _on_raise_level(self, event: fx.RaiseLevel) -> None:
-        self._rouse()
+        self._unquiesce()
         if self._leading is not None:
             self._leading.on_raise_level(event)
         else:
             self._out.append(fx.ChangeRefused(event.ref, "not_leader", self.leader))
 
-    def _rouse(self) -> None:
+    def _unquiesce(self) -> None:
         """Resume heartbeats and timers if the group is quiescent."""
         if not self.quiescent:
             return
         self.quiescent = False
         if self._leading is not None:
-            self._leading.rouse()
+            self._leading.unquiesce()
             self._tick_due = True
         else:
             self._leader_contact_ms = self.now_ms  # The leader's node was in contact until now.
             self._restart_timer()
 
-    def _on_rouse(self, event: fx.Rouse) -> None:
+    def _on_unquiesce(self, event: fx.Unquiesce) -> None:
         if not self.quiescent:
             return
-        self._rouse()
+        self._unquiesce()
         if self._leading is None:
             settings = self.settings
             self._leader_contact_ms = -NEVER_MS
@@ -363,7 +365,7 @@ class Raft(Follower):
             span_ms = settings.election_max_ms - settings.election_min_ms
             self._election_ms = self.now_ms + self._rng.randrange(1, span_ms + 1)
 
-    def _on_answer(self, peer: str, message: Any) -> None:
+    def _on_response(self, peer: str, message: Any) -> None:
         leading = self._leading
         if leading is None:
             return
@@ -377,7 +379,7 @@ class Raft(Follower):
     def _on_link_changed(self, event: fx.LinkChanged) -> None:
         """Handle a link change. A follower campaigns early if its link to the leader breaks."""
         if self._leading is not None or event.peer == self.leader:
-            self._rouse()
+            self._unquiesce()
         if self._leading is not None:
             self._leading.on_link_changed(event)
         elif not event.up and event.peer == self.leader and self.role == FOLLOWER:
@@ -389,7 +391,7 @@ class Raft(Follower):
             self._election_ms = min(self._election_ms, self.now_ms + wait_ms)
 
 
-def _lets_sleep(message: msg.RaftMessage) -> bool:
+def _keeps_quiescent(message: msg.RaftMessage) -> bool:
     """Return True if a quiescent member stays quiescent when it receives `message`."""
     kind = type(message)
     return kind is msg.HeartbeatResponse or (isinstance(message, msg.Heartbeat) and message.quiesce)

@@ -11,12 +11,12 @@ from dss.core.raft import effects as fx
 from dss.core.raft import messages as msg
 from dss.core.raft.messages import Entry
 from dss.core.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
-from dss.core.raft.thrift import Thrift
+from dss.core.raft.thrift import ThriftyPolicy
 
 if TYPE_CHECKING:
     from dss.core.raft.base import RaftBase
 
-Shared = dict[tuple[int, int], msg.AppendRequest]
+SharedRequests = dict[tuple[int, int], msg.AppendRequest]
 
 
 class Replication:
@@ -24,9 +24,9 @@ class Replication:
 
     __slots__ = (
         "_commit_dirty",
-        "_leaving",
         "_log",
         "_raft",
+        "_removed",
         "_send_dirty",
         "_settings",
         "peers",
@@ -39,13 +39,13 @@ class Replication:
         self._log = raft.log
         self._settings = raft.settings
         self.peers: dict[str, Progress] = {}
-        self._leaving: list[Progress] = []
+        self._removed: list[Progress] = []
         self._commit_dirty = self._send_dirty = False
         self.transfer_target: str | None = None
-        self.thrift = Thrift(raft.settings)
-        self.match_members()
+        self.thrift = ThriftyPolicy(raft.settings)
+        self.sync_peers()
 
-    def match_members(self) -> None:
+    def sync_peers(self) -> None:
         """Update `peers` to hold one Progress per other member, keeping the existing ones."""
         raft, old = self._raft, self.peers
         self.peers = {
@@ -53,7 +53,7 @@ class Replication:
             for peer in raft.membership.members
             if peer != raft.node_id
         }
-        self._leaving += [old[peer] for peer in old if peer not in self.peers]
+        self._removed += [old[peer] for peer in old if peer not in self.peers]
         self.thrift.reset()
         self._commit_dirty = self._send_dirty = True
 
@@ -65,39 +65,41 @@ class Replication:
         Args:
             written: the entries appended in this step. Most requests carry exactly these.
         """
-        if self._leaving and self._raft.commit_index >= self._raft.membership.index:
-            self._say_goodbye()
+        if self._removed and self._raft.commit_index >= self._raft.membership.index:
+            self._notify_removed()
         if not self._send_dirty and self._raft.now_ms < self.thrift.due_ms:
             return
         self._send_dirty = False
-        shared: Shared = {}
+        shared: SharedRequests = {}
         last_index = self._log.last_index
-        lazy = self.thrift.lazy(self.peers, self._log, self._raft.now_ms)
+        lazy = self.thrift.deferred_peers(self.peers, self._log, self._raft.now_ms)
         for progress in self.peers.values():
             if progress.state == REPLICATE:
                 if progress.next <= last_index and progress.node_id not in lazy:
                     self._pipeline(progress, shared, written)
-            elif progress.state == PROBE and not progress.waiting:
+            elif progress.state == PROBE and not progress.probe_sent:
                 self._probe(progress, shared, written)
 
-    def _say_goodbye(self) -> None:
+    def _notify_removed(self) -> None:
         """Send removed members their remaining entries, so that they learn of their removal.
 
         This is best effort, and must wait until the removal is committed, because until then the
         member may still be needed. Suppose that one of two voters is removed and the leader crashes
         before syncing the entry: only the removed voter would have it, and would not campaign.
         """
-        leaving, self._leaving = self._leaving, []
-        for progress in leaving:
+        removed, self._removed = self._removed, []
+        for progress in removed:
             if progress.state == REPLICATE and progress.next <= self._log.last_index:
                 self._pipeline(progress, {}, ())
 
-    def _pipeline(self, progress: Progress, shared: Shared, written: tuple[Entry, ...]) -> None:
+    def _pipeline(
+        self, progress: Progress, shared: SharedRequests, written: tuple[Entry, ...]
+    ) -> None:
         settings, log = self._settings, self._log
         if progress.next <= log.base_index:
             self._begin_snapshot(progress)
             return
-        while progress.next <= log.last_index and progress.has_room(
+        while progress.next <= log.last_index and progress.can_send(
             settings.max_inflight, settings.max_inflight_bytes
         ):
             first = progress.next
@@ -105,25 +107,27 @@ class Replication:
             self._raft.send(progress.node_id, self._request(first, last, shared, written))
             progress.sent(last, log.bytes_between(first - 1, last))
 
-    def _probe(self, progress: Progress, shared: Shared, written: tuple[Entry, ...]) -> None:
+    def _probe(
+        self, progress: Progress, shared: SharedRequests, written: tuple[Entry, ...]
+    ) -> None:
         log, first = self._log, progress.next
         if first <= log.base_index:
             self._begin_snapshot(progress)
             return
-        progress.waiting = True
+        progress.probe_sent = True
         last = first - 1
         if first <= log.last_index:
             last = log.last_within(first, self._settings.max_append_bytes)
         self._raft.send(progress.node_id, self._request(first, last, shared, written))
 
-    def _ask(self, progress: Progress) -> None:
+    def _send_empty_append(self, progress: Progress) -> None:
         """Send an empty append request, to find out whether the pipelined requests arrived."""
         first = progress.next
         if first > self._log.base_index:
             self._raft.send(progress.node_id, self._request(first, first - 1, {}, ()))
 
     def _request(
-        self, first: int, last: int, shared: Shared, written: tuple[Entry, ...]
+        self, first: int, last: int, shared: SharedRequests, written: tuple[Entry, ...]
     ) -> msg.AppendRequest:
         request = shared.get((first, last))
         if request is None:
@@ -143,9 +147,9 @@ class Replication:
         progress = self.peers.get(peer)
         if progress is None:
             return
-        progress.answered(self._raft.now_ms)
+        progress.record_contact(self._raft.now_ms)
         if not response.ok:
-            self._back_up(progress, response)
+            self._backtrack(progress, response)
             return
         last_index = self._log.last_index
         if response.index > last_index:
@@ -165,7 +169,7 @@ class Replication:
         if peer == self.transfer_target and progress.match == last_index:
             self._raft.send(peer, msg.TimeoutNow(self._raft.group, self._raft.term))
 
-    def _back_up(self, progress: Progress, response: msg.AppendResponse) -> None:
+    def _backtrack(self, progress: Progress, response: msg.AppendResponse) -> None:
         """Handle a rejected append: probe where the logs may match, skipping whole terms (§3.5)."""
         if progress.state == SNAPSHOT or progress.is_stale_rejection(response.index):
             return
@@ -182,9 +186,9 @@ class Replication:
         progress.become_snapshot(snapshot.index, snapshot.size, self._raft.now_ms)
         self._send_chunk(progress, 0)
 
-    def _is_moving(self, progress: Progress) -> bool:
+    def _snapshot_is_progressing(self, progress: Progress) -> bool:
         """Return True if the follower's snapshot transfer advanced within `snapshot_keep_ms`."""
-        silence_ms = self._raft.now_ms - progress.snapshot_moved_ms
+        silence_ms = self._raft.now_ms - progress.snapshot_progress_ms
         return silence_ms <= self._settings.snapshot_keep_ms
 
     def snapshot_in_transfer(self) -> int | None:
@@ -197,7 +201,7 @@ class Replication:
             (
                 progress.snapshot_index
                 for progress in self.peers.values()
-                if progress.state == SNAPSHOT and self._is_moving(progress)
+                if progress.state == SNAPSHOT and self._snapshot_is_progressing(progress)
             ),
             default=None,
         )
@@ -210,7 +214,9 @@ class Replication:
         """
         raft, snapshot = self._raft, self._log.snapshot
         assert snapshot is not None, "a compacted log has a snapshot"
-        if snapshot.index != progress.snapshot_index and not self._is_moving(progress):
+        if snapshot.index != progress.snapshot_index and not self._snapshot_is_progressing(
+            progress
+        ):
             progress.become_snapshot(snapshot.index, snapshot.size, raft.now_ms)
             offset = 0
         progress.snapshot_sent(offset, raft.now_ms)
@@ -220,7 +226,7 @@ class Replication:
         progress = self.peers.get(peer)
         if progress is None:
             return
-        progress.answered(self._raft.now_ms)
+        progress.record_contact(self._raft.now_ms)
         if (
             progress.state == SNAPSHOT
             and response.index == progress.snapshot_index
@@ -230,7 +236,7 @@ class Replication:
             # Send before updating the time. If the transfer had stalled, its snapshot may already
             # be deleted, and `_send_chunk` must notice the stall.
             self._send_chunk(progress, response.offset)
-            progress.snapshot_moved_ms = self._raft.now_ms
+            progress.snapshot_progress_ms = self._raft.now_ms
 
     def on_link_changed(self, event: fx.LinkChanged) -> None:
         progress = self.peers.get(event.peer)
@@ -241,9 +247,9 @@ class Replication:
             progress.snapshot_sent_ms = 0
         elif not event.up:
             progress.become_probe(progress.match + 1)
-            progress.waiting = True  # Pause until the follower responds to a heartbeat.
+            progress.probe_sent = True  # Pause until the follower responds to a heartbeat.
         else:
-            progress.waiting = False
+            progress.probe_sent = False
             self._send_dirty = True
 
     def peers_status(self) -> dict[str, dict[str, int | str]]:

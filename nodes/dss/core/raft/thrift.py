@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from dss.core.raft.settings import RaftSettings
 
 NEVER_MS: Final = 2**62
-RACE_MS: Final = 2_000
+RESELECT_MS: Final = 2_000
 """The interval at which the leader sends to all voters at once, to find the fastest ones again."""
 
 
-class Thrift:
+class ThriftyPolicy:
     """Decides which voters get entries immediately and which get them in deferred batches.
 
     Attributes:
@@ -40,14 +40,14 @@ class Thrift:
         reselect_ms: when to select the eager voters again.
     """
 
-    __slots__ = ("_gathers_from", "_lazy", "_settings", "due_ms", "eager", "race_ms")
+    __slots__ = ("_deferred_from", "_lazy", "_settings", "due_ms", "eager", "reselect_ms")
 
     def __init__(self, settings: RaftSettings) -> None:
         self._settings = settings
         self.eager: tuple[str, ...] = ()
         self._lazy: tuple[str, ...] = ()
-        self._gathers_from = 0  # Entries before this index are no longer deferred.
-        self.due_ms = self.race_ms = NEVER_MS
+        self._deferred_from = 0  # Entries before this index are no longer deferred.
+        self.due_ms = self.reselect_ms = NEVER_MS
 
     def is_lazy(self, peer: str) -> bool:
         return peer in self._lazy
@@ -55,7 +55,7 @@ class Thrift:
     def reset(self) -> None:
         """Clear the selection, so that all voters get entries immediately until the next commit."""
         self.eager = self._lazy = ()
-        self.race_ms = NEVER_MS
+        self.reselect_ms = NEVER_MS
 
     def choose(self, raft: RaftBase, peers: dict[str, Progress]) -> None:
         """Select as eager the voters whose acknowledgements have just advanced the commit index."""
@@ -64,40 +64,42 @@ class Thrift:
         if not self._settings.lazy_ms or needed == len(voters) - 1:
             return
         others = [peers[voter] for voter in voters if voter != raft.node_id]
-        quick = [p for p in others if p.match >= raft.commit_index and p.state == REPLICATE]
-        if len(quick) < needed:
+        caught_up = [p for p in others if p.match >= raft.commit_index and p.state == REPLICATE]
+        if len(caught_up) < needed:
             return
-        quick.sort(key=lambda p: p.match, reverse=True)
-        self.eager = tuple(p.node_id for p in quick[:needed])
+        caught_up.sort(key=lambda p: p.match, reverse=True)
+        self.eager = tuple(p.node_id for p in caught_up[:needed])
         self._lazy = tuple(p.node_id for p in others if p.node_id not in self.eager)
-        self.race_ms = raft.now_ms + RACE_MS
+        self.reselect_ms = raft.now_ms + RESELECT_MS
 
-    def lazy(self, peers: dict[str, Progress], log: RaftLog, now_ms: int) -> tuple[str, ...]:
+    def deferred_peers(
+        self, peers: dict[str, Progress], log: RaftLog, now_ms: int
+    ) -> tuple[str, ...]:
         """Return the voters that the leader should not send entries to in this step."""
         if not self.eager:
-            return self._let_go(log.last_index)
-        first, due = self._gathers_from, now_ms >= self.due_ms
+            return self._release_deferred(log.last_index)
+        first, due = self._deferred_from, now_ms >= self.due_ms
         for peer in self.eager:
             progress = peers[peer]
             if progress.state != REPLICATE or (due and progress.match < first):
                 self.reset()  # Other voters may be faster.
-                return self._let_go(log.last_index)
+                return self._release_deferred(log.last_index)
         last_index = log.last_index
         if due or log.bytes_between(first - 1, last_index) >= self._settings.lazy_bytes:
-            return self._let_go(last_index)
+            return self._release_deferred(last_index)
         # Entries that were released earlier, but did not fit in the in-flight window, are not
         # deferred a second time.
-        waiting = tuple(
+        deferred = tuple(
             peer
             for peer in self._lazy
             if peers[peer].state == REPLICATE and peers[peer].next >= first
         )
-        if waiting and last_index >= first and self.due_ms == NEVER_MS:
+        if deferred and last_index >= first and self.due_ms == NEVER_MS:
             self.due_ms = now_ms + self._settings.lazy_ms
-        return waiting
+        return deferred
 
-    def _let_go(self, last_index: int) -> tuple[str, ...]:
+    def _release_deferred(self, last_index: int) -> tuple[str, ...]:
         """Stop deferring the entries up to `last_index`, and return an empty tuple of peers."""
-        self._gathers_from = last_index + 1
+        self._deferred_from = last_index + 1
         self.due_ms = NEVER_MS
         return ()

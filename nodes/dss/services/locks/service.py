@@ -109,7 +109,7 @@ class LockService:
         loop = asyncio.get_running_loop()
         until = loop.time() + self._read_timeout_ms / 1_000
         while loop.time() < until:
-            waits = self._consensus.waits_here(LOCK_GROUP)[:BATCH_ITEMS_MAX]
+            waits = self._consensus.local_waits(LOCK_GROUP)[:BATCH_ITEMS_MAX]
             if not waits:
                 return
             with contextlib.suppress(DssError, TimeoutError):
@@ -167,7 +167,7 @@ class LockService:
             try:
                 command = decode(op, args)
             except Invalid as error:
-                sink.answer(request_id, error.status, error.body())
+                sink.respond(request_id, error.status, error.body())
                 untouched = False
                 continue
             if op in _NOT_LOGGED:
@@ -223,7 +223,7 @@ class LockService:
         except DssError as error:
             results = [(error.status, error.body())] * len(reads)
         for (request_id, _), (status, body) in zip(reads, results, strict=True):
-            sink.answer(request_id, status, body)
+            sink.respond(request_id, status, body)
         sink.flush()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
@@ -277,7 +277,7 @@ def _reject_overloaded(sink: Sink, triples: Sequence[tuple[int, str, msgspec.Raw
         retry_after_ms=100,
     ).body()
     for request_id, _, _ in triples:
-        sink.answer(request_id, Overloaded.status, body)
+        sink.respond(request_id, Overloaded.status, body)
 
 
 def _validated(command: Any) -> Any:

@@ -57,9 +57,9 @@ class Subscriptions:
             else:
                 body = self._stop(sink, command.subscription)
         except DssError as error:
-            sink.answer(request_id, error.status, error.body())
+            sink.respond(request_id, error.status, error.body())
         else:
-            sink.answer(request_id, 200, body)
+            sink.respond(request_id, 200, body)
 
     def end(self, sink: Subscriber) -> None:
         """Cancel all subscriptions of a stream that has closed."""

@@ -71,7 +71,7 @@ class _ReplySink:
         self._reply = reply
         self._incarnation = incarnation
 
-    def answer(self, request_id: int, status: int, body: Any) -> None:
+    def respond(self, request_id: int, status: int, body: Any) -> None:
         self._reply(200, _encode(Answer(status, body, self._incarnation)))
 
     def flush(self) -> None:

@@ -294,7 +294,7 @@ class Moves:
         nobody. Nor does a leader that is none any more."""
         group = partition_group(partition)
         await self._consensus.read(group)
-        return _encode(self._consensus.outside(group, node))
+        return _encode(self._consensus.non_member_at(group, node))
 
     def _answer(
         self, reply: Callable[[int, bytes], None], work: Callable[[], Awaitable[bytes]]

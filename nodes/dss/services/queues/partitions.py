@@ -35,7 +35,7 @@ from dss.core.queueing.records import QUEUES_LEVEL
 from dss.core.queueing.views import HELD
 from dss.core.raft.messages import Configuration, Member
 from dss.core.ring.ring import point
-from dss.engine.levels import not_known, refusal
+from dss.engine.levels import is_too_new, refusal
 from dss.engine.ports import Consensus, Seeds
 from dss.observe.logs import log_unexpected
 from dss.services.metadata.view import MetadataView
@@ -78,7 +78,7 @@ class _ReplySink:
     def __init__(self, reply: Callable[[int, bytes], None]) -> None:
         self._reply = reply
 
-    def answer(self, request_id: int, status: int, body: Any) -> None:
+    def respond(self, request_id: int, status: int, body: Any) -> None:
         self._reply(200, _encode((status, body)))
 
     def flush(self) -> None:
@@ -138,7 +138,7 @@ class Partitions:
         """One partition after another: peers are heard while many messages are read in."""
         self._transport.on_call(COMMAND, self._on_command)
         self._consensus.on_role(self._role_changed)
-        for group in sorted(self._consensus.has_recovered()):
+        for group in sorted(self._consensus.recovered_groups()):
             if group >= FIRST_PARTITION_GROUP:
                 self._open(group_partition(GroupId(group)))
                 await asyncio.sleep(0)
@@ -271,7 +271,7 @@ class Partitions:
     ) -> Answers:
         """`newer`, or, where the partition is below its feature level, `older`."""
         answer = await self.submit(partition, newer)
-        if older is not None and not_known(*answer):
+        if older is not None and is_too_new(*answer):
             answer = await self.submit(partition, older)
         return answer
 
@@ -446,7 +446,9 @@ class Partitions:
         for partition, voters in unfounded.items():
             assert origin is not None
             machine = QueueMachine(partition, self.prioritized)
-            if not await self._seeds.found({partition_group(partition): machine}, voters, origin):
+            if not await self._seeds.bootstrap(
+                {partition_group(partition): machine}, voters, origin
+            ):
                 return
             self._adopt(partition, machine)
         await self._seeds.discard()

@@ -16,7 +16,7 @@ from dss.core.meta.commands import (
     changed,
 )
 from dss.core.queueing.commands import Drop, QueueSettings
-from dss.engine.levels import not_known
+from dss.engine.levels import is_too_new
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.receiver import as_kind, unknown_queue
@@ -50,7 +50,7 @@ class Registry:
         try:
             return await self._set(ChangeQueue(name, settings, tuple(replaced)))
         except RemoteError as error:
-            if not not_known(error.status, error.body()):
+            if not is_too_new(error.status, error.body()):
                 raise
         return await self._set(PutQueue(name, settings))
 
@@ -65,7 +65,7 @@ class Registry:
         try:
             return await self._set(ChangeQueue(name, settings, named))
         except RemoteError as error:
-            if not not_known(error.status, error.body()):
+            if not is_too_new(error.status, error.body()):
                 raise
         if not await self._view.refresh():
             raise Unavailable("no lock node with a quorum answers", retry_after_ms=1_000)

@@ -39,7 +39,7 @@ from dss.core.locks.commands import (
 from dss.core.locks.machine import LockMachine
 from dss.core.machine import PENDING, join_items
 from dss.core.meta.commands import Origin
-from dss.core.restoring import first_state, machine_from
+from dss.core.restoring import initial_state, machine_from
 
 ENTRIES = 400
 NAMES = ["a", "b", "c"]
@@ -276,6 +276,6 @@ def test_any_state_reset_for_a_restored_cluster__only_the_history_remains(seed):
     for _ in range(100):
         run.step()
         old = machine_from(1, run.machine.snapshot())
-        pieces, _ = first_state(old, run.now_ms, Origin("backup", 10**15))
+        pieces, _ = initial_state(old, run.now_ms, Origin("backup", 10**15))
         new = machine_from(1, b"".join(pieces))
         assert (new.sessions, new.locks, new.waiting, len(new.keys)) == (0, 0, 0, 0)

@@ -73,7 +73,7 @@ def test_leader_and_its_follower__ignore_it():
     leader = cluster.elect("n1")
     for name in ("n1", "n2"):
         raft = cluster[name].raft
-        assert not raft.stands_for_election
+        assert not raft.may_campaign
         before = (raft.role, raft.leader, raft.next_deadline_ms)
         cluster[name].step(fx.Backoff(60_000))
         assert (raft.role, raft.leader, raft.next_deadline_ms) == before
@@ -83,7 +83,7 @@ def test_leader_and_its_follower__ignore_it():
 
 def test_learner__never_stands():
     cluster = Cluster(logs={"a": [], "b": [], "c": [], "d": []}, learners=["d"])
-    assert not cluster["d"].raft.stands_for_election
+    assert not cluster["d"].raft.may_campaign
     cluster["d"].step(fx.Backoff(1_000))
     assert cluster["d"].raft.role == "learner"
 

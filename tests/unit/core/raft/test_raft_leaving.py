@@ -41,7 +41,7 @@ def moved_away() -> Cluster:
     change(cluster, "n4", "n1", remove=True)
     assert list(leader.raft.membership.voters) == ["n4", "n5", "n6"]
     for name in ("n1", "n2"):
-        leave(cluster, name, leader.raft.outside(name))
+        leave(cluster, name, leader.raft.non_member_at(name))
     return cluster
 
 
@@ -83,7 +83,7 @@ def test_snapshot_of_before_it_left__tells_it_of_no_members() -> None:
     members.reset(9, configuration(["n1", "n2"]))
     assert not members.members
     members.reset(10, configuration(["n1", "n2"]))
-    assert members.votes
+    assert members.is_voter
 
 
 @pytest.mark.parametrize("pre", [True, False])

@@ -213,7 +213,7 @@ def test_member_that_lags__does_not_send_a_newer_member_away():
     answers = [
         e.message for e in cluster["n3"].effects if isinstance(e, (fx.Send, fx.SendAfterSync))
     ]
-    outside = [m.outside for m in answers if isinstance(m, msg.VoteResponse)]
+    outside = [m.non_member_at for m in answers if isinstance(m, msg.VoteResponse)]
     assert any(outside), "as far as n3 knows, n4 is none"
     assert newer.raft.removed_at == 0
 
@@ -224,7 +224,7 @@ def test_uncommitted_removal__is_told_to_nobody():
     cluster["n1"].auto_sync = False
     cluster.change("n1", "n3", remove=True)
     assert cluster["n1"].raft.membership.index > cluster["n1"].raft.commit_index
-    assert cluster["n1"].raft.outside("n3") == 0
+    assert cluster["n1"].raft.non_member_at("n3") == 0
 
 
 @pytest.mark.parametrize("name", ["n2", "n3"])
@@ -395,5 +395,5 @@ def test_lagging_follower_4_1__votes_for_and_follows_a_member_it_has_never_heard
 
 
 def test_answer_of_another_incarnation__is_no_request_and_is_not_counted():
-    assert isinstance(msg.VoteResponse(7, 1, True), msg.ANSWERS)
-    assert not isinstance(msg.VoteRequest(7, 1, 0, 0), msg.ANSWERS)
+    assert isinstance(msg.VoteResponse(7, 1, True), msg.RESPONSES)
+    assert not isinstance(msg.VoteRequest(7, 1, 0, 0), msg.RESPONSES)

@@ -33,7 +33,7 @@ def test_idle_group__sends_nothing_and_wants_no_tick():
     for node in cluster.nodes.values():
         assert node.step(fx.Tick()) == []
     assert cluster["n1"].raft.role == "leader"
-    assert cluster["n2"].raft.hears_leader()
+    assert cluster["n2"].raft.has_live_leader()
 
 
 def test_busy_group__does_not_rest():

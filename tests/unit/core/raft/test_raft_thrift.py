@@ -8,7 +8,7 @@ from raft_cluster import Cluster
 from dss.core.raft import effects as fx
 from dss.core.raft import messages as msg
 from dss.core.raft.raft import NEVER_MS
-from dss.core.raft.thrift import RACE_MS
+from dss.core.raft.thrift import RESELECT_MS
 
 LAZY_MS = 5
 
@@ -197,7 +197,7 @@ def test_now_and_then__everybody_gets_one_entry_at_once_to_see_who_is_quick():
     cluster = leading()
     (eager,), lazy = thrift(cluster).eager, the_lazy_one(cluster)
     assert list(propose(cluster)) == [eager]
-    cluster.run(RACE_MS)
+    cluster.run(RESELECT_MS)
     assert set(propose(cluster, settle=False)) == {eager, lazy}
     cluster.wire.sort(key=lambda message: message[1] != lazy)  # now it is the nearer one
     cluster.settle()

@@ -78,8 +78,8 @@ def describe(message: msg.RaftMessage) -> str:
         case msg.VoteResponse():
             name = "pre-vote" if message.pre else "vote"
             why = ", your log is behind" if message.behind else ""
-            if message.outside:
-                why += f", you are no member at {message.outside}"
+            if message.non_member_at:
+                why += f", you are no member at {message.non_member_at}"
             return f"{name} {'granted' if message.granted else 'refused'}, {term}{why}"
         case msg.AppendRequest():
             return (
@@ -260,7 +260,7 @@ class Player:
             return
         self.say(f"{source} -> {target}: {describe(message)}")
         listed = self.cluster[target].members.get(source)
-        if isinstance(message, msg.ANSWERS) and listed != self.cluster[source].incarnation:
+        if isinstance(message, msg.RESPONSES) and listed != self.cluster[source].incarnation:
             self.say(f"  {target} does not count it: it knows {source} with another disk")
         self.cluster.deliver(source, target, message)
 
