@@ -133,7 +133,7 @@ class Chaos:
             return False
         generation = node.generation
         for gid, group in engine.groups.items():
-            places = group.waits.here()
+            places = group.waits.local()
             leaders = [each for each in self.sim.leaders(gid) if not each.paused]
             if places and leaders and self.sim.workloads[gid] is self.sim.clients:
                 self.sim.clients.withdraw(max(leaders, key=lambda each: each.term(gid)), places)

@@ -32,14 +32,14 @@ from dss.base.ids import LOCK_GROUP, META_GROUP
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.consensus import metrics as raft_metrics
 from dss.consensus.admin import RaftAdmin
-from dss.consensus.bridge import Bridge
-from dss.consensus.cut_off import CutOff
-from dss.consensus.founding import Founding, answer_founder
+from dss.consensus.bootstrap import Bootstrap, serve_bootstrap_status
+from dss.consensus.bridge import BridgeMonitor
 from dss.consensus.host import Host
-from dss.consensus.level_keeper import LevelKeeper
+from dss.consensus.isolation import IsolationMonitor
+from dss.consensus.level_upgrader import LevelUpgrader
 from dss.consensus.members import RaftMembers
-from dss.consensus.seeding import Seeding, check_fit, finish_foundings
-from dss.consensus.split_vote import SplitVote, settings_of
+from dss.consensus.seeding import Seeding, check_restorable, recover_interrupted_restore
+from dss.consensus.split_vote import SplitVote, split_vote_settings
 from dss.core.locks.machine import LockMachine
 from dss.core.meta.machine import MetaMachine
 from dss.core.raft.settings import RaftSettings
@@ -212,7 +212,7 @@ class Node:
             return
         self._ending.begun = True
         if host is not None:
-            await host.hand_over()
+            await host.drain()
         if self._cache is not None:
             await self._cache.hand_over()
         await web_app.leave(runner)
@@ -239,8 +239,8 @@ class Node:
         )
         app.on_shutdown.append(close_streams)
         if self._host is not None:
-            cut_off = CutOff(self._host, lambda: send_away(app))
-            self._services += [cut_off, Bridge(self._host)]
+            cut_off = IsolationMonitor(self._host, lambda: send_away(app))
+            self._services += [cut_off, BridgeMonitor(self._host)]
             app[REFUSAL] = cut_off.refusal
         try:
             await links.start()
@@ -291,8 +291,8 @@ class Node:
         wal, recovered = Wal.open(data_dir.files("wal"))
         snapshots = SnapshotStore(data_dir.files("snapshots"))
         if seed is not None:
-            check_fit(seed.manifest, config)
-            finish_foundings(seed, wal, recovered, snapshots)
+            check_restorable(seed.manifest, config)
+            recover_interrupted_restore(seed, wal, recovered, snapshots)
         if wal.torn_bytes:
             log.info("truncated a torn write of %d bytes at the end of the log", wal.torn_bytes)
         settings = RaftSettings(
@@ -306,7 +306,7 @@ class Node:
         split_vote = None
         if config.test_mode:
             log.warning("TEST_MODE=%s: elections are broken on purpose", config.test_mode)
-            settings = settings_of(settings)
+            settings = split_vote_settings(settings)
             split_vote = SplitVote(config.election_max_ms)
         host = Host(
             node_id=config.node_id,
@@ -320,7 +320,7 @@ class Node:
             snapshot_every_entries=config.snapshot_every_entries,
             split_vote=split_vote,
             feature_level=config.feature_level_max,
-            calls_gather=config.role == "queue",
+            linger_on_call=config.role == "queue",
             log_budget_bytes=log_budget(self._memory_limit) if config.role == "queue" else None,
         )
         self._host = host
@@ -366,14 +366,14 @@ class Node:
             META_GROUP: MetaMachine,
             LOCK_GROUP: LockMachine,
         }
-        founding = Founding(self.config, host, links, machines, self._seeding)
+        founding = Bootstrap(self.config, host, links, machines, self._seeding)
         metadata = MetadataService(host, links, self.config)
         self._nodes = metadata.nodes
         locks = LockService(host, links)
         register_metrics(self.registry, locks)
         self._locks = locks
         self._members = RaftMembers(self.config, host, links)
-        self._services += [founding, metadata, locks, self._members, LevelKeeper(host)]
+        self._services += [founding, metadata, locks, self._members, LevelUpgrader(host)]
         self._routes += locks_api.routes(locks)
         self._routes += queue_nodes.routes(QueueNodes(host, links, self.config))
 
@@ -388,10 +388,10 @@ class Node:
         monitor = resources.ResourceMonitor(self.config.data_dir, self._memory_limit)
         queues = QueueService(host, links, view, self.config, monitor.resources, self._seeding)
         log.info("this node's memory limit is %d MiB", self._memory_limit // limits.MIB)
-        answer_founder(host, links, self._seeding)
+        serve_bootstrap_status(host, links, self._seeding)
         queue_metrics.register(self.registry, queues)
         self._nodes = view.nodes
-        self._services += [monitor, view, queues, LevelKeeper(host)]
+        self._services += [monitor, view, queues, LevelUpgrader(host)]
         self._routes += queues_api.routes(queues)
 
     def _build_cache_role(self, host: Host | None, links: Links, data_dir: DataDir) -> None:

@@ -88,7 +88,7 @@ def snapshot_loses_the_last_command() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def acknowledges_what_it_did_not_check() -> Iterator[None]:
+def append_skips_the_term_check() -> Iterator[None]:
     """Make a follower accept an append even if the preceding entry has a different term."""
     original = Raft._on_append_request
 
@@ -125,7 +125,7 @@ def old_terms_count_as_committed() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def gathering_counts_as_acknowledged() -> Iterator[None]:
+def deferred_entries_count_as_acknowledged() -> Iterator[None]:
     """Count the entries that are deferred for a lazy voter as if it had acknowledged them."""
 
     def broken(self: Leadership) -> None:
@@ -146,7 +146,7 @@ def gathering_counts_as_acknowledged() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def late_answer_confirms_a_read() -> Iterator[None]:
+def stale_response_confirms_a_read() -> Iterator[None]:
     """Let any heartbeat response confirm the latest read round, even one sent before the read."""
     original = Leadership.on_heartbeat_response
 
@@ -178,7 +178,7 @@ def wiped_voter_votes_again() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def applies_while_a_snapshot_is_cut() -> Iterator[None]:
+def applies_during_snapshot_encoding() -> Iterator[None]:
     """Keep applying entries while a snapshot is being encoded, so that they leak into it."""
     original = Snapshotter._encode_in_thread
 
@@ -227,13 +227,13 @@ BUGS: Final = (
     double_vote,
     vote_not_persisted,
     stale_read,
-    gathering_counts_as_acknowledged,
-    late_answer_confirms_a_read,
+    deferred_entries_count_as_acknowledged,
+    stale_response_confirms_a_read,
     snapshot_loses_the_last_command,
-    acknowledges_what_it_did_not_check,
+    append_skips_the_term_check,
     old_terms_count_as_committed,
     wiped_voter_votes_again,
-    applies_while_a_snapshot_is_cut,
+    applies_during_snapshot_encoding,
     torn_tail_drops_what_was_durable,
     restart_trusts_the_page_cache,
 )

@@ -66,7 +66,7 @@ def level_changes_at_a_restart() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def any_member_is_let_in() -> Iterator[None]:
+def member_added_below_the_level() -> Iterator[None]:
     """Add a member even if it does not support the group's feature level."""
     original = Leadership._add_refusal
 
@@ -78,4 +78,4 @@ def any_member_is_let_in() -> Iterator[None]:
         yield
 
 
-BUGS: Final = (quorum_raises_the_level, level_changes_at_a_restart, any_member_is_let_in)
+BUGS: Final = (quorum_raises_the_level, level_changes_at_a_restart, member_added_below_the_level)

@@ -36,27 +36,27 @@ def identity(
     return Identity(cluster, name, incarnation, boot, secret, feature_level=level, role=role)
 
 
-def make_links(name, nodes, **who):
+def make_links(name, nodes, **options):
     me = next(node for node in nodes if node.id == name)
-    return Links(identity(name, **who), me, "127.0.0.1", nodes)
+    return Links(identity(name, **options), me, "127.0.0.1", nodes)
 
 
 class Sink:
     """A sink that records every response, so that tests can detect duplicates."""
 
     def __init__(self):
-        self.answers = []
+        self.responses = []
         self.flushed = 0
 
     def respond(self, request_id, status, body):
-        self.answers.append((request_id, status, body))
+        self.responses.append((request_id, status, body))
 
     def flush(self):
-        self.flushed = len(self.answers)
+        self.flushed = len(self.responses)
 
     @property
     def statuses(self):
-        return {rid: status for rid, status, _ in self.answers}
+        return {rid: status for rid, status, _ in self.responses}
 
 
 class Process:

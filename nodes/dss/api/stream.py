@@ -133,7 +133,7 @@ class StreamConnection:
         return max(0, min(len(request_ids), STREAM_IN_FLIGHT_MAX - before))
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
-        """See engine.ports.Sink.answer. After the connection's end: nobody listens."""
+        """See engine.ports.Sink.respond. After the connection's end: nobody listens."""
         if self._open.pop(request_id, False) is None:
             self._answers.append((request_id, status, body))
 

@@ -14,7 +14,7 @@ from dss.backup.archive import read_manifest, read_part
 from dss.backup.locations import Folder, Location, file_errors
 from dss.base.errors import ConfigProblem
 from dss.base.ids import FIRST_PARTITION_GROUP
-from dss.consensus.seeding import check_fit
+from dss.consensus.seeding import check_restorable
 from dss.storage.files import OsFiles
 from dss.storage.identity import DataDir
 from dss.storage.manifest import MANIFEST_NAME, Manifest, encode_manifest
@@ -28,7 +28,7 @@ def write_seed(source: Location, config: NodeConfig) -> Manifest:
     A queue node gets every partition, because the lock nodes assign the partitions only later.
     """
     manifest = read_manifest(source)
-    check_fit(manifest, config)
+    check_restorable(manifest, config)
     with _empty_data_dir(config) as path:
         staging = Folder(path / STAGING_NAME)
         staging.write(MANIFEST_NAME, encode_manifest(manifest))

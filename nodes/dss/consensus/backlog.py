@@ -45,7 +45,7 @@ class Backlog:
         self._batches: dict[int, list[Batch]] = {}
         self.items = 0
         self.bytes = 0
-        self.holds = True
+        self.enabled = True
         """False if no leader is expected soon. New batches then fail with 503 immediately."""
 
     def groups(self) -> list[int]:
@@ -53,7 +53,7 @@ class Backlog:
 
     def hold(self, batch: Batch) -> None:
         if (
-            not self.holds
+            not self.enabled
             or self.items + len(batch.rids) > limits.STREAM_IN_FLIGHT_MAX * 4
             or self.bytes + len(batch.items) > limits.UNCOMMITTED_BYTES_MAX
         ):

@@ -13,7 +13,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
-from dss.consensus.watcher import Watcher
+from dss.consensus.monitor import Monitor
 from dss.transport.reachability import decode_reachable, probe_reachable, probe_via, serve_probes
 
 if TYPE_CHECKING:
@@ -21,32 +21,32 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("dss.raft")
 
-ROUND_S: Final = 0.5
-ROUNDS: Final = 2
+PING_INTERVAL_S: Final = 0.5
+MISSED_ROUNDS_MAX: Final = 2
 """The number of consecutive pings that a voter must miss. A single miss may be a short pause."""
 
 
-class Bridge(Watcher):
+class BridgeMonitor(Monitor):
     """Pings the voters of the groups that this node leads, to detect a partial partition."""
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
-        self._echo_ms = host.settings.election_min_ms
-        serve_probes(host.links, self._echo_ms)
+        self._ping_timeout_ms = host.settings.election_min_ms
+        serve_probes(host.links, self._ping_timeout_ms)
 
-    async def _watch(self) -> None:
+    async def _run(self) -> None:
         missed: dict[str, int] = {}
         while True:
-            await asyncio.sleep(ROUND_S)
-            led = self._led()
+            await asyncio.sleep(PING_INTERVAL_S)
+            led = self._led_groups()
             others = dict.fromkeys(voter for voters in led.values() for voter in voters)
             others.pop(self._host.node_id, None)
-            here = await probe_reachable(self._host.links, others, self._echo_ms)
-            missed = {node: missed.get(node, 0) + 1 for node in others if node not in here}
-            if here and any(times >= ROUNDS for times in missed.values()):
-                await self._give_away(led, here, list(others))
+            reachable = await probe_reachable(self._host.links, others, self._ping_timeout_ms)
+            missed = {node: missed.get(node, 0) + 1 for node in others if node not in reachable}
+            if reachable and any(times >= MISSED_ROUNDS_MAX for times in missed.values()):
+                await self._transfer_to_bridge(led, reachable, list(others))
 
-    def _led(self) -> dict[int, tuple[str, ...]]:
+    def _led_groups(self) -> dict[int, tuple[str, ...]]:
         """Return the voters of each group that this node leads, by group id."""
         groups = self._host.engine.groups
         return {
@@ -55,28 +55,30 @@ class Bridge(Watcher):
             if self._host.is_leader(group)
         }
 
-    async def _give_away(
-        self, led: dict[int, tuple[str, ...]], here: dict[str, None], others: list[str]
+    async def _transfer_to_bridge(
+        self, led: dict[int, tuple[str, ...]], reachable: dict[str, None], others: list[str]
     ) -> None:
         """Transfer each group to the voter that reaches the most voters, if it beats this node."""
         host = self._host
-        asked = [probe_via(host.links, node, others, 2 * self._echo_ms) for node in here]
-        answers = await asyncio.gather(*asked, return_exceptions=True)
-        sights = {
-            node: {**decode_reachable(answer), node: None, host.node_id: None}
-            for node, answer in zip(here, answers, strict=True)
-            if isinstance(answer, bytes)
+        requests = [
+            probe_via(host.links, node, others, 2 * self._ping_timeout_ms) for node in reachable
+        ]
+        responses = await asyncio.gather(*requests, return_exceptions=True)
+        reach_by_node = {
+            node: {**decode_reachable(response), node: None, host.node_id: None}
+            for node, response in zip(reachable, responses, strict=True)
+            if isinstance(response, bytes)
         }
         # Ping again, because the fault may have ended before the other nodes ran their checks.
-        here = await probe_reachable(host.links, others, self._echo_ms)
+        reachable = await probe_reachable(host.links, others, self._ping_timeout_ms)
         for group, voters in led.items():
             reach = {
-                node: sum(voter in sight for voter in voters)
-                for node, sight in sights.items()
+                node: sum(voter in peers for voter in voters)
+                for node, peers in reach_by_node.items()
                 if node in voters
             }
             best = max(reach, key=reach.__getitem__, default="")
-            own = 1 + sum(voter in here for voter in voters)
+            own = 1 + sum(voter in reachable for voter in voters)
             if best and reach[best] > own and host.is_leader(group):
                 log.info("%s reaches more of group %d: it is to lead", best, group)
                 host.transfer(group, best)

@@ -12,7 +12,7 @@ from dss.base.errors import Unavailable
 from dss.consensus.host import Host
 from dss.engine.snapshotter import Export
 
-LOOK_EVERY_S: Final = 0.5
+POLL_INTERVAL_S: Final = 0.5
 
 
 @asynccontextmanager
@@ -33,7 +33,7 @@ async def export(host: Host, gid: int) -> AsyncIterator[Export]:
     host.engine.snapshotter.export(group, future.set_result)
     try:
         while not future.done() and not host.stopped:
-            await asyncio.wait([future], timeout=LOOK_EVERY_S)
+            await asyncio.wait([future], timeout=POLL_INTERVAL_S)
         exported = future.result() if future.done() else None
         if exported is None:
             raise Unavailable(

@@ -12,8 +12,8 @@ from dss.transport.links import Links
 from dss.transport.ports import Peer
 
 FORWARD: Final = "raft.forward"
-ANSWERS: Final = "raft.answers"
-ANSWERS_BYTES_MAX: Final = limits.FRAME_BYTES_MAX // 2
+FORWARD_RESPONSE: Final = "raft.answers"
+RESPONSE_BYTES_MAX: Final = limits.FRAME_BYTES_MAX // 2
 
 encode = msgspec.msgpack.Encoder().encode
 
@@ -27,17 +27,17 @@ class Forward(msgspec.Struct, frozen=True, array_like=True):
     payload: bytes
 
 
-class Answers(msgspec.Struct, frozen=True, array_like=True):
+class ForwardResponse(msgspec.Struct, frozen=True, array_like=True):
     """Responses to some or all of the requests in one `Forward` message."""
 
     forward_id: int
-    answers: list[tuple[int, int, Any]]
+    responses: list[tuple[int, int, Any]]
     blocked: list[tuple[int, int, int]] = []
     """The (request id, entry index, position) of each request that is blocked in the machine."""
 
 
 decode_forward = msgspec.msgpack.Decoder(Forward).decode
-decode_answers = msgspec.msgpack.Decoder(Answers).decode
+decode_response = msgspec.msgpack.Decoder(ForwardResponse).decode
 
 
 class PeerSink(Relay):
@@ -47,35 +47,35 @@ class PeerSink(Relay):
     ids.
     """
 
-    __slots__ = ("_answers", "_blocked", "_forward_id", "_links", "_peer", "hops")
+    __slots__ = ("_blocked", "_forward_id", "_links", "_peer", "_responses", "hops")
 
     def __init__(self, links: Links, peer: Peer, forward_id: int, hops: int) -> None:
         self._links = links
         self._peer = peer
         self._forward_id = forward_id
-        self._answers: list[tuple[int, int, Any]] = []
+        self._responses: list[tuple[int, int, Any]] = []
         self._blocked: list[tuple[int, int, int]] = []
         self.hops = hops
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
-        self._answers.append((request_id, status, body))
+        self._responses.append((request_id, status, body))
 
     def report_blocked(self, request_id: int, command_id: CommandId) -> None:
         self._blocked.append((request_id, *command_id))
 
     def flush(self) -> None:
-        answers, self._answers = self._answers, []
+        responses, self._responses = self._responses, []
         blocked, self._blocked = self._blocked, []
-        if (answers or blocked) and self._links.peer(self._peer.node_id) == self._peer:
-            self._send(answers, blocked)
+        if (responses or blocked) and self._links.peer(self._peer.node_id) == self._peer:
+            self._send(responses, blocked)
 
     def _send(
-        self, answers: list[tuple[int, int, Any]], blocked: list[tuple[int, int, int]]
+        self, responses: list[tuple[int, int, Any]], blocked: list[tuple[int, int, int]]
     ) -> None:
-        body = encode(Answers(self._forward_id, answers, blocked))
-        if len(body) > ANSWERS_BYTES_MAX and len(answers) > 1:
-            middle = len(answers) // 2
-            self._send(answers[:middle], blocked)
-            self._send(answers[middle:], [])
+        body = encode(ForwardResponse(self._forward_id, responses, blocked))
+        if len(body) > RESPONSE_BYTES_MAX and len(responses) > 1:
+            middle = len(responses) // 2
+            self._send(responses[:middle], blocked)
+            self._send(responses[middle:], [])
         else:
-            self._links.cast(self._peer.node_id, ANSWERS, body)
+            self._links.cast(self._peer.node_id, FORWARD_RESPONSE, body)

@@ -22,15 +22,15 @@ from dss.base import limits
 from dss.base.errors import Indeterminate, Invalid
 from dss.consensus.backlog import Backlog, Batch
 from dss.consensus.forward_messages import (
-    ANSWERS,
     FORWARD,
+    FORWARD_RESPONSE,
     Forward,
     PeerSink,
-    decode_answers,
     decode_forward,
+    decode_response,
     encode,
 )
-from dss.consensus.link_watch import LinkWatch
+from dss.consensus.link_monitor import LinkMonitor
 from dss.core.machine import strip_array_header
 from dss.engine.group import NULL_SINK, Proposal
 from dss.engine.ports import Sink
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 OUTGOING_MS_MAX: Final = limits.WAIT_MS_MAX + 5_000
 """The deadline for all responses to a forwarded batch: a command's longest wait, plus a margin."""
 SWEEP_EVERY_S: Final = 5.0
-HOP_PAUSE_S: Final = 0.05
+HOP_BACKOFF_S: Final = 0.05
 """How long a batch is held after it reaches the hop limit: about one heartbeat interval."""
 
 
@@ -60,7 +60,7 @@ class _Outgoing(msgspec.Struct):
     waiting: dict[int, None]
     sink: Sink
     deadline_ms: int
-    doubtful_ms: int = 0
+    deposed_ms: int = 0
     """When this node learned that `leader` no longer leads the group, or 0 if it still does."""
     blocked: dict[int, CommandId] = {}
 
@@ -78,11 +78,15 @@ class Forwarder:
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._closed = False
         self.forwarded = 0
-        self._link_watch = LinkWatch(
-            links, host.loop, allowed_ms=hold_ms, owes=self._owes, changed=self._hearing_changed
+        self._link_monitor = LinkMonitor(
+            links,
+            host.loop,
+            allowed_ms=hold_ms,
+            awaits_response=self._awaits_response,
+            on_change=self._on_reachability_change,
         )
         links.on_cast(FORWARD, self._on_forward)
-        links.on_cast(ANSWERS, self._on_answers)
+        links.on_cast(FORWARD_RESPONSE, self._on_response)
         links.on_link(self._on_link)
 
     def submit(
@@ -102,9 +106,9 @@ class Forwarder:
         if host.is_leader(group):
             host.engine.propose(group, rids, items, commands, sink)
             return
-        self._elsewhere(Batch(group, list(rids), items, commands, sink, hops))
+        self._route(Batch(group, list(rids), items, commands, sink, hops))
 
-    def _elsewhere(self, batch: Batch) -> None:
+    def _route(self, batch: Batch) -> None:
         leader = self._host.leader_of(batch.group)
         if leader == self._host.node_id and self._host.is_leader(batch.group):
             self._host.engine.propose(
@@ -114,46 +118,46 @@ class Forwarder:
             if batch.hops >= limits.FORWARD_HOPS_MAX:
                 # The nodes disagree about the leader, as they briefly do during a leader change.
                 self._backlog.hold(batch)
-                self._host.loop.call_later(HOP_PAUSE_S, self._release, batch.group)
+                self._host.loop.call_later(HOP_BACKOFF_S, self._release, batch.group)
                 return
-            if self._link_watch.hears(leader):
+            if self._link_monitor.is_reachable(leader):
                 self._forward(batch, leader)
             else:
                 self._backlog.hold(batch)
-                self._link_watch.watch(leader)
+                self._link_monitor.watch(leader)
         else:
             self._backlog.hold(batch)
 
-    def hears(self, leader: str) -> bool:
+    def is_reachable(self, leader: str) -> bool:
         """Return False if this node's messages to `leader` are known to be getting lost."""
-        return self._link_watch.hears(leader)
+        return self._link_monitor.is_reachable(leader)
 
     def expect_leader(self, expected: bool) -> None:
         """Set whether a leader is expected soon. If not, fail batches instead of holding them."""
-        self._backlog.holds = expected
+        self._backlog.enabled = expected
         if not expected:
             for group in self._backlog.groups():
                 self._release(group)
 
-    def _owes(self, leader: str) -> bool:
+    def _awaits_response(self, leader: str) -> bool:
         """Return True if any request awaits a response from `leader`, or is held for it."""
         return any(
             out.waiting and out.leader == leader for out in reversed(self._outgoing.values())
         ) or any(self._host.leader_of(group) == leader for group in self._backlog.groups())
 
-    def _hearing_changed(self, node_id: str, hears: bool) -> None:
-        if hears:
+    def _on_reachability_change(self, node_id: str, is_reachable: bool) -> None:
+        if is_reachable:
             self._release_for(node_id)
         else:
-            self._lose_all(node_id, "it does not hear this node any more")
+            self._fail_all(node_id, "it does not hear this node any more")
 
     def _release_for(self, leader: str) -> None:
         for group in [g for g in self._backlog.groups() if self._host.leader_of(g) == leader]:
             self._release(group)
 
-    def _lose_all(self, leader: str, reason: str) -> None:
+    def _fail_all(self, leader: str, reason: str) -> None:
         for forward_id in [fid for fid, out in self._outgoing.items() if out.leader == leader]:
-            self._lose(forward_id, reason)
+            self._fail_indeterminate(forward_id, reason)
 
     def _forward(self, batch: Batch, leader: str) -> None:
         forward_id = self._next_id
@@ -167,7 +171,7 @@ class Forwarder:
         )
         if self._sweep_timer is None:
             self._sweep_timer = self._host.loop.call_later(SWEEP_EVERY_S, self._sweep)
-        self._link_watch.watch(leader)
+        self._link_monitor.watch(leader)
         self.forwarded += 1
         header = b"\xdd" + len(batch.rids).to_bytes(4, "big")
         body = Forward(forward_id, batch.group, batch.hops + 1, header + batch.items)
@@ -179,7 +183,7 @@ class Forwarder:
         now_ms = self._host.now_ms()
         late = [fid for fid, out in self._outgoing.items() if out.deadline_ms <= now_ms]
         for forward_id in late:
-            self._lose(forward_id, "it has not answered in time")
+            self._fail_indeterminate(forward_id, "it has not answered in time")
             self._expire_blocked(forward_id)
         if self._outgoing:
             self._sweep_timer = self._host.loop.call_later(SWEEP_EVERY_S, self._sweep)
@@ -192,35 +196,35 @@ class Forwarder:
         those requests fail after a grace period.
         """
         now_ms = self._host.now_ms()
-        doubtful = False
+        deposed = False
         for out in self._outgoing.values():
             if out.group != group:
                 continue
             if out.leader == leader:
-                out.doubtful_ms = 0
-            elif not out.doubtful_ms:
-                out.doubtful_ms = now_ms
-                doubtful = True
-        if doubtful:
-            self._host.loop.call_later(self._grace_ms / 1000, self._give_up, group)
+                out.deposed_ms = 0
+            elif not out.deposed_ms:
+                out.deposed_ms = now_ms
+                deposed = True
+        if deposed:
+            self._host.loop.call_later(self._grace_ms / 1000, self._fail_after_leader_change, group)
         if leader is not None and group in self._backlog.groups():
             # Defer the release, because this call may come from inside an engine step.
             self._host.loop.call_soon(self._release, group)
 
-    def _give_up(self, group: int) -> None:
+    def _fail_after_leader_change(self, group: int) -> None:
         oldest_ms = self._host.now_ms() - self._grace_ms
         late = [
             forward_id
             for forward_id, out in self._outgoing.items()
-            if out.group == group and 0 < out.doubtful_ms <= oldest_ms + 1
+            if out.group == group and 0 < out.deposed_ms <= oldest_ms + 1
         ]
         for forward_id in late:
-            self._lose(forward_id, "the leader changed")
+            self._fail_indeterminate(forward_id, "the leader changed")
 
     def _release(self, group: int) -> None:
         for batch in self._backlog.take(group):
             batch.hops = min(batch.hops, limits.FORWARD_HOPS_MAX - 1)
-            self._elsewhere(batch)
+            self._route(batch)
 
     def refused(self, group: int, proposal: Proposal, code: str, leader: str | None) -> None:
         """Handle a proposal that the local engine refused: route it again, hold it, or fail it."""
@@ -247,7 +251,7 @@ class Forwarder:
             elif code == "transferring":
                 self._backlog.hold(batch)
             else:
-                self._elsewhere(batch)
+                self._route(batch)
 
     def _refuse_all(self, batch: Batch) -> None:
         message = f"{self._host.node_id} stops; nothing was done"
@@ -263,18 +267,18 @@ class Forwarder:
     def close(self) -> None:
         """Fail all held and forwarded batches and refuse new ones, because the node is stopping."""
         self._closed = True
-        self._link_watch.close()
+        self._link_monitor.close()
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
             self._sweep_timer = None
         for forward_id in list(self._outgoing):
-            self._lose(forward_id, f"{self._host.node_id} stops")
+            self._fail_indeterminate(forward_id, f"{self._host.node_id} stops")
         self._outgoing.clear()  # The engine responds to the blocked requests.
         for group in self._backlog.groups():
             for batch in self._backlog.take(group):
                 self._refuse_all(batch)
 
-    def _lose(self, forward_id: int, reason: str) -> None:
+    def _fail_indeterminate(self, forward_id: int, reason: str) -> None:
         """Fail the outstanding requests of a forwarded batch with 504 `indeterminate`.
 
         Requests known to be blocked are kept, because this node learns their outcome from the log.
@@ -282,7 +286,7 @@ class Forwarder:
         out = self._outgoing[forward_id]
         waiting, out.waiting = out.waiting, {}
         for rid in waiting:
-            out.sink.respond(rid, 504, _lost(out.leader, reason))
+            out.sink.respond(rid, 504, _indeterminate_body(out.leader, reason))
         out.sink.flush()
         if not out.blocked:
             del self._outgoing[forward_id]
@@ -298,15 +302,17 @@ class Forwarder:
             return
         for rid, command_id in out.blocked.items():
             if self._host.remove_wait(out.group, command_id):
-                out.sink.respond(rid, 504, _lost(out.leader, "its wait did not end in time"))
+                out.sink.respond(
+                    rid, 504, _indeterminate_body(out.leader, "its wait did not end in time")
+                )
         out.sink.flush()
 
     def _on_link(self, node_id: str, up: bool, reason: str) -> None:
-        self._link_watch.link_changed(node_id)
+        self._link_monitor.link_changed(node_id)
         if up:
             self._release_for(node_id)
         else:
-            self._lose_all(node_id, f"the link broke ({reason})")
+            self._fail_all(node_id, f"the link broke ({reason})")
 
     def _on_forward(self, peer: Peer, body: bytes) -> None:
         forward = decode_forward(body)
@@ -341,8 +347,8 @@ class Forwarder:
         except KeyError:
             return None
 
-    def _on_answers(self, peer: Peer, body: bytes) -> None:
-        message = decode_answers(body)
+    def _on_response(self, peer: Peer, body: bytes) -> None:
+        message = decode_response(body)
         out = self._outgoing.get(message.forward_id)
         if out is None or out.leader != peer.node_id:
             return
@@ -351,22 +357,22 @@ class Forwarder:
                 del out.waiting[rid]
                 out.blocked[rid] = (index, position)
                 self._host.adopt_wait(out.group, (index, position), out.sink, rid)
-        for rid, status, answer in message.answers:
+        for rid, status, response in message.responses:
             if rid in out.waiting:
                 del out.waiting[rid]
-                out.sink.respond(rid, status, answer)
+                out.sink.respond(rid, status, response)
             elif (
                 rid in out.blocked
                 and status != Indeterminate.status  # The local log will give the real outcome.
                 and self._host.remove_wait(out.group, out.blocked.pop(rid))
             ):
-                out.sink.respond(rid, status, answer)
+                out.sink.respond(rid, status, response)
         if not out.waiting and not out.blocked:
             del self._outgoing[message.forward_id]
         out.sink.flush()
 
 
-def _lost(leader: str, reason: str) -> dict[str, Any]:
+def _indeterminate_body(leader: str, reason: str) -> dict[str, Any]:
     return {
         "code": Indeterminate.code,
         "message": f"sent to {leader}, but {reason}: the write may or may not happen; "

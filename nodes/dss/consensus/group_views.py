@@ -70,7 +70,7 @@ class GroupViews:
             reason = f"no leader with a quorum is known for group {group}"
         elif self.links.peer(leader) is None:
             reason = f"{leader} led group {group} when last heard, and cannot be reached"
-        elif not self.forwarder.hears(leader):
+        elif not self.forwarder.is_reachable(leader):
             reason = f"{leader} leads group {group}, and does not hear this node"
         else:
             reason = f"{leader} is said to lead group {group}, and does not take requests yet"
@@ -81,21 +81,21 @@ class GroupViews:
         )
 
     def leader_of(self, group: int) -> str | None:
-        found = self.engine.groups.get(group)
-        return found.raft.leader if found is not None else None
+        local = self.engine.groups.get(group)
+        return local.raft.leader if local is not None else None
 
     def is_leader(self, group: int) -> bool:
-        found = self.engine.groups.get(group)
-        return found is not None and found.raft.role == "leader"
+        local = self.engine.groups.get(group)
+        return local is not None and local.raft.role == "leader"
 
     def machine(self, group: int) -> Any:
         return self.engine.groups[group].machine
 
     def log_ms(self, group: int) -> int:
-        found = self.engine.groups[group]
-        if found.raft.role == "leader":
-            return found.raft.log_ms(self.now_ms())
-        return found.applied_log_ms
+        local = self.engine.groups[group]
+        if local.raft.role == "leader":
+            return local.raft.log_ms(self.now_ms())
+        return local.applied_log_ms
 
     def recovered_groups(self) -> dict[int, GroupState]:
         return self.engine.recovered
@@ -111,8 +111,8 @@ class GroupViews:
 
     def others(self, group: int, listed: Iterable[str]) -> list[str]:
         """Return the ids in `listed` plus the known members of `group`, excluding this node."""
-        found = self.engine.groups.get(group)
-        known = dict.fromkeys([*listed, *(found.members if found is not None else ())])
+        local = self.engine.groups.get(group)
+        known = dict.fromkeys([*listed, *(local.members if local is not None else ())])
         return [node_id for node_id in known if node_id != self.node_id]
 
     def non_member_at(self, group: int, node_id: str) -> int:
@@ -163,8 +163,8 @@ class GroupViews:
         return self.engine.groups[group].waits.remove(command_id)
 
     def local_waits(self, group: int) -> list[CommandId]:
-        found = self.engine.groups.get(group)
-        return found.waits.local() if found is not None else []
+        local = self.engine.groups.get(group)
+        return local.waits.local() if local is not None else []
 
     def group_status(self) -> list[dict[str, Any]]:
         return [
@@ -175,5 +175,5 @@ class GroupViews:
 
     def caught_up(self, group: int) -> bool:
         """Return True if this node has applied the first commit index that a leader sent it."""
-        found = self.engine.groups[group]
-        return found.applied_index >= (found.first_leader_commit or 0)
+        local = self.engine.groups[group]
+        return local.applied_index >= (local.first_leader_commit or 0)

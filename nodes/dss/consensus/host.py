@@ -22,8 +22,8 @@ from dss.base.errors import ConfigProblem, StorageFailed, Unavailable
 from dss.base.levels import FEATURE_LEVEL
 from dss.consensus.call_sink import CallSink
 from dss.consensus.forwarder import Forwarder
+from dss.consensus.graceful_shutdown import GracefulShutdown
 from dss.consensus.group_views import GroupViews
-from dss.consensus.planned_stop import PlannedStop
 from dss.consensus.split_vote import SplitVote
 from dss.consensus.sync_policy import SyncPolicy
 from dss.core.machine import Machine
@@ -42,9 +42,9 @@ from dss.transport.ports import Peer
 
 log = logging.getLogger("dss.raft")
 
-GATHER_FROM: Final = 4
+LINGER_FROM_SUBMISSIONS: Final = 4
 """If a cycle completes at least this many submissions, the next cycle lingers to batch more."""
-GATHER_TURNS: Final = 3
+LINGER_ITERATIONS: Final = 3
 """The number of loop iterations that a cycle lingers (docs/decisions/0003-gathering-cycles.md)."""
 RECLAIM_EVERY_S: Final = 5.0
 SPARE_EVERY_BYTES: Final = limits.WAL_SEGMENT_BYTES // 2
@@ -79,7 +79,7 @@ class Host(GroupViews):
         snapshot_every_entries: int = limits.SNAPSHOT_EVERY_ENTRIES,
         split_vote: SplitVote | None = None,
         feature_level: int = FEATURE_LEVEL,
-        calls_gather: bool = False,
+        linger_on_call: bool = False,
         log_budget_bytes: int | None = None,
     ) -> None:
         self.loop = asyncio.get_running_loop()
@@ -95,9 +95,9 @@ class Host(GroupViews):
         """True if the node stopped because it does not support a group's feature level."""
         self._wal = wal
         self._scheduled = False
-        self._turns = 0
+        self._linger_iterations = 0
         """The loop iterations that remain until the scheduled cycle runs."""
-        self.calls_gather = calls_gather
+        self.linger_on_call = linger_on_call
         self._called = False
         """True if `call` has already made the next cycle linger."""
         self._syncing = False
@@ -132,7 +132,7 @@ class Host(GroupViews):
             log_budget_bytes=log_budget_bytes,
         )
         self.forwarder = Forwarder(self, links, hold_ms=settings.election_max_ms)
-        self._planned_stop = PlannedStop(self, links)
+        self._shutdown = GracefulShutdown(self, links)
         links.on_raft(self._received)
         links.on_link(lambda node_id, up, reason: self.engine.link_changed(node_id, up))
         self._reclaim_timer = self.loop.call_later(RECLAIM_EVERY_S, self._reclaim)
@@ -156,9 +156,9 @@ class Host(GroupViews):
             self._scheduled = True
             # Many clients have just received responses. Linger so that their next requests join
             # this cycle.
-            if self.engine.applier.submissions_completed >= GATHER_FROM:
-                self._turns = GATHER_TURNS
-            self.loop.call_soon(self._gather)
+            if self.engine.applier.submissions_completed >= LINGER_FROM_SUBMISSIONS:
+                self._linger_iterations = LINGER_ITERATIONS
+            self.loop.call_soon(self._linger)
 
     def soon(self, step: Callable[[], None]) -> None:
         self.loop.call_soon(self._run_step, step)
@@ -168,7 +168,7 @@ class Host(GroupViews):
             try:
                 step()
             except Exception as error:
-                self._broken(error)
+                self._on_fatal_error(error)
 
     def refused(self, group: int, proposal: Proposal, code: str, leader: str | None) -> None:
         self.forwarder.refused(group, proposal, code, leader)
@@ -198,16 +198,16 @@ class Host(GroupViews):
                 try:
                     done()
                 except Exception as failure:
-                    self._broken(failure)
+                    self._on_fatal_error(failure)
 
         future.add_done_callback(finished)
 
     # --- cycles and time ----------------------------------------------------------------
 
-    def _gather(self) -> None:
-        if self._turns:
-            self._turns -= 1
-            self.loop.call_soon(self._gather)
+    def _linger(self) -> None:
+        if self._linger_iterations:
+            self._linger_iterations -= 1
+            self.loop.call_soon(self._linger)
         else:
             self._cycle()
 
@@ -223,40 +223,40 @@ class Host(GroupViews):
                     future.add_done_callback(self._synced)
                     return
                 self.engine.sync()
-                self._note_sync()
+                self._record_sync()
             self.engine.finish()
             self._arm()
         except Exception as error:
-            self._broken(error)
+            self._on_fatal_error(error)
 
     def _synced(self, future: asyncio.Future[None]) -> None:
         self._syncing = False
         error = future.exception()
         if error is not None:
-            self._broken(error)
+            self._on_fatal_error(error)
             return
         if self._stopped:
             return
-        self._note_sync()
+        self._record_sync()
         try:
             self.engine.finish()
             self._arm()
         except Exception as failure:
-            self._broken(failure)
+            self._on_fatal_error(failure)
             return
         if self.engine.pending:
             self.wake()
 
-    def _note_sync(self) -> None:
+    def _record_sync(self) -> None:
         took_ns = self._wal.last_sync_ns
-        self.sync_policy.note(took_ns)
+        self.sync_policy.record(took_ns)
         if self.sync_seconds is not None:
             self.sync_seconds.observe(took_ns / 1e9)
         if self._wal.bytes_written >= self._spare_at_bytes:
             self._spare_at_bytes += SPARE_EVERY_BYTES
-            self.loop.call_soon(self._make_room, True)
+            self.loop.call_soon(self._reclaim_space, True)
 
-    def _broken(self, error: BaseException) -> None:
+    def _on_fatal_error(self, error: BaseException) -> None:
         if isinstance(error, ConfigProblem):
             self.unsupported = True
             self._fail(error.message)
@@ -310,25 +310,25 @@ class Host(GroupViews):
             if not self.engine.pending:  # Otherwise the pending cycle sets the timer.
                 self._arm()
         except Exception as error:
-            self._broken(error)
+            self._on_fatal_error(error)
 
     def _reclaim(self) -> None:
-        self._make_room(early=False)
+        self._reclaim_space(early=False)
         if not self._stopped:
             self._reclaim_timer = self.loop.call_later(RECLAIM_EVERY_S, self._reclaim)
 
-    def _make_room(self, early: bool) -> None:
+    def _reclaim_space(self, early: bool) -> None:
         if self._stopped:
             return
         if not self._syncing:
             try:
                 self.engine.reclaim(early=early)
             except Exception as error:
-                self._broken(error)
+                self._on_fatal_error(error)
                 return
-        self._have_spare()  # The reclaim may already have recycled a segment as the spare.
+        self._ensure_spare_segment()  # The reclaim may already have recycled a segment.
 
-    def _have_spare(self) -> None:
+    def _ensure_spare_segment(self) -> None:
         """Prepare a spare WAL segment if needed, in a thread: zero-filling takes tens of ms."""
         self._spare_at_bytes = self._wal.bytes_written + SPARE_EVERY_BYTES
         if not self._wal.prepared and not self._preparing:
@@ -348,7 +348,7 @@ class Host(GroupViews):
 
     async def stop(self) -> None:
         """Shut down gracefully, fail the remaining requests, and close the WAL."""
-        await self.hand_over()
+        await self.drain()
         failed, self._stopped = self._stopped, True
         self._reclaim_timer.cancel()
         if self._timer is not None:
@@ -362,14 +362,14 @@ class Host(GroupViews):
         self._sync_thread.shutdown()
         self._wal.close()
 
-    async def hand_over(self) -> None:
+    async def drain(self) -> None:
         """Transfer leadership to other nodes and drain in-flight requests, before a shutdown."""
         if not self._stopped:
-            await self._planned_stop.run()
+            await self._shutdown.run()
 
     def transfer(self, group: int, target: str | None) -> None:
         """Transfer leadership of `group` to `target`, unless that node is shutting down."""
-        if not self._planned_stop.is_leaving(target):
+        if not self._shutdown.is_leaving(target):
             super().transfer(group, target)
 
     @property
@@ -384,7 +384,7 @@ class Host(GroupViews):
             self.engine.receive(peer.node_id, peer.incarnation, messages)
         # For example, the disk is full when a snapshot starts to arrive.
         except Exception as error:
-            self._broken(error)
+            self._on_fatal_error(error)
 
     # --- ports.Consensus ----------------------------------------------------------------
 
@@ -396,10 +396,10 @@ class Host(GroupViews):
         commands: Sequence[Any],
         sink: Sink,
     ) -> None:
-        found = self.engine.groups.get(group)
-        if found is not None and found.machine.codec.newest_level > found.level:
+        local = self.engine.groups.get(group)
+        if local is not None and local.machine.codec.newest_level > local.level:
             # Check before forwarding, because a leader of an older release would not know the op.
-            admitted = levels.refuse_too_new(found, request_ids, items, commands, sink)
+            admitted = levels.refuse_too_new(local, request_ids, items, commands, sink)
             request_ids, items, commands = admitted
             if not request_ids:
                 return
@@ -408,8 +408,8 @@ class Host(GroupViews):
     def call(self, group: int, command: msgspec.Struct) -> Awaitable[tuple[int, Any]]:
         if group not in self.engine.groups:
             raise self.no_quorum(group)
-        if self.calls_gather and not self._called:
-            self._called, self._turns = True, GATHER_TURNS
+        if self.linger_on_call and not self._called:
+            self._called, self._linger_iterations = True, LINGER_ITERATIONS
         rid, future = self._calls.open()
         item = self.machine(group).codec.encode_item(rid, command)
         self.submit(group, (rid,), item, (command,), self._calls)

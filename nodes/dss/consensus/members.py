@@ -23,7 +23,7 @@ from dss.base.errors import (
     Unavailable,
 )
 from dss.base.levels import BASE_LEVEL
-from dss.consensus.founding import CALL_TIMEOUT_MS, GROUPS, JOIN, FoundingStatus
+from dss.consensus.bootstrap import CALL_TIMEOUT_MS, GROUPS, JOIN, BootstrapStatus
 from dss.consensus.group_views import CHANGE_TIMEOUT_MS
 from dss.consensus.host import Host
 from dss.core.raft.messages import Member
@@ -33,11 +33,11 @@ from dss.transport.ports import Peer, Transport
 METHOD: Final = "raft.members"
 VIEW, ADD, REMOVE = "view", "add", "remove"
 
-RETRY_S: Final = 0.1
-REPEAT_S: Final = 5.0
+RETRY_INTERVAL_S: Final = 0.1
+RETRY_TIMEOUT_S: Final = 5.0
 """How long a change is retried while it is blocked by a leader change or by another change."""
 
-_AGAIN: Final = frozenset(("not_leader", "transferring", "not_ready", "change_under_way"))
+_TRANSIENT_CODES: Final = frozenset(("not_leader", "transferring", "not_ready", "change_under_way"))
 """The Raft core's refusal codes for conditions that are temporary."""
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -51,7 +51,7 @@ class _Step(msgspec.Struct, frozen=True, array_like=True):
 
 
 _step = msgspec.msgpack.Decoder(_Step)
-_status = msgspec.msgpack.Decoder(FoundingStatus)
+_status = msgspec.msgpack.Decoder(BootstrapStatus)
 
 
 class RaftMembers:
@@ -83,7 +83,7 @@ class RaftMembers:
         Raises:
             NoQuorum: a group has no reachable leader.
         """
-        return {"groups": [await self._at_leader(_Step(VIEW, group)) for group in GROUPS]}
+        return {"groups": [await self._run_at_leader(_Step(VIEW, group)) for group in GROUPS]}
 
     async def add(self, node_id: str) -> dict[str, Any]:
         """Add `node_id` to every group as a learner. It becomes a voter once it has caught up.
@@ -99,7 +99,7 @@ class RaftMembers:
             Conflict: `other_incarnation`, `change_under_way`, `not_empty` or `feature_level`.
         """
         self._refuse_other_roles(node_id)
-        return await self._everywhere(_Step(ADD, GROUPS[0], node_id))
+        return await self._in_all_groups(_Step(ADD, GROUPS[0], node_id))
 
     async def remove(self, node_id: str) -> dict[str, Any]:
         """Remove `node_id` from every group. If it is a leader, it transfers leadership first.
@@ -113,7 +113,7 @@ class RaftMembers:
         if not any(node_id == m["node_id"] for g in view["groups"] for m in g["members"]):
             self._refuse_other_roles(node_id)
             raise NotFound(f"{node_id} is a member of no group of the lock nodes")
-        return await self._everywhere(_Step(REMOVE, GROUPS[0], node_id))
+        return await self._in_all_groups(_Step(REMOVE, GROUPS[0], node_id))
 
     def _refuse_other_roles(self, node_id: str) -> None:
         role = self._role_of(node_id)
@@ -130,32 +130,32 @@ class RaftMembers:
         peer = self._links.peer(node_id)
         return self._config.role_of(node_id) or (peer.role if peer is not None else "")
 
-    async def _everywhere(self, step: _Step) -> dict[str, Any]:
+    async def _in_all_groups(self, step: _Step) -> dict[str, Any]:
         for group in GROUPS:
-            await self._at_leader(msgspec.structs.replace(step, group=group))
+            await self._run_at_leader(msgspec.structs.replace(step, group=group))
         return await self.view()
 
     # --- finding the leader -------------------------------------------------------------
 
-    async def _at_leader(self, step: _Step) -> dict[str, Any]:
+    async def _run_at_leader(self, step: _Step) -> dict[str, Any]:
         """Execute `step` on its group's leader, retrying temporary failures for RETRY_TIMEOUT_S."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + REPEAT_S
+        until = loop.time() + RETRY_TIMEOUT_S
         while True:
             try:
-                return await self._try(step)
+                return await self._attempt(step)
             except DssError as error:
                 # An unknown outcome can be retried too, because adding and removing are idempotent.
-                passes = error.code in _AGAIN or error.status in (503, 504)
-                if not passes or loop.time() + RETRY_S > until:
+                retryable = error.code in _TRANSIENT_CODES or error.status in (503, 504)
+                if not retryable or loop.time() + RETRY_INTERVAL_S > until:
                     raise
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(RETRY_INTERVAL_S)
 
-    async def _try(self, step: _Step) -> dict[str, Any]:
+    async def _attempt(self, step: _Step) -> dict[str, Any]:
         """Send `step` to the known leader, or try each lock node if no leader is known."""
         host = self._host
         if host.is_leader(step.group):
-            return await self._carry_out(step)
+            return await self._execute(step)
         leader = host.leader_of(step.group)
         others = host.others(step.group, [node.id for node in self._config.raft_peers])
         error: DssError = host.no_quorum(step.group)
@@ -165,13 +165,13 @@ class RaftMembers:
             # An addition calls the new member first.
             timeout_ms = CHANGE_TIMEOUT_MS + CALL_TIMEOUT_MS
             try:
-                answer = await self._links.call(node_id, METHOD, _encode(step), timeout_ms)
+                response = await self._links.call(node_id, METHOD, _encode(step), timeout_ms)
             except DssError as failure:
                 error = failure
                 if failure.code != "not_leader":
                     raise
                 continue
-            decoded: dict[str, Any] = msgspec.msgpack.decode(answer)
+            decoded: dict[str, Any] = msgspec.msgpack.decode(response)
             return decoded
         raise error
 
@@ -185,13 +185,13 @@ class RaftMembers:
 
     async def _reply(self, step: _Step, reply: Callable[[int, bytes], None]) -> None:
         try:
-            reply(200, _encode(await self._carry_out(step)))
+            reply(200, _encode(await self._execute(step)))
         except DssError as error:
             reply(error.status, _encode(error.body()))
 
     # --- at the leader ------------------------------------------------------------------
 
-    async def _carry_out(self, step: _Step) -> dict[str, Any]:
+    async def _execute(self, step: _Step) -> dict[str, Any]:
         host, group = self._host, step.group
         if group not in GROUPS or not host.is_leader(group):
             leader = host.leader_of(group)
@@ -273,10 +273,10 @@ class RaftMembers:
         if member is None:
             return
         if node_id == self._host.node_id:
-            await self._hand_over(group)
+            await self._transfer_leadership(group)
         await self._change(group, member, remove=True)
 
-    async def _hand_over(self, group: int) -> None:
+    async def _transfer_leadership(self, group: int) -> None:
         """Transfer leadership away, because a leader cannot remove itself."""
         raft = self._host.engine.groups[group].raft
         if len(raft.membership.voters) == 1:
@@ -290,7 +290,7 @@ class RaftMembers:
         until = loop.time() + 2 * self._host.settings.election_max_ms / 1_000
         # Polling is acceptable here: a transfer is rare and takes only a few round trips.
         while self._host.is_leader(group) and loop.time() < until:  # noqa: ASYNC110
-            await asyncio.sleep(RETRY_S / 10)
+            await asyncio.sleep(RETRY_INTERVAL_S / 10)
 
     async def _change(
         self, group: int, member: Member, *, remove: bool, feature_level: int = BASE_LEVEL

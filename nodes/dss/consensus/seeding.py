@@ -36,22 +36,22 @@ FIRST_INDEX: Final = 1
 FIRST_TERM: Final = 1
 
 
-def check_fit(manifest: Manifest, config: NodeConfig) -> None:
+def check_restorable(manifest: Manifest, config: NodeConfig) -> None:
     """Raise ConfigProblem if a node with this configuration cannot restore this backup."""
-    what = f"backup {manifest.name}"
+    label = f"backup {manifest.name}"
     level = max(manifest.feature_level, RESTORED_LEVEL)
     if level > config.feature_level_max:
         raise ConfigProblem(
-            f"{what} is restored at feature level {level}, this node supports up to "
+            f"{label} is restored at feature level {level}, this node supports up to "
             f"{config.feature_level_max}: unset FEATURE_LEVEL_MAX, and use DSS {manifest.release} "
             "or newer"
         )
     if manifest.partitions and not config.queue_nodes:
-        raise ConfigProblem(f"{what} has partitions, but QUEUE_NODES is empty: name at least one")
+        raise ConfigProblem(f"{label} has partitions, but QUEUE_NODES is empty: name at least one")
     if config.queue_nodes and manifest.partitions != config.partitions:
         remedy = f"PARTITIONS={manifest.partitions}" if manifest.partitions else "QUEUE_NODES=[]"
         raise ConfigProblem(
-            f"{what} has {manifest.partitions} partitions, but PARTITIONS is {config.partitions}. "
+            f"{label} has {manifest.partitions} partitions, but PARTITIONS is {config.partitions}. "
             f"Keys are placed by that number: restore it with {remedy}"
         )
 
@@ -68,7 +68,7 @@ def origin_at(manifest: Manifest, now_us: int) -> Origin | None:
     return Origin(manifest.name, now_us) if least < now_us <= TOKEN_FLOOR_MAX else None
 
 
-def finish_foundings(
+def recover_interrupted_restore(
     seed: Seed, wal: Wal, recovered: dict[int, GroupState], snapshots: SnapshotStore
 ) -> None:
     """Complete or undo a restore that a crash interrupted, in both the WAL and `recovered`.
@@ -85,12 +85,12 @@ def finish_foundings(
             # token floor.
             snapshots.prune_all(part.group)
         elif state is None or (state.configuration == Configuration(()) and not state.entries):
-            recovered[part.group] = _log_founding(wal, first, state)
+            recovered[part.group] = _log_bootstrap(wal, first, state)
     wal.write()
     wal.sync()
 
 
-def _log_founding(wal: Wal, first: SnapshotMeta, logged: GroupState | None) -> GroupState:
+def _log_bootstrap(wal: Wal, first: SnapshotMeta, logged: GroupState | None) -> GroupState:
     """Write the WAL records that create a group from its first snapshot, and return its state.
 
     The members are in the last record, so a crash cannot leave a voter that has no state.
@@ -137,7 +137,7 @@ class Seeding:
             return False
         for first, fill in ready:
             fill()
-            engine.start_logged(_log_founding(engine.wal, first, None), machines[first.group])
+            engine.start_logged(_log_bootstrap(engine.wal, first, None), machines[first.group])
         return True
 
     def _prepare(

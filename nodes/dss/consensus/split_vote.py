@@ -18,7 +18,7 @@ import msgspec
 
 from dss.core.raft.settings import RaftSettings
 
-FOUNDING_PHASE = 0.6
+BOOTSTRAP_PHASE = 0.6
 """The point within a period, as a fraction, at which the groups are bootstrapped.
 
 The first deadline is the next multiple of the period after 0.6 + 1.5 periods. All members round up
@@ -26,7 +26,7 @@ to the same multiple even if they are bootstrapped a few hundred milliseconds ap
 """
 
 
-def settings_of(settings: RaftSettings) -> RaftSettings:
+def split_vote_settings(settings: RaftSettings) -> RaftSettings:
     """Return `settings` with pre-vote and fast failover disabled: both end split votes early."""
     return msgspec.structs.replace(settings, pre_vote=False, link_failover=False)
 
@@ -51,17 +51,17 @@ class SplitVote:
         """Return the random source for one Raft core, which uses it only for election timeouts."""
         return AlignedTimeouts(self)
 
-    def pause_before_founding_s(self) -> float:
+    def bootstrap_delay_s(self) -> float:
         """Return the seconds until the wall clock reaches BOOTSTRAP_PHASE of a period."""
         phase_ms = self.wall_ms() % self.period_ms
-        return (FOUNDING_PHASE * self.period_ms - phase_ms) % self.period_ms / 1_000
+        return (BOOTSTRAP_PHASE * self.period_ms - phase_ms) % self.period_ms / 1_000
 
 
 class AlignedTimeouts:
     """A RandomSource whose timeouts all end at a multiple of the period."""
 
     def __init__(self, split_vote: SplitVote) -> None:
-        self._of = split_vote
+        self._split_vote = split_vote
         self._started = False
 
     def randrange(self, start: int, stop: int, /) -> int:
@@ -69,7 +69,7 @@ class AlignedTimeouts:
 
         The first timeout lasts at least 1.5 periods, so that a restarted node misses a round.
         """
-        period_ms, now_ms = self._of.period_ms, self._of.wall_ms()
+        period_ms, now_ms = self._split_vote.period_ms, self._split_vote.wall_ms()
         earliest_ms = now_ms + (period_ms // 4 if self._started else 3 * period_ms // 2)
         self._started = True
         return -(-earliest_ms // period_ms) * period_ms - now_ms

@@ -29,7 +29,7 @@ class SyncPolicy:
         self._slow = 0
         self._sum_ns = 0
 
-    def note(self, ns: int) -> None:
+    def record(self, ns: int) -> None:
         """Record the duration of one sync, and update `threaded` at the end of a window."""
         self._seen += 1
         if self.threaded:

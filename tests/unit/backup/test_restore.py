@@ -16,7 +16,7 @@ from dss.backup.restore import write_seed
 from dss.base.errors import ConfigProblem
 from dss.base.limits import TOKEN_FLOOR_MAX
 from dss.cli.main import main
-from dss.consensus.seeding import finish_foundings, origin_at
+from dss.consensus.seeding import origin_at, recover_interrupted_restore
 from dss.core.locks.commands import Acquire, SessionCreate
 from dss.core.meta.commands import Origin
 from dss.core.queueing.commands import Message, Receive, Send
@@ -145,7 +145,7 @@ def test_power_fails_during_bootstrap__both_groups_or_none(source, data_dir, dur
     wal.sync()
 
     wal, recovered = Wal.open(files, segment_bytes=65_536)
-    finish_foundings(Seed.open(data_dir), wal, recovered, snapshots)
+    recover_interrupted_restore(Seed.open(data_dir), wal, recovered, snapshots)
     whole = {group: GroupState(group, members, 1, None, 1, 1, LOG_MS, []) for group in (0, 1)}
     assert recovered == Wal.open(files, segment_bytes=65_536)[1] == (whole if durable else {})
     assert (snapshots.latest(0) is not None) == bool(durable)

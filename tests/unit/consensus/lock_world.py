@@ -5,7 +5,7 @@ from waiting import run
 
 from dss.base.ids import LOCK_GROUP, META_GROUP
 from dss.base.levels import FEATURE_LEVEL
-from dss.consensus.founding import Founding
+from dss.consensus.bootstrap import Bootstrap
 from dss.consensus.host import Host
 from dss.consensus.members import RaftMembers
 from dss.storage.identity import DataDir
@@ -45,24 +45,24 @@ class LockNode:
             stop_node=lambda reason: None,
             feature_level=self.level,
         )
-        self.founding = Founding(
+        self.bootstrap = Bootstrap(
             self.config, self.host, self.links, {META_GROUP: Tally, LOCK_GROUP: Tally}
         )
         self.members_service = RaftMembers(self.config, self.host, self.links)
         await self.links.start()
         self.host.start()
-        await self.founding.start()
+        await self.bootstrap.start()
 
     async def stop(self):
         await self.members_service.stop()
-        await self.founding.stop()
+        await self.bootstrap.stop()
         await self.host.stop()
         await self.links.stop()
         self.data.close()
 
     @property
-    def founded(self):
-        return self.founding.founded.is_set()
+    def bootstrapped(self):
+        return self.bootstrap.bootstrapped.is_set()
 
     def members(self):
         voters = self.host.engine.groups[LOCK_GROUP].configuration.voters

@@ -7,7 +7,7 @@ from raft_world import GROUP, Sink, run_with_hosts
 from waiting import until
 
 from dss.consensus import bridge
-from dss.consensus.bridge import ROUND_S, ROUNDS, Bridge
+from dss.consensus.bridge import MISSED_ROUNDS_MAX, PING_INTERVAL_S, BridgeMonitor
 
 
 def cut(world, *names):
@@ -26,7 +26,7 @@ def cut(world, *names):
 
 @asynccontextmanager
 async def bridged(world):
-    bridges = [Bridge(member.host) for member in world.members.values()]
+    bridges = [BridgeMonitor(member.host) for member in world.members.values()]
     await asyncio.gather(*(bridge.start() for bridge in bridges))
     try:
         yield
@@ -44,9 +44,9 @@ def test_leader_and_one_follower_cut_from_each_other__the_third_leads_and_all_ar
                 await until(lambda member=member: member.host.leader_of(GROUP) == third.name)
                 sink = Sink()
                 member.submit(sink, number)
-                await until(lambda sink=sink: sink.answers)
+                await until(lambda sink=sink: sink.responses)
                 assert sink.statuses == {number: 200}
-            await asyncio.sleep(3 * ROUNDS * ROUND_S)
+            await asyncio.sleep(3 * MISSED_ROUNDS_MAX * PING_INTERVAL_S)
             assert third.host.is_leader(GROUP), "it went on to somebody else"
 
     run_with_hosts(scenario)
@@ -58,7 +58,7 @@ def test_a_follower_is_gone__the_leader_stays():
             leader, (gone, third) = world.leader, world.followers
             cut(world, leader.name, gone.name)
             cut(world, third.name, gone.name)
-            await asyncio.sleep(4 * ROUNDS * ROUND_S)
+            await asyncio.sleep(4 * MISSED_ROUNDS_MAX * PING_INTERVAL_S)
             assert leader.host.is_leader(GROUP)
 
     run_with_hosts(scenario)
@@ -83,7 +83,7 @@ def test_cut_ends_before_the_others_look__the_leader_stays(monkeypatch):
         async with bridged(world):
             cut(world, leader.name, lost.name)
             await until(lambda: asked, 20)
-            await asyncio.sleep(2 * ROUND_S)
+            await asyncio.sleep(2 * PING_INTERVAL_S)
             assert leader.host.is_leader(GROUP)
 
     run_with_hosts(scenario)

@@ -11,7 +11,7 @@ from dss.base import limits
 from dss.base.errors import NoQuorum, RemoteError
 from dss.consensus import forward_messages
 from dss.consensus import forwarder as forwarder_module
-from dss.consensus.forward_messages import Answers, Forward
+from dss.consensus.forward_messages import Forward, ForwardResponse
 from dss.consensus.forwarder import Forwarder
 from dss.core.machine import Wake, join_items
 from dss.engine.group import NULL_SINK, Proposal
@@ -82,9 +82,9 @@ class FakeLinks:
             if method == "raft.forward"
         ]
 
-    def answers(self):
+    def responses(self):
         return [
-            (node, msgspec.msgpack.decode(body, type=Answers))
+            (node, msgspec.msgpack.decode(body, type=ForwardResponse))
             for node, method, body in self.casts
             if method == "raft.answers"
         ]
@@ -113,7 +113,7 @@ class FakeHost:
         self.waits.adopt(place, sink, rid)
 
     def remove_wait(self, group, place):
-        return self.waits.claim(place)
+        return self.waits.remove(place)
 
     def machine(self, group):
         return {GROUP: Tally()}[group]
@@ -147,7 +147,7 @@ class World:
         """The leader `l` gets nothing, though it is heard: these end."""
         self.links.one_way = True
         self.forwarded(*rids)
-        await until(lambda: self.sink.answers)
+        await until(lambda: self.sink.responses)
 
     def leads(self, node_id):
         self.host.leader = node_id
@@ -155,12 +155,12 @@ class World:
 
     def respond(self, node_id, forward_id, *answers, boot="boot", blocked=()):
         peer = Peer(node_id, f"inc-{node_id}", boot)
-        body = Answers(forward_id, list(answers), list(blocked))
+        body = ForwardResponse(forward_id, list(answers), list(blocked))
         self.links.cast_handlers["raft.answers"](peer, encode(body))
 
     def woken(self, index, position, status=200, body="woken"):
         """This node applies the end of a wait."""
-        waiting = self.host.waits.woken(Wake(index, position, status, body))
+        waiting = self.host.waits.resolve(Wake(index, position, status, body))
         if waiting is not None:
             sink, rid = waiting
             sink.respond(rid, status, body)
@@ -204,7 +204,7 @@ def test_leader_elsewhere__each_id_answered_once_and_nothing_is_kept():
         world.respond("other", forward.forward_id, (3, 200, "not from the leader"))
         world.respond("l", forward.forward_id, (3, 409, "c"))
         world.respond("l", forward.forward_id, (3, 200, "again"))
-        assert world.sink.answers == [(2, 200, "b"), (1, 200, "a"), (3, 409, "c")]
+        assert world.sink.responses == [(2, 200, "b"), (1, 200, "a"), (3, 409, "c")]
         assert not world.forwarder.groups_in_flight()
 
     run_with_world(scenario)
@@ -224,7 +224,7 @@ def test_leader_is_lost_after_forwarding__indeterminate_once(how):
             world.forwarder.close()
         world.respond("l", forward.forward_id, (2, 200, "late"))
         assert world.sink.statuses == {1: 200, 2: 504}
-        assert len(world.sink.answers) == world.sink.flushed == 2
+        assert len(world.sink.responses) == world.sink.flushed == 2
         assert not world.forwarder.groups_in_flight()
 
     run_with_world(scenario)
@@ -244,7 +244,7 @@ def test_deposed_leader_answers_in_time__nothing_is_lost():
         world.respond("l", forward.forward_id, (1, 200, "a"), (2, 200, "b"))
         assert world.sink.statuses == {1: 200, 2: 200}
         await asyncio.sleep(1.5 * HOLD_MS / 1000)
-        assert len(world.sink.answers) == 2
+        assert len(world.sink.responses) == 2
         assert not world.forwarder.groups_in_flight()
 
     run_with_world(scenario)
@@ -256,7 +256,7 @@ def test_the_same_leader_again__no_doubt_remains():
         world.leads(None)
         world.leads("l")
         await asyncio.sleep(2.5 * HOLD_MS / 1000)
-        assert not world.sink.answers
+        assert not world.sink.responses
         world.respond("l", forward.forward_id, (1, 200, "a"))
         assert world.sink.statuses == {1: 200}
 
@@ -282,8 +282,8 @@ def test_no_leader__held_then_503_after_one_election_timeout():
     async def scenario(world):
         started = world.host.loop.time()
         world.submit(1)
-        assert not world.sink.answers
-        await until(lambda: world.sink.answers)
+        assert not world.sink.responses
+        await until(lambda: world.sink.responses)
         assert HOLD_MS <= (world.host.loop.time() - started) * 1000 + 1 < HOLD_MS + 300
         assert world.sink.statuses == {1: 503}
         assert not world.forwarder.groups_in_flight()
@@ -310,7 +310,7 @@ def test_leader_found_while_held__forwarded_and_not_answered_503_later():
         world.leads("l")
         await asyncio.sleep(HOLD_MS / 1000 + 0.02)
         [(_, forward)] = world.links.forwards()
-        assert not world.sink.answers
+        assert not world.sink.responses
         world.respond("l", forward.forward_id, (1, 200, "a"))
         assert world.sink.statuses == {1: 200}
 
@@ -340,7 +340,7 @@ def test_too_much_is_held__503_at_once(monkeypatch):
 
 
 def test_two_nodes_point_at_each_other__a_batch_rests_before_it_goes_on(monkeypatch):
-    monkeypatch.setattr(forwarder_module, "HOP_PAUSE_S", 0.02)
+    monkeypatch.setattr(forwarder_module, "HOP_BACKOFF_S", 0.02)
 
     async def scenario(world):
         world.links.up("asker")
@@ -352,7 +352,7 @@ def test_two_nodes_point_at_each_other__a_batch_rests_before_it_goes_on(monkeypa
         await asyncio.sleep(0.03)
         [(node, forward)] = world.links.forwards()
         assert (node, forward.hops) == ("asker", limits.FORWARD_HOPS_MAX)
-        assert not world.links.answers()
+        assert not world.links.responses()
         assert not world.forwarder._backlog.groups()
 
     run_with_world(scenario)
@@ -380,7 +380,7 @@ def test_forwarded_twice__the_hops_are_counted_and_the_answer_goes_back():
         [(node, forward)] = world.links.forwards()
         assert (node, forward.hops) == ("l", 2)
         world.respond("l", forward.forward_id, (1, 200, "a"))
-        assert world.links.answers()[0][1].answers == [(1, 200, "a")]
+        assert world.links.responses()[0][1].responses == [(1, 200, "a")]
 
     run_with_world(scenario)
 
@@ -394,7 +394,7 @@ def test_asker_restarted__its_new_process_gets_no_old_answers():
         world.links.up("asker", boot="second")
         sink.respond(1, 200, "a")
         sink.flush()
-        assert not world.links.answers()
+        assert not world.links.responses()
 
     run_with_world(scenario)
 
@@ -403,13 +403,13 @@ def test_group_is_not_here__the_asker_hears_503():
     async def scenario(world):
         world.links.up("asker")
         world.forwarded_here(1, group=77)
-        assert world.links.answers()[0][1].answers[0][:2] == (1, 503)
+        assert world.links.responses()[0][1].responses[0][:2] == (1, 503)
 
     run_with_world(scenario)
 
 
 def test_huge_answers__cut_into_several_casts(monkeypatch):
-    monkeypatch.setattr(forward_messages, "ANSWERS_BYTES_MAX", 1_000)
+    monkeypatch.setattr(forward_messages, "RESPONSE_BYTES_MAX", 1_000)
 
     async def scenario(world):
         world.links.up("asker")
@@ -419,8 +419,8 @@ def test_huge_answers__cut_into_several_casts(monkeypatch):
         for rid in range(1, 9):
             sink.respond(rid, 200, "x" * 400)
         sink.flush()
-        assert len(world.links.answers()) == 4
-        rids = [rid for _, message in world.links.answers() for rid, _, _ in message.answers]
+        assert len(world.links.responses()) == 4
+        rids = [rid for _, message in world.links.responses() for rid, _, _ in message.responses]
         assert rids == list(range(1, 9))
 
     run_with_world(scenario)
@@ -457,7 +457,7 @@ def test_node_ends__held_and_later_requests_hear_503():
         world.submit(2)
         assert world.sink.statuses == {1: 503, 2: 503}
         await asyncio.sleep(HOLD_MS / 1000 + 0.02)
-        assert len(world.sink.answers) == 2
+        assert len(world.sink.responses) == 2
 
     run_with_world(scenario)
 
@@ -473,7 +473,7 @@ def test_leader_is_heard_and_brings_no_echo__indeterminate_soon_and_then_503():
         assert world.sink.statuses == {1: 504}
         world.submit(2)
         assert len(world.links.forwards()) == 1, "sent to a leader that does not hear"
-        await until(lambda: len(world.sink.answers) == 2)
+        await until(lambda: len(world.sink.responses) == 2)
         assert world.sink.statuses[2] == 503
         assert not world.forwarder.groups_in_flight()
 
@@ -508,7 +508,7 @@ def test_leader_is_slow_and_echoes__the_request_is_not_given_up(old):
             else:
                 world.links.echoes[-1].set_result(b"")
         await asyncio.sleep(0.8 * HOLD_MS / 1000)
-        assert not world.sink.answers
+        assert not world.sink.responses
         world.respond("l", forward.forward_id, (1, 200, "a"))
         assert world.sink.statuses == {1: 200}
 
@@ -526,7 +526,7 @@ def test_leader_is_silent_or_slow_to_take_bytes__not_this_rules_matter(why):
         world.forwarded(1)
         await asyncio.sleep(3 * HOLD_MS / 1000)
         assert world.links.echoes
-        assert not world.sink.answers
+        assert not world.sink.responses
         world.forwarder.close()
 
     run_with_world(scenario)
@@ -537,7 +537,7 @@ def test_request_waits_at_a_leader_that_hears_no_more__it_goes_on_waiting():
         world.links.one_way = True
         forward = world.forwarded(1, 2)
         world.respond("l", forward.forward_id, blocked=[(2, 40, 1)])
-        await until(lambda: world.sink.answers)
+        await until(lambda: world.sink.responses)
         assert world.sink.statuses == {1: 504}
         world.woken(40, 1)
         assert world.sink.statuses == {1: 504, 2: 200}
@@ -563,7 +563,7 @@ def test_everything_is_answered__no_echo_is_asked_for():
         world.respond("l", forward.forward_id, (1, 200, "a"))
         await asyncio.sleep(2 * HOLD_MS / 1000)
         assert not world.links.echoes
-        assert world.forwarder._link_watch._timer is None
+        assert world.forwarder._link_monitor._timer is None
 
     run_with_world(scenario)
 
@@ -589,9 +589,9 @@ def test_leader_is_lost_while_a_request_waits__this_node_answers_it_from_the_log
         assert world.sink.statuses == {1: 504}
         assert not world.forwarder.groups_in_flight()
         world.woken(40, 1)
-        assert world.sink.answers[1:] == [(2, 200, "woken")]
+        assert world.sink.responses[1:] == [(2, 200, "woken")]
         world.respond("l", forward.forward_id, (2, 200, "late"))
-        assert len(world.sink.answers) == world.sink.flushed == 2
+        assert len(world.sink.responses) == world.sink.flushed == 2
 
     run_with_world(scenario)
 
@@ -607,7 +607,7 @@ def test_wait_ends_while_the_leader_lives__answered_once_by_whoever_is_first(fir
         else:
             world.woken(40, 0)
             world.respond("l", forward.forward_id, (1, 200, "woken"))
-        assert world.sink.answers == [(1, 200, "woken")]
+        assert world.sink.responses == [(1, 200, "woken")]
         assert not world.forwarder._outgoing
         assert not world.host.waits
 
@@ -623,7 +623,7 @@ def test_wait_ended_before_the_leader_told_where_it_stands__answered_when_it_doe
         world.links.down("l")
         assert world.sink.statuses == {1: 409}
         world.woken(40, 0)
-        assert len(world.sink.answers) == world.sink.flushed == 1
+        assert len(world.sink.responses) == world.sink.flushed == 1
 
     run_with_world(scenario)
 
@@ -636,10 +636,10 @@ def test_wait_forwarded_twice__the_asker_is_told_where_it_stands():
         world.forwarded_here(1)
         [(_, forward)] = world.links.forwards()
         world.respond("l", forward.forward_id, blocked=[(1, 40, 2)])
-        [(node, message)] = world.links.answers()
-        assert (node, message.forward_id, message.answers) == ("asker", 5, [])
+        [(node, message)] = world.links.responses()
+        assert (node, message.forward_id, message.responses) == ("asker", 5, [])
         assert message.blocked == [(1, 40, 2)]
-        assert world.host.waits.here() == [], "the asker's wait, not ours"
+        assert world.host.waits.local() == [], "the asker's wait, not ours"
 
     run_with_world(scenario)
 
@@ -651,11 +651,11 @@ def test_wait_never_ends__indeterminate_in_the_end(monkeypatch):
     async def scenario(world):
         forward = world.forwarded(1)
         world.respond("l", forward.forward_id, blocked=[(1, 40, 0)])
-        assert world.host.waits.here() == [(40, 0)]
+        assert world.host.waits.local() == [(40, 0)]
         await asyncio.sleep(0.08)
         assert world.sink.statuses == {1: 504}
         world.woken(40, 0)
-        assert len(world.sink.answers) == world.sink.flushed == 1
+        assert len(world.sink.responses) == world.sink.flushed == 1
         assert not world.forwarder._outgoing
 
     run_with_world(scenario)

@@ -19,7 +19,7 @@ def test_propose_through_a_follower__answered_and_applied_everywhere():
     async def scenario(world):
         sink = Sink()
         world.followers[0].submit(sink, 1, 2, 3)
-        await until(lambda: len(sink.answers) == 3)
+        await until(lambda: len(sink.responses) == 3)
         assert sink.statuses == {1: 200, 2: 200, 3: 200}
         assert sink.flushed == 3
         await until(lambda: all(m.machine.idents == [1, 2, 3] for m in world.members.values()))
@@ -35,7 +35,7 @@ def test_calls_some_turns_apart__one_entry_where_they_gather(gather, turns, entr
     async def scenario(world):
         host = world.leader.host
         await host.call(GROUP, Add(1))
-        host.calls_gather = gather
+        host.linger_on_call = gather
         raft = host.engine.groups[GROUP].raft
         before = raft.last_index
         first = host.call(GROUP, Add(2))
@@ -57,7 +57,7 @@ def test_leader_stops__hands_over_and_everything_is_answered_once():
             (follower if ident % 2 else old).submit(sink, ident)
             await asyncio.sleep(0.002)
         await stopping
-        await until(lambda: len(sink.answers) == 40)
+        await until(lambda: len(sink.responses) == 40)
         await world.settled()
         acknowledged = [rid for rid, status in sink.statuses.items() if status == 200]
         assert len(sink.statuses) == 40
@@ -73,15 +73,15 @@ def test_leader_dies_with_forwarded_requests__indeterminate_then_served_by_the_n
         sink, old, follower = Sink(), world.leader, world.followers[0]
         old.host._stopped = True  # as a SIGSTOPped process: its link stays up, nothing answers
         follower.submit(sink, 1)
-        await until(lambda: sink.answers)
+        await until(lambda: sink.responses)
         assert sink.statuses == {1: 504}
         await world.drop(old)
         await world.settled()
         world.leader.submit(sink, 2)
-        await until(lambda: len(sink.answers) == 2)
+        await until(lambda: len(sink.responses) == 2)
         assert sink.statuses[2] == 200
         await asyncio.sleep(0.05)
-        assert len(sink.answers) == 2
+        assert len(sink.responses) == 2
 
     run_with_hosts(scenario)
 
@@ -110,7 +110,7 @@ def test_deposed_leader_without_its_peers__its_proposals_and_reads_end():
         leader.submit(sink, 1)
         with pytest.raises(NoQuorum):
             await leader.host.read(GROUP)
-        await until(lambda: sink.answers)
+        await until(lambda: sink.responses)
         assert sink.statuses == {1: 504}
         assert not leader.host.is_leader(GROUP)
 

@@ -13,9 +13,9 @@ from waiting import until
 from dss.base.errors import ConfigProblem, DssError
 from dss.base.ids import LOCK_GROUP
 from dss.base.levels import FEATURE_LEVEL
-from dss.consensus import level_keeper
-from dss.consensus.founding import GROUPS
-from dss.consensus.level_keeper import LevelKeeper
+from dss.consensus import level_upgrader
+from dss.consensus.bootstrap import GROUPS
+from dss.consensus.level_upgrader import LevelUpgrader
 from dss.core.locks.commands import KEYED_CODEC, LOG_CODEC, Keyed, Release, SessionCreate
 from dss.core.machine import CommandCodec, join_items
 from dss.core.raft import messages as msg
@@ -33,7 +33,7 @@ NEWER = FEATURE_LEVEL + 1
 
 @pytest.fixture(autouse=True)
 def _look_often(monkeypatch):
-    monkeypatch.setattr(level_keeper, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(level_upgrader, "POLL_INTERVAL_S", 0.01)
 
 
 class Fresh(msgspec.Struct, frozen=True):
@@ -68,7 +68,7 @@ async def members(**of):
     processes = {name: Process(name, nodes, level=level) for name, level in of.items()}
     world = Trio(processes)
     world.nodes, world.configuration = nodes, configuration
-    world.keepers = [LevelKeeper(process.host) for process in processes.values()]
+    world.keepers = [LevelUpgrader(process.host) for process in processes.values()]
     try:
         for process in processes.values():
             await process.start(configuration)
@@ -90,7 +90,7 @@ async def restarted(world, name, level):
     old = world.members[name]
     await world.drop(old)
     process = world.members[name] = Process(name, world.nodes, disk=old.disk.kill(), level=level)
-    keeper = LevelKeeper(process.host)
+    keeper = LevelUpgrader(process.host)
     world.keepers.append(keeper)
     await process.links.start()
     process.host.start()
@@ -287,7 +287,7 @@ def test_keyed_command__needs_the_level_of_what_it_carries(monkeypatch):
 
 
 class RaisedGroup:
-    """What `admitted` looks at."""
+    """What `refuse_too_new` looks at."""
 
     gid, machine = 4, FreshTally()
 
@@ -301,12 +301,14 @@ def test_batch_below_a_command__only_that_command_is_refused(level, refused):
     rids = [1, 2, 3, 4]
     items = b"".join(map(CODEC.encode_item, rids, commands))
     sink = Sink()
-    kept_rids, kept_items, kept = levels.admitted(RaisedGroup(level), rids, items, commands, sink)
-    assert [(rid, status, body["code"]) for rid, status, body in sink.answers] == [
+    kept_rids, kept_items, kept = levels.refuse_too_new(
+        RaisedGroup(level), rids, items, commands, sink
+    )
+    assert [(rid, status, body["code"]) for rid, status, body in sink.responses] == [
         (rid, 409, "feature_level") for rid in refused
     ]
-    assert [body["needed_level"] for _, _, body in sink.answers] == list(refused.values())
-    assert {body["feature_level"] for _, _, body in sink.answers} <= {level}
+    assert [body["needed_level"] for _, _, body in sink.responses] == list(refused.values())
+    assert {body["feature_level"] for _, _, body in sink.responses} <= {level}
     assert list(kept_rids) == [rid for rid in rids if rid not in refused]
     assert kept_items == b"".join(map(CODEC.encode_item, kept_rids, kept))
 
@@ -326,8 +328,8 @@ def test_command_above_the_group__is_refused_at_any_node_and_goes_through_once_r
                 process.host.forwarder.submit(
                     GROUP, (5,), CODEC.encode_item(5, Fresh(8)), (Fresh(8),), sink
                 )
-                await until(lambda sink=sink: sink.answers)
-                assert sink.answers[0][1] == 409
+                await until(lambda sink=sink: sink.responses)
+                assert sink.responses[0][1] == 409
             log = world.leader.host.engine.groups[GROUP].raft.log
             assert not [e for e in log.slice(1, log.last_index) if e.kind == msg.COMMAND]
             raised = await restarted(world, "n3", level=2)
@@ -350,12 +352,12 @@ def test_command_above_the_group__is_refused_at_any_node_and_goes_through_once_r
 def test_joiner_that_supports_less_than_the_group__is_refused_with_both_levels(tmp_path):
     async def scenario(cluster, start, stop):
         await start(*cluster)
-        await until(lambda: all(node.founded for node in cluster))
+        await until(lambda: all(node.bootstrapped for node in cluster))
         await until(lambda: all(map(serves, cluster)))
         gone = next(n for n in cluster if not any(n.host.is_leader(g) for g in GROUPS))
         service = next(n for n in cluster if n is not gone).members_service
         await service.remove(gone.name)
-        keepers = [LevelKeeper(node.host) for node in cluster if node is not gone]
+        keepers = [LevelUpgrader(node.host) for node in cluster if node is not gone]
         for keeper in keepers:
             await keeper.start()
         rest = [node for node in cluster if node is not gone]

@@ -11,7 +11,7 @@ from waiting import until
 
 from dss.base.errors import Conflict, DssError, Invalid, NotFound, Unavailable
 from dss.base.ids import LOCK_GROUP
-from dss.consensus.founding import GROUPS
+from dss.consensus.bootstrap import GROUPS
 from dss.core.raft import effects as fx
 from dss.core.raft.messages import Configuration
 from simulation.tally import Add
@@ -35,7 +35,7 @@ def follower_of_all(cluster):
 
 async def founded(cluster, start):
     await start(*cluster)
-    await until(lambda: all(node.founded for node in cluster))
+    await until(lambda: all(node.bootstrapped for node in cluster))
     await until(lambda: all(map(serves, cluster)))
 
 
@@ -80,7 +80,7 @@ def test_lost_disk__old_incarnation_removed_new_one_added_and_it_catches_up(tmp_
         assert wiped.name not in by_group(await wiped.members_service.remove(wiped.name))[0]
         await wiped.members_service.add(wiped.name)
         await voter_everywhere(wiped)
-        await until(lambda: wiped.founding.readiness() is None)
+        await until(lambda: wiped.bootstrap.readiness() is None)
         await until(lambda: wiped.host.machine(LOCK_GROUP).idents == [1])
         listed = others[0].host.engine.groups[LOCK_GROUP].members[wiped.name]
         assert listed == wiped.incarnation != old
@@ -106,10 +106,10 @@ def test_add_and_remove_again__nothing_changes(tmp_path):
         await service.remove(gone.name)
         with pytest.raises(NotFound):
             await service.remove(gone.name)
-        await until(lambda: "no member" in (gone.founding.readiness() or ""))
+        await until(lambda: "no member" in (gone.bootstrap.readiness() or ""))
         await service.add(gone.name)
         await voter_everywhere(gone)
-        assert gone.founding.readiness() is None
+        assert gone.bootstrap.readiness() is None
 
     run_with_lock_nodes(tmp_path, scenario)
 
@@ -121,7 +121,7 @@ def test_leader_removes_itself__another_leads_and_does_it(tmp_path):
         view = await leader.members_service.remove(leader.name)
         assert all(leader.name not in group for group in by_group(view))
         assert not leader.host.is_leader(LOCK_GROUP)
-        await until(lambda: "no member" in (leader.founding.readiness() or ""))
+        await until(lambda: "no member" in (leader.bootstrap.readiness() or ""))
 
     run_with_lock_nodes(tmp_path, scenario)
 
@@ -167,8 +167,8 @@ def test_joined_node_without_its_log__takes_no_snapshot_and_is_not_ready(tmp_pat
     async def scenario(cluster, start, stop):
         first = cluster[0]
         await start(first)
-        await first.founding._create(Configuration(()))
-        assert "waiting for its log" in first.founding.readiness()
+        await first.bootstrap._create(Configuration(()))
+        assert "waiting for its log" in first.bootstrap.readiness()
         for group in GROUPS:
             first.host.engine.snapshotter.take(first.host.engine.groups[group])
         await asyncio.sleep(0.05)
@@ -187,7 +187,7 @@ def test_join_of_another_incarnation_or_from_no_lock_node__is_not_obeyed(tmp_pat
         await until(lambda: first.links.peer("lock-2") is not None)
         answer = await first.links.call("lock-2", "found.join", msgspec.msgpack.encode("x"), 1_000)
         assert answer == msgspec.msgpack.encode((second.incarnation, True, ""))
-        assert not second.founded
+        assert not second.bootstrapped
 
     run_with_lock_nodes(tmp_path, scenario)
 
@@ -199,12 +199,12 @@ def test_new_id__joins_although_no_other_node_lists_it(tmp_path):
         (extra,) = specs("lock-0")
         fourth = LockNode("lock-0", [extra, *cluster[0].nodes], tmp_path)
         await start(fourth)
-        await until(lambda: "dss members replace" in (fourth.founding.readiness() or ""))
+        await until(lambda: "dss members replace" in (fourth.bootstrap.readiness() or ""))
         await until(lambda: all(node.links.peer("lock-0") for node in cluster))
         assert voters(cluster[0]) == ["lock-1", "lock-2", "lock-3"]
         await cluster[1].members_service.add("lock-0")
         await voter_everywhere(fourth)
-        await until(lambda: fourth.founding.readiness() is None)
+        await until(lambda: fourth.bootstrap.readiness() is None)
         assert voters(fourth) == ["lock-0", "lock-1", "lock-2", "lock-3"]
         await stop(fourth)
         await start(fourth)
@@ -225,6 +225,6 @@ def test_even_number__is_not_founded(tmp_path):
         for node in cluster[:2]:
             node.__init__(node.name, nodes, tmp_path)
         await start(*cluster[:2])
-        await until(lambda: "an odd number" in cluster[0].founding.readiness())
+        await until(lambda: "an odd number" in cluster[0].bootstrap.readiness())
 
     run_with_lock_nodes(tmp_path, scenario)

@@ -6,7 +6,7 @@ import random
 from raft_world import GROUP, trio
 from waiting import until
 
-from dss.consensus.split_vote import FOUNDING_PHASE, SplitVote, settings_of
+from dss.consensus.split_vote import BOOTSTRAP_PHASE, SplitVote, split_vote_settings
 from dss.core.raft.messages import Heartbeat, VoteRequest
 from dss.core.raft.settings import RaftSettings
 
@@ -25,8 +25,8 @@ def test_deadlines_of_members_started_apart__are_the_same_multiple():
     clocks = [Clock(random.Random(n).randrange(10**12)) for n in range(20)]
     for clock in clocks:
         split = SplitVote(PERIOD_MS, clock)
-        clock.ms += round(split.pause_before_founding_s() * 1000)
-        assert clock.ms % PERIOD_MS == FOUNDING_PHASE * PERIOD_MS
+        clock.ms += round(split.bootstrap_delay_s() * 1000)
+        assert clock.ms % PERIOD_MS == BOOTSTRAP_PHASE * PERIOD_MS
         deadlines = set()
         for late_ms in (0, 50, 400, 1_000):
             member = SplitVote(PERIOD_MS, Clock(clock.ms + late_ms))
@@ -53,7 +53,9 @@ def test_later_deadlines__the_next_round_for_candidates_and_for_those_refused_la
 
 
 def test_settings__nothing_that_ends_a_split_vote_early():
-    settings = settings_of(RaftSettings(heartbeat_ms=20, election_min_ms=100, election_max_ms=300))
+    settings = split_vote_settings(
+        RaftSettings(heartbeat_ms=20, election_min_ms=100, election_max_ms=300)
+    )
     assert (settings.pre_vote, settings.link_failover) == (False, False)
     assert settings.election_max_ms == 300
 

@@ -14,7 +14,7 @@ def after(*syncs: tuple[int, int]) -> SyncPolicy:
     policy = SyncPolicy()
     for count, ns in syncs:
         for _ in range(count):
-            policy.note(ns)
+            policy.record(ns)
     return policy
 
 
@@ -42,8 +42,8 @@ def test_slow_disk__is_looked_at_again_inline():
     policy = after((SYNC_WINDOW, 5 * MS))
     for _ in range(SYNC_WINDOW * THREADED_WINDOWS):
         assert policy.threaded
-        policy.note(0)
+        policy.record(0)
     assert not policy.threaded
     for _ in range(SYNC_WINDOW):
-        policy.note(MS // 10)
+        policy.record(MS // 10)
     assert not policy.threaded

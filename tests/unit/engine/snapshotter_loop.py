@@ -21,7 +21,7 @@ GROUP = 1
 ALONE = Configuration((Member("a", "inc"),))
 
 
-class Answers:
+class StatusSink:
     def __init__(self) -> None:
         self.statuses: list[int] = []
 
@@ -38,7 +38,7 @@ class Loop:
         self.now = 0
         self.sent: list[Any] = []
         self.offloaded: list[tuple[Callable[[], None], Callable[[], None]]] = []
-        self.answers = Answers()
+        self.responses = StatusSink()
         self.files = SimFiles(random.Random(1))
         self.store = SnapshotStore(SimFiles(random.Random(2)))
         self.engine = Engine(
@@ -52,7 +52,7 @@ class Loop:
             hooks=self,
             **options,
         )
-        self.machine = Counting()
+        self.machine = CountingMachine()
         self.engine.create_group(GROUP, configuration, self.machine)
         self.group = self.engine.groups[GROUP]
         self.run()
@@ -87,7 +87,7 @@ class Loop:
                 self.engine.sync()
             self.engine.finish()
 
-    def beside(self, at: int = 0) -> None:
+    def run_offloaded(self, at: int = 0) -> None:
         """Run one offloaded job, by default the oldest, and then its completion callback."""
         work, done = self.offloaded.pop(at)
         work()
@@ -95,7 +95,7 @@ class Loop:
 
     def do(self, *commands: Any) -> None:
         items = b"".join(self.machine.codec.encode_item(0, command) for command in commands)
-        self.engine.propose(GROUP, [0] * len(commands), items, commands, self.answers)
+        self.engine.propose(GROUP, [0] * len(commands), items, commands, self.responses)
         self.run(3)
 
     def fill(self, locks: int) -> None:
@@ -103,10 +103,10 @@ class Loop:
         for first in range(0, locks, 1_000):
             names = range(first, min(first + 1_000, locks))
             self.do(*(Acquire(session="s", name=f"lock/{at}", owner=f"o{at}") for at in names))
-        self.answers.statuses.clear()
+        self.responses.statuses.clear()
 
 
-class Counting(LockMachine):
+class CountingMachine(LockMachine):
     """A lock machine that counts its whole snapshots and its snapshot pieces."""
 
     def __init__(self) -> None:

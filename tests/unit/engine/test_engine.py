@@ -33,7 +33,7 @@ def test_proposals_of_one_cycle__one_entry_applied_by_all_answered_once():
     assert leader.group.raft.last_index == before + 1
     assert first.statuses == {1: 200, 2: 200}
     assert second.statuses == {1: 200, 3: 200}
-    assert len(first.answers) == first.flushed == 2
+    assert len(first.responses) == first.flushed == 2
     assert all(node.machine.idents == [1, 2, 1, 3] for node in world.nodes.values())
 
 
@@ -46,7 +46,7 @@ def test_message_with_more_commands_than_an_entry_may_have__cut_and_each_answere
     leader.propose(sink, *range(4_096))
     world.run(20)
     assert sink.statuses == dict.fromkeys(range(4_096), 200)
-    assert len(sink.answers) == sink.flushed == 4_096
+    assert len(sink.responses) == sink.flushed == 4_096
     assert other.statuses == {7: 200}
     sizes = [
         len(msgspec.msgpack.decode(entry.payload))
@@ -115,14 +115,14 @@ def test_much_is_committed_while_the_disk_syncs__it_is_applied_meanwhile():
         node.propose(sink, *range(1_000 * number, 1_000 * number + 1_000))
     node.cycle()
     assert len(node.machine.idents) == 1_000
-    assert [len(sink.answers) for sink in sinks] == [1_000, 0, 0, 0, 0]
+    assert [len(sink.responses) for sink in sinks] == [1_000, 0, 0, 0, 0]
     other = Sink()
     node.propose(other, 5_000)
     assert node.engine.begin(), "what follows happens beside its sync"
     while node.soon_steps:
         node.soon_steps.pop(0)()
     assert [sink.flushed for sink in sinks] == [1_000] * 5
-    assert not other.answers
+    assert not other.responses
     node.engine.sync()
     node.engine.finish()
     world.run(1)
@@ -157,10 +157,10 @@ def test_lone_voter__answers_only_after_its_sync():
     node, sink = world.elect(), Sink()
     node.propose(sink, 1)
     assert node.engine.begin()
-    assert not sink.answers
+    assert not sink.responses
     assert node.machine.idents == []
     node.engine.sync()
-    assert not sink.answers
+    assert not sink.responses
     node.engine.finish()
     assert sink.statuses == {1: 200}
 
@@ -245,7 +245,7 @@ def test_failed_sync__nothing_is_acknowledged():
     assert node.engine.begin()
     with pytest.raises(Exception, match="sync failed"):
         node.engine.sync()
-    assert not sink.answers
+    assert not sink.responses
     node.engine.abandon()
     assert sink.statuses == {1: 504}
 
@@ -300,7 +300,7 @@ def test_leader_is_cut_off__its_proposals_and_reads_end_once_and_in_the_end_its_
     old, sink, reads = world.elect(), Sink(), []
     old.propose(sink, 1, padding=b"waits")
     world.run(20)
-    assert not sink.answers
+    assert not sink.responses
     world.cut = {old.name}
     old.propose(sink, 2)
     old.engine.read(GROUP, lambda leader, ok: reads.append(ok))
@@ -316,7 +316,7 @@ def test_leader_is_cut_off__its_proposals_and_reads_end_once_and_in_the_end_its_
     new.propose(Sink(), 3)
     world.run(50)
     assert old.machine.idents == new.machine.idents == [1, 3]
-    assert len(sink.answers) == sink.flushed == 2
+    assert len(sink.responses) == sink.flushed == 2
     group = old.group
     assert not group.proposals
     assert not group.waits
@@ -332,13 +332,13 @@ def test_leader_is_cut_off_for_a_while__what_waits_there_is_answered_when_it_is_
     world.cut = {old.name}
     world.run(1_000)
     assert not old.leads
-    assert not sink.answers
+    assert not sink.responses
     world.cut = set()
     new = world.elect()
     assert new is not old
     new.propose(Sink(), 2)
     world.run(50)
-    assert sink.answers == [(1, 200, "woken")]
+    assert sink.responses == [(1, 200, "woken")]
     assert not old.group.waits
 
 
@@ -357,7 +357,7 @@ def test_leader_hands_over__what_is_in_its_log_is_answered_by_what_the_next_one_
     assert new is not old
     assert not old.group.proposals
     assert len(old.group.waits) == 4, "they wait inside the machine, also here"
-    assert not sink.answers
+    assert not sink.responses
     new.propose(Sink(), 5)
     world.run(20)
     assert sink.statuses == dict.fromkeys((1, 2, 3, 4), 200)
@@ -392,10 +392,10 @@ def test_waiting_command__answered_when_woken():
     leader, sink = world.elect(), Sink()
     leader.propose(sink, 1, padding=b"waits")
     world.run(5)
-    assert not sink.answers
+    assert not sink.responses
     leader.propose(sink, 2)
     world.run(5)
-    assert sink.answers == [(2, 200, 2), (1, 200, "woken")]
+    assert sink.responses == [(2, 200, 2), (1, 200, "woken")]
     assert not leader.group.waits
 
 
@@ -489,7 +489,7 @@ def test_node_ends__everything_that_waits_is_answered_once():
     leader.engine.abandon()
     leader.engine.abandon()
     assert sink.statuses == {1: 504, 2: 504, 3: 503}
-    assert len(sink.answers) == sink.flushed == 3
+    assert len(sink.responses) == sink.flushed == 3
     assert reads == [False]
 
 

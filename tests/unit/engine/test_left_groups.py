@@ -92,7 +92,7 @@ def test_what_waits_there__is_answered_once():
     assert sink.flushed == 2
     assert (reads, changes) == ([False], ["indeterminate"])
     world.run(50)
-    assert len(sink.answers) == 2
+    assert len(sink.responses) == 2
     assert len(reads) == len(changes) == 1
 
 

@@ -105,5 +105,5 @@ def test_admission__refused_commands_are_answered_and_never_logged():
     sink = Sink()
     leader.propose(sink, 1, 2, 3)
     world.run(30)
-    assert [answer[:2] for answer in sink.answers] == [(2, 429), (1, 200), (3, 200)]
+    assert [answer[:2] for answer in sink.responses] == [(2, 429), (1, 200), (3, 200)]
     assert [node.machine.idents for node in world.nodes.values()] == [[1, 3]] * 3

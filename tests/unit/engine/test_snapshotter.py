@@ -51,7 +51,7 @@ def test_large_state__none_of_it_is_encoded_on_the_loop_and_heartbeats_go_on() -
     assert len(cut) > 9_000 // limits.SNAPSHOT_PIECE_ROWS
     assert loop.group.raft.commit_index > applied, "it appends and commits meanwhile"
     assert loop.group.applied_index == applied, "but what is being encoded does not change"
-    assert loop.answers.statuses == []
+    assert loop.responses.statuses == []
     other = LockMachine()
     other.restore(b"".join(cut))
     assert other.held == 9_000
@@ -74,18 +74,18 @@ def test_snapshot_is_cut__what_came_meanwhile_is_applied_and_answered_then() -> 
     take(loop)
     at = loop.group.applied_index
     loop.do(Acquire(session="s", name="one more", owner="o"))
-    assert loop.answers.statuses == []
-    loop.beside()
-    assert loop.answers.statuses == [200]
+    assert loop.responses.statuses == []
+    loop.run_offloaded()
+    assert loop.responses.statuses == [200]
     assert loop.group.applied_index == at + 1
-    loop.beside()
+    loop.run_offloaded()
     loop.run()
     assert loop.engine.snapshotter.taken == 1
     other = LockMachine()
     other.restore(loop.store.load(GROUP, at))
     assert other.held == 3_000, "the snapshot knows nothing of it"
     loop.do(Acquire(session="s", name="yet another", owner="o"))
-    assert loop.answers.statuses == [200, 200]
+    assert loop.responses.statuses == [200, 200]
 
 
 @pytest.mark.parametrize("locks", [100, 3_000])
@@ -97,19 +97,19 @@ def test_snapshot_is_too_large__group_goes_on_without_it_and_tries_again_when_th
     monkeypatch.setattr(limits, "SNAPSHOT_BYTES_MAX", 1_000)
     take(loop)
     while loop.offloaded:
-        loop.beside()
+        loop.run_offloaded()
     snapshotting = loop.engine.snapshotter
     assert (snapshotting.taken, snapshotting.refused) == (0, 1)
     assert "acknowledge answers" in caplog.text
     monkeypatch.undo()
     loop.do(Acquire(session="s", name="one more", owner="o"))
-    assert loop.answers.statuses == [200]
+    assert loop.responses.statuses == [200]
     snapshotting.take_pinned()
     assert not loop.offloaded, "not at every quiet moment"
     for at in range(30):
         loop.do(Acquire(session="s", name=f"more {at}", owner="o"))
         while loop.offloaded:
-            loop.beside()
+            loop.run_offloaded()
     assert snapshotting.taken >= 1
     other = LockMachine()
     other.restore(loop.store.load(GROUP, loop.group.snapshot_index))
@@ -121,7 +121,7 @@ def test_small_state__is_encoded_on_the_spot_and_nothing_waits() -> None:
     loop.fill(100)
     take(loop)
     loop.do(Acquire(session="s", name="one more", owner="o"))
-    assert loop.answers.statuses == [200]
+    assert loop.responses.statuses == [200]
     assert loop.machine.whole == 1
 
 
@@ -146,11 +146,11 @@ def test_leaders_snapshot_arrives_while_ours_is_cut__ours_is_dropped() -> None:
     data = leader.snapshot()
     chunk = SnapshotChunk(GROUP, 1, 9, 1, 5, TWO, len(data), 0, data)
     loop.engine.receive("b", "inc", [chunk])
-    loop.beside(1)
+    loop.run_offloaded(1)
     loop.run()
     assert loop.group.applied_index == 9
-    loop.beside()  # ours
-    loop.beside()  # the old state is freed
+    loop.run_offloaded()  # ours
+    loop.run_offloaded()  # the old state is freed
     assert loop.offloaded == []
     assert not loop.group.snapshot_busy
     assert loop.engine.snapshotter.taken == 0
@@ -246,13 +246,13 @@ def test_whole_snapshot_has_come__a_thread_makes_it_ready_while_the_node_goes_on
     [answer] = loop.sent
     assert isinstance(answer, msg.HeartbeatResponse), "the repeated piece is not answered yet"
     assert len(loop.offloaded) == 1
-    loop.beside()
+    loop.run_offloaded()
     loop.run()
     assert loop.group.applied_index == loop.group.snapshot_index == 9
     assert loop.machine.snapshot() == data
     assert any(isinstance(m, msg.AppendResponse) and m.index == 9 for m in loop.sent)
     assert len(prepared) == 1
-    loop.beside()
+    loop.run_offloaded()
     assert loop.group.incoming is None
     assert loop.offloaded == []
     loop.engine.receive("b", "inc", [chunks[-1]])  # once more, late
@@ -268,12 +268,12 @@ def test_ready_snapshot_is_not_wanted_any_more__the_next_one_is_taken() -> None:
     # The next leader's heartbeat comes first: the piece is of a term that is over.
     loop.engine.receive("b", "inc", [msg.Heartbeat(GROUP, 2, 0, 1)])
     loop.run()
-    loop.beside()
+    loop.run_offloaded()
     loop.run()
     assert loop.group.applied_index == 0
     assert loop.group.incoming is None, "what was made ready is not kept"
     loop.engine.receive("b", "inc", [SnapshotChunk(GROUP, 2, 12, 2, 5, TWO, len(data), 0, data)])
-    loop.beside(-1)
+    loop.run_offloaded(-1)
     loop.run()
     assert loop.group.applied_index == 12
     assert loop.store.meta(GROUP, 12) is not None
@@ -297,7 +297,7 @@ def test_repeated_piece_is_stepped_while_a_thread_has_the_file__it_does_not_begi
     loop.sent.clear()
     loop.run()
     assert not any(isinstance(m, msg.SnapshotResponse) for m in loop.sent)
-    loop.beside()
+    loop.run_offloaded()
     loop.run()
     assert loop.group.applied_index == 9
     assert loop.machine.snapshot() == data
@@ -353,14 +353,14 @@ def test_snapshot_that_is_sent__stays_until_it_is_there(monkeypatch: pytest.Monk
     loop = Loop(ALONE)
     loop.fill(10)
     take(loop)
-    loop.beside()
+    loop.run_offloaded()
     loop.run()
     first = loop.group.snapshot_index
     effect = fx.SendSnapshot("b", 1, first, 0)
     monkeypatch.setattr(Leadership, "snapshot_in_transfer", lambda leading: first)
     loop.do(Acquire(session="s", name="more", owner="o"))
     take(loop)
-    loop.beside()
+    loop.run_offloaded()
     loop.run()
     loop.engine.reclaim()
     loop.sent.clear()
@@ -389,7 +389,7 @@ def test_nodes_that_apply_in_different_steps__take_the_same_snapshots(seed: int)
             loop.engine.receive("b", "inc", [request])
             loop.run(rng.randrange(2, 5))
             while loop.offloaded:
-                loop.beside()
+                loop.run_offloaded()
             at = last
         loop.run()
         taken.append(
@@ -426,11 +426,11 @@ def test_export__is_encoded_beside_the_loop_and_has_nothing_that_came_meanwhile(
     found: list[Any] = []
     loop.engine.snapshotter.export(loop.group, found.append)
     loop.do(Acquire(session="s", name="meanwhile"))
-    assert (found, loop.machine.pieces, loop.answers.statuses) == ([], 0, [])
-    loop.beside()
+    assert (found, loop.machine.pieces, loop.responses.statuses) == ([], 0, [])
+    loop.run_offloaded()
     [first] = found
     assert (first.index, b"".join(first.pieces)) == (index, before)
-    assert loop.answers.statuses == [200]
+    assert loop.responses.statuses == [200]
     assert not loop.group.snapshot_busy
 
 
@@ -440,19 +440,19 @@ def test_large_states__are_copied_one_at_a_time() -> None:
     found: list[Any] = []
     for _ in range(2):
         loop.engine.snapshotter.export(loop.group, found.append)
-    loop.beside()
+    loop.run_offloaded()
     take(loop)
     assert (len(found), loop.offloaded) == (1, []), "both wait for the first reader"
     found[0].release()
     assert found[0].pieces == []
-    loop.beside()
+    loop.run_offloaded()
     found[1].release()
     take(loop)
     loop.engine.snapshotter.export(loop.group, found.append)
-    loop.beside()
+    loop.run_offloaded()
     assert len(loop.offloaded) == 1, "the export waits until the snapshot is on the disk"
-    loop.beside()
-    loop.beside()
+    loop.run_offloaded()
+    loop.run_offloaded()
     assert (loop.engine.snapshotter.taken, len(found)) == (1, 3)
 
 

@@ -77,10 +77,10 @@ def describe(message: msg.RaftMessage) -> str:
             return f"{name}, {term}, log ends {message.last_index}@{message.last_term}{forced}"
         case msg.VoteResponse():
             name = "pre-vote" if message.pre else "vote"
-            why = ", your log is behind" if message.behind else ""
+            reason = ", your log is behind" if message.behind else ""
             if message.non_member_at:
-                why += f", you are no member at {message.non_member_at}"
-            return f"{name} {'granted' if message.granted else 'refused'}, {term}{why}"
+                reason += f", you are no member at {message.non_member_at}"
+            return f"{name} {'granted' if message.granted else 'refused'}, {term}{reason}"
         case msg.AppendRequest():
             return (
                 f"append after {message.prev_index}@{message.prev_term}: "
@@ -139,7 +139,7 @@ class Player:
         act(*words)
         return self.lines
 
-    def say(self, line: str, *, always: bool = False) -> None:
+    def emit(self, line: str, *, always: bool = False) -> None:
         if always or not self.quiet:
             self.lines.append(line)
 
@@ -149,19 +149,19 @@ class Player:
             match effect:
                 case fx.RoleChanged():
                     leader = f", leader {effect.leader}" if effect.leader else ""
-                    what = f"  {name} is {effect.role}, term {effect.term}{leader}"
-                    self.say(f"{what}: {effect.reason}", always=True)
+                    text = f"  {name} is {effect.role}, term {effect.term}{leader}"
+                    self.emit(f"{text}: {effect.reason}", always=True)
                 case fx.SaveState():
-                    self.say(f"  {name} saves term {effect.term}, vote {effect.voted_for}")
+                    self.emit(f"  {name} saves term {effect.term}, vote {effect.voted_for}")
                 case fx.Append():
-                    self.say(f"  {name} appends {entries(effect.entries)}")
+                    self.emit(f"  {name} appends {entries(effect.entries)}")
                 case fx.Apply():
-                    self.say(f"  {name} applies {entries(effect.entries)}")
+                    self.emit(f"  {name} applies {entries(effect.entries)}")
                 case fx.MembersChanged():
-                    what = members(effect.configuration) or "nobody"
-                    self.say(f"  {name} knows the members {what}", always=True)
+                    text = members(effect.configuration) or "nobody"
+                    self.emit(f"  {name} knows the members {text}", always=True)
                 case fx.Refused() | fx.ChangeRefused():
-                    self.say(f"  {name} refuses: {effect.code}, leader {effect.leader}")
+                    self.emit(f"  {name} refuses: {effect.code}, leader {effect.leader}")
 
     # --- the cluster -----------------------------------------------------------------------
 
@@ -194,7 +194,7 @@ class Player:
             log = raft.log
             held = entries(log.slice(log.base_index + 1, log.last_index))
             base = f"…{log.base_index} " if log.base_index else ""
-            self.say(
+            self.emit(
                 f"{node.name}: {raft.role}, term {raft.term}, leader {raft.leader}, "
                 f"log {base}{held or 'empty'}, commit {raft.commit_index}, "
                 f"members {members(raft.membership.configuration) or 'unknown'}"
@@ -211,7 +211,7 @@ class Player:
 
     def do_elections(self, name: str) -> None:
         counters = self.cluster[name].raft.counters
-        self.say(", ".join(f"{count} {outcome}" for outcome, count in counters.items()))
+        self.emit(", ".join(f"{count} {outcome}" for outcome, count in counters.items()))
 
     def do_hold(self, name: str) -> None:
         self.cluster[name].auto_sync = False
@@ -227,7 +227,7 @@ class Player:
     def do_snapshot(self, name: str) -> None:
         self.cluster[name].take_snapshot()
         log = self.cluster[name].raft.log
-        self.say(f"  {name} has a snapshot at {log.snapshot.index}, its log begins after "
+        self.emit(f"  {name} has a snapshot at {log.snapshot.index}, its log begins after "
                  f"{log.base_index}")  # fmt: skip
 
     def do_add(self, at: str, name: str, incarnation: str = "") -> None:
@@ -253,34 +253,34 @@ class Player:
             self._deliver(*self.cluster.wire.pop(at))
 
     def _deliver(
-        self, source: str, target: str, message: msg.RaftMessage, *, beats: bool = True
+        self, source: str, target: str, message: msg.RaftMessage, *, heartbeats: bool = True
     ) -> None:
-        if not beats and isinstance(message, msg.Heartbeat | msg.HeartbeatResponse):
+        if not heartbeats and isinstance(message, msg.Heartbeat | msg.HeartbeatResponse):
             self.cluster.deliver(source, target, message)
             return
-        self.say(f"{source} -> {target}: {describe(message)}")
+        self.emit(f"{source} -> {target}: {describe(message)}")
         listed = self.cluster[target].members.get(source)
         if isinstance(message, msg.RESPONSES) and listed != self.cluster[source].incarnation:
-            self.say(f"  {target} does not count it: it knows {source} with another disk")
+            self.emit(f"  {target} does not count it: it knows {source} with another disk")
         self.cluster.deliver(source, target, message)
 
     def do_drop(self, source: str, target: str) -> None:
         lost = [m for m in self.cluster.wire if m[:2] == (source, target)]
         self.cluster.wire = [m for m in self.cluster.wire if m not in lost]
         for _, _, message in lost:
-            self.say(f"{source} -> {target}: {describe(message)} (lost)")
+            self.emit(f"{source} -> {target}: {describe(message)} (lost)")
 
     def do_watch(self, ms: str) -> None:
         for _ in range(int(ms) // 10):
             self.cluster.tick(10)
             while self.cluster.wire:
-                self._deliver(*self.cluster.wire.pop(0), beats=False)
+                self._deliver(*self.cluster.wire.pop(0), heartbeats=False)
 
     def do_until(self, beginning: str) -> None:
         for _ in range(200):
             while self.cluster.wire:
                 source, target, message = self.cluster.wire.pop(0)
-                self._deliver(source, target, message, beats=False)
+                self._deliver(source, target, message, heartbeats=False)
                 if describe(message).startswith(beginning):
                     return
             self.cluster.tick(10)

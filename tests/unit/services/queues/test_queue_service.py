@@ -723,7 +723,7 @@ def test_start_with_data__the_loop_turns_between_partitions_and_it_is_not_ready_
         before = services[0].partitions
         consensus = world.nodes["queue-1"].consensus
         recovered = {int(partition_group(partition)): None for partition in before.machines}
-        monkeypatch.setattr(consensus, "has_recovered", lambda: recovered)
+        monkeypatch.setattr(consensus, "recovered_groups", lambda: recovered)
         monkeypatch.setattr(consensus, "open_group", lambda group, machine: True)
         again = queue_partitions.Partitions(
             consensus, services[0]._transport, services[0]._view, world.configs["queue-1"],

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from dss.base.errors import NoQuorum
-from dss.consensus.watcher import Watcher
+from dss.consensus.monitor import Monitor
 from dss.transport.reachability import probe_reachable
 
 if TYPE_CHECKING:
@@ -22,66 +22,66 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("dss.raft")
 
-ROUNDS: Final = 2
+MISSED_ROUNDS_MAX: Final = 2
 """The number of consecutive ping rounds without a quorum after which the node counts as isolated.
 """
-STARTS_S: Final = 10.0
+STARTUP_GRACE_S: Final = 10.0
 """How long a newly started node may take to reach its peers before isolation is detected."""
 
 
-class CutOff(Watcher):
+class IsolationMonitor(Monitor):
     """Monitors whether this node can reach a leader or a quorum.
 
     Args:
         on_isolated: called each time this node becomes isolated.
     """
 
-    def __init__(self, host: Host, begun: Callable[[], None]) -> None:
+    def __init__(self, host: Host, on_isolated: Callable[[], None]) -> None:
         super().__init__(host)
-        self._begun = begun
-        self._echo_ms = host.settings.election_min_ms
-        self._round_s = self._echo_ms / 2_000
-        self._lasts = False
+        self._on_isolated = on_isolated
+        self._ping_timeout_ms = host.settings.election_min_ms
+        self._interval_s = self._ping_timeout_ms / 2_000
+        self._isolated = False
 
     def refusal(self) -> NoQuorum | None:
         """Return the error that sends clients to another node, or None if not isolated."""
-        if not self._lasts:
+        if not self._isolated:
             return None
         return NoQuorum(
             f"{self._host.node_id} is cut off from the nodes that it serves with: ask another one",
             retry_after_ms=self._host.settings.election_max_ms,
         )
 
-    async def _meet(self) -> None:
+    async def _await_first_contact(self) -> None:
         """Wait until this node first reaches a leader or a quorum, for at most STARTUP_GRACE_S."""
-        end_s = self._host.loop.time() + STARTS_S
+        end_s = self._host.loop.time() + STARTUP_GRACE_S
         while self._host.loop.time() < end_s:
             if self._host.engine.groups and (
                 self._reaches_leader() or await self._reaches_majority()
             ):
                 return
-            await asyncio.sleep(self._round_s)
+            await asyncio.sleep(self._interval_s)
 
-    async def _watch(self) -> None:
-        await self._meet()
+    async def _run(self) -> None:
+        await self._await_first_contact()
         missed = 0
         while True:
-            await asyncio.sleep(self._round_s)
+            await asyncio.sleep(self._interval_s)
             while not self._reaches_leader() and not await self._reaches_majority():
                 missed += 1
-                if missed >= ROUNDS:
-                    self._note(True)
+                if missed >= MISSED_ROUNDS_MAX:
+                    self._set_isolated(True)
             missed = 0
-            self._note(False)
+            self._set_isolated(False)
 
-    def _note(self, lasts: bool) -> None:
-        if lasts == self._lasts:
+    def _set_isolated(self, isolated: bool) -> None:
+        if isolated == self._isolated:
             return
-        self._lasts = lasts
-        self._host.forwarder.expect_leader(not lasts)
-        if lasts:
+        self._isolated = isolated
+        self._host.forwarder.expect_leader(not isolated)
+        if isolated:
             log.warning("cut off from the other nodes: clients are sent to them")
-            self._begun()
+            self._on_isolated()
         else:
             log.info("not cut off any more")
 
@@ -91,7 +91,7 @@ class CutOff(Watcher):
         leaders = dict.fromkeys(map(host.leader_of, host.engine.groups))
         return not leaders or any(
             leader == host.node_id
-            or (host.links.peer(leader) is not None and host.forwarder.hears(leader))
+            or (host.links.peer(leader) is not None and host.forwarder.is_reachable(leader))
             for leader in leaders
             if leader is not None
         )
@@ -99,11 +99,15 @@ class CutOff(Watcher):
     async def _reaches_majority(self) -> bool:
         """Return True if a quorum of any group responds to a ping. Takes at least one interval."""
         host = self._host
-        members = [group.raft.membership for group in host.engine.groups.values()]
-        others = dict.fromkeys(voter for one in members for voter in one.voters)
+        memberships = [group.raft.membership for group in host.engine.groups.values()]
+        others = dict.fromkeys(voter for membership in memberships for voter in membership.voters)
         others.pop(host.node_id, None)
-        echoing, _ = await asyncio.gather(
-            probe_reachable(host.links, others, self._echo_ms), asyncio.sleep(self._round_s)
+        responding, _ = await asyncio.gather(
+            probe_reachable(host.links, others, self._ping_timeout_ms),
+            asyncio.sleep(self._interval_s),
         )
-        here = {host.node_id: None, **echoing}
-        return any(sum(voter in here for voter in one.voters) >= one.quorum for one in members)
+        reachable = {host.node_id: None, **responding}
+        return any(
+            sum(voter in reachable for voter in membership.voters) >= membership.quorum
+            for membership in memberships
+        )

@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("dss.raft")
 
-LOOK_EVERY_S: Final = 0.5
+POLL_INTERVAL_S: Final = 0.5
 """The interval between checks, which bounds how soon the level rises after a rolling upgrade."""
 
 
-class LevelKeeper:
+class LevelUpgrader:
     """Raises the feature level of each group that this node leads, once all members support it."""
 
     def __init__(self, host: Host) -> None:
@@ -27,7 +27,7 @@ class LevelKeeper:
         self._under_way: dict[int, None] = {}
 
     async def start(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look)
+        self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._check)
 
     async def stop(self) -> None:
         if self._timer is not None:
@@ -36,8 +36,8 @@ class LevelKeeper:
     def readiness(self) -> str | None:
         return None
 
-    def _look(self) -> None:
-        self._timer = self._host.loop.call_later(LOOK_EVERY_S, self._look)
+    def _check(self) -> None:
+        self._timer = self._host.loop.call_later(POLL_INTERVAL_S, self._check)
         own = self._host.engine.feature_level
         for gid, group in self._host.engine.groups.items():
             if group.level < own and self._host.is_leader(gid) and gid not in self._under_way:

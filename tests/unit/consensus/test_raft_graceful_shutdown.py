@@ -6,7 +6,7 @@ import pytest
 from raft_world import GROUP, Process, Sink, run_with_hosts, specs
 from waiting import until
 
-from dss.consensus import planned_stop
+from dss.consensus import graceful_shutdown
 from dss.core.raft import effects as fx
 from dss.core.raft.messages import Configuration, Member
 
@@ -14,12 +14,12 @@ from dss.core.raft.messages import Configuration, Member
 @pytest.fixture
 def for_ever(monkeypatch):
     """Who waits although there is nobody to wait for does not come back within the test."""
-    monkeypatch.setattr(planned_stop, "DRAIN_MS", 600_000)
-    monkeypatch.setattr(planned_stop, "DRAIN_QUIET_MS", 600_000)
+    monkeypatch.setattr(graceful_shutdown, "DRAIN_MS", 600_000)
+    monkeypatch.setattr(graceful_shutdown, "DRAIN_QUIET_MS", 600_000)
 
 
 async def hand_over(member):
-    await member.host.hand_over()
+    await member.host.drain()
 
 
 async def written(member):
@@ -71,7 +71,7 @@ def test_node_that_goes__is_handed_nothing():
         leader = world.leader
         going, staying = world.followers
         await hand_over(going)
-        await until(lambda: leader.host._planned_stop.is_leaving(going.name))
+        await until(lambda: leader.host._shutdown.is_leaving(going.name))
         leader.host.transfer(GROUP, going.name)
         assert await written(leader) == 200
         assert leader.host.is_leader(GROUP)
@@ -89,16 +89,16 @@ def test_group_comes_back_to_a_node_that_goes__it_is_handed_over_again():
         going = world.leader
         raft = going.host.engine.groups[GROUP].raft
 
-        def heirs():
+        def successors():
             return [m for m in world.members.values() if m is not going and m.host.is_leader(GROUP)]
 
         stopping = asyncio.create_task(hand_over(going))
-        await until(heirs)
-        [heir] = heirs()
+        await until(successors)
+        [heir] = successors()
         assert await written(heir) == 200
         term = heir.host.engine.groups[GROUP].raft.term
         heir.host.engine.post_event(GROUP, fx.Transfer(going.name))
-        await until(lambda: raft.term > term + 1 and heirs())
+        await until(lambda: raft.term > term + 1 and successors())
         stopping.cancel()
         await asyncio.wait([stopping])
 
@@ -110,10 +110,10 @@ def test_one_goes_and_comes_back__it_may_lead_again():
         leader = world.leader
         one, two = world.followers
         await hand_over(one)
-        await until(lambda: leader.host._planned_stop._leaving)
+        await until(lambda: leader.host._shutdown._leaving)
         for listener in leader.links._on_link:
             listener(one.name, True, "")  # its new process
-        assert set(leader.host._planned_stop._heirs(GROUP)) == {one.name, two.name}
+        assert set(leader.host._shutdown._successors(GROUP)) == {one.name, two.name}
 
     run_with_hosts(scenario)
 

@@ -45,14 +45,14 @@ STATUS: Final = "found.status"
 RESTORE: Final = "found.restore"
 """The call that offers a bootstrap record like `found.adopt`, plus the origin of a restore."""
 JOIN: Final = "found.join"
-LOOK_EVERY_S: Final = 0.1
-LOOK_EVERY_S_MAX: Final = 2.0
+POLL_INTERVAL_S: Final = 0.1
+POLL_INTERVAL_S_MAX: Final = 2.0
 CALL_TIMEOUT_MS: Final = 1_000
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class FoundingStatus(msgspec.Struct, frozen=True, array_like=True):
+class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
     """A node's response to the coordinator: its incarnation, and whether it has no groups yet."""
 
     incarnation: str
@@ -61,18 +61,18 @@ class FoundingStatus(msgspec.Struct, frozen=True, array_like=True):
     """The name of the backup that the node is prepared to restore, or "" if there is none."""
 
 
-def answer_founder(host: Host, links: Links, seeding: Seeding | None) -> None:
+def serve_bootstrap_status(host: Host, links: Links, seeding: Seeding | None) -> None:
     """Respond to the coordinator's status requests on a queue node, as a restore requires."""
 
     def on_status(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         empty = not host.engine.groups and not host.recovered_groups()
         backup = seeding.backup if seeding else ""
-        reply(200, _encode(FoundingStatus(host.incarnation, empty, backup)))
+        reply(200, _encode(BootstrapStatus(host.incarnation, empty, backup)))
 
     links.on_call(STATUS, on_status)
 
 
-class Founding:
+class Bootstrap:
     """Opens the Raft groups of a lock node, or creates them by bootstrapping or joining.
 
     Args:
@@ -95,11 +95,11 @@ class Founding:
         self._links = links
         self._machines = machines
         self._voters = sorted(peer.id for peer in config.raft_peers)
-        self._founder = self._voters[0]
+        self._coordinator = self._voters[0]
         self._task: asyncio.Task[None] | None = None
         self._adopting: dict[asyncio.Task[None], None] = {}
         self._lost: dict[str, str] = {}
-        self.founded = asyncio.Event()
+        self.bootstrapped = asyncio.Event()
         self.waiting_for = "the lock nodes to answer"
         links.on_call(STATUS, self._on_status)
         links.on_call(RESTORE, self._on_restore)
@@ -115,9 +115,9 @@ class Founding:
                 # write now.
                 log.warning("finishing a founding that was cut short")
             await self._create(self._host.engine.groups[opened[0]].configuration)
-        if self._config.node_id == self._founder:
-            self._task = asyncio.get_running_loop().create_task(self._lead())
-            self._task.add_done_callback(_ended)
+        if self._config.node_id == self._coordinator:
+            self._task = asyncio.get_running_loop().create_task(self._coordinate())
+            self._task.add_done_callback(_log_task_failure)
 
     async def stop(self) -> None:
         tasks = list(self._adopting)
@@ -129,21 +129,21 @@ class Founding:
 
     def readiness(self) -> str | None:
         """Return None if this node is an up-to-date member, or else the reason why it is not."""
-        if self.founded.is_set():
-            return self._outside() or self._lagging()
-        if self._config.node_id == self._founder:
+        if self.bootstrapped.is_set():
+            return self._non_member_reason() or self._lagging_reason()
+        if self._config.node_id == self._coordinator:
             return f"not founded: waiting for {self.waiting_for}"
         return (
-            f"not a member yet: waiting for {self._founder} to found the cluster, or, if this "
+            f"not a member yet: waiting for {self._coordinator} to found the cluster, or, if this "
             "node's data directory was lost, to be re-admitted: dss members replace "
             f"{self._config.node_id}"
         )
 
-    def _lagging(self) -> str | None:
+    def _lagging_reason(self) -> str | None:
         lagging = [gid for gid in GROUPS if not self._host.caught_up(gid)]
         return f"catching up in group {lagging[0]}" if lagging else None
 
-    def _outside(self) -> str | None:
+    def _non_member_reason(self) -> str | None:
         """Return why this node is not a member of the groups that it has, or None if it is one."""
         for gid in GROUPS:
             raft = self._host.engine.groups[gid].raft
@@ -160,36 +160,36 @@ class Founding:
         return self._seeding.backup if self._seeding else ""
 
     def _status(self) -> bytes:
-        empty = not self.founded.is_set()
-        return _encode(FoundingStatus(self._host.incarnation, empty, self._backup))
+        empty = not self.bootstrapped.is_set()
+        return _encode(BootstrapStatus(self._host.incarnation, empty, self._backup))
 
     def _on_status(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         reply(200, self._status())
 
     def _on_adopt(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        self._offered(peer, msgspec.msgpack.decode(body, type=Configuration), None, reply)
+        self._on_offer(peer, msgspec.msgpack.decode(body, type=Configuration), None, reply)
 
     def _on_restore(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         configuration, origin = msgspec.msgpack.decode(body, type=tuple[Configuration, Origin])
-        self._offered(peer, configuration, origin, reply)
+        self._on_offer(peer, configuration, origin, reply)
 
-    def _offered(
+    def _on_offer(
         self,
         peer: Peer,
         configuration: Configuration,
         origin: Origin | None,
         reply: Callable[[int, bytes], None],
     ) -> None:
-        fits = self._backup == (origin.backup if origin else "")
+        same_backup = self._backup == (origin.backup if origin else "")
         me = Member(self._config.node_id, self._host.incarnation)
-        if peer.node_id == self._founder and fits and not self.founded.is_set():
+        if peer.node_id == self._coordinator and same_backup and not self.bootstrapped.is_set():
             if me in configuration.voters:
                 task = asyncio.get_running_loop().create_task(
                     self._adopt(configuration, origin, reply)
                 )
                 self._adopting[task] = None
                 task.add_done_callback(self._adopting.pop)
-                task.add_done_callback(_ended)
+                task.add_done_callback(_log_task_failure)
                 return
             else:
                 log.error(
@@ -207,14 +207,14 @@ class Founding:
         incarnation = msgspec.msgpack.decode(body, type=str)
         if (self._config.role_of(peer.node_id) or peer.role) != "lock":
             raise Invalid(f"{peer.node_id} is no lock node")
-        if incarnation != self._host.incarnation or self.founded.is_set():
+        if incarnation != self._host.incarnation or self.bootstrapped.is_set():
             reply(200, self._status())
             return
         log.info("%s lets this node join", peer.node_id)
         task = asyncio.get_running_loop().create_task(self._adopt(Configuration(()), None, reply))
         self._adopting[task] = None
         task.add_done_callback(self._adopting.pop)
-        task.add_done_callback(_ended)
+        task.add_done_callback(_log_task_failure)
 
     async def _adopt(
         self,
@@ -224,12 +224,12 @@ class Founding:
     ) -> None:
         await self._create(configuration, origin)
         if configuration.voters:
-            log.info("adopted the founding record of %s", self._founder)
+            log.info("adopted the founding record of %s", self._coordinator)
         reply(200, self._status())
 
     async def _create(self, configuration: Configuration, origin: Origin | None = None) -> None:
         async with self._creating:  # The coordinator retries while a large backup is being loaded.
-            if self.founded.is_set():
+            if self.bootstrapped.is_set():
                 return
             machines: dict[int, Machine] = {gid: self._machines[gid]() for gid in GROUPS}
             if origin is None:
@@ -242,38 +242,38 @@ class Founding:
                 log.info("restored backup %s: tokens begin above %d", origin.backup, origin.floor)
             # No peer may count this node as a member before the record is durable here.
             await self._host.durable()
-            self.founded.set()
+            self.bootstrapped.set()
             if self._seeding is not None:
                 await self._seeding.discard()
 
-    async def _lead(self) -> None:
+    async def _coordinate(self) -> None:
         """Bootstrap the cluster if necessary, then deliver the bootstrap record to every member."""
-        delay_s = LOOK_EVERY_S
+        delay_s = POLL_INTERVAL_S
         while True:
             statuses = await self._statuses(self._host.others(LOCK_GROUP, self._voters))
-            if not self.founded.is_set():
-                await self._try_found(statuses)
-            if self.founded.is_set() and await self._spread(statuses):
+            if not self.bootstrapped.is_set():
+                await self._try_bootstrap(statuses)
+            if self.bootstrapped.is_set() and await self._distribute_record(statuses):
                 return
             await asyncio.sleep(delay_s)
-            if self.founded.is_set():
-                delay_s = min(delay_s * 2, LOOK_EVERY_S_MAX)
+            if self.bootstrapped.is_set():
+                delay_s = min(delay_s * 2, POLL_INTERVAL_S_MAX)
 
-    async def _statuses(self, others: list[str]) -> dict[str, FoundingStatus]:
+    async def _statuses(self, others: list[str]) -> dict[str, BootstrapStatus]:
         futures = [self._links.call(node_id, STATUS, b"", CALL_TIMEOUT_MS) for node_id in others]
-        answers = await asyncio.gather(*futures, return_exceptions=True)
-        statuses: dict[str, FoundingStatus] = {}
-        for node_id, answer in zip(others, answers, strict=True):
-            if isinstance(answer, bytes):
+        responses = await asyncio.gather(*futures, return_exceptions=True)
+        statuses: dict[str, BootstrapStatus] = {}
+        for node_id, response in zip(others, responses, strict=True):
+            if isinstance(response, bytes):
                 # Treat a malformed response as no response, so that it cannot end the coordinator's
                 # task.
                 with contextlib.suppress(msgspec.MsgspecError):
-                    statuses[node_id] = msgspec.msgpack.decode(answer, type=FoundingStatus)
-            elif not isinstance(answer, DssError):
-                raise answer
+                    statuses[node_id] = msgspec.msgpack.decode(response, type=BootstrapStatus)
+            elif not isinstance(response, DssError):
+                raise response
         return statuses
 
-    async def _try_found(self, statuses: dict[str, FoundingStatus]) -> None:
+    async def _try_bootstrap(self, statuses: dict[str, BootstrapStatus]) -> None:
         me = self._config.node_id
         missing = [node for node in self._voters if node != me and node not in statuses]
         if missing:
@@ -292,8 +292,8 @@ class Founding:
                 "more failures than one less"
             )
             return
-        if lacking := await self._lacking_for_restore(statuses):
-            self.waiting_for = lacking
+        if blocker := await self._restore_blocker(statuses):
+            self.waiting_for = blocker
             return
         origin = self._seeding.new_origin() if self._seeding else None
         if self._seeding and origin is None:
@@ -303,16 +303,16 @@ class Founding:
             )
             return
         if self._host.split_vote is not None:
-            await asyncio.sleep(self._host.split_vote.pause_before_founding_s())
+            await asyncio.sleep(self._host.split_vote.bootstrap_delay_s())
         incarnations = {node: status.incarnation for node, status in statuses.items()}
         incarnations[me] = self._host.incarnation
         await self._create(
             Configuration(tuple(Member(node, incarnations[node]) for node in self._voters)), origin
         )
-        if self.founded.is_set():
+        if self.bootstrapped.is_set():
             log.info("founded the cluster with %s", ", ".join(self._voters))
 
-    async def _lacking_for_restore(self, statuses: dict[str, FoundingStatus]) -> str:
+    async def _restore_blocker(self, statuses: dict[str, BootstrapStatus]) -> str:
         """Return what keeps the nodes from starting with the same backup (or none), or ""."""
         if self._backup:
             queue_nodes = [node.id for node in self._config.queue_nodes]
@@ -330,7 +330,7 @@ class Founding:
                 )
         return ""
 
-    async def _spread(self, statuses: dict[str, FoundingStatus]) -> bool:
+    async def _distribute_record(self, statuses: dict[str, BootstrapStatus]) -> bool:
         """Offer the bootstrap record to the empty members. Return True if all members have it."""
         configuration = self._host.engine.groups[LOCK_GROUP].configuration
         metadata = self._host.machine(META_GROUP)
@@ -356,7 +356,7 @@ class Founding:
                     await asyncio.gather(future, return_exceptions=True)
         return done
 
-    def _warn_lost(self, member: Member, status: FoundingStatus) -> None:
+    def _warn_lost(self, member: Member, status: BootstrapStatus) -> None:
         if self._lost.get(member.node_id) != status.incarnation:
             self._lost[member.node_id] = status.incarnation
             log.warning(
@@ -368,6 +368,6 @@ class Founding:
             )
 
 
-def _ended(task: asyncio.Task[None]) -> None:
+def _log_task_failure(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         log_unexpected(log, "founding", error)

@@ -7,7 +7,7 @@ from raft_world import GROUP, SETTINGS, Sink, run_with_hosts
 from waiting import until
 
 from dss.base.errors import Indeterminate
-from dss.consensus.cut_off import CutOff
+from dss.consensus.isolation import IsolationMonitor
 
 ELECTION_S = SETTINGS.election_max_ms / 1_000
 
@@ -16,7 +16,7 @@ ELECTION_S = SETTINGS.election_max_ms / 1_000
 async def watched(member):
     """Its CutOff, and how often that was found."""
     found = []
-    watch = CutOff(member.host, lambda: found.append(member.name))
+    watch = IsolationMonitor(member.host, lambda: found.append(member.name))
     await watch.start()
     try:
         yield watch, found
@@ -83,7 +83,7 @@ def test_hears_nobody__cut_off_once_and_nothing_is_held_until_it_hears_again():
                 assert found == [member.name]
                 await world.settled()
                 member.submit(sink, 2)
-                await until(lambda sink=sink: len(sink.answers) == 2)
+                await until(lambda sink=sink: len(sink.responses) == 2)
                 assert sink.statuses[2] == 200
 
     run_with_hosts(scenario)
@@ -100,7 +100,7 @@ def test_has_just_started_and_not_met_the_others__holds_what_comes(monkeypatch):
         async with watched(member) as (watch, found):
             await until(lambda: len(asked) >= 10)
             assert (watch.refusal(), found) == (None, [])
-            monkeypatch.setattr("dss.consensus.cut_off.STARTS_S", 0)
+            monkeypatch.setattr("dss.consensus.isolation.STARTUP_GRACE_S", 0)
         async with watched(member) as (watch, found):
             await until(watch.refusal)
 
@@ -113,7 +113,7 @@ def test_request_held_when_the_cut_is_found__503_at_once():
         deaf(member)
         await until(lambda: member.host.leader_of(GROUP) is None)
         member.submit(sink, 1)
-        assert not sink.answers
+        assert not sink.responses
         member.host.forwarder.expect_leader(False)
         assert sink.statuses == {1: 503}
 

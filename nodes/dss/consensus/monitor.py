@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from dss.consensus.host import Host
 
 
-class Watcher:
+class Monitor:
     """A service that runs `_run` as a background task from `start` until `stop`."""
 
     def __init__(self, host: Host) -> None:
@@ -18,7 +18,7 @@ class Watcher:
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        self._task = self._host.loop.create_task(self._watch())
+        self._task = self._host.loop.create_task(self._run())
 
     async def stop(self) -> None:
         if self._task is not None:
@@ -33,6 +33,6 @@ class Watcher:
         """
         return None
 
-    async def _watch(self) -> None:
+    async def _run(self) -> None:
         """Run the monitoring loop until the task is cancelled."""
         raise NotImplementedError

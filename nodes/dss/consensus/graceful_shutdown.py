@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from dss.consensus.host import Host
 
 LEAVING: Final = "node.leaving"
-LOOK_S: Final = 0.01
+POLL_INTERVAL_S: Final = 0.01
 """The interval between checks during a shutdown. Polling is acceptable for this short phase."""
 DRAIN_MS: Final = 1_500
 """The maximum time to wait for in-flight requests after leadership has been transferred.
@@ -32,7 +32,7 @@ It does not end immediately, because peers keep forwarding here until they learn
 """
 
 
-class PlannedStop:
+class GracefulShutdown:
     """Runs this node's graceful shutdown, and tracks which peers are shutting down."""
 
     def __init__(self, host: Host, links: Links) -> None:
@@ -49,34 +49,38 @@ class PlannedStop:
             self._links.cast(node_id, LEAVING, b"")
         led: dict[int, int] = {}
         until_ms = host.now_ms() + host.settings.election_max_ms
-        while host.now_ms() < until_ms and not host.stopped and self._leading():
-            self._pass_on(led)
-            await asyncio.sleep(LOOK_S)
+        while host.now_ms() < until_ms and not host.stopped and self._transferable_groups():
+            self._start_transfers(led)
+            await asyncio.sleep(POLL_INTERVAL_S)
         busy_ms = host.now_ms()
         until_ms = busy_ms + DRAIN_MS
         while host.now_ms() < until_ms and not host.stopped:
-            if self._pass_on(led) or self._owes():
+            if self._start_transfers(led) or self._has_requests_in_flight():
                 busy_ms = host.now_ms()
-            elif not any(map(self._heirs, led)) or host.now_ms() - busy_ms >= DRAIN_QUIET_MS:
+            elif not any(map(self._successors, led)) or host.now_ms() - busy_ms >= DRAIN_QUIET_MS:
                 break
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def is_leaving(self, node_id: str | None) -> bool:
         """Return True if the node has announced that it is shutting down."""
         return node_id in self._leaving
 
-    def _leading(self) -> list[int]:
+    def _transferable_groups(self) -> list[int]:
         """Return the groups that this node leads and that have a possible successor."""
         return [gid for gid in self._host.engine.groups
-                if self._host.is_leader(gid) and self._heirs(gid)]  # fmt: skip
+                if self._host.is_leader(gid) and self._successors(gid)]  # fmt: skip
 
-    def _pass_on(self, led: dict[int, int]) -> bool:
+    def _start_transfers(self, led: dict[int, int]) -> bool:
         """Start a leader transfer for each group, once per term. Return True if any was started.
 
         `led` records, by group id, the term in which a transfer was last started.
         """
         engine = self._host.engine
-        new = [gid for gid in self._leading() if led.get(gid) != engine.groups[gid].raft.term]
+        new = [
+            gid
+            for gid in self._transferable_groups()
+            if led.get(gid) != engine.groups[gid].raft.term
+        ]
         for gid in new:
             led[gid] = engine.groups[gid].raft.term
             engine.post_event(gid, fx.Transfer(self._target(gid)))
@@ -85,7 +89,7 @@ class PlannedStop:
     def _voters(self, gid: int) -> list[str]:
         return list(self._host.engine.groups[gid].raft.membership.voters)
 
-    def _heirs(self, gid: int) -> list[str]:
+    def _successors(self, gid: int) -> list[str]:
         """Return the other voters that are connected and not shutting down."""
         return [
             voter
@@ -97,10 +101,10 @@ class PlannedStop:
 
     def _target(self, gid: int) -> str | None:
         """Return the transfer target, or None to let Raft choose if all voters are eligible."""
-        heirs = self._heirs(gid)
-        return None if len(heirs) == len(self._voters(gid)) - 1 else heirs[0]
+        successors = self._successors(gid)
+        return None if len(successors) == len(self._voters(gid)) - 1 else successors[0]
 
-    def _owes(self) -> bool:
+    def _has_requests_in_flight(self) -> bool:
         """Return True if any request is in flight in a group that can still commit."""
         host = self._host
         return any(
@@ -114,12 +118,12 @@ class PlannedStop:
         if gid not in self._host.engine.groups:
             return False
         membership = self._host.engine.groups[gid].raft.membership
-        here = [
+        connected = [
             voter
             for voter in membership.voters
             if voter == self._host.node_id or self._links.peer(voter) is not None
         ]
-        return len(here) >= membership.quorum
+        return len(connected) >= membership.quorum
 
     def _on_leaving(self, peer: Peer, body: bytes) -> None:
         self._leaving[peer.node_id] = None

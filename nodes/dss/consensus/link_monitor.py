@@ -25,26 +25,26 @@ from dss.transport.reachability import ECHO
 
 log = logging.getLogger("dss.transport")
 
-LOOKS: Final = 6
+CHECKS: Final = 6
 """The number of checks that must see traffic but no ping response before a link counts as one-way.
 
 The checks are spread evenly over the allowed time, so a long pause of either node counts only once.
 """
-ECHO_MS_MAX: Final = 10_000
+PING_TIMEOUT_MS: Final = 10_000
 """The timeout of a ping, after which a new one is sent."""
 
 
-class _Watch(msgspec.Struct):
+class _PeerState(msgspec.Struct):
     """The monitoring state for one peer from which this node awaits responses."""
 
-    asked: asyncio.Future[bytes] | None = None
+    ping: asyncio.Future[bytes] | None = None
     frames: int = 0
     """The number of frames received from the peer as of the last check."""
-    looks: int = 0
+    checks: int = 0
     """The number of checks since the ping was sent that saw new traffic from the peer."""
 
 
-class LinkWatch:
+class LinkMonitor:
     """Pings the peers from which this node awaits responses, to detect one-way links.
 
     Args:
@@ -59,37 +59,37 @@ class LinkWatch:
         loop: asyncio.AbstractEventLoop,
         *,
         allowed_ms: int,
-        owes: Callable[[str], bool],
-        changed: Callable[[str, bool], None],
+        awaits_response: Callable[[str], bool],
+        on_change: Callable[[str, bool], None],
     ) -> None:
         self._links = links
         self._loop = loop
         self._allowed_ms = allowed_ms
-        self._owes = owes
-        self._changed = changed
-        self._watched: dict[str, _Watch] = {}
-        self._deaf: dict[str, None] = {}
+        self._awaits_response = awaits_response
+        self._on_change = on_change
+        self._watched: dict[str, _PeerState] = {}
+        self._unreachable: dict[str, None] = {}
         self._timer: asyncio.TimerHandle | None = None
         links.on_call(ECHO, _echo)
 
-    def hears(self, node_id: str) -> bool:
+    def is_reachable(self, node_id: str) -> bool:
         """Return False if this node's messages to `node_id` are known to be getting lost."""
-        return node_id not in self._deaf
+        return node_id not in self._unreachable
 
     def watch(self, node_id: str) -> None:
         """Start monitoring `node_id`, because this node now awaits a response from it."""
         if node_id in self._watched:
             return
-        self._watched[node_id] = _Watch()
-        if node_id in self._deaf:
-            self._ask(node_id)  # Ping immediately, to notice a recovery as early as possible.
+        self._watched[node_id] = _PeerState()
+        if node_id in self._unreachable:
+            self._send_ping(node_id)  # Ping immediately, to notice a recovery as early as possible.
         if self._timer is None:
             self._arm()
 
     def link_changed(self, node_id: str) -> None:
         """Reset the peer's state, because its link is down or has just passed a handshake."""
         self._watched.pop(node_id, None)
-        self._deaf.pop(node_id, None)
+        self._unreachable.pop(node_id, None)
 
     def close(self) -> None:
         if self._timer is not None:
@@ -97,52 +97,52 @@ class LinkWatch:
             self._timer = None
 
     def _arm(self) -> None:
-        self._timer = self._loop.call_later(self._allowed_ms / LOOKS / 1000, self._look)
+        self._timer = self._loop.call_later(self._allowed_ms / CHECKS / 1000, self._check)
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         self._timer = None
-        for node_id, watch in list(self._watched.items()):
-            if watch.asked is None:
-                if self._owes(node_id):
-                    self._ask(node_id)
+        for node_id, state in list(self._watched.items()):
+            if state.ping is None:
+                if self._awaits_response(node_id):
+                    self._send_ping(node_id)
                 else:
                     del self._watched[node_id]
                 continue
             frames = self._links.frames_from(node_id)
-            if frames != watch.frames and not self._links.unsent_bytes(node_id):
-                watch.looks += 1
-            watch.frames = frames
-            if watch.looks >= LOOKS and node_id not in self._deaf:
-                self._deaf[node_id] = None
+            if frames != state.frames and not self._links.unsent_bytes(node_id):
+                state.checks += 1
+            state.frames = frames
+            if state.checks >= CHECKS and node_id not in self._unreachable:
+                self._unreachable[node_id] = None
                 log.warning(
                     "%s is heard, but has not heard this node for %d ms: the link carries one "
                     "way only",
                     node_id,
                     self._allowed_ms,
                 )
-                self._changed(node_id, False)
+                self._on_change(node_id, False)
         if self._watched and self._timer is None:
             self._arm()
 
-    def _ask(self, node_id: str) -> None:
-        watch = self._watched[node_id]
-        watch.looks = 0
-        watch.frames = self._links.frames_from(node_id)
-        watch.asked = asked = self._links.call(node_id, ECHO, b"", ECHO_MS_MAX)
-        asked.add_done_callback(lambda _: self._answered(node_id, asked))
+    def _send_ping(self, node_id: str) -> None:
+        state = self._watched[node_id]
+        state.checks = 0
+        state.frames = self._links.frames_from(node_id)
+        state.ping = ping = self._links.call(node_id, ECHO, b"", PING_TIMEOUT_MS)
+        ping.add_done_callback(lambda _: self._on_ping_done(node_id, ping))
 
-    def _answered(self, node_id: str, asked: asyncio.Future[bytes]) -> None:
-        error = asked.exception()
-        watch = self._watched.get(node_id)
-        if watch is None or watch.asked is not asked:
+    def _on_ping_done(self, node_id: str, ping: asyncio.Future[bytes]) -> None:
+        error = ping.exception()
+        state = self._watched.get(node_id)
+        if state is None or state.ping is not ping:
             return  # The ping was sent on a link that no longer exists.
-        watch.asked = None
+        state.ping = None
         if isinstance(error, Indeterminate | Unavailable):
             return  # The ping failed. The next check retries if a response is still awaited.
-        if node_id in self._deaf:
-            del self._deaf[node_id]
+        if node_id in self._unreachable:
+            del self._unreachable[node_id]
             log.info("%s hears this node again", node_id)
-            self._changed(node_id, True)
+            self._on_change(node_id, True)
 
 
 def _echo(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:

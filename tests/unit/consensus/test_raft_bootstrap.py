@@ -11,7 +11,7 @@ from waiting import until
 
 from dss.base.errors import NoQuorum
 from dss.base.ids import LOCK_GROUP
-from dss.consensus.founding import GROUPS
+from dss.consensus.bootstrap import GROUPS
 from dss.core.raft.messages import Configuration, Member
 from dss.storage.identity import DataDir
 from dss.storage.wal import Wal
@@ -25,16 +25,16 @@ def test_one_node_is_missing__nobody_founds_until_it_comes(tmp_path):
         await start(first, second)
         await until(lambda: first.links.peer("lock-2") is not None)
         await asyncio.sleep(0.4)
-        assert not first.founded
-        assert not second.founded
-        assert "lock-3" in first.founding.readiness()
-        assert "waiting for lock-1" in second.founding.readiness()
+        assert not first.bootstrapped
+        assert not second.bootstrapped
+        assert "lock-3" in first.bootstrap.readiness()
+        assert "waiting for lock-1" in second.bootstrap.readiness()
         await start(third)
-        await until(lambda: all(node.founded for node in cluster))
+        await until(lambda: all(node.bootstrapped for node in cluster))
         await until(lambda: all(map(serves, cluster)))
         assert first.members() == {node.name: node.incarnation for node in cluster}
         assert second.members() == third.members() == first.members()
-        assert all(node.founding.readiness() is None for node in cluster)
+        assert all(node.bootstrap.readiness() is None for node in cluster)
         assert (await second.host.call(LOCK_GROUP, Add(1)))[0] == 200
 
     run_with_lock_nodes(tmp_path, scenario)
@@ -43,13 +43,13 @@ def test_one_node_is_missing__nobody_founds_until_it_comes(tmp_path):
 def test_restart_of_all__the_same_groups_without_the_founder(tmp_path):
     async def scenario(cluster, start, stop):
         await start(*cluster)
-        await until(lambda: all(node.founded for node in cluster))
+        await until(lambda: all(node.bootstrapped for node in cluster))
         await until(lambda: all(map(serves, cluster)))
         members = cluster[0].members()
         assert (await cluster[0].host.call(LOCK_GROUP, Add(7)))[0] == 200
         await stop(*cluster)
         await start(*cluster[1:])
-        assert all(node.founded for node in cluster[1:])
+        assert all(node.bootstrapped for node in cluster[1:])
         await until(lambda: all(map(serves, cluster[1:])))
         assert cluster[1].members() == members
         assert (await cluster[2].host.call(LOCK_GROUP, Add(8)))[0] == 200
@@ -64,7 +64,7 @@ def test_wiped_member__not_readmitted_and_says_so(tmp_path, caplog):
     async def scenario(cluster, start, stop):
         first, _, third = cluster
         await start(*cluster)
-        await until(lambda: all(node.founded for node in cluster))
+        await until(lambda: all(node.bootstrapped for node in cluster))
         await stop(first, third)
         before = third.incarnation
         shutil.rmtree(third.folder)
@@ -72,9 +72,9 @@ def test_wiped_member__not_readmitted_and_says_so(tmp_path, caplog):
         assert third.incarnation != before
         await until(lambda: "its data directory was lost" in caplog.text)
         await until(lambda: serves(first))
-        assert not third.founded
+        assert not third.bootstrapped
         assert third.host.engine.groups == {}
-        assert "re-admitted" in third.founding.readiness()
+        assert "re-admitted" in third.bootstrap.readiness()
         assert first.members()["lock-3"] == before
         with pytest.raises(NoQuorum):
             await third.host.call(LOCK_GROUP, Add(1))
@@ -87,12 +87,12 @@ def test_wiped_founder__founds_nothing_beside_the_living_cluster(tmp_path):
     async def scenario(cluster, start, stop):
         first, second, third = cluster
         await start(*cluster)
-        await until(lambda: all(node.founded for node in cluster))
+        await until(lambda: all(node.bootstrapped for node in cluster))
         await stop(first)
         shutil.rmtree(first.folder)
         await start(first)
-        await until(lambda: "re-admission" in (first.founding.readiness() or ""))
-        assert not first.founded
+        await until(lambda: "re-admission" in (first.bootstrap.readiness() or ""))
+        assert not first.bootstrapped
         await until(lambda: serves(second))
         assert (await third.host.call(LOCK_GROUP, Add(1)))[0] == 200
 
@@ -108,7 +108,7 @@ def test_record_with_another_incarnation__not_adopted(tmp_path):
             voters = (Member("lock-1", first.incarnation), Member("lock-2", told))
             body = Configuration(voters)
             await _offer(first, "lock-2", body)
-            assert second.founded is adopted
+            assert second.bootstrapped is adopted
         _, recovered = _disk_of(second)
         assert sorted(recovered) == sorted(GROUPS)
 
@@ -122,7 +122,7 @@ def test_offer_of_a_node_that_is_not_the_founder__not_adopted(tmp_path):
         await until(lambda: third.links.peer("lock-2") is not None)
         voters = (Member("lock-2", second.incarnation), Member("lock-3", third.incarnation))
         await _offer(third, "lock-2", Configuration(voters))
-        assert not second.founded
+        assert not second.bootstrapped
 
     run_with_lock_nodes(tmp_path, scenario)
 
@@ -158,10 +158,10 @@ def test_power_fails_within_the_founding_write__finished_at_the_next_start(tmp_p
         wal.close()
         data.close()
         await start(second)
-        assert second.founded
+        assert second.bootstrapped
         await until(lambda: all(second.host.is_leader(gid) for gid in GROUPS))
         await stop(second)
         await start(second)
-        assert second.founded
+        assert second.bootstrapped
 
     run_with_lock_nodes(tmp_path, scenario)
