@@ -62,7 +62,7 @@ def test_follower_is_not_heard__its_writes_end_soon_and_its_waits_go_on(
     assert sent_s < SOON_S
     later, later_s = timed_write(near)
     assert (later.status, later.body["code"]) == (503, "no_quorum"), later
-    assert "does not hear" in later.body["detail"]
+    assert "is not receiving" in later.body["detail"]
     assert later_s < SOON_S
 
     assert not waited, f"the leader has this one, and the follower hears its end: {waited[0].body}"

@@ -107,7 +107,7 @@ def test_leader_is_removed_and_added_again__it_hands_over_first(trio: Cluster) -
     assert all(len(group) == 2 for group in listed(reply.body))
     ready = wait_until("it answers", lambda: request("GET", f"{trio.url(leader)}/readyz"), 30)
     assert ready.status == 503
-    assert "no member of group" in json.dumps(ready.body)
+    assert "no longer a member of group" in json.dumps(ready.body)
     other = trio.lock_leader()
     assert other != leader
     assert write(trio.url(other), "two-are-left") == 200

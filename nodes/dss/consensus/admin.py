@@ -83,7 +83,7 @@ class RaftAdmin:
         if boot_id is not None and boot_id != self._boot_id:
             raise Conflict(
                 "boot_mismatch",
-                f"{self._node_id} has been restarted since: it is {self._boot_id}, not {boot_id}",
+                f"{self._node_id} has restarted: its boot id is {self._boot_id}, not {boot_id}",
                 boot_id=self._boot_id,
             )
         if wait_ms is None:
@@ -95,8 +95,8 @@ class RaftAdmin:
         if not host.backoff(group, wait_ms):
             raise Conflict(
                 "not_candidate",
-                f"{self._node_id} does not stand for election in group {group}: it is "
-                f"{raft.role}, the leader is {raft.leader}",
+                f"{self._node_id} is not a candidate in group {group}: its role is {raft.role}, "
+                f"and the leader is {raft.leader}",
                 leader=raft.leader,
             )
         return before
@@ -141,5 +141,5 @@ class RaftAdmin:
 
     def _member_of(self, group: int) -> Host:
         if self._host is None or group not in self._host.engine.groups:
-            raise NotFound(f"{self._node_id} has no member of group {group}")
+            raise NotFound(f"{self._node_id} does not have group {group}")
         return self._host

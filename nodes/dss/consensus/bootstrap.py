@@ -100,7 +100,7 @@ class Bootstrap:
         self._adopting: dict[asyncio.Task[None], None] = {}
         self._lost: dict[str, str] = {}
         self.bootstrapped = asyncio.Event()
-        self.waiting_for = "the lock nodes to answer"
+        self.waiting_for = "the other lock nodes to respond"
         links.on_call(STATUS, self._on_status)
         links.on_call(RESTORE, self._on_restore)
         links.on_call("found.adopt", self._on_adopt)
@@ -113,7 +113,7 @@ class Bootstrap:
                 # A crash interrupted the single write that creates both groups. This node has
                 # therefore never acknowledged anything in either group, and can safely complete the
                 # write now.
-                log.warning("finishing a founding that was cut short")
+                log.warning("completing an interrupted bootstrap")
             await self._create(self._host.engine.groups[opened[0]].configuration)
         if self._config.node_id == self._coordinator:
             self._task = asyncio.get_running_loop().create_task(self._coordinate())
@@ -132,10 +132,10 @@ class Bootstrap:
         if self.bootstrapped.is_set():
             return self._non_member_reason() or self._lagging_reason()
         if self._config.node_id == self._coordinator:
-            return f"not founded: waiting for {self.waiting_for}"
+            return f"not bootstrapped: waiting for {self.waiting_for}"
         return (
-            f"not a member yet: waiting for {self._coordinator} to found the cluster, or, if this "
-            "node's data directory was lost, to be re-admitted: dss members replace "
+            f"not a member yet: waiting for {self._coordinator} to bootstrap the cluster. If this "
+            "node's data directory was lost, it must be re-admitted: dss members replace "
             f"{self._config.node_id}"
         )
 
@@ -152,7 +152,7 @@ class Bootstrap:
                 return f"joined group {gid}, waiting for its log"
             if not membership.is_member or raft.removed_at:
                 me = self._config.node_id
-                return f"no member of group {gid} any longer: stop it, or dss members add {me}"
+                return f"no longer a member of group {gid}: stop this node, or dss members add {me}"
         return None
 
     @property
@@ -193,8 +193,8 @@ class Bootstrap:
                 return
             else:
                 log.error(
-                    "%s founded the cluster with another incarnation of this node: its data "
-                    "directory was lost; it must be re-admitted",
+                    "%s bootstrapped the cluster with another incarnation of this node: its data "
+                    "directory was lost, so it must be re-admitted with dss members replace",
                     peer.node_id,
                 )
         reply(200, self._status())
@@ -206,11 +206,11 @@ class Bootstrap:
         """
         incarnation = msgspec.msgpack.decode(body, type=str)
         if (self._config.role_of(peer.node_id) or peer.role) != "lock":
-            raise Invalid(f"{peer.node_id} is no lock node")
+            raise Invalid(f"{peer.node_id} is not a lock node")
         if incarnation != self._host.incarnation or self.bootstrapped.is_set():
             reply(200, self._status())
             return
-        log.info("%s lets this node join", peer.node_id)
+        log.info("joining the cluster at the request of %s", peer.node_id)
         task = asyncio.get_running_loop().create_task(self._adopt(Configuration(()), None, reply))
         self._adopting[task] = None
         task.add_done_callback(self._adopting.pop)
@@ -224,7 +224,7 @@ class Bootstrap:
     ) -> None:
         await self._create(configuration, origin)
         if configuration.voters:
-            log.info("adopted the founding record of %s", self._coordinator)
+            log.info("adopted the bootstrap record of %s", self._coordinator)
         reply(200, self._status())
 
     async def _create(self, configuration: Configuration, origin: Origin | None = None) -> None:
@@ -288,8 +288,8 @@ class Bootstrap:
             return
         if len(self._voters) % 2 == 0:
             self.waiting_for = (
-                f"RAFT_PEERS with an odd number of lock nodes: {len(self._voters)} tolerate no "
-                "more failures than one less"
+                f"RAFT_PEERS to list an odd number of lock nodes: {len(self._voters)} nodes "
+                f"tolerate no more failures than {len(self._voters) - 1}"
             )
             return
         if blocker := await self._restore_blocker(statuses):
@@ -298,8 +298,8 @@ class Bootstrap:
         origin = self._seeding.new_origin() if self._seeding else None
         if self._seeding and origin is None:
             self.waiting_for = (
-                f"a right clock: tokens begin at the time, and that of {me} is before backup "
-                f"{self._backup} or its tokens, or far in the future"
+                "a correct clock: fencing tokens start at the current time, and the clock of "
+                f"{me} is behind backup {self._backup} or its tokens, or far in the future"
             )
             return
         if self._host.split_vote is not None:
@@ -310,7 +310,7 @@ class Bootstrap:
             Configuration(tuple(Member(node, incarnations[node]) for node in self._voters)), origin
         )
         if self.bootstrapped.is_set():
-            log.info("founded the cluster with %s", ", ".join(self._voters))
+            log.info("bootstrapped the cluster with %s", ", ".join(self._voters))
 
     async def _restore_blocker(self, statuses: dict[str, BootstrapStatus]) -> str:
         """Return what keeps the nodes from starting with the same backup (or none), or ""."""
@@ -360,8 +360,9 @@ class Bootstrap:
         if self._lost.get(member.node_id) != status.incarnation:
             self._lost[member.node_id] = status.incarnation
             log.warning(
-                "%s is empty and has incarnation %s, the cluster was founded with %s: its data "
-                "directory was lost; it must be re-admitted and does not vote until then",
+                "%s is empty and has incarnation %s, but the cluster was bootstrapped with %s: "
+                "its data directory was lost; it cannot vote until it is re-admitted with dss "
+                "members replace",
                 member.node_id,
                 status.incarnation[:8],
                 member.incarnation[:8],

@@ -80,5 +80,9 @@ class BridgeMonitor(Monitor):
             best = max(reach, key=reach.__getitem__, default="")
             own = 1 + sum(voter in reachable for voter in voters)
             if best and reach[best] > own and host.is_leader(group):
-                log.info("%s reaches more of group %d: it is to lead", best, group)
+                log.info(
+                    "transferring leadership to %s, which can reach more voters of group %d",
+                    best,
+                    group,
+                )
                 host.transfer(group, best)

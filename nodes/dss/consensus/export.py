@@ -37,7 +37,7 @@ async def export(host: Host, gid: int) -> AsyncIterator[Export]:
         exported = future.result() if future.done() else None
         if exported is None:
             raise Unavailable(
-                f"{host.node_id} is busy with another snapshot of group {gid}, or stops",
+                f"{host.node_id} is busy with another snapshot of group {gid}, or is stopping",
                 retry_after_ms=500,
             )
         yield exported

@@ -149,7 +149,7 @@ class Forwarder:
         if is_reachable:
             self._release_for(node_id)
         else:
-            self._fail_all(node_id, "it does not hear this node any more")
+            self._fail_all(node_id, "it is no longer receiving this node's messages")
 
     def _release_for(self, leader: str) -> None:
         for group in [g for g in self._backlog.groups() if self._host.leader_of(g) == leader]:
@@ -183,7 +183,7 @@ class Forwarder:
         now_ms = self._host.now_ms()
         late = [fid for fid, out in self._outgoing.items() if out.deadline_ms <= now_ms]
         for forward_id in late:
-            self._fail_indeterminate(forward_id, "it has not answered in time")
+            self._fail_indeterminate(forward_id, "it did not respond in time")
             self._expire_blocked(forward_id)
         if self._outgoing:
             self._sweep_timer = self._host.loop.call_later(SWEEP_EVERY_S, self._sweep)
@@ -244,7 +244,7 @@ class Forwarder:
             if code == "overloaded":
                 body = {
                     "code": "overloaded",
-                    "message": "too many writes wait for a quorum; repeat later",
+                    "message": "too many writes are waiting for a quorum; retry later",
                     "retry_after_ms": 100,
                 }
                 batch.respond(503, body)
@@ -254,7 +254,7 @@ class Forwarder:
                 self._route(batch)
 
     def _refuse_all(self, batch: Batch) -> None:
-        message = f"{self._host.node_id} stops; nothing was done"
+        message = f"{self._host.node_id} is stopping; nothing was done"
         batch.respond(503, {"code": "unavailable", "message": message})
 
     def groups_in_flight(self) -> list[int]:
@@ -272,7 +272,7 @@ class Forwarder:
             self._sweep_timer.cancel()
             self._sweep_timer = None
         for forward_id in list(self._outgoing):
-            self._fail_indeterminate(forward_id, f"{self._host.node_id} stops")
+            self._fail_indeterminate(forward_id, f"{self._host.node_id} is stopping")
         self._outgoing.clear()  # The engine responds to the blocked requests.
         for group in self._backlog.groups():
             for batch in self._backlog.take(group):
@@ -303,7 +303,11 @@ class Forwarder:
         for rid, command_id in out.blocked.items():
             if self._host.remove_wait(out.group, command_id):
                 out.sink.respond(
-                    rid, 504, _indeterminate_body(out.leader, "its wait did not end in time")
+                    rid,
+                    504,
+                    _indeterminate_body(
+                        out.leader, "the request was still blocked at its deadline"
+                    ),
                 )
         out.sink.flush()
 
@@ -375,6 +379,6 @@ class Forwarder:
 def _indeterminate_body(leader: str, reason: str) -> dict[str, Any]:
     return {
         "code": Indeterminate.code,
-        "message": f"sent to {leader}, but {reason}: the write may or may not happen; "
-        "read the state, or repeat it if it is idempotent",
+        "message": f"forwarded to {leader}, but {reason}: the write may or may not take effect; "
+        "read the state, or retry if the write is idempotent",
     }

@@ -45,7 +45,9 @@ class GroupViews:
 
     async def read(self, group: int) -> None:
         if self.stopped:
-            raise Unavailable(f"{self.node_id} stops", retry_after_ms=self.settings.election_max_ms)
+            raise Unavailable(
+                f"{self.node_id} is stopping", retry_after_ms=self.settings.election_max_ms
+            )
         if not self.is_leader(group):
             raise self.no_quorum(group)
         future: asyncio.Future[bool] = self.loop.create_future()
@@ -69,11 +71,11 @@ class GroupViews:
         if leader is None or leader == self.node_id:
             reason = f"no leader with a quorum is known for group {group}"
         elif self.links.peer(leader) is None:
-            reason = f"{leader} led group {group} when last heard, and cannot be reached"
+            reason = f"{leader}, the last known leader of group {group}, cannot be reached"
         elif not self.forwarder.is_reachable(leader):
-            reason = f"{leader} leads group {group}, and does not hear this node"
+            reason = f"{leader} leads group {group}, but is not receiving this node's messages"
         else:
-            reason = f"{leader} is said to lead group {group}, and does not take requests yet"
+            reason = f"{leader} is the leader of group {group}, but is not accepting requests yet"
         return NoQuorum(
             f"{reason}; nothing was done",
             retry_after_ms=self.settings.election_max_ms,

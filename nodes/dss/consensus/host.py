@@ -193,7 +193,7 @@ class Host(GroupViews):
             self._offloads -= 1
             error = result.exception()
             if error is not None:
-                self._fail(f"writing beside the log failed: {error}")
+                self._fail(f"a background disk operation failed: {error}")
             elif not self._stopped:
                 try:
                     done()
@@ -271,7 +271,7 @@ class Host(GroupViews):
         if self._stopped:
             return
         self._stopped = True
-        log.error("%s; this node stops", reason, exc_info=defect)
+        log.error("%s; this node is stopping", reason, exc_info=defect)
         self._stop_node(reason)
         self._abandon()
 
@@ -279,7 +279,7 @@ class Host(GroupViews):
         """Fail all outstanding requests, so that no client waits on a stopped node."""
         self.forwarder.close()
         self.engine.abandon()
-        self._calls.close(f"{self.node_id} stops: the write may or may not happen")
+        self._calls.close(f"{self.node_id} is stopping: the write may or may not take effect")
 
     def _arm(self) -> None:
         """Set the timer for the engine's next deadline, unless it already fires by then."""
@@ -340,7 +340,7 @@ class Host(GroupViews):
 
     def _prepare(self) -> None:
         if not self._wal.prepare() and self._wal.prepare_error:
-            log.warning("no spare log segment: %s", self._wal.prepare_error)
+            log.warning("could not prepare a spare log segment: %s", self._wal.prepare_error)
 
     def start(self) -> None:
         """Start the engine's timer. Groups may be opened before or after this call."""
@@ -454,5 +454,5 @@ class Host(GroupViews):
         cycle = self.engine.cycles + (1 if self.engine.pending else 0)
         while self.engine.cycles_finished < cycle:
             if self._stopped:
-                raise Unavailable(f"{self.node_id} stops")
+                raise Unavailable(f"{self.node_id} is stopping")
             await asyncio.sleep(0.001)  # This wait is rare, so polling is simpler than an event.

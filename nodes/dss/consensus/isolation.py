@@ -48,7 +48,7 @@ class IsolationMonitor(Monitor):
         if not self._isolated:
             return None
         return NoQuorum(
-            f"{self._host.node_id} is cut off from the nodes that it serves with: ask another one",
+            f"{self._host.node_id} is cut off from the other nodes: retry on another node",
             retry_after_ms=self._host.settings.election_max_ms,
         )
 
@@ -80,10 +80,10 @@ class IsolationMonitor(Monitor):
         self._isolated = isolated
         self._host.forwarder.expect_leader(not isolated)
         if isolated:
-            log.warning("cut off from the other nodes: clients are sent to them")
+            log.warning("cut off from the other nodes: redirecting clients to them")
             self._on_isolated()
         else:
-            log.info("not cut off any more")
+            log.info("no longer cut off from the other nodes")
 
     def _reaches_leader(self) -> bool:
         """Return True if the leader of any group is reachable, or if there are no groups yet."""

@@ -51,7 +51,9 @@ class LevelUpgrader:
         def done(code: str) -> None:
             del self._under_way[gid]
             if code:
-                log.info("group %d is not raised to feature level %d yet: %s", gid, level, code)
+                log.info(
+                    "group %d could not be raised to feature level %d yet: %s", gid, level, code
+                )
 
         self._host.engine.raise_level(gid, level, done)
 

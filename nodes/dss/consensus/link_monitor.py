@@ -115,8 +115,8 @@ class LinkMonitor:
             if state.checks >= CHECKS and node_id not in self._unreachable:
                 self._unreachable[node_id] = None
                 log.warning(
-                    "%s is heard, but has not heard this node for %d ms: the link carries one "
-                    "way only",
+                    "one-way link: messages from %s arrive, but it has not received this node's "
+                    "messages for %d ms; check firewalls and load balancers",
                     node_id,
                     self._allowed_ms,
                 )
@@ -141,7 +141,7 @@ class LinkMonitor:
             return  # The ping failed. The next check retries if a response is still awaited.
         if node_id in self._unreachable:
             del self._unreachable[node_id]
-            log.info("%s hears this node again", node_id)
+            log.info("%s is receiving this node's messages again", node_id)
             self._on_change(node_id, True)
 
 

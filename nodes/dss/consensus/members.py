@@ -112,15 +112,15 @@ class RaftMembers:
         view = await self.view()
         if not any(node_id == m["node_id"] for g in view["groups"] for m in g["members"]):
             self._refuse_other_roles(node_id)
-            raise NotFound(f"{node_id} is a member of no group of the lock nodes")
+            raise NotFound(f"{node_id} is not a member of the lock nodes' groups")
         return await self._in_all_groups(_Step(REMOVE, GROUPS[0], node_id))
 
     def _refuse_other_roles(self, node_id: str) -> None:
         role = self._role_of(node_id)
         if role == "queue":
             raise Invalid(
-                f"{node_id} is a queue node: it belongs to no group of the lock nodes; "
-                "POST /v1/queue-nodes, or dss members, changes what it carries"
+                f"{node_id} is a queue node, so it is not in the lock nodes' groups; use POST "
+                "/v1/queue-nodes or dss members to change its partitions"
             )
         if role == "cache":
             raise Invalid(f"{node_id} is a cache node: it belongs to no Raft group; just start it")
@@ -178,7 +178,7 @@ class RaftMembers:
     def _on_call(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         step = _step.decode(body)
         if self._role_of(peer.node_id) != "lock":
-            raise Invalid(f"{peer.node_id} is no lock node")
+            raise Invalid(f"{peer.node_id} is not a lock node")
         task = asyncio.get_running_loop().create_task(self._reply(step, reply))
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
@@ -245,10 +245,10 @@ class RaftMembers:
             return  # The leader is already a member.
         peer = self._links.peer(node_id)
         if peer is None:
-            reason = self._links.links().get(node_id, {}).get("reason") or "it has not come"
+            reason = self._links.links().get(node_id, {}).get("reason") or "it has not connected"
             raise Unavailable(
                 f"{node_id} has no link to {self._host.node_id} ({reason}): start it first, with "
-                "RAFT_PEERS as the others have it, and itself in it",
+                "a RAFT_PEERS that lists the existing lock nodes and the node itself",
                 retry_after_ms=1_000,
             )
         member = Member(node_id, peer.incarnation)
@@ -263,7 +263,7 @@ class RaftMembers:
             joined = await self._links.call(node_id, JOIN, body, CALL_TIMEOUT_MS)
             if _status.decode(joined).empty:
                 raise Conflict(
-                    "not_empty", f"{node_id} did not join: it is being founded, or has a new disk"
+                    "not_empty", f"{node_id} did not join: it is bootstrapping, or has a new disk"
                 )
         await self._change(group, member, remove=False, feature_level=peer.feature_level)
 
@@ -282,8 +282,8 @@ class RaftMembers:
         if len(raft.membership.voters) == 1:
             raise Conflict(
                 "last_voter",
-                f"{self._host.node_id} is the only voter of group {group}: without it the group's "
-                "data has nobody; add another member first",
+                f"{self._host.node_id} is the only voter of group {group}, so removing it would "
+                "lose the group's data; add another member first",
             )
         self._host.transfer(group, None)
         loop = asyncio.get_running_loop()
@@ -306,19 +306,19 @@ class RaftMembers:
         node_id = member.node_id
         if code == "indeterminate":
             return Indeterminate(
-                f"the change of {node_id} in group {group} is not committed (yet): look at "
-                "GET /v1/raft/members, and repeat it"
+                f"the membership change for {node_id} in group {group} is not committed yet: "
+                "check GET /v1/raft/members, and retry if necessary"
             )
         text = {
-            "breaks_quorum": f"without {node_id} group {group} would have no quorum: too many of "
-            "the other voters do not answer; bring them back first",
+            "breaks_quorum": f"without {node_id}, group {group} would have no quorum: too many "
+            "of the other voters are not responding; bring them back first",
             "other_incarnation": f"group {group} lists {node_id} with another disk: it was lost or "
             f"replaced; remove {node_id} first, then add it (dss members replace {node_id})",
-            "change_under_way": f"group {group} is just changing its members: repeat it when that "
-            "is committed",
+            "change_under_way": f"another membership change is in progress in group {group}: "
+            "retry once it is committed",
             "feature_level": f"group {group} is at feature level "
             f"{self._host.engine.groups[group].level}, {node_id} supports up to "
             f"{self._supports(node_id)}: start it with the release that the other nodes run (and "
             "without FEATURE_LEVEL_MAX), then add it",
-        }.get(code, f"group {group} cannot change its members now ({code}): repeat it")
+        }.get(code, f"group {group} cannot change its members now ({code}): retry later")
         return Conflict(code, text, leader=self._host.leader_of(group))

@@ -42,24 +42,24 @@ def register(registry: Registry, host: Host) -> None:
     )
     registry.gauge(
         "dss_raft_feature_level",
-        "Feature level at which the group's machine behaves here.",
+        "Feature level of the group's state machine on this node.",
         lambda: {(str(gid),): group.machine.level for gid, group in engine.groups.items()},
         ("group",),
     )
     registry.gauge(
         "dss_raft_feature_level_supported",
-        "Newest feature level that this node supports, as it is set up.",
+        "Highest feature level that this node is configured to support.",
         lambda: engine.feature_level,
     )
     registry.gauge(
         "dss_raft_has_leader",
-        "1 where a leader of the group is known.",
+        "1 if this node knows the leader of the group.",
         lambda: {(str(gid),): int(host.leader_of(gid) is not None) for gid in engine.groups},
         ("group",),
     )
     registry.gauge(
         "dss_raft_quiescent_groups",
-        "Idle groups whose heartbeats and timers rest.",
+        "Idle groups whose heartbeats and timers are suspended.",
         lambda: sum(group.raft.quiescent for group in engine.groups.values()),
     )
     registry.counter_callback(
@@ -98,12 +98,12 @@ def register(registry: Registry, host: Host) -> None:
         ),
         (
             "dss_raft_forwarded_total",
-            "Batches sent on to a leader.",
+            "Batches forwarded to a leader.",
             lambda: host.forwarder.forwarded,
         ),
         (
             "dss_raft_mismatched_incarnations_total",
-            "Messages dropped because the sender's disk is not the one its group knows.",
+            "Responses dropped because the sender is not a member, or has lost its disk.",
             lambda: engine.mismatched_incarnations,
         ),
     ):

@@ -165,6 +165,8 @@ class Seeding:
     async def discard(self) -> None:
         await self._host.durable()
         if self.backup:
-            log.info("this node needs its copy of backup %s no more", self.backup)
+            log.info(
+                "deleting this node's copy of backup %s, which is no longer needed", self.backup
+            )
             self.backup = ""
             self._host.offload(self._seed.remove, lambda: None)

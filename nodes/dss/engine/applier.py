@@ -151,9 +151,9 @@ class Applier:
         group.configuration = members.apply_change(group.configuration, entry)
         level = group.configuration.feature_level
         if level != group.machine.level:
-            assert level > group.machine.level, f"group {group.gid} falls to level {level}"
+            assert level > group.machine.level, f"group {group.gid} dropped to level {level}"
             group.machine.set_level(entry.index, entry.log_ms, level)
-            log.info("group %d: feature level %d from %d on", group.gid, level, entry.index)
+            log.info("group %d: feature level %d as of index %d", group.gid, level, entry.index)
         term, done = group.changes.pop(entry.index, (entry.term, None))
         if done is not None:
             done("" if term == entry.term else "indeterminate")
@@ -169,8 +169,8 @@ class Applier:
     def _fail_indeterminate(self, proposal: Proposal) -> None:
         body = {
             "code": "indeterminate",
-            "message": "the leader changed before the write was committed: it may or may not "
-            "happen; read the state, or repeat it if it is idempotent",
+            "message": "the leader changed before the write was committed: it may or may not take "
+            "effect; read the state, or retry if the write is idempotent",
         }
         self._respond_all(proposal, 504, body)
 
@@ -184,7 +184,7 @@ class Applier:
     def abandon(self) -> None:
         """Fail the outstanding requests of all groups at shutdown. No cycle may follow."""
         for group in self._engine.groups.values():
-            self._abandon(group, "stops")
+            self._abandon(group, "is stopping")
         self.flush()
 
     def abandon_group(self, group: Group) -> None:
@@ -268,8 +268,9 @@ class Applier:
     def _fail_waits(self, group: Group) -> None:
         body = {
             "code": "indeterminate",
-            "message": "this node lost touch with the others while this request waited: it may be "
-            "granted; repeat it: it joins its own place in the line if it still has one",
+            "message": "this node lost contact with its peers while the request was waiting, and "
+            "the request may still be granted; retry it: it keeps its position in the wait queue "
+            "if it still has one",
         }
         for sink, rid in group.waits.take_all():
             sink.respond(rid, 504, body)

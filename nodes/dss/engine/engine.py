@@ -263,11 +263,11 @@ class Engine:
             self._warned[(group.gid, peer)] = incarnation
             known = group.members.get(peer)
             if known is None:  # The peer may have just been removed.
-                log.info("group %d: %s is no member, and is not listened to", group.gid, peer)
+                log.info("group %d: %s is not a member; ignoring its responses", group.gid, peer)
                 return
             log.warning(
-                "group %d: %s has incarnation %s, the group knows %s: its disk was lost or "
-                "replaced; it may not vote until it is re-admitted",
+                "group %d: %s has incarnation %s, but the group lists %s: its disk was lost or "
+                "replaced; it cannot vote until it is re-admitted with dss members replace",
                 group.gid,
                 peer,
                 incarnation[:8],

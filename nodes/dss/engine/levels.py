@@ -51,9 +51,9 @@ def check_level(gid: int, level: int, supported: int) -> None:
 
 def unknown_kind(gid: int, entry: Entry) -> ConfigProblem:
     return ConfigProblem(
-        f"group {gid} has an entry of kind {entry.kind} at index {entry.index}, which a newer "
-        f"release wrote: this one, of feature level {FEATURE_LEVEL}, cannot tell what it means: "
-        "start the newer release"
+        f"group {gid} has an entry of kind {entry.kind} at index {entry.index}, written by a "
+        f"newer release. This release (feature level {FEATURE_LEVEL}) cannot read it: start the "
+        "newer release"
     )
 
 

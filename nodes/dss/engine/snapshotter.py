@@ -146,7 +146,7 @@ class Snapshotter:
             return False
         index, log_ms = group.applied_index, group.applied_log_ms
         term = group.raft.log.term_at(index)
-        assert term is not None, "what is applied is in the log or the snapshot"
+        assert term is not None, "the applied entry must be in the log or the snapshot"
         group.snapshot_busy = True
         group.entries_since_snapshot = 0
         group.applied_bytes = 0
@@ -276,9 +276,10 @@ class Snapshotter:
         self.refused += 1
         self._retry_at[group.gid] = index + self._every_entries
         log.error(
-            "group %d: its state at %d takes %d MiB, a snapshot at most %d: none is saved and the "
-            "log is kept, so watch the disk. Let clients release locks, end sessions, acknowledge "
-            "answers (`ack`), empty queues",
+            "group %d: the state at index %d takes %d MiB, above the snapshot limit of %d MiB. "
+            "No snapshot is saved and the log keeps growing, so watch the disk. To shrink the "
+            "state, have clients release locks, end sessions, acknowledge responses (`ack`) or "
+            "drain queues",
             group.gid,
             index,
             size // limits.MIB,

@@ -182,7 +182,7 @@ def test_broken_invariant_in_a_cycle__the_node_stops_loudly(caplog, threaded):
         leader.submit(sink, 1)
         await until(lambda: leader.reasons)
         assert "the impossible happened" in leader.reasons[0]
-        assert "this node stops" in caplog.text
+        assert "this node is stopping" in caplog.text
         assert "Traceback" in caplog.text
         assert len(leader.reasons) == 1
 

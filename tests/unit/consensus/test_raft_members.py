@@ -106,7 +106,7 @@ def test_add_and_remove_again__nothing_changes(tmp_path):
         await service.remove(gone.name)
         with pytest.raises(NotFound):
             await service.remove(gone.name)
-        await until(lambda: "no member" in (gone.bootstrap.readiness() or ""))
+        await until(lambda: "no longer a member" in (gone.bootstrap.readiness() or ""))
         await service.add(gone.name)
         await voter_everywhere(gone)
         assert gone.bootstrap.readiness() is None
@@ -121,7 +121,7 @@ def test_leader_removes_itself__another_leads_and_does_it(tmp_path):
         view = await leader.members_service.remove(leader.name)
         assert all(leader.name not in group for group in by_group(view))
         assert not leader.host.is_leader(LOCK_GROUP)
-        await until(lambda: "no member" in (leader.bootstrap.readiness() or ""))
+        await until(lambda: "no longer a member" in (leader.bootstrap.readiness() or ""))
 
     run_with_lock_nodes(tmp_path, scenario)
 

@@ -291,7 +291,7 @@ def test_other_incarnation_or_no_member__its_answers_are_dropped(caplog):
     assert leader.leads
     assert leader.group.raft.term == term
     assert leader.engine.mismatched_incarnations == 6
-    assert caplog.text.count("its disk was lost") == caplog.text.count("z is no member") == 1
+    assert caplog.text.count("its disk was lost") == caplog.text.count("z is not a member") == 1
 
 
 def test_leader_is_cut_off__its_proposals_and_reads_end_once_and_in_the_end_its_waits(monkeypatch):

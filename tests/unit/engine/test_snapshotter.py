@@ -100,7 +100,7 @@ def test_snapshot_is_too_large__group_goes_on_without_it_and_tries_again_when_th
         loop.run_offloaded()
     snapshotting = loop.engine.snapshotter
     assert (snapshotting.taken, snapshotting.refused) == (0, 1)
-    assert "acknowledge answers" in caplog.text
+    assert "acknowledge responses" in caplog.text
     monkeypatch.undo()
     loop.do(Acquire(session="s", name="one more", owner="o"))
     assert loop.responses.statuses == [200]

@@ -128,7 +128,7 @@ class RaftBase:
         before = (self.role, self.term, self.leader)
         self.quiescent = False
         if term is not None and term != self.term:
-            assert term > self.term, f"term falls from {self.term} to {term}"
+            assert term > self.term, f"term decreased from {self.term} to {term}"
             self.term = term
             self.voted_for = self.node_id if role == CANDIDATE else None
             self._save_state()

@@ -187,8 +187,8 @@ class Elections(RaftBase):
         known = max(self.membership.index, snapshot.index if snapshot is not None else 0)
         if index > known and self.may_campaign and not self.removed_at:
             self.removed_at = index
-            self.add_trace(f"{peer} says that we are no member")
-            self._become_follower(self.term, None, "no member any more")
+            self.add_trace(f"{peer} reports that this node is not a member")
+            self._become_follower(self.term, None, "removed from the group")
 
     def _on_vote_response(self, peer: str, response: msg.VoteResponse) -> None:
         if peer not in self.membership.voters:
@@ -202,10 +202,10 @@ class Elections(RaftBase):
 
     def _on_timeout_now(self, peer: str, message: msg.TimeoutNow) -> None:
         if self.role == FOLLOWER and self.leader == peer:
-            self._campaign(pre=False, reason=f"leadership handed over by {peer}", transfer=True)
+            self._campaign(pre=False, reason=f"leadership transferred by {peer}", transfer=True)
 
     def _on_backoff(self, event: fx.Backoff) -> None:
         if self.may_campaign:
             self._backoff_until_ms = self.now_ms + event.wait_ms
-            self._become_follower(self.term, None, "backs off on request")
+            self._become_follower(self.term, None, "backoff requested")
             self._restart_timer()

@@ -123,7 +123,9 @@ class Follower(Elections):
             if log.snapshot is None or index > log.snapshot.index:
                 log.compact(meta, self.settings.log_tail_entries)
         else:
-            assert index > self.commit_index, "installed an old snapshot of another history"
+            assert index > self.commit_index, (
+                "installed a snapshot that conflicts with committed entries"
+            )
             log.reset(meta)
             self.synced_index = index
             self.unwritten.clear()

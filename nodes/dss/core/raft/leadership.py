@@ -264,7 +264,7 @@ class Leadership(Replication):
         if now - quorum_contact_ms > self._settings.election_max_ms:
             return False
         if self.transfer_target is not None and now >= self.transfer_until_ms:
-            raft.add_trace(f"gave up handing over to {self.transfer_target}")
+            raft.add_trace(f"aborted the leader transfer to {self.transfer_target}")
             self.transfer_target = None
         self.heartbeat_due_ms = self._next_heartbeat_ms()
         if now >= self.thrift.reselect_ms:
@@ -359,7 +359,7 @@ class Leadership(Replication):
         target = max(voters, key=lambda p: (p.match, p.contact_ms))
         self.transfer_target = target.node_id
         self.transfer_until_ms = raft.now_ms + self._settings.election_max_ms
-        raft.add_trace(f"hands over to {target.node_id}")
+        raft.add_trace(f"started a leader transfer to {target.node_id}")
         self.thrift.reset()
         self._send_dirty = True
         if target.match == self._log.last_index:

@@ -224,7 +224,7 @@ class RaftLog:
         The last `tail_entries` of them are kept for slow followers, as are all entries after
         `keep_after`.
         """
-        assert self.term_at(snapshot.index) == snapshot.term, "snapshot of another history"
+        assert self.term_at(snapshot.index) == snapshot.term, "the snapshot conflicts with the log"
         self.snapshot = snapshot
         base = snapshot.index - tail_entries
         if keep_after is not None:
@@ -259,6 +259,6 @@ class RaftLog:
             term, log_ms, index = first.term, first.log_ms, first.index - 1
         for entry in entries[-16:]:
             assert entry.index == index + 1, f"gap at {entry.index}"
-            assert entry.term >= term, f"term falls at {entry.index}"
-            assert entry.log_ms >= log_ms, f"log time falls at {entry.index}"
+            assert entry.term >= term, f"term decreases at {entry.index}"
+            assert entry.log_ms >= log_ms, f"log time decreases at {entry.index}"
             term, log_ms, index = entry.term, entry.log_ms, entry.index

@@ -146,7 +146,7 @@ class Raft(Follower):
         log = self.log
         log.check_invariants()
         assert self.applied_index <= self._applying_index <= self.commit_index <= log.last_index
-        assert log.base_index <= self.applied_index, "compacted what was not applied"
+        assert log.base_index <= self.applied_index, "compacted unapplied entries"
         assert self.synced_index <= log.last_index
         assert log.last_term <= self.term
         assert not self.unwritten
@@ -278,13 +278,13 @@ class Raft(Follower):
 
     def _on_applied(self, event: fx.Applied) -> None:
         if event.index > self.applied_index:
-            assert event.index <= self._applying_index, f"applied {event.index}, never handed out"
+            assert event.index <= self._applying_index, f"entry {event.index} was never emitted"
             self.applied_index = event.index
         if self._leading is not None:
             self._leading.on_applied(self.applied_index)
 
     def _on_snapshot_taken(self, event: fx.SnapshotTaken) -> None:
-        assert event.index <= self.applied_index, "snapshot of what is not applied"
+        assert event.index <= self.applied_index, "snapshot of unapplied entries"
         snapshot = self.log.snapshot
         if snapshot is None or event.index > snapshot.index:
             meta = SnapshotMeta(event.index, event.term, event.log_ms, event.size)

@@ -79,7 +79,7 @@ def describe(message: msg.RaftMessage) -> str:
             name = "pre-vote" if message.pre else "vote"
             reason = ", your log is behind" if message.behind else ""
             if message.non_member_at:
-                reason += f", you are no member at {message.non_member_at}"
+                reason += f", you are not a member at {message.non_member_at}"
             return f"{name} {'granted' if message.granted else 'refused'}, {term}{reason}"
         case msg.AppendRequest():
             return (
@@ -94,7 +94,7 @@ def describe(message: msg.RaftMessage) -> str:
         case msg.Heartbeat():
             return f"heartbeat, commit {message.commit}, {term}"
         case msg.HeartbeatResponse():
-            return f"heartbeat answered, {term}"
+            return f"heartbeat response, {term}"
         case msg.SnapshotChunk():
             return (
                 f"snapshot at {message.index}@{message.snapshot_term}, bytes "
