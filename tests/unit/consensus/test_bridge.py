@@ -1,4 +1,4 @@
-"""Two members that do not reach each other, though both reach the third: the third leads."""
+"""Partial partitions: if two members can reach only the third, the third becomes the leader."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -11,7 +11,7 @@ from dss.consensus.bridge import MISSED_ROUNDS_MAX, PING_INTERVAL_S, BridgeMonit
 
 
 def cut(world, *names):
-    """What these members send to each other vanishes; the links stay up."""
+    """Drop the messages between the named members, while their links stay up."""
     for member in world.members.values():
         links, send = member.links, member.links.send
         others = set(names) - {member.name}
@@ -47,7 +47,7 @@ def test_leader_and_one_follower_cut_from_each_other__the_third_leads_and_all_ar
                 await until(lambda sink=sink: sink.responses)
                 assert sink.statuses == {number: 200}
             await asyncio.sleep(3 * MISSED_ROUNDS_MAX * PING_INTERVAL_S)
-            assert third.host.is_leader(GROUP), "it went on to somebody else"
+            assert third.host.is_leader(GROUP), "leadership moved again"
 
     run_with_hosts(scenario)
 
@@ -64,8 +64,8 @@ def test_a_follower_is_gone__the_leader_stays():
     run_with_hosts(scenario)
 
 
-def test_cut_ends_before_the_others_look__the_leader_stays(monkeypatch):
-    """The leader has missed a follower, and then hears that the third reaches it."""
+def test_partition_heals_before_the_others_check__the_leader_stays(monkeypatch):
+    """The leader misses a follower, but the link recovers before the third node reports on it."""
 
     async def scenario(world):
         leader, (lost, _) = world.leader, world.followers
@@ -73,16 +73,16 @@ def test_cut_ends_before_the_others_look__the_leader_stays(monkeypatch):
         ask = bridge.probe_via
 
         def heal_then_ask(*args):
-            asked.append(args)
+            requests.append(args)
             for member, send in sends.items():
                 member.links.send = send
             return ask(*args)
 
-        asked = []
+        requests = []
         monkeypatch.setattr(bridge, "probe_via", heal_then_ask)
         async with bridged(world):
             cut(world, leader.name, lost.name)
-            await until(lambda: asked, 20)
+            await until(lambda: requests, 20)
             await asyncio.sleep(2 * PING_INTERVAL_S)
             assert leader.host.is_leader(GROUP)
 

@@ -1,4 +1,4 @@
-"""Batches on their way to a leader: each id is answered once, whatever happens on the way."""
+"""Forwarding to the leader: each request gets exactly one response, whatever fails."""
 
 import asyncio
 
@@ -47,7 +47,8 @@ class FakeLinks:
         return self.echoes[-1]
 
     def frames_from(self, node_id):
-        self.frames[node_id] = self.frames.get(node_id, 0) + 1  # it is heard all the while
+        # Traffic from the peer keeps arriving.
+        self.frames[node_id] = self.frames.get(node_id, 0) + 1
         return self.frames[node_id]
 
     def unsent_bytes(self, node_id):
@@ -136,15 +137,15 @@ class World:
         self.forwarder.submit(GROUP, rids, items, commands, sink or self.sink, hops)
 
     def forwarded(self, *rids):
-        """What has gone to the leader `l` for these requests."""
+        """Submit requests while `l` is the leader, and return the resulting Forward message."""
         self.links.up("l")
         self.leads("l")
         self.submit(*rids)
         [(_, forward)] = self.links.forwards()
         return forward
 
-    async def unheard(self, *rids):
-        """The leader `l` gets nothing, though it is heard: these end."""
+    async def forward_one_way(self, *rids):
+        """Forward requests over a one-way link to the leader `l`, and wait until they fail."""
         self.links.one_way = True
         self.forwarded(*rids)
         await until(lambda: self.sink.responses)
@@ -153,13 +154,13 @@ class World:
         self.host.leader = node_id
         self.forwarder.role_changed(GROUP, node_id)
 
-    def respond(self, node_id, forward_id, *answers, boot="boot", blocked=()):
+    def respond(self, node_id, forward_id, *responses, boot="boot", blocked=()):
         peer = Peer(node_id, f"inc-{node_id}", boot)
-        body = ForwardResponse(forward_id, list(answers), list(blocked))
+        body = ForwardResponse(forward_id, list(responses), list(blocked))
         self.links.cast_handlers["raft.answers"](peer, encode(body))
 
     def woken(self, index, position, status=200, body="woken"):
-        """This node applies the end of a wait."""
+        """Simulate this node applying the entry that wakes a blocked request."""
         waiting = self.host.waits.resolve(Wake(index, position, status, body))
         if waiting is not None:
             sink, rid = waiting
@@ -168,7 +169,7 @@ class World:
 
     def forwarded_here(self, *rids, hops=1, group=GROUP, forward_id=5, boot="boot"):
         payload = join_items(len(rids), [CODEC.encode_item(rid, Add(rid)) for rid in rids])
-        peer = Peer("asker", "inc-asker", boot)
+        peer = Peer("sender", "inc-sender", boot)
         self.links.cast_handlers["raft.forward"](
             peer, encode(Forward(forward_id, group, hops, payload))
         )
@@ -191,7 +192,7 @@ def test_leader_is_here__proposed_at_once():
     run_with_world(scenario)
 
 
-def test_leader_elsewhere__each_id_answered_once_and_nothing_is_kept():
+def test_remote_leader__each_id_gets_one_response_and_nothing_is_kept():
     async def scenario(world):
         world.links.up("l")
         world.leads("l")
@@ -210,14 +211,14 @@ def test_leader_elsewhere__each_id_answered_once_and_nothing_is_kept():
     run_with_world(scenario)
 
 
-@pytest.mark.parametrize("how", ["link", "leader", "close"])
-def test_leader_is_lost_after_forwarding__indeterminate_once(how):
+@pytest.mark.parametrize("fault", ["link", "leader", "close"])
+def test_leader_is_lost_after_forwarding__indeterminate_once(fault):
     async def scenario(world):
         forward = world.forwarded(1, 2)
         world.respond("l", forward.forward_id, (1, 200, "a"))
-        if how == "link":
+        if fault == "link":
             world.links.down("l")
-        elif how == "leader":
+        elif fault == "leader":
             world.leads(None)
             await asyncio.sleep(2.2 * HOLD_MS / 1000)
         else:
@@ -230,8 +231,8 @@ def test_leader_is_lost_after_forwarding__indeterminate_once(how):
     run_with_world(scenario)
 
 
-def test_deposed_leader_answers_in_time__nothing_is_lost():
-    """What it took is in its log, and the next leader commits that."""
+def test_deposed_leader_responds_in_time__nothing_is_lost():
+    """The requests are in the deposed leader's log, and its successor commits them."""
 
     async def scenario(world):
         world.links.up("l", "m")
@@ -250,7 +251,7 @@ def test_deposed_leader_answers_in_time__nothing_is_lost():
     run_with_world(scenario)
 
 
-def test_the_same_leader_again__no_doubt_remains():
+def test_same_leader_is_elected_again__requests_are_not_failed():
     async def scenario(world):
         forward = world.forwarded(1)
         world.leads(None)
@@ -263,7 +264,7 @@ def test_the_same_leader_again__no_doubt_remains():
     run_with_world(scenario)
 
 
-def test_leader_never_answers__indeterminate_in_the_end(monkeypatch):
+def test_leader_never_responds__indeterminate_at_the_deadline(monkeypatch):
     monkeypatch.setattr(forwarder_module, "OUTGOING_MS_MAX", 20)
     monkeypatch.setattr(forwarder_module, "SWEEP_EVERY_S", 0.01)
 
@@ -303,7 +304,7 @@ def test_hold_timer_fires_early__the_batch_is_not_forgotten():
     run_with_world(scenario)
 
 
-def test_leader_found_while_held__forwarded_and_not_answered_503_later():
+def test_leader_found_while_held__forwarded_and_no_503_later():
     async def scenario(world):
         world.submit(1)
         world.links.up("l")
@@ -339,19 +340,19 @@ def test_too_much_is_held__503_at_once(monkeypatch):
     run_with_world(scenario)
 
 
-def test_two_nodes_point_at_each_other__a_batch_rests_before_it_goes_on(monkeypatch):
+def test_forwarding_loop__the_batch_is_held_briefly_at_the_hop_limit(monkeypatch):
     monkeypatch.setattr(forwarder_module, "HOP_BACKOFF_S", 0.02)
 
     async def scenario(world):
-        world.links.up("asker")
-        world.leads("asker")
+        world.links.up("sender")
+        world.leads("sender")
         world.forwarded_here(1, 2, hops=limits.FORWARD_HOPS_MAX)
         assert not world.links.casts
         await asyncio.sleep(0.005)
         assert not world.links.casts
         await asyncio.sleep(0.03)
         [(node, forward)] = world.links.forwards()
-        assert (node, forward.hops) == ("asker", limits.FORWARD_HOPS_MAX)
+        assert (node, forward.hops) == ("sender", limits.FORWARD_HOPS_MAX)
         assert not world.links.responses()
         assert not world.forwarder._backlog.groups()
 
@@ -360,8 +361,8 @@ def test_two_nodes_point_at_each_other__a_batch_rests_before_it_goes_on(monkeypa
 
 def test_nodes_disagree_and_one_of_them_leads_soon__the_batch_is_served():
     async def scenario(world):
-        world.links.up("asker")
-        world.leads("asker")
+        world.links.up("sender")
+        world.leads("sender")
         world.forwarded_here(1, hops=limits.FORWARD_HOPS_MAX)
         world.leads("me")
         await asyncio.sleep(0.005)
@@ -371,9 +372,9 @@ def test_nodes_disagree_and_one_of_them_leads_soon__the_batch_is_served():
     run_with_world(scenario)
 
 
-def test_forwarded_twice__the_hops_are_counted_and_the_answer_goes_back():
+def test_forwarded_twice__hops_are_counted_and_the_response_is_relayed():
     async def scenario(world):
-        world.links.up("asker")
+        world.links.up("sender")
         world.links.up("l")
         world.leads("l")
         world.forwarded_here(1)
@@ -385,13 +386,13 @@ def test_forwarded_twice__the_hops_are_counted_and_the_answer_goes_back():
     run_with_world(scenario)
 
 
-def test_asker_restarted__its_new_process_gets_no_old_answers():
+def test_sender_restarted__its_new_process_gets_no_old_responses():
     async def scenario(world):
-        world.links.up("asker", boot="first")
+        world.links.up("sender", boot="first")
         world.host.leader = "me"
         world.forwarded_here(1, boot="first")
         sink = world.host.proposed[0][3]
-        world.links.up("asker", boot="second")
+        world.links.up("sender", boot="second")
         sink.respond(1, 200, "a")
         sink.flush()
         assert not world.links.responses()
@@ -399,20 +400,20 @@ def test_asker_restarted__its_new_process_gets_no_old_answers():
     run_with_world(scenario)
 
 
-def test_group_is_not_here__the_asker_hears_503():
+def test_group_is_not_here__the_sender_gets_503():
     async def scenario(world):
-        world.links.up("asker")
+        world.links.up("sender")
         world.forwarded_here(1, group=77)
         assert world.links.responses()[0][1].responses[0][:2] == (1, 503)
 
     run_with_world(scenario)
 
 
-def test_huge_answers__cut_into_several_casts(monkeypatch):
+def test_huge_responses__split_into_several_casts(monkeypatch):
     monkeypatch.setattr(forward_messages, "RESPONSE_BYTES_MAX", 1_000)
 
     async def scenario(world):
-        world.links.up("asker")
+        world.links.up("sender")
         world.host.leader = "me"
         world.forwarded_here(*range(1, 9))
         sink = world.host.proposed[0][3]
@@ -426,7 +427,7 @@ def test_huge_answers__cut_into_several_casts(monkeypatch):
     run_with_world(scenario)
 
 
-def test_refused_by_the_engine__overloaded_or_held_or_sent_on():
+def test_refused_by_the_engine__overloaded_or_held_or_forwarded():
     async def scenario(world):
         def proposal(*parts):
             rids = [rid for _, some in parts for rid in some]
@@ -450,7 +451,7 @@ def test_refused_by_the_engine__overloaded_or_held_or_sent_on():
     run_with_world(scenario)
 
 
-def test_node_ends__held_and_later_requests_hear_503():
+def test_node_stops__held_and_later_requests_get_503():
     async def scenario(world):
         world.submit(1)
         world.forwarder.close()
@@ -462,17 +463,17 @@ def test_node_ends__held_and_later_requests_hear_503():
     run_with_world(scenario)
 
 
-# --- a link that carries one way only -------------------------------------------------------
+# --- one-way links -------------------------------------------------------------------------
 
 
-def test_leader_is_heard_and_brings_no_echo__indeterminate_soon_and_then_503():
+def test_one_way_link_to_the_leader__indeterminate_soon_and_then_503():
     async def scenario(world):
         started = world.host.loop.time()
-        await world.unheard(1)
+        await world.forward_one_way(1)
         assert HOLD_MS <= (world.host.loop.time() - started) * 1000 + 1 < HOLD_MS + 300
         assert world.sink.statuses == {1: 504}
         world.submit(2)
-        assert len(world.links.forwards()) == 1, "sent to a leader that does not hear"
+        assert len(world.links.forwards()) == 1, "forwarded over a one-way link"
         await until(lambda: len(world.sink.responses) == 2)
         assert world.sink.statuses[2] == 503
         assert not world.forwarder.groups_in_flight()
@@ -480,9 +481,9 @@ def test_leader_is_heard_and_brings_no_echo__indeterminate_soon_and_then_503():
     run_with_world(scenario)
 
 
-def test_leader_hears_again__what_is_held_goes_to_it():
+def test_one_way_link_recovers__held_requests_are_forwarded():
     async def scenario(world):
-        await world.unheard(1)
+        await world.forward_one_way(1)
         world.submit(2)
         world.links.echoes[-1].set_result(b"")
         await until(lambda: len(world.links.forwards()) == 2)
@@ -493,8 +494,8 @@ def test_leader_hears_again__what_is_held_goes_to_it():
 
 
 @pytest.mark.parametrize("old", [False, True])
-def test_leader_is_slow_and_echoes__the_request_is_not_given_up(old):
-    """An older node answers that it does not know the question: it hears."""
+def test_slow_leader_responds_to_pings__the_request_keeps_waiting(old):
+    """An older node rejects the ping as an unknown call, which still shows that it arrived."""
 
     async def scenario(world):
         world.links.one_way = True
@@ -515,11 +516,11 @@ def test_leader_is_slow_and_echoes__the_request_is_not_given_up(old):
     run_with_world(scenario)
 
 
-@pytest.mark.parametrize("why", ["silent", "unsent"])
-def test_leader_is_silent_or_slow_to_take_bytes__not_this_rules_matter(why):
+@pytest.mark.parametrize("fault", ["silent", "unsent"])
+def test_leader_is_silent_or_slow_to_read__not_treated_as_a_one_way_link(fault):
     async def scenario(world):
         world.links.one_way = True
-        if why == "silent":
+        if fault == "silent":
             world.links.frames_from = lambda node_id: 7
         else:
             world.links.unsent = 1
@@ -532,7 +533,7 @@ def test_leader_is_silent_or_slow_to_take_bytes__not_this_rules_matter(why):
     run_with_world(scenario)
 
 
-def test_request_waits_at_a_leader_that_hears_no_more__it_goes_on_waiting():
+def test_link_becomes_one_way__a_blocked_request_keeps_waiting():
     async def scenario(world):
         world.links.one_way = True
         forward = world.forwarded(1, 2)
@@ -545,9 +546,9 @@ def test_request_waits_at_a_leader_that_hears_no_more__it_goes_on_waiting():
     run_with_world(scenario)
 
 
-def test_new_link_to_a_leader_that_did_not_hear__requests_go_to_it():
+def test_one_way_link_is_replaced__requests_are_forwarded_again():
     async def scenario(world):
-        await world.unheard(1)
+        await world.forward_one_way(1)
         world.submit(2)
         world.links.down("l")
         world.links.up("l")
@@ -557,7 +558,7 @@ def test_new_link_to_a_leader_that_did_not_hear__requests_go_to_it():
     run_with_world(scenario)
 
 
-def test_everything_is_answered__no_echo_is_asked_for():
+def test_no_response_is_awaited__no_ping_is_sent():
     async def scenario(world):
         forward = world.forwarded(1)
         world.respond("l", forward.forward_id, (1, 200, "a"))
@@ -568,20 +569,20 @@ def test_everything_is_answered__no_echo_is_asked_for():
     run_with_world(scenario)
 
 
-# --- requests that wait in the machine ------------------------------------------------------
+# --- requests that are blocked in the state machine ----------------------------------------
 
 
-@pytest.mark.parametrize("how", ["link", "leader", "restart", "abandoned"])
-def test_leader_is_lost_while_a_request_waits__this_node_answers_it_from_the_log(how):
+@pytest.mark.parametrize("fault", ["link", "leader", "restart", "abandoned"])
+def test_leader_is_lost_while_a_request_is_blocked__this_node_responds_from_the_log(fault):
     async def scenario(world):
         forward = world.forwarded(1, 2)
         world.respond("l", forward.forward_id, blocked=[(2, 40, 1)])
-        if how == "link":
+        if fault == "link":
             world.links.down("l")
-        elif how == "leader":
+        elif fault == "leader":
             world.leads(None)
             await asyncio.sleep(2.2 * HOLD_MS / 1000)
-        elif how == "restart":
+        elif fault == "restart":
             world.links.down("l")
             world.links.up("l", boot="second")
         else:
@@ -597,7 +598,7 @@ def test_leader_is_lost_while_a_request_waits__this_node_answers_it_from_the_log
 
 
 @pytest.mark.parametrize("first", ["leader", "log"])
-def test_wait_ends_while_the_leader_lives__answered_once_by_whoever_is_first(first):
+def test_wait_ends_while_the_leader_lives__one_response_from_leader_or_log(first):
     async def scenario(world):
         forward = world.forwarded(1)
         world.respond("l", forward.forward_id, blocked=[(1, 40, 0)])
@@ -614,7 +615,7 @@ def test_wait_ends_while_the_leader_lives__answered_once_by_whoever_is_first(fir
     run_with_world(scenario)
 
 
-def test_wait_ended_before_the_leader_told_where_it_stands__answered_when_it_does():
+def test_wake_precedes_the_leaders_report__responds_when_the_report_arrives():
     async def scenario(world):
         forward = world.forwarded(1)
         for index in range(UNMATCHED_WAKES_MAX):
@@ -628,23 +629,23 @@ def test_wait_ended_before_the_leader_told_where_it_stands__answered_when_it_doe
     run_with_world(scenario)
 
 
-def test_wait_forwarded_twice__the_asker_is_told_where_it_stands():
+def test_blocked_request_forwarded_twice__its_position_is_relayed():
     async def scenario(world):
-        world.links.up("asker")
+        world.links.up("sender")
         world.links.up("l")
         world.leads("l")
         world.forwarded_here(1)
         [(_, forward)] = world.links.forwards()
         world.respond("l", forward.forward_id, blocked=[(1, 40, 2)])
         [(node, message)] = world.links.responses()
-        assert (node, message.forward_id, message.responses) == ("asker", 5, [])
+        assert (node, message.forward_id, message.responses) == ("sender", 5, [])
         assert message.blocked == [(1, 40, 2)]
-        assert world.host.waits.local() == [], "the asker's wait, not ours"
+        assert world.host.waits.local() == [], "the wait belongs to the sender"
 
     run_with_world(scenario)
 
 
-def test_wait_never_ends__indeterminate_in_the_end(monkeypatch):
+def test_wait_never_ends__indeterminate_at_the_deadline(monkeypatch):
     monkeypatch.setattr(forwarder_module, "OUTGOING_MS_MAX", 20)
     monkeypatch.setattr(forwarder_module, "SWEEP_EVERY_S", 0.01)
 
@@ -661,7 +662,7 @@ def test_wait_never_ends__indeterminate_in_the_end(monkeypatch):
     run_with_world(scenario)
 
 
-def test_node_without_that_field__its_answers_are_read():
+def test_response_without_the_blocked_field__is_decoded():
     async def scenario(world):
         forward = world.forwarded(1)
         peer = Peer("l", "inc-l", "boot")

@@ -1,4 +1,4 @@
-"""Three hosts in one process: answers come once, whatever happens to the leader or the disk."""
+"""Three hosts in one process: each request gets one response, despite leader or disk failures."""
 
 import asyncio
 import errno
@@ -15,7 +15,7 @@ from simulation.disk import SimFiles, _Inode
 from simulation.tally import Add, Tally
 
 
-def test_propose_through_a_follower__answered_and_applied_everywhere():
+def test_propose_through_a_follower__succeeds_and_is_applied_everywhere():
     async def scenario(world):
         sink = Sink()
         world.followers[0].submit(sink, 1, 2, 3)
@@ -29,17 +29,19 @@ def test_propose_through_a_follower__answered_and_applied_everywhere():
 
 
 @pytest.mark.parametrize(
-    ("gather", "turns", "entries"), [(False, 2, 2), (True, 2, 1), (True, 9, 2)]
+    ("linger", "iterations", "entries"), [(False, 2, 2), (True, 2, 1), (True, 9, 2)]
 )
-def test_calls_some_turns_apart__one_entry_where_they_gather(gather, turns, entries):
+def test_calls_a_few_loop_iterations_apart__share_an_entry_only_with_linger(
+    linger, iterations, entries
+):
     async def scenario(world):
         host = world.leader.host
         await host.call(GROUP, Add(1))
-        host.linger_on_call = gather
+        host.linger_on_call = linger
         raft = host.engine.groups[GROUP].raft
         before = raft.last_index
         first = host.call(GROUP, Add(2))
-        for _ in range(turns):
+        for _ in range(iterations):
             await asyncio.sleep(0)
         await asyncio.gather(first, host.call(GROUP, Add(3)))
         assert raft.last_index - before == entries
@@ -47,7 +49,7 @@ def test_calls_some_turns_apart__one_entry_where_they_gather(gather, turns, entr
     run_with_hosts(scenario)
 
 
-def test_leader_stops__hands_over_and_everything_is_answered_once():
+def test_leader_stops__transfers_leadership_and_every_request_gets_one_response():
     async def scenario(world):
         sink, old = Sink(), world.leader
         follower = world.followers[0]
@@ -71,7 +73,7 @@ def test_leader_stops__hands_over_and_everything_is_answered_once():
 def test_leader_dies_with_forwarded_requests__indeterminate_then_served_by_the_next():
     async def scenario(world):
         sink, old, follower = Sink(), world.leader, world.followers[0]
-        old.host._stopped = True  # as a SIGSTOPped process: its link stays up, nothing answers
+        old.host._stopped = True  # Like SIGSTOP: the link stays up, but nothing responds.
         follower.submit(sink, 1)
         await until(lambda: sink.responses)
         assert sink.statuses == {1: 504}
@@ -117,7 +119,7 @@ def test_deposed_leader_without_its_peers__its_proposals_and_reads_end():
     run_with_hosts(scenario)
 
 
-def test_fsync_error__the_node_stops_and_nobody_waits():
+def test_fsync_error__the_node_stops_and_no_request_hangs():
     async def scenario(world):
         leader, sink = world.leader, Sink()
         leader.disk.fail["datasync"] = [errno.EIO]
@@ -136,7 +138,7 @@ def test_fsync_error__the_node_stops_and_nobody_waits():
     run_with_hosts(scenario)
 
 
-def test_no_room_for_a_snapshot_that_begins_to_arrive__the_node_stops():
+def test_disk_is_full_when_a_snapshot_arrives__the_node_stops():
     async def scenario(world):
         leader = world.leader
         follower = next(m for m in world.members.values() if m is not leader)
@@ -203,7 +205,7 @@ def test_broken_invariant_in_a_tick__the_node_stops():
     run_with_hosts(scenario)
 
 
-def test_waiting_requests_when_the_node_stops__answered():
+def test_node_stops__waiting_requests_fail():
     async def scenario(world):
         leader = world.leader
         for member in world.followers:
@@ -220,7 +222,7 @@ def test_waiting_requests_when_the_node_stops__answered():
     run_with_hosts(scenario)
 
 
-def test_threaded_sync__a_group_founded_beside_it_is_durable_when_said():
+def test_group_created_during_a_threaded_sync__durable_waits_for_the_next_sync():
     """`durable()` must not trust the fsync that was already running."""
 
     async def scenario(world):
@@ -249,7 +251,7 @@ def test_threaded_sync__a_group_founded_beside_it_is_durable_when_said():
 
 
 def _durable(disk):
-    """Only what was synced."""
+    """Return a copy of the disk that holds only the synced data."""
     after = SimFiles(disk.rng)
     after._names = {n: _Inode(bytes(i.durable)) for n, i in disk._durable_names.items()}
     after._durable_names = dict(after._names)
@@ -269,7 +271,7 @@ def test_reads_on_the_leader__see_what_was_acknowledged_before():
     run_with_hosts(scenario)
 
 
-def test_log_grows_quickly__the_next_segment_is_made_before_the_timer_says_so(monkeypatch):
+def test_log_grows_quickly__a_spare_segment_is_prepared_before_the_timer_fires(monkeypatch):
     monkeypatch.setattr("dss.consensus.host.RECLAIM_EVERY_S", 3_600)
     monkeypatch.setattr("dss.consensus.host.SPARE_EVERY_BYTES", 5_000)
 

@@ -1,4 +1,4 @@
-"""Feature levels between real hosts: when a group is raised, who is refused, what stops a node."""
+"""Feature levels on real hosts: raising a group, and refusing commands, members and data."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -32,19 +32,19 @@ NEWER = FEATURE_LEVEL + 1
 
 
 @pytest.fixture(autouse=True)
-def _look_often(monkeypatch):
+def _poll_often(monkeypatch):
     monkeypatch.setattr(level_upgrader, "POLL_INTERVAL_S", 0.01)
 
 
 class Fresh(msgspec.Struct, frozen=True):
-    """A command that only level 2 knows."""
+    """A command that needs feature level 2."""
 
     since_level: ClassVar[int] = 2
     ident: int
 
 
 class Grown(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A command that got a field with level 3."""
+    """A command with a field that was added at feature level 3."""
 
     field_levels: ClassVar[dict[str, int]] = {"fair": 3}
     ident: int
@@ -62,22 +62,22 @@ class FreshTally(Tally):
 
 @asynccontextmanager
 async def members(**of):
-    """Processes of one group with what each supports: n1=2, n2=2, n3=1."""
+    """Start one group. Each keyword gives a node's supported level, as in n1=2, n2=2, n3=1."""
     nodes = specs(*of)
     configuration = Configuration(tuple(Member(n.id, f"inc-{n.id}") for n in nodes))
     processes = {name: Process(name, nodes, level=level) for name, level in of.items()}
     world = Trio(processes)
     world.nodes, world.configuration = nodes, configuration
-    world.keepers = [LevelUpgrader(process.host) for process in processes.values()]
+    world.upgraders = [LevelUpgrader(process.host) for process in processes.values()]
     try:
         for process in processes.values():
             await process.start(configuration)
-        for keeper in world.keepers:
-            await keeper.start()
+        for upgrader in world.upgraders:
+            await upgrader.start()
         yield world
     finally:
-        for keeper in world.keepers:
-            await keeper.stop()
+        for upgrader in world.upgraders:
+            await upgrader.stop()
         await asyncio.gather(*(process.stop() for process in world.members.values()))
 
 
@@ -86,16 +86,16 @@ def levels_of(world):
 
 
 async def restarted(world, name, level):
-    """The same disk under another release."""
+    """Restart a node on the same disk, as a release that supports `level`."""
     old = world.members[name]
     await world.drop(old)
     process = world.members[name] = Process(name, world.nodes, disk=old.disk.kill(), level=level)
-    keeper = LevelUpgrader(process.host)
-    world.keepers.append(keeper)
+    upgrader = LevelUpgrader(process.host)
+    world.upgraders.append(upgrader)
     await process.links.start()
     process.host.start()
     process.host.open_group(GROUP, process.machine)
-    await keeper.start()
+    await upgrader.start()
     return process
 
 
@@ -127,7 +127,7 @@ def test_one_member_is_older__group_stays_until_it_is_upgraded():
     asyncio.run(scenario())
 
 
-def test_one_member_is_away__group_stays_until_it_is_back():
+def test_one_member_is_offline__group_stays_until_it_is_back():
     async def scenario():
         async with members(n1=1, n2=2, n3=2) as world:
             await world.settled()
@@ -135,7 +135,7 @@ def test_one_member_is_away__group_stays_until_it_is_back():
             await world.drop(gone)
             await until(lambda: world.leader is not None)
             await asyncio.sleep(0.3)
-            assert levels_of(world) == [1, 1], "who is away may be older"
+            assert levels_of(world) == [1, 1], "an offline member may run an older release"
             world.members["n1"] = gone
             await restarted_from(world, gone)
             await until(lambda: levels_of(world) == [2, 2, 2])
@@ -150,19 +150,19 @@ def test_one_member_is_away__group_stays_until_it_is_back():
     asyncio.run(scenario())
 
 
-def test_member_with_another_disk__is_not_the_member_that_was_asked():
+def test_member_with_another_incarnation__counts_as_not_connected():
     async def scenario():
         async with members(n1=2, n2=2, n3=2) as world:
-            keeper = world.keepers[0]
+            upgrader = world.upgraders[0]
             await until(lambda: world.members["n1"].links.peer("n2") is not None)
-            assert keeper._supports(Member("n2", "inc-n2")) == 2
-            assert keeper._supports(Member("n2", "inc-other")) == 0
-            assert keeper._supports(Member("n9", "inc-n9")) == 0
+            assert upgrader._supports(Member("n2", "inc-n2")) == 2
+            assert upgrader._supports(Member("n2", "inc-other")) == 0
+            assert upgrader._supports(Member("n9", "inc-n9")) == 0
 
     asyncio.run(scenario())
 
 
-# --- what stops a node ------------------------------------------------------------------------
+# --- unsupported data -----------------------------------------------------------------------
 
 
 def state(level=1, entries=()):
@@ -179,7 +179,7 @@ def test_recovered_data__within_what_is_supported_is_read():
 
 
 @pytest.mark.parametrize(
-    ("recovered", "supported", "said"),
+    ("recovered", "supported", "message"),
     [
         (state(2), 1, "group 1 is at feature level 2, this node supports up to 1"),
         (state(1, [entry(msg.LEVEL, encode_level(2))]), 1, "FEATURE_LEVEL_MAX to 2 or more"),
@@ -187,12 +187,14 @@ def test_recovered_data__within_what_is_supported_is_read():
         (state(1, [entry(9)]), FEATURE_LEVEL, "an entry of kind 9 at index 1"),
     ],
 )
-def test_recovered_data_of_a_newer_release__is_refused_in_words(recovered, supported, said):
-    with pytest.raises(ConfigProblem, match=said):
+def test_recovered_data_of_a_newer_release__is_refused_with_an_explanation(
+    recovered, supported, message
+):
+    with pytest.raises(ConfigProblem, match=message):
         check_recovered(recovered, supported)
 
 
-def test_node_held_back_below_its_own_log__does_not_start():
+def test_node_capped_below_its_own_log__does_not_start():
     async def scenario():
         async with members(n1=2, n2=2, n3=2) as world:
             await until(lambda: levels_of(world) == [2, 2, 2])
@@ -204,30 +206,30 @@ def test_node_held_back_below_its_own_log__does_not_start():
     asyncio.run(scenario())
 
 
-def test_node_held_back_that_is_sent_a_raised_log__stops_and_writes_nothing():
+def test_capped_node_receives_a_raised_log__stops_and_writes_nothing():
     async def scenario():
         async with members(n1=1, n2=2, n3=2) as world:
             await world.settled()
-            held_back = world.members["n1"]
-            # As if its answer had come from another release: the guard behind the first one.
+            capped = world.members["n1"]
+            # Make the peers believe that n1 supports level 2, to test n1's own check as a second
+            # defence.
             for process in (world.members["n2"], world.members["n3"]):
                 peer = msgspec.structs.replace(process.links.peer("n1"), feature_level=2)
                 process.links._up["n1"].peer = peer
-            if world.leader is held_back:
-                held_back.host.transfer(GROUP, "n2")
-            await until(lambda: held_back.reasons)
+            if world.leader is capped:
+                capped.host.transfer(GROUP, "n2")
+            await until(lambda: capped.reasons)
             assert (
-                "group 1 is at feature level 2, this node supports up to 1"
-                in (held_back.reasons[0])
+                "group 1 is at feature level 2, this node supports up to 1" in (capped.reasons[0])
             )
-            assert held_back.host.unsupported
-            _, recovered = Wal.open(held_back.disk.kill(), segment_bytes=65_536)
+            assert capped.host.unsupported
+            _, recovered = Wal.open(capped.disk.kill(), segment_bytes=65_536)
             check_recovered(recovered, 1)
 
     asyncio.run(scenario())
 
 
-def test_entry_of_an_unknown_kind__stops_whoever_would_apply_it_and_its_next_start():
+def test_entry_of_an_unknown_kind__stops_the_node_and_blocks_its_restart():
     async def scenario():
         async with members(n1=1, n2=1, n3=1) as world:
             await world.settled()
@@ -248,7 +250,7 @@ def test_entry_of_an_unknown_kind__stops_whoever_would_apply_it_and_its_next_sta
 
 
 def test_group_made_with_raised_members__begins_at_the_base_level():
-    """The founder spreads its members as they are by now; the log is read from its start."""
+    """The coordinator distributes the current configuration, but logs replay from the start."""
 
     async def scenario():
         process = Process("n1", specs("n1"))
@@ -274,7 +276,7 @@ def test_codec__knows_what_a_command_needs():
     assert needs == [1, 2, 1, 3]
 
 
-def test_keyed_command__needs_the_level_of_what_it_carries(monkeypatch):
+def test_keyed_command__needs_the_level_of_the_wrapped_command(monkeypatch):
     needs = {Release: 7}
     monkeypatch.setattr(
         CommandCodec, "level_of", lambda codec, command: needs.get(type(command), 1)
@@ -287,7 +289,7 @@ def test_keyed_command__needs_the_level_of_what_it_carries(monkeypatch):
 
 
 class RaisedGroup:
-    """What `refuse_too_new` looks at."""
+    """A stub with the attributes that `levels.refuse_too_new` reads."""
 
     gid, machine = 4, FreshTally()
 
@@ -296,7 +298,7 @@ class RaisedGroup:
 
 
 @pytest.mark.parametrize(("level", "refused"), [(1, {2: 2, 4: 3}), (2, {4: 3}), (3, {})])
-def test_batch_below_a_command__only_that_command_is_refused(level, refused):
+def test_batch_with_a_too_new_command__only_that_command_is_refused(level, refused):
     commands = [Add(1), Fresh(2), Grown(3), Grown(4, fair=True)]
     rids = [1, 2, 3, 4]
     items = b"".join(map(CODEC.encode_item, rids, commands))
@@ -323,7 +325,7 @@ def test_command_above_the_group__is_refused_at_any_node_and_goes_through_once_r
                 status, body = await process.host.call(GROUP, Fresh(7))
                 assert (status, body["code"]) == (409, "feature_level")
                 assert "group 1 is at 1" in body["message"]
-                # A batch that came from elsewhere: its leader looks as well.
+                # The leader checks forwarded batches too.
                 sink = Sink()
                 process.host.forwarder.submit(
                     GROUP, (5,), CODEC.encode_item(5, Fresh(8)), (Fresh(8),), sink
@@ -357,15 +359,15 @@ def test_joiner_that_supports_less_than_the_group__is_refused_with_both_levels(t
         gone = next(n for n in cluster if not any(n.host.is_leader(g) for g in GROUPS))
         service = next(n for n in cluster if n is not gone).members_service
         await service.remove(gone.name)
-        keepers = [LevelUpgrader(node.host) for node in cluster if node is not gone]
-        for keeper in keepers:
-            await keeper.start()
+        upgraders = [LevelUpgrader(node.host) for node in cluster if node is not gone]
+        for upgrader in upgraders:
+            await upgrader.start()
         rest = [node for node in cluster if node is not gone]
         await until(
             lambda: all(n.host.machine(g).level == FEATURE_LEVEL for n in rest for g in GROUPS)
         )
-        for keeper in keepers:
-            await keeper.stop()
+        for upgrader in upgraders:
+            await upgrader.stop()
         await stop(gone)
         gone.level = 1
         await start(gone)

@@ -1,4 +1,4 @@
-"""What an administrator asks of one node's groups: status, backoff, transfer."""
+"""The administrative Raft operations of one node: status, backoff and leader transfer."""
 
 import asyncio
 
@@ -44,18 +44,18 @@ def test_status__names_the_process_its_links_and_each_group():
     run_with_hosts(scenario)
 
 
-def test_transfer_to_a_named_voter__it_leads_when_the_answer_comes():
+def test_transfer_to_a_named_voter__it_leads_when_the_call_returns():
     async def scenario(world):
         old, target = world.leader, world.followers[0]
-        answer = await admin_of(old).transfer(GROUP, target.name)
-        assert answer["leader"] == target.name
+        response = await admin_of(old).transfer(GROUP, target.name)
+        assert response["leader"] == target.name
         assert target.host.is_leader(GROUP)
-        assert answer["term"] == target.host.engine.groups[GROUP].raft.term
+        assert response["term"] == target.host.engine.groups[GROUP].raft.term
 
     run_with_hosts(scenario)
 
 
-def test_transfer_refusals__say_why():
+def test_transfer_refusals__give_the_reason():
     async def scenario(world):
         leader, follower = world.leader, world.followers[0]
         with pytest.raises(Conflict) as conflict:
@@ -81,12 +81,12 @@ def test_backoff_without_a_leader__does_not_campaign_meanwhile():
         raft = survivor.host.engine.groups[GROUP].raft
         await until(lambda: raft.role == "pre_candidate")
         started = asyncio.get_running_loop().time()
-        answer = admin_of(survivor).backoff(GROUP, None, survivor.links.identity.boot_id)
-        assert answer["wait_ms"] == 2 * SETTINGS.election_max_ms
-        assert answer["role"] == "pre_candidate"
+        response = admin_of(survivor).backoff(GROUP, None, survivor.links.identity.boot_id)
+        assert response["wait_ms"] == 2 * SETTINGS.election_max_ms
+        assert response["role"] == "pre_candidate"
         await until(lambda: raft.role == "follower")
-        asked = raft.counters["pre_votes"]
-        await until(lambda: raft.counters["pre_votes"] > asked)
+        pre_votes = raft.counters["pre_votes"]
+        await until(lambda: raft.counters["pre_votes"] > pre_votes)
         waited_ms = (asyncio.get_running_loop().time() - started) * 1000
         assert waited_ms > 1.8 * SETTINGS.election_max_ms
 
@@ -109,11 +109,11 @@ def test_backoff_refusals__wrong_process_and_no_candidate():
     run_with_hosts(scenario)
 
 
-def test_backoff_ignored_for_tests__answers_and_does_nothing():
+def test_backoff_ignored_for_tests__reports_success_and_does_nothing():
     async def scenario(world):
         leader = world.leader
-        answer = admin_of(leader, ignores_backoff=True).backoff(GROUP, 100, None)
-        assert answer["group_id"] == GROUP
+        response = admin_of(leader, ignores_backoff=True).backoff(GROUP, 100, None)
+        assert response["group_id"] == GROUP
         assert leader.host.is_leader(GROUP)
 
     run_with_hosts(scenario)

@@ -1,4 +1,4 @@
-"""Founding over real links and real directories: all or nobody, and never twice."""
+"""Bootstrap over real links and data directories: it needs all nodes, and happens only once."""
 
 import asyncio
 import random
@@ -19,7 +19,7 @@ from simulation.disk import SimFiles
 from simulation.tally import Add
 
 
-def test_one_node_is_missing__nobody_founds_until_it_comes(tmp_path):
+def test_one_node_is_missing__bootstrap_waits_for_it(tmp_path):
     async def scenario(cluster, start, stop):
         first, second, third = cluster
         await start(first, second)
@@ -40,7 +40,7 @@ def test_one_node_is_missing__nobody_founds_until_it_comes(tmp_path):
     run_with_lock_nodes(tmp_path, scenario)
 
 
-def test_restart_of_all__the_same_groups_without_the_founder(tmp_path):
+def test_restart_of_all__groups_reopen_without_the_coordinator(tmp_path):
     async def scenario(cluster, start, stop):
         await start(*cluster)
         await until(lambda: all(node.bootstrapped for node in cluster))
@@ -54,13 +54,13 @@ def test_restart_of_all__the_same_groups_without_the_founder(tmp_path):
         assert cluster[1].members() == members
         assert (await cluster[2].host.call(LOCK_GROUP, Add(8)))[0] == 200
         machine = cluster[1].host.machine(LOCK_GROUP)
-        await until(lambda: 8 in machine.idents)  # a follower hears of the commit later
+        await until(lambda: 8 in machine.idents)  # A follower learns of the commit later.
         assert machine.idents == [7, 8]
 
     run_with_lock_nodes(tmp_path, scenario)
 
 
-def test_wiped_member__not_readmitted_and_says_so(tmp_path, caplog):
+def test_wiped_member__is_not_readmitted_and_reports_it(tmp_path, caplog):
     async def scenario(cluster, start, stop):
         first, _, third = cluster
         await start(*cluster)
@@ -83,7 +83,7 @@ def test_wiped_member__not_readmitted_and_says_so(tmp_path, caplog):
     run_with_lock_nodes(tmp_path, scenario)
 
 
-def test_wiped_founder__founds_nothing_beside_the_living_cluster(tmp_path):
+def test_wiped_coordinator__does_not_bootstrap_a_second_cluster(tmp_path):
     async def scenario(cluster, start, stop):
         first, second, third = cluster
         await start(*cluster)
@@ -104,8 +104,8 @@ def test_record_with_another_incarnation__not_adopted(tmp_path):
         first, second, _ = cluster
         await start(first, second)
         await until(lambda: first.links.peer("lock-2") is not None)
-        for told, adopted in (("another", False), (second.incarnation, True)):
-            voters = (Member("lock-1", first.incarnation), Member("lock-2", told))
+        for incarnation, adopted in (("another", False), (second.incarnation, True)):
+            voters = (Member("lock-1", first.incarnation), Member("lock-2", incarnation))
             body = Configuration(voters)
             await _offer(first, "lock-2", body)
             assert second.bootstrapped is adopted
@@ -115,7 +115,7 @@ def test_record_with_another_incarnation__not_adopted(tmp_path):
     run_with_lock_nodes(tmp_path, scenario)
 
 
-def test_offer_of_a_node_that_is_not_the_founder__not_adopted(tmp_path):
+def test_offer_from_a_node_other_than_the_coordinator__not_adopted(tmp_path):
     async def scenario(cluster, start, stop):
         _, second, third = cluster
         await start(second, third)
@@ -132,7 +132,7 @@ async def _offer(node, to, configuration):
 
 
 def _disk_of(node):
-    """What a restart of `node` would recover, read from copies of its files."""
+    """Return what a restart of `node` would recover, using copies of its files."""
     files = SimFiles(random.Random(1))
     source = node.data.files("wal")
     for name in source.list():
@@ -144,8 +144,8 @@ def _disk_of(node):
     return Wal.open(files, segment_bytes=65_536)
 
 
-def test_power_fails_within_the_founding_write__finished_at_the_next_start(tmp_path):
-    """One write founds both groups, but a disk may keep only the first record of it."""
+def test_power_fails_during_the_bootstrap_write__completed_at_the_next_start(tmp_path):
+    """One write creates both groups, but the disk may keep only its first record."""
 
     async def scenario(cluster, start, stop):
         second = cluster[1]

@@ -1,4 +1,4 @@
-"""Planned stops: whom a node waits for, and whom it need not wait for."""
+"""Graceful shutdown: leader transfer, and when the drain does and does not wait."""
 
 import asyncio
 
@@ -12,13 +12,13 @@ from dss.core.raft.messages import Configuration, Member
 
 
 @pytest.fixture
-def for_ever(monkeypatch):
-    """Who waits although there is nobody to wait for does not come back within the test."""
+def endless_drain(monkeypatch):
+    """Make the drain so long that a node that waits unnecessarily makes the test time out."""
     monkeypatch.setattr(graceful_shutdown, "DRAIN_MS", 600_000)
     monkeypatch.setattr(graceful_shutdown, "DRAIN_QUIET_MS", 600_000)
 
 
-async def hand_over(member):
+async def drain(member):
     await member.host.drain()
 
 
@@ -29,16 +29,16 @@ async def written(member):
     return sink.statuses[1]
 
 
-@pytest.mark.usefixtures("for_ever")
-def test_all_stop_at_once__nobody_waits_for_anybody():
+@pytest.mark.usefixtures("endless_drain")
+def test_all_stop_at_once__no_node_waits():
     async def scenario(world):
-        await asyncio.gather(*map(hand_over, world.members.values()))
+        await asyncio.gather(*map(drain, world.members.values()))
 
     run_with_hosts(scenario)
 
 
-@pytest.mark.usefixtures("for_ever")
-def test_the_only_node_stops__it_waits_for_nobody():
+@pytest.mark.usefixtures("endless_drain")
+def test_the_only_node_stops__it_does_not_wait():
     async def within():
         async with asyncio.timeout(60):
             alone = Process("a", specs("a"))
@@ -46,33 +46,34 @@ def test_the_only_node_stops__it_waits_for_nobody():
             await until(lambda: alone.host.is_leader(GROUP))
             sink = Sink()
             alone.submit(sink, 1)
-            await hand_over(alone)
+            await drain(alone)
             assert sink.statuses == {1: 200}
             await alone.stop()
 
     asyncio.run(within())
 
 
-def test_leader_and_another_go__the_one_that_stays_leads():
+def test_leader_and_a_follower_stop__the_remaining_node_leads():
     async def scenario(world):
         leader = world.leader
-        going, staying = world.followers
-        # Of two with the same log the first that answered is asked: let it be the one that goes.
-        await asyncio.gather(hand_over(going), asyncio.sleep(0.03))
-        await hand_over(leader)
+        stopping_node, staying = world.followers
+        # Both followers have the same log, so the leader could pick either. It must skip the
+        # stopping one.
+        await asyncio.gather(drain(stopping_node), asyncio.sleep(0.03))
+        await drain(leader)
         await until(lambda: staying.host.is_leader(GROUP))
-        assert not going.host.is_leader(GROUP)
+        assert not stopping_node.host.is_leader(GROUP)
 
     run_with_hosts(scenario)
 
 
-def test_node_that_goes__is_handed_nothing():
+def test_transfer_to_a_stopping_node__is_ignored():
     async def scenario(world):
         leader = world.leader
-        going, staying = world.followers
-        await hand_over(going)
-        await until(lambda: leader.host._shutdown.is_leaving(going.name))
-        leader.host.transfer(GROUP, going.name)
+        stopping_node, staying = world.followers
+        await drain(stopping_node)
+        await until(lambda: leader.host._shutdown.is_leaving(stopping_node.name))
+        leader.host.transfer(GROUP, stopping_node.name)
         assert await written(leader) == 200
         assert leader.host.is_leader(GROUP)
         leader.host.transfer(GROUP, staying.name)
@@ -81,23 +82,27 @@ def test_node_that_goes__is_handed_nothing():
     run_with_hosts(scenario)
 
 
-@pytest.mark.usefixtures("for_ever")
-def test_group_comes_back_to_a_node_that_goes__it_is_handed_over_again():
-    """From a node that has not heard yet that it goes, or from one of an older release."""
+@pytest.mark.usefixtures("endless_drain")
+def test_stopping_node_becomes_leader_again__it_transfers_again():
+    """A peer may transfer to it before seeing its announcement, or may run an older release."""
 
     async def scenario(world):
-        going = world.leader
-        raft = going.host.engine.groups[GROUP].raft
+        stopping_node = world.leader
+        raft = stopping_node.host.engine.groups[GROUP].raft
 
         def successors():
-            return [m for m in world.members.values() if m is not going and m.host.is_leader(GROUP)]
+            return [
+                m
+                for m in world.members.values()
+                if m is not stopping_node and m.host.is_leader(GROUP)
+            ]
 
-        stopping = asyncio.create_task(hand_over(going))
+        stopping = asyncio.create_task(drain(stopping_node))
         await until(successors)
-        [heir] = successors()
-        assert await written(heir) == 200
-        term = heir.host.engine.groups[GROUP].raft.term
-        heir.host.engine.post_event(GROUP, fx.Transfer(going.name))
+        [successor] = successors()
+        assert await written(successor) == 200
+        term = successor.host.engine.groups[GROUP].raft.term
+        successor.host.engine.post_event(GROUP, fx.Transfer(stopping_node.name))
         await until(lambda: raft.term > term + 1 and successors())
         stopping.cancel()
         await asyncio.wait([stopping])
@@ -105,21 +110,21 @@ def test_group_comes_back_to_a_node_that_goes__it_is_handed_over_again():
     run_with_hosts(scenario)
 
 
-def test_one_goes_and_comes_back__it_may_lead_again():
+def test_stopped_node_restarts__it_is_a_possible_successor_again():
     async def scenario(world):
         leader = world.leader
         one, two = world.followers
-        await hand_over(one)
+        await drain(one)
         await until(lambda: leader.host._shutdown._leaving)
         for listener in leader.links._on_link:
-            listener(one.name, True, "")  # its new process
+            listener(one.name, True, "")  # The restarted process connects.
         assert set(leader.host._shutdown._successors(GROUP)) == {one.name, two.name}
 
     run_with_hosts(scenario)
 
 
-@pytest.mark.usefixtures("for_ever")
-def test_nothing_can_be_committed_any_more__the_drain_ends():
+@pytest.mark.usefixtures("endless_drain")
+def test_quorum_is_lost__the_drain_ends():
     async def scenario(world):
         leader = world.leader
         for member in world.followers:
@@ -127,7 +132,7 @@ def test_nothing_can_be_committed_any_more__the_drain_ends():
         await until(lambda: not any(map(leader.links.peer, ("a", "b", "c"))))
         sink = Sink()
         leader.submit(sink, 1)
-        await hand_over(leader)
+        await drain(leader)
         await leader.stop()
         del world.members[leader.name]
         assert sink.statuses[1] in (503, 504)
@@ -136,13 +141,13 @@ def test_nothing_can_be_committed_any_more__the_drain_ends():
 
 
 @pytest.mark.parametrize("all_go", [False, True])
-def test_answers_are_owed_and_a_quorum_is_there__they_are_waited_for(all_go):
+def test_requests_in_flight_with_a_quorum__the_drain_waits_for_them(all_go):
     async def scenario(world):
         sinks = [Sink() for _ in world.members]
         leader = world.leader
-        going = list(world.members.values()) if all_go else [leader]
+        stopping_node = list(world.members.values()) if all_go else [leader]
         for member in world.members.values():
-            member.host._syncing = True  # a slow disk: nothing is committed meanwhile
+            member.host._syncing = True  # Simulate a slow disk, so that nothing commits.
         for sink, member in zip(sinks, world.members.values(), strict=True):
             member.submit(sink, 1)
 
@@ -152,7 +157,7 @@ def test_answers_are_owed_and_a_quorum_is_there__they_are_waited_for(all_go):
                 member.host.wake()
 
         asyncio.get_running_loop().call_later(0.06, go_on)
-        await asyncio.gather(*map(hand_over, going))
+        await asyncio.gather(*map(drain, stopping_node))
         assert [sink.statuses for sink in sinks] == [{1: 200}] * 3
 
     run_with_hosts(scenario)

@@ -1,4 +1,4 @@
-"""A node that reaches no leader: an election, which passes, or a cut, which its clients leave."""
+"""A node without a leader must distinguish an election in progress from being isolated."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -14,7 +14,7 @@ ELECTION_S = SETTINGS.election_max_ms / 1_000
 
 @asynccontextmanager
 async def watched(member):
-    """Its CutOff, and how often that was found."""
+    """Run an IsolationMonitor. Yield it, and a list that records each detected isolation."""
     found = []
     watch = IsolationMonitor(member.host, lambda: found.append(member.name))
     await watch.start()
@@ -24,21 +24,21 @@ async def watched(member):
         await watch.stop()
 
 
-def deaf(member):
-    """What others send does not arrive any more; the links stay up."""
+def drop_incoming(member):
+    """Drop all messages to `member`, while its links stay up."""
     member.links.received = lambda link, messages: None
 
 
-def hearing(member):
+def restore_incoming(member):
     del member.links.received
 
 
-def answer_late(member, late_ms):
-    """Others echo after `late_ms`, or not in time. Returns the list of who was asked."""
-    loop, asked = asyncio.get_running_loop(), []
+def delay_pings(member, late_ms):
+    """Make pings from `member` take `late_ms` or time out. Return the list of pinged nodes."""
+    loop, pinged = asyncio.get_running_loop(), []
 
     def call(other, method, body, timeout_ms):
-        asked.append(other)
+        pinged.append(other)
         echo = loop.create_future()
         if late_ms < timeout_ms:
             loop.call_later(late_ms / 1_000, echo.set_result, b"")
@@ -47,38 +47,38 @@ def answer_late(member, late_ms):
         return echo
 
     member.links.call = call
-    return asked
+    return pinged
 
 
-def test_no_leader_for_long_and_the_others_are_there__not_cut_off():
-    """However slow they are, if they could still elect one."""
+def test_no_leader_but_a_quorum_responds__not_isolated():
+    """Slow peers do not count as isolation, as long as they could still elect a leader."""
 
     async def scenario(world):
         old, follower = world.leader, world.followers[0]
         for member in world.members.values():
-            member.links.on_raft(lambda *message: None)  # nobody is elected
-        asked = answer_late(follower, 0.8 * SETTINGS.election_min_ms)
+            member.links.on_raft(lambda *message: None)  # Prevent any election.
+        pinged = delay_pings(follower, 0.8 * SETTINGS.election_min_ms)
         async with watched(follower) as (watch, found):
             await world.drop(old)
-            await until(lambda: len(asked) >= 10)
+            await until(lambda: len(pinged) >= 10)
             assert (watch.refusal(), found) == (None, [])
 
     run_with_hosts(scenario)
 
 
-def test_hears_nobody__cut_off_once_and_nothing_is_held_until_it_hears_again():
+def test_no_peer_responds__isolated_once_and_requests_fail_until_contact_returns():
     async def scenario(world):
         for member in (world.followers[0], world.leader):
             async with watched(member) as (watch, found):
                 sink = Sink()
-                await asyncio.sleep(ELECTION_S)  # it has met the others
-                deaf(member)
+                await asyncio.sleep(ELECTION_S)  # Let the monitor make its first contact.
+                drop_incoming(member)
                 await until(watch.refusal)
                 assert (watch.refusal().status, watch.refusal().code) == (503, "no_quorum")
                 member.submit(sink, 1)
                 assert sink.statuses == {1: 503}
                 await asyncio.sleep(ELECTION_S)
-                hearing(member)
+                restore_incoming(member)
                 await until(lambda watch=watch: watch.refusal() is None)
                 assert found == [member.name]
                 await world.settled()
@@ -89,16 +89,16 @@ def test_hears_nobody__cut_off_once_and_nothing_is_held_until_it_hears_again():
     run_with_hosts(scenario)
 
 
-def test_has_just_started_and_not_met_the_others__holds_what_comes(monkeypatch):
-    """A node that restarts is soon reached by them: nobody need be sent away."""
+def test_just_started_without_contact__not_isolated_during_the_grace_period(monkeypatch):
+    """A restarted node usually reaches its peers soon, so its clients should not be redirected."""
 
     async def scenario(world):
         member = world.followers[0]
-        deaf(member)
+        drop_incoming(member)
         await until(lambda: member.host.leader_of(GROUP) is None)
-        asked = answer_late(member, 60_000)
+        pinged = delay_pings(member, 60_000)
         async with watched(member) as (watch, found):
-            await until(lambda: len(asked) >= 10)
+            await until(lambda: len(pinged) >= 10)
             assert (watch.refusal(), found) == (None, [])
             monkeypatch.setattr("dss.consensus.isolation.STARTUP_GRACE_S", 0)
         async with watched(member) as (watch, found):
@@ -107,10 +107,10 @@ def test_has_just_started_and_not_met_the_others__holds_what_comes(monkeypatch):
     run_with_hosts(scenario)
 
 
-def test_request_held_when_the_cut_is_found__503_at_once():
+def test_request_is_held_when_isolation_is_detected__503_at_once():
     async def scenario(world):
         member, sink = world.followers[0], Sink()
-        deaf(member)
+        drop_incoming(member)
         await until(lambda: member.host.leader_of(GROUP) is None)
         member.submit(sink, 1)
         assert not sink.responses

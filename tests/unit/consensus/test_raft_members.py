@@ -1,4 +1,4 @@
-"""Members of the lock nodes' groups: asked of any node, carried out at each group's leader."""
+"""Membership changes of the lock nodes' groups: accepted by any node, executed by each leader."""
 
 import asyncio
 import shutil
@@ -33,7 +33,7 @@ def follower_of_all(cluster):
     return next(node for node in cluster if not any(node.host.is_leader(g) for g in GROUPS))
 
 
-async def founded(cluster, start):
+async def bootstrap_cluster(cluster, start):
     await start(*cluster)
     await until(lambda: all(node.bootstrapped for node in cluster))
     await until(lambda: all(map(serves, cluster)))
@@ -43,9 +43,9 @@ async def voter_everywhere(node):
     await until(lambda: all(node.name in voters(node, group) for group in GROUPS))
 
 
-def test_view__the_same_of_every_node(tmp_path):
+def test_view__is_the_same_on_every_node(tmp_path):
     async def scenario(cluster, start, stop):
-        await founded(cluster, start)
+        await bootstrap_cluster(cluster, start)
         views = [await node.members_service.view() for node in cluster]
         assert [by_group(view) for view in views] == [
             [{"lock-1": "voter", "lock-2": "voter", "lock-3": "voter"}] * 2
@@ -61,7 +61,7 @@ def test_view__the_same_of_every_node(tmp_path):
 
 def test_lost_disk__old_incarnation_removed_new_one_added_and_it_catches_up(tmp_path):
     async def scenario(cluster, start, stop):
-        await founded(cluster, start)
+        await bootstrap_cluster(cluster, start)
         wiped = follower_of_all(cluster)
         others = [node for node in cluster if node is not wiped]
         assert (await others[0].host.call(LOCK_GROUP, Add(1)))[0] == 200
@@ -76,7 +76,7 @@ def test_lost_disk__old_incarnation_removed_new_one_added_and_it_catches_up(tmp_
         assert refused.value.code == "other_incarnation"
         seen = (await others[1].members_service.view())["groups"]
         assert [m["lost_disk"] for g in seen for m in g["members"]].count(True) == 2
-        # The empty node itself can be asked too: it passes the order on.
+        # The wiped node can take the request too, and forwards it to the leaders.
         assert wiped.name not in by_group(await wiped.members_service.remove(wiped.name))[0]
         await wiped.members_service.add(wiped.name)
         await voter_everywhere(wiped)
@@ -87,7 +87,7 @@ def test_lost_disk__old_incarnation_removed_new_one_added_and_it_catches_up(tmp_
         await stop(others[0])
         await until(lambda: any(n.host.is_leader(LOCK_GROUP) for n in (wiped, others[1])))
         assert (await wiped.host.call(LOCK_GROUP, Add(2)))[0] == 200
-        # Its membership is on its disk.
+        # The membership survives a restart.
         await stop(wiped)
         await start(wiped)
         assert wiped.name in voters(wiped)
@@ -97,7 +97,7 @@ def test_lost_disk__old_incarnation_removed_new_one_added_and_it_catches_up(tmp_
 
 def test_add_and_remove_again__nothing_changes(tmp_path):
     async def scenario(cluster, start, stop):
-        await founded(cluster, start)
+        await bootstrap_cluster(cluster, start)
         service = cluster[0].members_service
         index = leader_of(cluster).host.engine.groups[LOCK_GROUP].raft.last_index
         await service.add("lock-2")
@@ -114,9 +114,9 @@ def test_add_and_remove_again__nothing_changes(tmp_path):
     run_with_lock_nodes(tmp_path, scenario)
 
 
-def test_leader_removes_itself__another_leads_and_does_it(tmp_path):
+def test_leader_is_removed__it_transfers_leadership_first(tmp_path):
     async def scenario(cluster, start, stop):
-        await founded(cluster, start)
+        await bootstrap_cluster(cluster, start)
         leader = leader_of(cluster)
         view = await leader.members_service.remove(leader.name)
         assert all(leader.name not in group for group in by_group(view))
@@ -128,7 +128,7 @@ def test_leader_removes_itself__another_leads_and_does_it(tmp_path):
 
 def test_refusals__name_the_rule(tmp_path):
     async def scenario(cluster, start, stop):
-        await founded(cluster, start)
+        await bootstrap_cluster(cluster, start)
         service = cluster[0].members_service
         with pytest.raises(Unavailable, match=r"lock-9 has no link .* start it first"):
             await leader_of(cluster).members_service._add(LOCK_GROUP, "lock-9")
@@ -180,13 +180,15 @@ def test_joined_node_without_its_log__takes_no_snapshot_and_is_not_ready(tmp_pat
     run_with_lock_nodes(tmp_path, scenario)
 
 
-def test_join_of_another_incarnation_or_from_no_lock_node__is_not_obeyed(tmp_path):
+def test_join_for_another_incarnation__is_ignored(tmp_path):
     async def scenario(cluster, start, stop):
         first, second, _ = cluster
         await start(first, second)
         await until(lambda: first.links.peer("lock-2") is not None)
-        answer = await first.links.call("lock-2", "found.join", msgspec.msgpack.encode("x"), 1_000)
-        assert answer == msgspec.msgpack.encode((second.incarnation, True, ""))
+        response = await first.links.call(
+            "lock-2", "found.join", msgspec.msgpack.encode("x"), 1_000
+        )
+        assert response == msgspec.msgpack.encode((second.incarnation, True, ""))
         assert not second.bootstrapped
 
     run_with_lock_nodes(tmp_path, scenario)
@@ -194,8 +196,8 @@ def test_join_of_another_incarnation_or_from_no_lock_node__is_not_obeyed(tmp_pat
 
 def test_new_id__joins_although_no_other_node_lists_it(tmp_path):
     async def scenario(cluster, start, stop):
-        await founded(cluster, start)
-        # An id before all others: it would be the founder of a new cluster.
+        await bootstrap_cluster(cluster, start)
+        # This id sorts first, so the node would be the coordinator of a new cluster.
         (extra,) = specs("lock-0")
         fourth = LockNode("lock-0", [extra, *cluster[0].nodes], tmp_path)
         await start(fourth)
@@ -210,7 +212,7 @@ def test_new_id__joins_although_no_other_node_lists_it(tmp_path):
         await start(fourth)
         await until(lambda: serves(fourth))
         assert (await fourth.host.call(LOCK_GROUP, Add(1)))[0] == 200
-        # It may be asked for all that its elders are asked for.
+        # The new node serves the membership API like the original members.
         assert (
             by_group(await fourth.members_service.view())
             == [dict.fromkeys(voters(fourth), "voter")] * 2
@@ -219,7 +221,7 @@ def test_new_id__joins_although_no_other_node_lists_it(tmp_path):
     run_with_lock_nodes(tmp_path, scenario)
 
 
-def test_even_number__is_not_founded(tmp_path):
+def test_even_number_of_lock_nodes__is_not_bootstrapped(tmp_path):
     async def scenario(cluster, start, stop):
         nodes = cluster[0].nodes[:2]
         for node in cluster[:2]:

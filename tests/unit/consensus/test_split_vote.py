@@ -1,4 +1,4 @@
-"""TEST_MODE's timing: all members campaign at once, and who starts again misses a round."""
+"""The timing of the split-vote test mode: all campaign at once, and a restart misses a round."""
 
 import asyncio
 import random
@@ -60,7 +60,7 @@ def test_settings__nothing_that_ends_a_split_vote_early():
     assert settings.election_max_ms == 300
 
 
-def test_vote_requests_leave_late__other_messages_at_once():
+def test_vote_requests_are_delayed__other_messages_are_not():
     async def scenario():
         async with asyncio.timeout(60), trio() as world:
             await world.settled()

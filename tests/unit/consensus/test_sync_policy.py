@@ -10,7 +10,7 @@ MS = 1_000_000
 
 
 def after(*syncs: tuple[int, int]) -> SyncPolicy:
-    """A policy that has seen (how many, ns each)."""
+    """Return a policy that has recorded the given (count, duration in ns) syncs."""
     policy = SyncPolicy()
     for count, ns in syncs:
         for _ in range(count):
@@ -25,7 +25,7 @@ def after(*syncs: tuple[int, int]) -> SyncPolicy:
         ("slow", [(128, 2 * MS)], True),
         ("slow as a rule", [(63, MS // 5), (65, 2 * MS)], True),
         (
-            "a processor that others want: a fifth take some ms",
+            "CPU contention: a fifth take a few ms",
             [(102, MS // 5), (26, 5 * MS)],
             False,
         ),
@@ -33,12 +33,14 @@ def after(*syncs: tuple[int, int]) -> SyncPolicy:
         ("stalls again and again", [(100, MS // 5), (28, 20 * MS)], True),
     ],
 )
-def test_disk__decides_where_it_is_synced(disk: str, syncs: list[tuple[int, int]], threaded: bool):
+def test_sync_durations__decide_between_inline_and_thread(
+    disk: str, syncs: list[tuple[int, int]], threaded: bool
+):
     assert sum(count for count, _ in syncs) == SYNC_WINDOW
     assert after(*syncs).threaded is threaded, disk
 
 
-def test_slow_disk__is_looked_at_again_inline():
+def test_slow_disk__is_measured_inline_again_later():
     policy = after((SYNC_WINDOW, 5 * MS))
     for _ in range(SYNC_WINDOW * THREADED_WINDOWS):
         assert policy.threaded

@@ -1,9 +1,9 @@
-"""The cores are pure: no clock, no randomness, no I/O, no order that depends on hashing.
+"""Checks that the cores are pure: no clock, randomness, I/O or hash-dependent order.
 
-So is the engine, but for its log: the simulator runs it as it is. Reads the syntax trees of
-nodes/dss/core and nodes/dss/engine. `asyncio`, `time`, … may not be imported (a function
-deep inside may not either); sets may be kept and asked, but never iterated; `hash()` differs
-from process to process.
+The engine must be pure too, apart from logging, because the simulator runs it unchanged. The test
+inspects the syntax trees of nodes/dss/core and nodes/dss/engine. It bans imports such as `asyncio`
+and `time` (also inside functions), iteration over sets (membership tests are fine), and `hash()`,
+which differs between processes.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ ORDER_TAKERS = ("list", "tuple", "iter", "enumerate", "map", "filter", "zip", "n
 
 
 def name_of(node: ast.expr) -> str | None:
-    """`x` for x, `.x` for anything.x: attributes are told apart from local names."""
+    """Return "x" for the name x and ".x" for any attribute x, to keep the two apart."""
     if isinstance(node, ast.Name):
         return node.id
     if isinstance(node, ast.Attribute):
@@ -44,7 +44,7 @@ def name_of(node: ast.expr) -> str | None:
 
 
 class Purity(ast.NodeVisitor):
-    """Collects (line, what) in `found`."""
+    """Collects a (line, description) pair in `found` for each violation."""
 
     def __init__(self, tree: ast.Module) -> None:
         self.found: list[tuple[int, str]] = []
@@ -67,7 +67,7 @@ class Purity(ast.NodeVisitor):
         if name is not None:
             self.set_names.add(name)
             if isinstance(target, ast.Name):
-                self.set_names.add("." + name)  # a struct's or a class's field
+                self.set_names.add("." + name)  # It may be a field of a class.
 
     def is_set_type(self, annotation: ast.expr) -> bool:
         if isinstance(annotation, ast.BinOp):

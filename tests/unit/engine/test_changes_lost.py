@@ -1,4 +1,4 @@
-"""A change of members or level that another leader's entry replaces: who asked for it is told."""
+"""The caller is notified when another leader's entry overwrites its configuration change."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from dss.core.raft.messages import (
 )
 
 
-def test_change_of_members_is_replaced_by_another_leaders_entry__its_asker_is_told() -> None:
-    """Nothing else was proposed: only the change itself stood in the log."""
+def test_membership_change_is_overwritten__the_caller_gets_indeterminate() -> None:
+    """The change is the only outstanding entry: no command proposal is in flight."""
     loop = Loop(Configuration(tuple(Member(name, "inc") for name in "abc")))
     engine, raft = loop.engine, loop.group.raft
     while raft.role != "leader":
@@ -28,8 +28,8 @@ def test_change_of_members_is_replaced_by_another_leaders_entry__its_asker_is_to
             loop.run(1)
     engine.receive("b", "inc", [AppendResponse(GROUP, raft.term, True, raft.last_index)])
     loop.run()
-    told: list[str] = []
-    engine.change_members(GROUP, Member("d", "inc"), remove=False, done=told.append)
+    outcomes: list[str] = []
+    engine.change_members(GROUP, Member("d", "inc"), remove=False, done=outcomes.append)
     loop.run(1)
     at, term = raft.last_index, raft.term + 1
     before = raft.log.term_at(at - 1)
@@ -39,4 +39,4 @@ def test_change_of_members_is_replaced_by_another_leaders_entry__its_asker_is_to
     engine.receive("c", "inc", [AppendRequest(GROUP, term, at - 1, before, at, (entry,))])
     loop.run()
     assert loop.group.applied_index == at
-    assert told == ["indeterminate"]
+    assert outcomes == ["indeterminate"]

@@ -1,4 +1,4 @@
-"""Engines joined in memory over simulated disks: the order of sync, answer and send."""
+"""Engines connected in memory, on simulated disks: the order of syncs, responses and sends."""
 
 import msgspec
 import pytest
@@ -22,7 +22,7 @@ from dss.engine.snapshotter import SNAPSHOTS_PER_RECLAIM
 ALONE = Configuration((Member("a", "inc-a"),))
 
 
-def test_proposals_of_one_cycle__one_entry_applied_by_all_answered_once():
+def test_proposals_of_one_cycle__share_one_entry_and_each_gets_one_response():
     world = World()
     leader = world.elect()
     first, second = Sink(), Sink()
@@ -37,7 +37,7 @@ def test_proposals_of_one_cycle__one_entry_applied_by_all_answered_once():
     assert all(node.machine.idents == [1, 2, 1, 3] for node in world.nodes.values())
 
 
-def test_message_with_more_commands_than_an_entry_may_have__cut_and_each_answered_once():
+def test_batch_too_large_for_one_entry__is_split_and_each_command_gets_one_response():
     world = World()
     leader = world.elect()
     before = leader.group.raft.last_index
@@ -83,7 +83,7 @@ def test_much_is_committed_at_once__a_cycle_applies_a_bounded_part_of_it():
 def test_few_large_commands_are_committed_at_once__a_cycle_applies_a_bounded_part_of_them(
     monkeypatch,
 ):
-    """One command may bring a thousand messages: a long log of them must not stop the loop."""
+    """One command can carry a thousand messages, so a long log of them must not block the loop."""
     monkeypatch.setattr(limits, "APPLY_STEP_BYTES", 3)
     world = World()
     leader = world.elect()
@@ -130,7 +130,7 @@ def test_much_is_committed_while_the_disk_syncs__it_is_applied_meanwhile():
     assert node.machine.idents == list(range(5_001))
 
 
-def test_snapshot_comes_while_something_is_left_to_apply__it_stands_for_that_too():
+def test_snapshot_arrives_while_entries_await_applying__it_replaces_them():
     world = World(snapshot_every=20)
     leader = world.elect()
     slow = next(node for node in world.nodes.values() if node is not leader)
@@ -139,7 +139,7 @@ def test_snapshot_comes_while_something_is_left_to_apply__it_stands_for_that_too
         leader.propose(Sink(), *range(start, start + 1_000))
         world.run(1)
         if start == 20_000:
-            engine.applier.apply = lambda group: None  # it lags, as a busy machine's loop would
+            engine.applier.apply = lambda group: None  # Lag, as on a busy machine.
             world.run(1)
             world.cut = {slow.name}
     assert group.to_apply
@@ -152,7 +152,7 @@ def test_snapshot_comes_while_something_is_left_to_apply__it_stands_for_that_too
     assert slow.machine.idents == leader.machine.idents == list(range(40_000))
 
 
-def test_lone_voter__answers_only_after_its_sync():
+def test_lone_voter__responds_only_after_its_sync():
     world = World("a", ALONE)
     node, sink = world.elect(), Sink()
     node.propose(sink, 1)
@@ -188,7 +188,7 @@ def test_follower__acknowledges_only_after_its_sync():
 
 
 def order_of(node, monkeypatch):
-    """What `node` does from now on, in order."""
+    """Record the writes, syncs, sends and flushes of `node` in the returned list."""
     done = []
 
     def noting(of, name, what):
@@ -208,7 +208,7 @@ def order_of(node, monkeypatch):
     return done
 
 
-def test_leader__its_requests_leave_before_its_own_log_is_written(monkeypatch):
+def test_leader__sends_its_requests_before_writing_its_own_log(monkeypatch):
     world = World()
     leader = world.elect()
     done = order_of(leader, monkeypatch)
@@ -217,7 +217,7 @@ def test_leader__its_requests_leave_before_its_own_log_is_written(monkeypatch):
     assert done == ["send", "send", "flush", "write", "sync"]
 
 
-def test_follower__its_acknowledgement_leaves_first_after_the_sync(monkeypatch):
+def test_follower__sends_its_acknowledgement_right_after_the_sync(monkeypatch):
     follower = follower_that_was_sent_an_entry()
     done = order_of(follower, monkeypatch)
     follower.cycle()
@@ -266,7 +266,7 @@ def test_group_created_while_a_sync_runs__still_needs_the_next_one():
     assert 2 in node.engine.recovered
 
 
-def test_power_failure_after_the_answer__the_command_is_still_there():
+def test_power_failure_after_the_response__the_command_is_still_there():
     world = World()
     leader, sink = world.elect(), Sink()
     leader.propose(sink, 7)
@@ -279,7 +279,7 @@ def test_power_failure_after_the_answer__the_command_is_still_there():
     assert world.elect().machine.idents == [7]
 
 
-def test_other_incarnation_or_no_member__its_answers_are_dropped(caplog):
+def test_other_incarnation_or_non_member__its_responses_are_dropped(caplog):
     caplog.set_level("INFO")
     world = World()
     leader = world.elect()
@@ -294,7 +294,7 @@ def test_other_incarnation_or_no_member__its_answers_are_dropped(caplog):
     assert caplog.text.count("its disk was lost") == caplog.text.count("z is not a member") == 1
 
 
-def test_leader_is_cut_off__its_proposals_and_reads_end_once_and_in_the_end_its_waits(monkeypatch):
+def test_leader_is_cut_off__proposals_and_reads_fail_first_and_waits_later(monkeypatch):
     monkeypatch.setattr(limits, "WAITS_LEADERLESS_MS", 2_000)
     world = World()
     old, sink, reads = world.elect(), Sink(), []
@@ -324,7 +324,7 @@ def test_leader_is_cut_off__its_proposals_and_reads_end_once_and_in_the_end_its_
     assert not group.read_waiters
 
 
-def test_leader_is_cut_off_for_a_while__what_waits_there_is_answered_when_it_is_back():
+def test_leader_is_cut_off_briefly__its_blocked_requests_complete_afterwards():
     world = World()
     old, sink = world.elect(), Sink()
     old.propose(sink, 1, padding=b"waits")
@@ -342,7 +342,7 @@ def test_leader_is_cut_off_for_a_while__what_waits_there_is_answered_when_it_is_
     assert not old.group.waits
 
 
-def test_leader_hands_over__what_is_in_its_log_is_answered_by_what_the_next_one_commits():
+def test_leader_transfer__outstanding_proposals_complete_when_the_successor_commits():
     world = World()
     old, sink = world.elect(), Sink()
     old.propose(sink, 1, padding=b"waits")
@@ -387,7 +387,7 @@ def test_deposed_leader_is_overwritten__its_proposals_are_indeterminate_at_once(
     assert not old.group.proposals
 
 
-def test_waiting_command__answered_when_woken():
+def test_blocked_command__gets_its_response_when_woken():
     world = World()
     leader, sink = world.elect(), Sink()
     leader.propose(sink, 1, padding=b"waits")
@@ -414,7 +414,7 @@ def test_read__true_once_applied_and_false_on_a_follower():
     assert done[1] == (leader.name, False)
 
 
-def test_refused_beside_clients__what_is_due_is_proposed_again():
+def test_timer_commands_refused_with_client_commands__are_proposed_again():
     world = World("a", ALONE)
     node, sink = world.elect(), Sink()
     node.machine.due_ms = 0
@@ -455,7 +455,7 @@ def test_follower_far_behind__gets_the_snapshot_and_the_old_file_goes():
     assert slow.machine.idents == list(range(60))
 
 
-def test_many_quiet_groups_pin_the_log__a_few_snapshots_per_turn(monkeypatch):
+def test_many_quiet_groups_pin_the_log__a_few_snapshots_per_reclaim(monkeypatch):
     monkeypatch.setattr("dss.engine.snapshotter.SMALL_BYTES", 0)
     world = World("a", ALONE)
     node = world.elect()
@@ -477,7 +477,7 @@ def test_many_quiet_groups_pin_the_log__a_few_snapshots_per_turn(monkeypatch):
     assert node.engine.wal.segments <= 3
 
 
-def test_node_ends__everything_that_waits_is_answered_once():
+def test_node_stops__every_outstanding_request_gets_one_response():
     world = World()
     leader, sink, reads = world.elect(), Sink(), []
     leader.propose(sink, 1, padding=b"waits")
@@ -503,7 +503,7 @@ def test_transfer__the_other_node_leads_and_the_log_goes_on():
     assert not old.leads
 
 
-def resting():
+def quiescent_cluster():
     world = World(quiesce_after=3)
     for gid in (2, 3, 4):
         for node in world.nodes.values():
@@ -516,15 +516,15 @@ def resting():
     return world
 
 
-def test_idle_groups__one_message_between_two_nodes_stands_for_all_of_them():
-    world = resting()
+def test_idle_groups__share_one_node_level_heartbeat():
+    world = quiescent_cluster()
     for node in world.nodes.values():
         node.sent.clear()
     world.run(199)
     for node in world.nodes.values():
         assert set(node.sent) == {NODE_HEARTBEAT}
         assert len(node.sent) <= 2 * 20
-    # A request wakes one group, and only that.
+    # A request wakes only its own group.
     leader, sink = world.elect(), Sink()
     leader.propose(sink, 1)
     world.run(5)
@@ -533,8 +533,8 @@ def test_idle_groups__one_message_between_two_nodes_stands_for_all_of_them():
     assert awake == [GROUP]
 
 
-def test_node_of_resting_leaders_falls_silent__its_groups_elect_within_the_usual_time():
-    world = resting()
+def test_node_of_quiescent_leaders_goes_silent__its_groups_elect_within_the_usual_time():
+    world = quiescent_cluster()
     dead = world.elect()
     led = [gid for gid, group in dead.engine.groups.items() if group.raft.role == "leader"]
     dead.up = False
@@ -555,8 +555,8 @@ def test_node_of_resting_leaders_falls_silent__its_groups_elect_within_the_usual
     )
 
 
-def test_resting_leader_is_cut_off__it_notices_without_any_request():
-    world = resting()
+def test_quiescent_leader_is_cut_off__it_notices_without_any_request():
+    world = quiescent_cluster()
     old = world.elect()
     world.cut = {old.name}
     world.run(300)

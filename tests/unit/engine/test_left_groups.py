@@ -1,4 +1,4 @@
-"""A node that has left a group gives its data up, answers what waits there, and may come again."""
+"""A node that has left a group discards its data, fails outstanding requests, and may rejoin."""
 
 import pytest
 from engine_world import GROUP, WaitingTally, World
@@ -7,21 +7,21 @@ from raft_world import Sink
 from dss.core.raft.messages import Configuration, Member
 
 LEFT_AT = 62
-"""The entry that removes it, or a later one."""
+"""An index at or after the entry that removes the node."""
 
 
 def changed(world, name, *, remove):
-    """The leader removes `name`, or lets it in again."""
+    """Make the leader remove `name`, or add it again."""
     leader = next(node for node in world.nodes.values() if node.leads)
-    told = []
+    outcomes = []
     member = Member(name, f"inc-{name}")
-    leader.engine.change_members(GROUP, member, remove=remove, done=told.append)
+    leader.engine.change_members(GROUP, member, remove=remove, done=outcomes.append)
     world.run(200)
-    assert told == [""]
+    assert outcomes == [""]
 
 
 def follower_of(world):
-    """With data, of which some is in a snapshot."""
+    """Return a follower that holds data, part of it in a snapshot."""
     leader = world.elect()
     for ident in range(60):
         leader.propose(Sink(), ident)
@@ -40,7 +40,7 @@ def snapshots(node):
 
 
 @pytest.mark.parametrize("reclaimed", [True, False])
-def test_node_has_left__its_data_goes_and_it_is_brought_anew_when_it_is_let_in_again(reclaimed):
+def test_node_has_left__its_data_is_deleted_and_replicated_again_when_it_rejoins(reclaimed):
     world = World(snapshot_every=20)
     node = follower_of(world)
     changed(world, node.name, remove=True)
@@ -62,7 +62,7 @@ def test_node_has_left__its_data_goes_and_it_is_brought_anew_when_it_is_let_in_a
     assert node.name in node.group.raft.membership.voters
 
 
-def test_node_crashes_after_it_has_left__it_knows_nobody_and_its_old_snapshots_go():
+def test_node_crashes_after_leaving__its_configuration_is_empty_and_old_snapshots_go():
     world = World(snapshot_every=20)
     node = follower_of(world)
     changed(world, node.name, remove=True)
@@ -79,7 +79,7 @@ def test_node_crashes_after_it_has_left__it_knows_nobody_and_its_old_snapshots_g
     assert snapshots(node) == []
 
 
-def test_what_waits_there__is_answered_once():
+def test_node_leaves__each_outstanding_request_gets_one_response():
     world = World()
     node = follower_of(world)
     changed(world, node.name, remove=True)
@@ -96,13 +96,13 @@ def test_what_waits_there__is_answered_once():
     assert len(reads) == len(changes) == 1
 
 
-def test_something_is_under_way__not_now():
+def test_cycle_or_snapshot_in_progress__leaving_is_refused():
     world = World()
     node = follower_of(world)
     changed(world, node.name, remove=True)
     node.propose(Sink(), 1)
     node.engine.begin()
-    assert not leave(node), "a cycle is: what it has written belongs to the old log"
+    assert not leave(node), "a running cycle has written to the old log"
     node.engine.sync()
     node.engine.finish()
     node.engine.snapshotter.take(node.group)
@@ -125,7 +125,7 @@ def test_between_cycles__is_when_a_busy_node_can_leave():
     assert left == [True]
 
 
-def test_mark_of_a_snapshot_is_not_written_yet__not_now_and_a_crash_finds_its_file():
+def test_snapshot_record_is_not_written_yet__leaving_is_refused_and_the_file_survives():
     world = World()
     node = follower_of(world)
     changed(world, node.name, remove=True)

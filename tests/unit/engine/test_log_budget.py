@@ -71,7 +71,7 @@ def test_writes_outpace_a_snapshot_transfer__one_snapshot_is_still_enough():
     for ident in range(20):
         write(world, GROUP, ident, size=10_000)
     absent.start()
-    keeps_back, absent.engine.snapshotter.withhold_chunk = (
+    withhold_chunk, absent.engine.snapshotter.withhold_chunk = (
         absent.engine.snapshotter.withhold_chunk,
         lambda *_: True,
     )
@@ -80,7 +80,7 @@ def test_writes_outpace_a_snapshot_transfer__one_snapshot_is_still_enough():
     for ident in range(20, 40):
         write(world, GROUP, ident, size=10_000)
     assert leader.group.raft.log.base_index <= sent
-    absent.engine.snapshotter.withhold_chunk = keeps_back
+    absent.engine.snapshotter.withhold_chunk = withhold_chunk
     world.run(300)
     assert (absent.engine.snapshotter.installed, absent.machine.idents) == (1, list(range(40)))
 
@@ -98,12 +98,12 @@ def test_quiet_group_pins_the_wal__it_is_snapshotted_when_the_wal_outgrows_its_b
     assert node.engine.groups[10].snapshot_index > 0
 
 
-def test_admission__refused_commands_are_answered_and_never_logged():
+def test_admission__refused_commands_get_a_response_and_are_never_logged():
     world = World()
     leader = world.elect()
     leader.engine.admission = lambda gid, command: (429, "full") if command.ident == 2 else None
     sink = Sink()
     leader.propose(sink, 1, 2, 3)
     world.run(30)
-    assert [answer[:2] for answer in sink.responses] == [(2, 429), (1, 200), (3, 200)]
+    assert [response[:2] for response in sink.responses] == [(2, 429), (1, 200), (3, 200)]
     assert [node.machine.idents for node in world.nodes.values()] == [[1, 3]] * 3

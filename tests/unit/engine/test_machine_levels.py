@@ -1,4 +1,4 @@
-"""Every machine's feature level: in its snapshot, and the old bytes as long as nobody raised it."""
+"""Every machine snapshots its feature level, and keeps its old format at the base level."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_lock_snapshot_of_a_newer_version__is_refused_and_says_so() -> None:
     assert machine.snapshot() == before
 
 
-def test_levels__each_has_its_line() -> None:
+def test_levels__each_is_documented() -> None:
     assert list(levels.LEVELS) == list(range(levels.BASE_LEVEL, levels.FEATURE_LEVEL + 1))
     assert all(levels.LEVELS.values())
     document = (Path(__file__).parents[3] / "docs/operations.md").read_text()

@@ -1,4 +1,4 @@
-"""Snapshots in the engine: large ones are cut beside the loop, one that is sent stays on disk."""
+"""Snapshots in the engine: encoding and installing off the event loop, transfer and retention."""
 
 from __future__ import annotations
 
@@ -42,25 +42,25 @@ def test_large_state__none_of_it_is_encoded_on_the_loop_and_heartbeats_go_on() -
     loop.fill(9_000)
     take(loop)
     assert (loop.machine.whole, loop.machine.pieces) == (0, 0)
-    # The work of another thread, in steps: between any two of them the loop does its turn.
-    cut = []
+    # Do the encoding thread's work piece by piece, and run the engine between the pieces.
+    pieces = []
     applied = loop.group.applied_index
     for piece in loop.machine.snapshot_pieces():
-        cut.append(piece)
-        loop.do(SessionCreate(session=f"new{len(cut)}", name="", ttl_ms=60_000))
-    assert len(cut) > 9_000 // limits.SNAPSHOT_PIECE_ROWS
+        pieces.append(piece)
+        loop.do(SessionCreate(session=f"new{len(pieces)}", name="", ttl_ms=60_000))
+    assert len(pieces) > 9_000 // limits.SNAPSHOT_PIECE_ROWS
     assert loop.group.raft.commit_index > applied, "it appends and commits meanwhile"
     assert loop.group.applied_index == applied, "but what is being encoded does not change"
     assert loop.responses.statuses == []
     other = LockMachine()
-    other.restore(b"".join(cut))
+    other.restore(b"".join(pieces))
     assert other.held == 9_000
 
 
 def test_large_state__a_piece_is_a_bounded_amount_of_work() -> None:
     loop = Loop()
     loop.fill(3_000)
-    # A lock's name stands in its row, and in that of its holder.
+    # Each lock's name appears twice: in the lock's row and in its holder's row.
     rows = [piece.count(b"lock/") // 2 for piece in loop.machine.snapshot_pieces()]
     assert max(rows) == limits.SNAPSHOT_PIECE_ROWS
     assert sum(rows) == 3_000
@@ -68,7 +68,7 @@ def test_large_state__a_piece_is_a_bounded_amount_of_work() -> None:
     assert msgspec.msgpack.encode(msgspec.msgpack.decode(data)) == data, "msgpack as ever"
 
 
-def test_snapshot_is_cut__what_came_meanwhile_is_applied_and_answered_then() -> None:
+def test_snapshot_is_encoded__entries_committed_meanwhile_are_applied_afterwards() -> None:
     loop = Loop()
     loop.fill(3_000)
     take(loop)
@@ -89,7 +89,7 @@ def test_snapshot_is_cut__what_came_meanwhile_is_applied_and_answered_then() -> 
 
 
 @pytest.mark.parametrize("locks", [100, 3_000])
-def test_snapshot_is_too_large__group_goes_on_without_it_and_tries_again_when_the_next_is_due(
+def test_snapshot_is_too_large__group_continues_and_retries_when_the_next_is_due(
     locks: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     loop = Loop(snapshot_every_entries=20)
@@ -116,7 +116,7 @@ def test_snapshot_is_too_large__group_goes_on_without_it_and_tries_again_when_th
     assert other.held > locks
 
 
-def test_small_state__is_encoded_on_the_spot_and_nothing_waits() -> None:
+def test_small_state__is_encoded_inline_and_nothing_waits() -> None:
     loop = Loop()
     loop.fill(100)
     take(loop)
@@ -125,7 +125,7 @@ def test_small_state__is_encoded_on_the_spot_and_nothing_waits() -> None:
     assert loop.machine.whole == 1
 
 
-def test_leaders_snapshot_arrives_while_ours_is_cut__ours_is_dropped() -> None:
+def test_leaders_snapshot_arrives_during_encoding__the_local_one_is_dropped() -> None:
     loop = Loop(TWO)
     assert loop.group.raft.role == "follower"
     leader = LockMachine()
@@ -149,8 +149,8 @@ def test_leaders_snapshot_arrives_while_ours_is_cut__ours_is_dropped() -> None:
     loop.run_offloaded(1)
     loop.run()
     assert loop.group.applied_index == 9
-    loop.run_offloaded()  # ours
-    loop.run_offloaded()  # the old state is freed
+    loop.run_offloaded()  # Finish encoding the local snapshot.
+    loop.run_offloaded()  # Free the old state.
     assert loop.offloaded == []
     assert not loop.group.snapshot_busy
     assert loop.engine.snapshotter.taken == 0
@@ -169,7 +169,7 @@ def chunks_of(data: bytes, checksum: int, *offsets: int) -> list[SnapshotChunk]:
     ]
 
 
-def test_other_encoding_of_the_same_snapshot__begins_anew_and_is_not_mixed() -> None:
+def test_other_encoding_of_the_same_snapshot__restarts_the_transfer() -> None:
     loop = Loop(TWO)
     first, second = b"x" * 1_000, LockMachine()
     second.apply(1, 1, [SessionCreate(session="s" * 9, name="n" * 500, ttl_ms=1_000)])
@@ -196,14 +196,14 @@ def test_broken_transfer__is_resumed_where_it_was() -> None:
     loop.engine.link_changed("b", False)
     loop.engine.link_changed("b", True)
     loop.sent.clear()
-    loop.engine.receive("b", "inc", chunks_of(data, 7, 0))  # the leader begins anew
+    loop.engine.receive("b", "inc", chunks_of(data, 7, 0))  # The leader starts over.
     loop.run()
-    answers = [m for m in loop.sent if isinstance(m, msg.SnapshotResponse)]
-    assert [answer.offset for answer in answers] == [500]
+    responses = [m for m in loop.sent if isinstance(m, msg.SnapshotResponse)]
+    assert [response.offset for response in responses] == [500]
 
 
 def followed(loop: Loop, commit: int, *entries: msg.Entry) -> None:
-    """What the leader `b` of term 1 appends and has committed."""
+    """Deliver entries and a commit index from `b`, the leader of term 1."""
     before = entries[0].index - 1
     append = msg.AppendRequest(GROUP, 1, before, min(before, 1), commit, entries)
     loop.engine.receive("b", "inc", [append])
@@ -211,7 +211,7 @@ def followed(loop: Loop, commit: int, *entries: msg.Entry) -> None:
 
 
 @pytest.mark.parametrize("pieces", [1, 2])
-def test_whole_snapshot_has_come__a_thread_makes_it_ready_while_the_node_goes_on(
+def test_snapshot_has_arrived__a_thread_prepares_it_while_the_node_keeps_running(
     pieces: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop = Loop(TWO)
@@ -243,8 +243,8 @@ def test_whole_snapshot_has_come__a_thread_makes_it_ready_while_the_node_goes_on
     loop.sent.clear()
     loop.engine.receive("b", "inc", [chunks[-1], msg.Heartbeat(GROUP, 1, 1, 7)])
     loop.run()
-    [answer] = loop.sent
-    assert isinstance(answer, msg.HeartbeatResponse), "the repeated piece is not answered yet"
+    [response] = loop.sent
+    assert isinstance(response, msg.HeartbeatResponse), "the resent chunk gets no response yet"
     assert len(loop.offloaded) == 1
     loop.run_offloaded()
     loop.run()
@@ -255,17 +255,17 @@ def test_whole_snapshot_has_come__a_thread_makes_it_ready_while_the_node_goes_on
     loop.run_offloaded()
     assert loop.group.incoming is None
     assert loop.offloaded == []
-    loop.engine.receive("b", "inc", [chunks[-1]])  # once more, late
+    loop.engine.receive("b", "inc", [chunks[-1]])  # A late duplicate.
     loop.run()
     assert loop.offloaded == []
     assert loop.engine.snapshotter.installed == 1
 
 
-def test_ready_snapshot_is_not_wanted_any_more__the_next_one_is_taken() -> None:
+def test_prepared_snapshot_is_rejected__the_next_one_is_installed() -> None:
     loop = Loop(TWO)
     data = LockMachine().snapshot()
     loop.engine.receive("b", "inc", [SnapshotChunk(GROUP, 1, 9, 1, 5, TWO, len(data), 0, data)])
-    # The next leader's heartbeat comes first: the piece is of a term that is over.
+    # The next leader's heartbeat arrives first, so the chunk belongs to an old term.
     loop.engine.receive("b", "inc", [msg.Heartbeat(GROUP, 2, 0, 1)])
     loop.run()
     loop.run_offloaded()
@@ -279,7 +279,7 @@ def test_ready_snapshot_is_not_wanted_any_more__the_next_one_is_taken() -> None:
     assert loop.store.meta(GROUP, 12) is not None
 
 
-def test_repeated_piece_is_stepped_while_a_thread_has_the_file__it_does_not_begin_anew() -> None:
+def test_duplicate_chunk_while_a_thread_has_the_file__does_not_restart_the_transfer() -> None:
     loop = Loop(TWO)
     leader = LockMachine()
     leader.apply(1, 1, [SessionCreate(session=f"s{at}", name="", ttl_ms=1_000) for at in range(8)])
@@ -292,7 +292,8 @@ def test_repeated_piece_is_stepped_while_a_thread_has_the_file__it_does_not_begi
     for chunk in (first, second):
         loop.engine.receive("b", "inc", [chunk])
         loop.run()
-    # The leader repeats the second, hears that it had come, and sends the last: in one cycle here.
+    # The leader resends the second chunk, sees its acknowledgement, and sends the last one. Both
+    # arrive in the same cycle.
     loop.engine.receive("b", "inc", [second, last])
     loop.sent.clear()
     loop.run()
@@ -303,22 +304,22 @@ def test_repeated_piece_is_stepped_while_a_thread_has_the_file__it_does_not_begi
     assert loop.machine.snapshot() == data
 
 
-def test_last_piece_without_those_before_it__is_asked_for_from_the_start() -> None:
+def test_last_chunk_without_the_earlier_ones__the_response_requests_offset_zero() -> None:
     loop = Loop(TWO)
     data = b"y" * 1_000
     loop.engine.receive("b", "inc", chunks_of(data, 7, 500))
     loop.run()
-    answers = [m for m in loop.sent if isinstance(m, msg.SnapshotResponse)]
-    assert [answer.offset for answer in answers] == [0]
+    responses = [m for m in loop.sent if isinstance(m, msg.SnapshotResponse)]
+    assert [response.offset for response in responses] == [0]
     assert loop.offloaded == []
 
 
-def test_node_crashes_while_a_snapshot_is_made_ready__it_starts_as_before() -> None:
+def test_node_crashes_while_a_snapshot_is_prepared__it_restarts_from_its_old_state() -> None:
     loop = Loop(TWO)
     data = LockMachine().snapshot()
     loop.engine.receive("b", "inc", [SnapshotChunk(GROUP, 1, 9, 1, 5, TWO, len(data), 0, data)])
     work, _ = loop.offloaded[0]
-    work()  # the file is whole, and the log does not know of it
+    work()  # The file is complete, but the WAL has no record of it.
     loop.run()
     wal, recovered = Wal.open(loop.files.kill(), segment_bytes=1 << 20)
     assert recovered[GROUP].snapshot_index == 0
@@ -326,7 +327,7 @@ def test_node_crashes_while_a_snapshot_is_made_ready__it_starts_as_before() -> N
 
 
 @pytest.mark.parametrize("machine", [LockMachine(), QueueMachine(3)])
-def test_prepared_state__the_machine_is_the_old_one_until_it_is_put_in_place(
+def test_prepared_state__the_machine_is_unchanged_until_the_swap(
     machine: LockMachine | QueueMachine,
 ) -> None:
     def fill(machine: LockMachine | QueueMachine, name: str) -> None:
@@ -349,7 +350,9 @@ def test_prepared_state__the_machine_is_the_old_one_until_it_is_put_in_place(
     assert machine.next_due_ms() == other.next_due_ms()
 
 
-def test_snapshot_that_is_sent__stays_until_it_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_in_transfer__is_kept_until_the_transfer_ends(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     loop = Loop(ALONE)
     loop.fill(10)
     take(loop)
@@ -376,7 +379,7 @@ def test_snapshot_that_is_sent__stays_until_it_is_there(monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize("seed", range(5))
 def test_nodes_that_apply_in_different_steps__take_the_same_snapshots(seed: int) -> None:
-    """So the next leader goes on with a transfer that the former one began."""
+    """Identical snapshots let a new leader resume a transfer that its predecessor began."""
     rng = random.Random(seed)
     taken = []
     for _ in range(2):
@@ -405,7 +408,7 @@ def entry_of(index: int) -> msg.Entry:
     return msg.Entry(index, 1, msg.COMMAND, index, payload)
 
 
-def test_few_large_entries__do_not_wait_for_an_even_index() -> None:
+def test_few_large_entries__do_not_wait_for_an_aligned_index() -> None:
     loop = Loop(TWO, align=8, snapshot_every_bytes=1_000)
     for index in range(1, 4):
         command = SessionCreate(session=f"{index:032x}", name="n" * 128, ttl_ms=60_000)
@@ -416,10 +419,10 @@ def test_few_large_entries__do_not_wait_for_an_even_index() -> None:
             "b", "inc", [msg.AppendRequest(GROUP, 1, index - 1, previous, index, (entry,))]
         )
         loop.run()
-    assert loop.offloaded, "more than the bytes after which one is due, and a quarter"
+    assert loop.offloaded, "the byte threshold is exceeded by over a quarter"
 
 
-def test_export__is_encoded_beside_the_loop_and_has_nothing_that_came_meanwhile() -> None:
+def test_export__is_encoded_in_a_thread_and_excludes_later_entries() -> None:
     loop = Loop()
     loop.fill(3_000)
     before, index = loop.machine.snapshot(), loop.group.applied_index
@@ -471,7 +474,7 @@ def twenty_keep_old_segments(body_bytes: int) -> Loop:
 
 
 @pytest.mark.parametrize(("body_bytes", "at_once"), [(1, 20), (20_000, 2)])
-def test_quiet_groups_keep_old_segments__small_ones_let_go_together(body_bytes, at_once):
+def test_quiet_groups_pin_old_segments__small_ones_are_snapshotted_together(body_bytes, at_once):
     loop = twenty_keep_old_segments(body_bytes)
     loop.engine.snapshotter.take_pinned()
     assert len(loop.offloaded) == at_once
@@ -487,7 +490,7 @@ def test_backlog__early_snapshots_wait_until_the_log_has_outgrown_the_last_ones(
     assert taken == [2, 2, 4, 4, 6]
 
 
-def test_small_entries_about_many_messages__the_loop_turns_between_them():
+def test_small_entries_that_touch_many_messages__applying_yields_between_them():
     loop, machine, later = Loop(), QueueMachine(0), []
     loop.soon = later.append
     batches = [SendBodies("q", 1, [b""] * 1_000)] * 12

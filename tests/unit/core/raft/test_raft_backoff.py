@@ -1,4 +1,4 @@
-"""Backoff: how one competing candidate is taken out of a split vote."""
+"""Backoff: making one candidate sit out a round, to end a repeated split vote."""
 
 from __future__ import annotations
 
@@ -52,12 +52,12 @@ def test_votes_during_the_wait__granted_and_it_still_waits():
     now = raft.now_ms
     raft.step([fx.Backoff(5_000)], now)
     effects = raft.step([fx.Receive("b", msg.VoteRequest(GROUP, raft.term + 1, 0, 0))], now + 10)
-    answers = [e.message for e in effects if isinstance(e, fx.SendAfterSync)]
-    assert [a.granted for a in answers] == [True]
+    responses = [e.message for e in effects if isinstance(e, fx.SendAfterSync)]
+    assert [a.granted for a in responses] == [True]
     assert raft.next_deadline_ms >= now + 5_000
 
 
-def test_a_leader_is_heard__the_wait_is_over():
+def test_a_leader_makes_contact__the_backoff_ends():
     raft = make()
     campaign(raft)
     now = raft.now_ms
@@ -81,7 +81,7 @@ def test_leader_and_its_follower__ignore_it():
     assert cluster.leader() is leader
 
 
-def test_learner__never_stands():
+def test_learner__never_campaigns():
     cluster = Cluster(logs={"a": [], "b": [], "c": [], "d": []}, learners=["d"])
     assert not cluster["d"].raft.may_campaign
     cluster["d"].step(fx.Backoff(1_000))
@@ -90,16 +90,16 @@ def test_learner__never_stands():
 
 def test_three_candidates_of_one_term__after_a_backoff_of_one_another_is_elected():
     cluster = Cluster(pre_vote=False)
-    for _ in range(6):  # a split vote, round after round: all campaign before any request arrives
+    for _ in range(6):  # Force repeated split votes: all nodes campaign before any request arrives.
         cluster.now += MAX_MS + 1
         for node in cluster.nodes.values():
             node.step(fx.Tick())
         cluster.settle()
         assert cluster.leader() is None
-        # Two refusals of two others: nobody remains a candidate, all have voted for themselves.
+        # Each node voted for itself and was refused by both others, so none is still a candidate.
         assert {n.raft.role for n in cluster.nodes.values()} == {"follower"}
         assert all(n.raft.voted_for == n.name for n in cluster.nodes.values())
-    # The sixth is still open: a leader of that term could be heard of.
+    # The sixth election is still undecided, because a leader of that term could yet appear.
     assert {n.raft.counters["split"] for n in cluster.nodes.values()} == {5}
     cluster["n2"].step(fx.Backoff(2 * MAX_MS))
     cluster.now += MAX_MS + 1

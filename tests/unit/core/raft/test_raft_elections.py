@@ -62,19 +62,19 @@ def test_pre_vote_9_6__changes_neither_term_nor_vote_and_writes_nothing():
     ]
 
 
-def test_pre_vote_9_6__is_denied_while_a_live_leader_is_heard():
+def test_pre_vote_9_6__is_denied_while_a_live_leader_is_known():
     raft = make()
     raft.step([fx.Receive("b", msg.Heartbeat(GROUP, 1, 0))], 1_000)
-    ask = fx.Receive("c", vote(2, 9, 1, pre=True))
+    request = fx.Receive("c", vote(2, 9, 1, pre=True))
     denied = fx.Send("c", msg.VoteResponse(GROUP, 1, False, True))
     granted = fx.Send("c", msg.VoteResponse(GROUP, 2, True, True))
-    assert raft.step([ask], 1_299) == [denied]
-    assert raft.step([ask], 1_300) == [granted]
+    assert raft.step([request], 1_299) == [denied]
+    assert raft.step([request], 1_300) == [granted]
     raft.step([fx.Receive("b", msg.Heartbeat(GROUP, 1, 0))], 1_310)
-    assert raft.step([fx.LinkChanged("b", False), ask], 1_311) == [granted]
+    assert raft.step([fx.LinkChanged("b", False), request], 1_311) == [granted]
 
 
-def test_pre_vote_9_6__of_a_term_we_are_in_already_names_our_term():
+def test_pre_vote_9_6__for_an_old_term_is_refused_with_the_current_term():
     raft = make(terms=(1, 4))
     assert raft.step([fx.Receive("c", vote(3, 9, 4, pre=True))], 10) == [
         fx.SendAfterSync("c", msg.VoteResponse(GROUP, 4, False, True))
@@ -85,20 +85,20 @@ def test_pre_vote_9_6__of_a_term_we_are_in_already_names_our_term():
     assert (raft.role, raft.term) == ("follower", 4)
 
 
-def test_campaign_3_4__votes_for_itself_and_asks_only_after_the_sync():
+def test_campaign_3_4__votes_for_itself_and_requests_votes_only_after_the_sync():
     raft = make()
     raft.step([fx.Tick()], 1_000)
     effects = raft.step([fx.Receive("b", msg.VoteResponse(GROUP, 1, True, True))], 1_001)
     assert (raft.role, raft.term, raft.voted_for) == ("candidate", 1, "a")
     assert effects[0] == fx.SaveState(1, "a")
     assert kinds(effects, fx.Send) == []
-    asked = kinds(effects, fx.SendAfterSync)
-    assert asked == [fx.SendAfterSync(peer, vote(1, 0, 0)) for peer in ("b", "c")]
+    requests = kinds(effects, fx.SendAfterSync)
+    assert requests == [fx.SendAfterSync(peer, vote(1, 0, 0)) for peer in ("b", "c")]
     raft.step([fx.Receive("c", msg.VoteResponse(GROUP, 1, True))], 1_002)
     assert raft.role == "leader"
 
 
-def test_vote_3_4__one_per_term_written_before_it_leaves_and_kept_over_a_restart():
+def test_vote_3_4__one_per_term_persisted_before_it_is_sent_and_kept_over_a_restart():
     raft = make()
     effects = raft.step([fx.Receive("b", vote(1, 0, 0))], 10)
     assert kinds(effects, fx.SaveState)[-1] == fx.SaveState(1, "b")
@@ -127,14 +127,14 @@ def test_vote_3_4__one_per_term_written_before_it_leaves_and_kept_over_a_restart
     ],
 )
 @pytest.mark.parametrize("pre", [False, True])
-def test_vote_restriction_3_6_1__only_for_a_log_as_good_as_ours(
+def test_vote_restriction_3_6_1__only_for_a_log_that_is_up_to_date(
     own: tuple[int, ...], last_index: int, last_term: int, granted: bool, pre: bool
 ):
     raft = make(terms=own)
     effects = raft.step([fx.Receive("b", vote(3, last_index, last_term, pre=pre))], 10)
     sent = [e.message for e in kinds(effects, fx.Send if pre else fx.SendAfterSync)]
-    (answer,) = (message for message in sent if isinstance(message, msg.VoteResponse))
-    assert answer.granted is granted
+    (response,) = (message for message in sent if isinstance(message, msg.VoteResponse))
+    assert response.granted is granted
     assert raft.term == (max(own) if pre else 3)
 
 
@@ -155,7 +155,7 @@ def test_rival_wins__lost_and_not_split():
 
 
 def test_round_without_a_winner__each_voter_waits_in_a_slot_of_its_own():
-    """Two that met once do not meet again: no third round, whatever they draw."""
+    """Two candidates that collided once cannot collide again, whatever timeouts they pick."""
     for seed in range(40):
         cluster = Cluster(5, seed=seed)
         cluster.now += 901
@@ -169,7 +169,7 @@ def test_round_without_a_winner__each_voter_waits_in_a_slot_of_its_own():
         cluster.run(1_500)
         leader = cluster.leader()
         assert leader is not None
-        # A leader was heard: the whole range is drawn from again.
+        # Once a leader is known, timeouts come from the whole range again.
         assert not any(n.raft._retrying for n in cluster.nodes.values())
 
 
@@ -187,7 +187,7 @@ def test_split_vote_3_4__a_later_round_elects():
     cluster.now += 901
     for name in ("n1", "n2"):
         cluster[name].step(fx.Tick())
-    for source, target, message in list(cluster.wire):  # each gets one follower's pre-vote
+    for source, target, message in list(cluster.wire):  # Each gets one follower's pre-vote.
         if (source, target) in (("n1", "n3"), ("n2", "n4")):
             cluster.deliver(source, target, message)
     cluster.wire.clear()
@@ -230,7 +230,7 @@ def test_stickiness_4_2_3__a_disruptive_real_vote_request_is_ignored():
     assert leader.raft.term == term
 
 
-def test_stuck_in_a_newer_term__deposes_the_leader_once_and_everyone_moves_on():
+def test_node_returns_with_a_newer_term__deposes_the_leader_once_and_the_group_recovers():
     cluster = Cluster(3, pre_vote=False)
     leader = cluster.await_leader()
     lost = next(n for n in cluster.nodes.values() if n is not leader)
@@ -298,16 +298,16 @@ def test_single_voter__elects_itself_at_once_and_commits_after_its_own_sync():
     assert node.machine == [b"a"]
 
 
-def test_learner__never_campaigns_nor_counts_but_receives_and_votes_when_asked():
+def test_learner__never_campaigns_nor_counts_but_receives_and_votes_on_request():
     cluster = Cluster(logs={"a": [], "b": [], "z": []}, learners=["z"], promote_learners=False)
     learner = cluster["z"]
     assert learner.raft.role == "learner"
     assert learner.raft.next_deadline_ms == NEVER_MS
     cluster.now += 60_000
     assert learner.step(fx.Tick()) == []
-    # §4.1: the candidate may know that the learner has become a voter; the candidate counts.
-    asked = learner.step(fx.Receive("a", vote(1, 9, 1)), fx.Receive("b", vote(1, 9, 9)))
-    assert [e.message.granted for e in kinds(asked, fx.SendAfterSync)] == [True, False]
+    # The candidate may know that the learner was promoted, so it decides what counts (§4.1).
+    effects = learner.step(fx.Receive("a", vote(1, 9, 1)), fx.Receive("b", vote(1, 9, 9)))
+    assert [e.message.granted for e in kinds(effects, fx.SendAfterSync)] == [True, False]
     assert learner.raft.role == "learner"
     cluster.wire.clear()
     leader = cluster.elect("a")
@@ -318,7 +318,7 @@ def test_learner__never_campaigns_nor_counts_but_receives_and_votes_when_asked()
     assert leader.raft.commit_index == 1, "one voter and one learner are no quorum of two voters"
 
 
-def test_unknown_member__its_votes_and_answers_are_ignored():
+def test_unknown_member__its_votes_and_responses_are_ignored():
     raft = make()
     raft.step([fx.Tick()], 1_000)
     raft.step([fx.Receive("zz", msg.VoteResponse(GROUP, 1, True, True))], 1_001)
@@ -327,35 +327,35 @@ def test_unknown_member__its_votes_and_answers_are_ignored():
     assert raft.term == 0
 
 
-def test_unknown_candidate__is_voted_for_unless_a_leader_is_heard():
-    """§4.1: our configuration may lag behind the candidate's; §4.2.3: or it was removed."""
+def test_unknown_candidate__is_voted_for_unless_a_live_leader_is_known():
+    """The voter's configuration may be stale (§4.1), or the candidate removed (§4.2.3)."""
     raft = make()
     raft.step([fx.Receive("b", msg.Heartbeat(GROUP, 1, 0))], 10)
     assert raft.step([fx.Receive("zz", vote(9, 9, 9))], 20) == []
     (refused,) = raft.step([fx.Receive("zz", vote(9, 9, 9, pre=True))], 20)
     assert isinstance(refused, fx.Send)
     assert not refused.message.granted
-    answers = raft.step([fx.Receive("zz", vote(9, 9, 9))], 10_000)
-    assert [e.message.granted for e in kinds(answers, fx.SendAfterSync)] == [True]
+    responses = raft.step([fx.Receive("zz", vote(9, 9, 9))], 10_000)
+    assert [e.message.granted for e in kinds(responses, fx.SendAfterSync)] == [True]
     assert raft.voted_for == "zz"
 
 
-def test_repeated_vote__counts_once():
+def test_duplicate_vote__counts_once():
     raft = make(configuration=configuration("abcde"), settings=RaftSettings(pre_vote=False))
     raft.step([fx.Tick()], 1_000)
-    answer = fx.Receive("b", msg.VoteResponse(GROUP, 1, True))
-    raft.step([answer, answer, answer], 1_001)
+    response = fx.Receive("b", msg.VoteResponse(GROUP, 1, True))
+    raft.step([response, response, response], 1_001)
     assert raft.role == "candidate"
 
 
-def test_answer_in_the_same_batch_as_the_tick__beats_the_timer():
+def test_heartbeat_in_the_same_batch_as_the_tick__prevents_the_timeout():
     raft = make()
     raft.step([fx.Receive("b", msg.Heartbeat(GROUP, 1, 0))], 10)
     raft.step([fx.Tick(), fx.Receive("b", msg.Heartbeat(GROUP, 1, 0))], 5_000)
     assert (raft.role, raft.leader) == ("follower", "b")
 
 
-def test_two_leaders_in_one_term__raises_with_the_story():
+def test_two_leaders_in_one_term__raises_with_the_trace():
     raft = make()
     raft.step([fx.Receive("b", msg.Heartbeat(GROUP, 1, 0))], 10)
     with pytest.raises(AssertionError, match="two leaders in term 1") as raised:

@@ -1,4 +1,4 @@
-"""The feature level of a group: raised by an entry, kept by log, snapshot and configuration."""
+"""A group's feature level: raised by an entry, and preserved by restarts and snapshots."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ def levels(cluster: Cluster) -> list[int]:
 def raise_level(
     cluster: Cluster, name: str, level: int = 2, members: tuple[msg.Member, ...] | None = None
 ) -> str:
-    """Ask `name`; the refusal's code, or "" when it was proposed."""
+    """Make `name` raise the level. Return the refusal code, or "" if it was proposed."""
     configuration = cluster[name].raft.membership.configuration
-    asked = configuration.voters + configuration.learners if members is None else members
-    effects = cluster[name].step(fx.RaiseLevel(1, level, asked))
+    checked = configuration.voters + configuration.learners if members is None else members
+    effects = cluster[name].step(fx.RaiseLevel(1, level, checked))
     refused = [e.code for e in effects if isinstance(e, fx.ChangeRefused)]
     assert refused or any(isinstance(e, fx.ChangeProposed) for e in effects)
     return refused[0] if refused else ""
@@ -51,7 +51,7 @@ def test_raise__is_one_entry_that_every_member_applies():
     assert [node.applied_configuration.feature_level for node in cluster.nodes.values()] == [2] * 3
 
 
-def test_raise_with_other_members_than_were_asked__is_refused():
+def test_raise_after_the_membership_changed__is_refused():
     cluster = led()
     members = cluster.configuration.voters
     cluster.join("n4")
@@ -63,7 +63,7 @@ def test_raise_with_other_members_than_were_asked__is_refused():
     assert levels(cluster) == [1, 1, 1, 1]
 
 
-def test_raise_to_what_it_is__is_refused():
+def test_raise_to_the_current_level_or_lower__is_refused():
     cluster = led()
     assert raise_level(cluster, "n1", 1) == "already_raised"
     raise_level(cluster, "n1", 3)
@@ -92,7 +92,7 @@ def test_raise_before_the_first_commit_of_a_term__is_refused():
     assert raise_level(cluster, "n3") == ""
 
 
-def test_raise_that_another_leader_overwrites__never_was():
+def test_raise_that_another_leader_overwrites__is_undone():
     cluster = led()
     cluster.isolate("n1")
     assert raise_level(cluster, "n1") == ""
@@ -139,8 +139,8 @@ def test_joiner_that_supports_less__is_refused():
     assert add(cluster, "n1", "n4", level=3) == ""
 
 
-def test_joiner_that_is_asked_while_a_raise_is_under_way__is_refused():
-    """Its level was looked at before: what counts is what the log says when it is added."""
+def test_joiner_added_while_a_raise_is_uncommitted__is_refused():
+    """The joiner must support the level at the end of the log, even if that is uncommitted."""
     cluster = led()
     cluster.join("n4")
     cluster.isolate("n1")

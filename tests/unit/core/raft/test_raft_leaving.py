@@ -1,4 +1,4 @@
-"""Members that have left and gave up their log: their votes must bring nobody to power."""
+"""Members that have left a group and discarded their log must not help elect a leader."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dss.core.raft.membership import Membership, decode
 
 
 def leave(cluster: Cluster, name: str, left_at: int) -> Node:
-    """Give up the log; term, vote and disk stay."""
+    """Discard the node's log, but keep its term, vote and incarnation."""
     before = cluster[name]
     cluster.wipe(name)
     node = cluster.join(name, before.incarnation)
@@ -22,7 +22,7 @@ def leave(cluster: Cluster, name: str, left_at: int) -> Node:
 
 
 def moved_away() -> Cluster:
-    """n3 sleeps while its group moves from n1, n2, n3 to n4, n5, n6; n1 and n2 have left."""
+    """Move the group from n1-n3 to n4-n6 while n3 is partitioned. n1 and n2 discard their logs."""
     cluster = Cluster(3)
     cluster.elect("n1")
     cluster["n1"].step(fx.Propose(1, b"first"))
@@ -50,20 +50,20 @@ def change(cluster: Cluster, leader: str, name: str, *, remove: bool = False) ->
     cluster.run(500)
 
 
-def test_old_member_wakes_and_asks_those_who_have_left__it_does_not_lead() -> None:
+def test_stale_member_requests_votes_from_former_members__it_is_not_elected() -> None:
     cluster = moved_away()
     cluster.heal()
     cluster.isolate("n1", "n2", "n3")
     old = cluster["n3"].raft
     assert list(old.membership.voters) == ["n1", "n2", "n3"]
-    asked = old.counters["pre_votes"]
+    pre_votes = old.counters["pre_votes"]
     cluster.run(10_000)
-    assert old.counters["pre_votes"] > asked, "it has asked"
+    assert old.counters["pre_votes"] > pre_votes, "it requested pre-votes"
     assert old.counters["started"] == 0
     assert cluster["n4"].raft.role == "leader"
 
 
-def test_let_in_again_and_its_log_is_half_filled__it_does_not_go_by_the_old_members() -> None:
+def test_former_member_replays_half_the_log__it_ignores_the_old_configurations() -> None:
     cluster = moved_away()
     cluster.heal()
     cluster.isolate("n4", "n5", "n6")
@@ -74,11 +74,12 @@ def test_let_in_again_and_its_log_is_half_filled__it_does_not_go_by_the_old_memb
     request = msg.AppendRequest(7, leader.term, 0, 0, old.index, tuple(entries[: old.index]))
     node.step(fx.Receive("n4", request))
     assert node.raft.last_index == old.index
-    cluster.run(10_000)  # with n3, which slept, it would be two of the three of long ago
+    # Together with the stale n3, n1 would be a quorum of the old configuration.
+    cluster.run(10_000)
     assert not [name for name in ("n1", "n3") if cluster[name].raft.role == "leader"]
 
 
-def test_snapshot_of_before_it_left__tells_it_of_no_members() -> None:
+def test_snapshot_from_before_the_node_left__its_members_are_ignored() -> None:
     members = Membership(msg.Configuration((), left_at=9), (), msg.Member("n1", "i-n1"))
     members.reset(9, configuration(["n1", "n2"]))
     assert not members.members
@@ -87,7 +88,7 @@ def test_snapshot_of_before_it_left__tells_it_of_no_members() -> None:
 
 
 @pytest.mark.parametrize("pre", [True, False])
-def test_asked_for_its_vote__who_has_left_refuses_and_one_who_was_let_in_again_gives_it(
+def test_vote_request__a_former_member_refuses_until_it_is_added_again(
     pre: bool,
 ) -> None:
     cluster = moved_away()
@@ -95,25 +96,25 @@ def test_asked_for_its_vote__who_has_left_refuses_and_one_who_was_let_in_again_g
     cluster.run(200)
     assert not vote(cluster, "n1", pre)
     change(cluster, "n4", "n1")
-    cluster.run(3_000)  # it may have a newer term than the group by now, which elects again then
+    cluster.run(3_000)  # Its term may be newer than the group's by now, which causes an election.
     assert "n1" in cluster["n1"].raft.membership.voters
     for name in ("n4", "n5", "n6"):
         cluster.isolate(name)
-    cluster.now += 5_000  # it hears no leader any more
+    cluster.now += 5_000  # Let leader stickiness expire.
     assert vote(cluster, "n1", pre)
 
 
 def vote(cluster: Cluster, name: str, pre: bool) -> bool:
-    """Whether it votes for n5, whose log is as good as any."""
-    node, asks = cluster[name], cluster["n5"].raft
-    term = max(node.raft.term, asks.term) + 1
-    request = msg.VoteRequest(7, term, asks.last_index, asks.log.last_term, pre, False)
+    """Return True if the node grants its vote to n5, whose log is fully up to date."""
+    node, candidate = cluster[name], cluster["n5"].raft
+    term = max(node.raft.term, candidate.term) + 1
+    request = msg.VoteRequest(7, term, candidate.last_index, candidate.log.last_term, pre, False)
     before = len(node.effects)
     node.step(fx.Receive("n5", request))
-    [answer] = [
+    [response] = [
         effect.message
         for effect in node.effects[before:]
         if isinstance(effect, (fx.Send, fx.SendAfterSync))
         and isinstance(effect.message, msg.VoteResponse)
     ]
-    return answer.granted
+    return response.granted

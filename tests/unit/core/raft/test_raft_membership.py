@@ -22,7 +22,7 @@ def propose(cluster: Cluster, name: str, count: int) -> None:
     cluster.settle()
 
 
-def test_addition_4_2_1__learner_then_voter_by_itself():
+def test_addition_4_2_1__learner_is_promoted_automatically():
     cluster = led()
     propose(cluster, "n1", 20)
     new = cluster.join("n4")
@@ -33,7 +33,7 @@ def test_addition_4_2_1__learner_then_voter_by_itself():
     assert cluster.voters("n1") == cluster.voters("n4") == ["n1", "n2", "n3", "n4"]
     assert new.raft.role == "follower"
     assert new.machine == cluster["n1"].machine
-    # It counts: with two of the four gone there is no quorum, with one gone there is.
+    # The new voter counts: four voters lose their quorum without two nodes, but not without one.
     cluster.isolate("n2", "n3")
     before = cluster["n1"].raft.commit_index
     propose(cluster, "n1", 1)
@@ -58,7 +58,7 @@ def test_new_voter_4_2_1__may_lead():
     assert cluster["n2"].machine == cluster["n4"].machine == [b"c0", b"c1"]
 
 
-def test_learner_4_2_1__what_it_has_counts_for_no_quorum():
+def test_learner_4_2_1__does_not_count_towards_a_quorum():
     cluster = led()
     cluster.join("n4")
     assert cluster.change("n1", "n4") == ""
@@ -75,7 +75,7 @@ def test_learner_4_2_1__what_it_has_counts_for_no_quorum():
     assert set(committed) == {before}
 
 
-def test_learner_that_cannot_be_reached__stays_one():
+def test_unreachable_learner__is_not_promoted():
     cluster = led()
     cluster.join("n4")
     cluster.isolate("n4")
@@ -88,8 +88,8 @@ def test_learner_that_cannot_be_reached__stays_one():
     assert "n4" in cluster["n1"].raft.membership.voters
 
 
-def test_slow_round_4_2_1__another_one_must_be_quick():
-    """§4.2.1: promoted too early, a learner that lags would hold every commit up."""
+def test_slow_round_4_2_1__promotion_needs_another_fast_round():
+    """A lagging learner that is promoted too early would delay every commit (§4.2.1)."""
     cluster = led()
     leader = cluster["n1"]
     cluster.join("n4")
@@ -123,7 +123,7 @@ def test_learner_behind_a_compacted_log__gets_the_snapshot_with_its_configuratio
     assert cluster.voters("n4") == ["n1", "n2", "n3", "n4"]
 
 
-def test_follower_is_removed__it_hears_of_it_and_campaigns_no_more():
+def test_follower_is_removed__it_is_notified_and_stops_campaigning():
     cluster = led()
     assert cluster.change("n1", "n3", remove=True) == ""
     cluster.settle()
@@ -134,8 +134,8 @@ def test_follower_is_removed__it_hears_of_it_and_campaigns_no_more():
     assert cluster["n1"].raft.term == 1
 
 
-def test_removed_voter_whose_vote_is_still_needed__has_not_heard_of_it_yet():
-    """Of two voters one is removed, and the leader loses what it had not synced (seed 343)."""
+def test_removal_is_uncommitted__the_removed_voter_is_not_notified_yet():
+    """One of two voters is removed, and the leader loses the unsynced entry in a crash."""
     cluster = led(2)
     leader = cluster["n1"]
     leader.auto_sync = False
@@ -148,8 +148,8 @@ def test_removed_voter_whose_vote_is_still_needed__has_not_heard_of_it_yet():
     assert cluster.voters("n1") == ["n1", "n2"]
 
 
-def removed_unheard(newer_term: bool = False) -> Cluster:
-    """n3 is removed while it is cut off, so that no farewell reaches it."""
+def removed_while_partitioned(newer_term: bool = False) -> Cluster:
+    """Remove n3 while it is partitioned, so that it does not learn of its removal."""
     cluster = led()
     cluster.isolate("n3")
     cluster.change("n1", "n3", remove=True)
@@ -165,25 +165,24 @@ def removed_unheard(newer_term: bool = False) -> Cluster:
 
 
 @pytest.mark.parametrize("newer_term", [False, True])
-def test_disruptive_server_4_2_3__deposes_nobody_is_told_and_asks_no_more(newer_term: bool):
-    """§4.2.3: disruptive servers."""
-    cluster = removed_unheard(newer_term)
+def test_disruptive_server_4_2_3__learns_of_its_removal_and_deposes_no_leader(newer_term: bool):
+    cluster = removed_while_partitioned(newer_term)
     leader = cluster.leader()
     term = leader.raft.term
     cluster.run(2_000)
     removed = cluster["n3"].raft
-    asked = removed.counters["pre_votes"]
+    pre_votes = removed.counters["pre_votes"]
     assert removed.status()["removed"]
     assert removed.next_deadline_ms == NEVER_MS
     cluster.run(10_000)
-    assert removed.counters["pre_votes"] == asked
+    assert removed.counters["pre_votes"] == pre_votes
     assert removed.counters["started"] == 0
     assert cluster.leader() is leader
     assert leader.raft.term == term
 
 
-def test_told_that_it_is_no_member__added_again_it_is_one():
-    cluster = removed_unheard()
+def test_node_that_learned_of_its_removal__is_a_member_once_added_again():
+    cluster = removed_while_partitioned()
     cluster.run(2_000)
     assert cluster["n3"].raft.removed_at
     assert cluster.change("n1", "n3") == ""
@@ -195,8 +194,8 @@ def test_told_that_it_is_no_member__added_again_it_is_one():
     assert cluster.leader().name != "n1"
 
 
-def test_member_that_lags__does_not_send_a_newer_member_away():
-    """Who asks knows a configuration that the lagging one has not seen."""
+def test_lagging_member__cannot_convince_a_newer_member_that_it_was_removed():
+    """The candidate knows a configuration that the lagging member has not seen yet."""
     cluster = led()
     cluster.run(200)
     cluster.isolate("n3")
@@ -210,15 +209,15 @@ def test_member_that_lags__does_not_send_a_newer_member_away():
     cluster.now += 5_000
     newer.step(fx.Tick())
     cluster.settle()
-    answers = [
+    responses = [
         e.message for e in cluster["n3"].effects if isinstance(e, (fx.Send, fx.SendAfterSync))
     ]
-    outside = [m.non_member_at for m in answers if isinstance(m, msg.VoteResponse)]
-    assert any(outside), "as far as n3 knows, n4 is none"
+    outside = [m.non_member_at for m in responses if isinstance(m, msg.VoteResponse)]
+    assert any(outside), "n3 believes that n4 is not a member"
     assert newer.raft.removed_at == 0
 
 
-def test_uncommitted_removal__is_told_to_nobody():
+def test_uncommitted_removal__is_not_reported():
     cluster = led(3)
     cluster.isolate("n1", "n3")
     cluster["n1"].auto_sync = False
@@ -252,7 +251,7 @@ def test_lost_disk__removed_and_added_under_its_new_incarnation():
     cluster.run(500)
     assert cluster["n1"].raft.membership.voters["n3"].incarnation == "i-new"
     assert new.machine == cluster["n1"].machine
-    # A removal of the old one, repeated, does not hit the new one.
+    # A retried removal of the old incarnation does not remove the new one.
     assert cluster.change("n1", "n3", remove=True) == "not_member"
     cluster.isolate("n2")
     propose(cluster, "n1", 1)
@@ -287,7 +286,7 @@ def test_one_change_at_a_time_4_1__is_refused():
 
 
 def test_change_before_the_noop_is_committed_4_1__is_refused():
-    """The rule that §4.1 lacked at first: else two leaders' changes may have disjoint quorums."""
+    """Without this later addition to §4.1, two leaders' changes could have disjoint quorums."""
     cluster = Cluster(3)
     leader = cluster["n1"]
     cluster.now += 1_000
@@ -304,7 +303,7 @@ def test_change_before_the_noop_is_committed_4_1__is_refused():
     assert cluster.change("n1", "n4") == ""
 
 
-def test_a_leader_just_elected__does_not_take_a_silent_voter_for_one_that_is_there():
+def test_new_leader__does_not_count_a_silent_voter_as_alive():
     cluster = led()
     cluster.isolate("n3")
     cluster["n1"].step(fx.Transfer("n2"))
@@ -324,7 +323,7 @@ def test_refusals__name_the_rule():
     assert cluster.change("n1", "n1", remove=True) == "is_leader"
     cluster.isolate("n3")
     cluster.run(2_000)
-    # n1 and n2 are the quorum of three; without n2, n1 and a dead n3 would be none of two.
+    # n3 is dead, so removing n2 would leave n1 without a quorum.
     assert cluster.change("n1", "n2", remove=True) == "breaks_quorum"
     assert cluster.change("n1", "n3", remove=True) == ""
     cluster.settle()
@@ -333,7 +332,7 @@ def test_refusals__name_the_rule():
     assert cluster.change("n1", "n3") in ("not_leader", "transferring")
 
 
-def test_down_to_one_voter_and_up_again__serves_all_the_way():
+def test_down_to_one_voter_and_up_again__stays_available():
     cluster = led(2)
     cluster.change("n1", "n2", remove=True)
     cluster.run(100)
@@ -346,12 +345,12 @@ def test_down_to_one_voter_and_up_again__serves_all_the_way():
     cluster.change("n1", "n3")
     cluster.run(500)
     assert cluster.voters("n3") == ["n1", "n3"]
-    # A lone voter's timeout is 0: among several it must be a real one again.
+    # A sole voter's timeout is 0. With a second voter it must be a real timeout again.
     cluster["n1"].restart()
     assert cluster["n1"].raft.next_deadline_ms >= cluster.now + cluster.settings.election_min_ms
 
 
-def test_uncommitted_change_is_truncated_4_1__the_former_members_count_again():
+def test_uncommitted_change_is_truncated_4_1__the_former_configuration_returns():
     cluster = led(5)
     cluster.isolate("n1", "n2")
     cluster.change("n1", "n5", remove=True)
@@ -369,8 +368,8 @@ def test_uncommitted_change_is_truncated_4_1__the_former_members_count_again():
         assert cluster[name].members == members_of(cluster.configuration)
 
 
-def test_lagging_follower_4_1__votes_for_and_follows_a_member_it_has_never_heard_of():
-    """§4.1: a server looks at requests whatever its own configuration says."""
+def test_lagging_follower_4_1__votes_for_and_follows_a_member_it_does_not_know():
+    """A server processes requests regardless of its own configuration (§4.1)."""
     cluster = led()
     cluster.isolate("n3")
     cluster.join("n4")
@@ -382,7 +381,7 @@ def test_lagging_follower_4_1__votes_for_and_follows_a_member_it_has_never_heard
     cluster.heal()
     cluster.isolate("n1")
     cluster.isolate("n2")
-    # n4 and n3 alone are two of four; n2 comes back with an old log and cannot win itself.
+    # n3 and n4 are only two of four voters. n2 returns with an old log, so it cannot win itself.
     cluster.heal()
     cluster.isolate("n1")
     cluster.now += cluster.settings.election_max_ms + 1
@@ -394,6 +393,6 @@ def test_lagging_follower_4_1__votes_for_and_follows_a_member_it_has_never_heard
     assert cluster["n3"].raft.leader == "n4"
 
 
-def test_answer_of_another_incarnation__is_no_request_and_is_not_counted():
+def test_incarnation_check__applies_to_responses_but_not_to_requests():
     assert isinstance(msg.VoteResponse(7, 1, True), msg.RESPONSES)
     assert not isinstance(msg.VoteRequest(7, 1, 0, 0), msg.RESPONSES)

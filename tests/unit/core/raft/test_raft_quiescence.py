@@ -1,4 +1,4 @@
-"""Idle groups rest: no heartbeats, no timers, until anything happens or a node falls silent."""
+"""Quiescence: idle groups stop heartbeats and timers until there is work or a node goes silent."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dss.core.raft import messages as msg
 from dss.core.raft.raft import NEVER_MS
 
 
-def resting(size: int = 3, **settings: object) -> Cluster:
+def quiescent_cluster(size: int = 3, **settings: object) -> Cluster:
     cluster = Cluster(size, quiesce_after=3, **settings)
     cluster.elect("n1")
     cluster.run(500)
@@ -23,8 +23,8 @@ def propose(cluster: Cluster, name: str = "n1") -> None:
     cluster.settle()
 
 
-def test_idle_group__sends_nothing_and_wants_no_tick():
-    cluster = resting()
+def test_idle_group__sends_nothing_and_needs_no_tick():
+    cluster = quiescent_cluster()
     for node in cluster.nodes.values():
         assert node.raft.next_deadline_ms == NEVER_MS
         assert node.raft.status()["quiescent"]
@@ -36,7 +36,7 @@ def test_idle_group__sends_nothing_and_wants_no_tick():
     assert cluster["n2"].raft.has_live_leader()
 
 
-def test_busy_group__does_not_rest():
+def test_busy_group__does_not_quiesce():
     cluster = Cluster(3, quiesce_after=3)
     cluster.elect("n1")
     for _ in range(20):
@@ -45,16 +45,16 @@ def test_busy_group__does_not_rest():
         assert not any(node.raft.quiescent for node in cluster.nodes.values())
 
 
-@pytest.mark.parametrize("why", ["cut off", "slow disk", "behind"])
-def test_a_member_lacks_something__nobody_rests(why: str):
+@pytest.mark.parametrize("fault", ["cut off", "slow disk", "behind"])
+def test_a_member_is_behind__no_member_quiesces(fault: str):
     cluster = Cluster(3, quiesce_after=3)
     cluster.elect("n1")
-    if why == "slow disk":
+    if fault == "slow disk":
         cluster["n3"].auto_sync = False
     else:
         cluster.isolate("n3")
     propose(cluster)
-    cluster.run(250 if why == "behind" else 2_000)
+    cluster.run(250 if fault == "behind" else 2_000)
     assert not cluster["n1"].raft.quiescent
     assert not cluster["n2"].raft.quiescent
     cluster.heal()
@@ -65,8 +65,8 @@ def test_a_member_lacks_something__nobody_rests(why: str):
     assert cluster["n3"].machine == [b"x"]
 
 
-def test_proposal__wakes_all_is_committed_and_they_rest_again():
-    cluster = resting()
+def test_proposal__wakes_all_members_and_they_quiesce_again_after_the_commit():
+    cluster = quiescent_cluster()
     propose(cluster)
     assert cluster["n1"].raft.commit_index == cluster["n1"].raft.last_index
     assert not any(node.raft.quiescent for node in cluster.nodes.values())
@@ -76,21 +76,21 @@ def test_proposal__wakes_all_is_committed_and_they_rest_again():
     assert cluster["n1"].raft.term == 1
 
 
-def test_read_after_a_long_rest__asks_a_quorum_first():
-    cluster = resting()
+def test_read_after_long_quiescence__is_confirmed_by_a_quorum_first():
+    cluster = quiescent_cluster()
     cluster.now += 60_000
     cluster["n1"].step(fx.Read(1))
     assert not [e for e in cluster["n1"].effects if isinstance(e, fx.ReadReady)]
     cluster.settle()
     assert [e for e in cluster["n1"].effects if isinstance(e, fx.ReadReady)]
     cluster.run(10)
-    assert cluster["n1"].raft.role == "leader", "a long rest is no lost quorum"
+    assert cluster["n1"].raft.role == "leader", "long quiescence is not a lost quorum"
 
 
 def test_leader_node_falls_silent__followers_elect_staggered():
     drawn = []
     for seed in range(20):
-        cluster = resting(seed=seed)
+        cluster = quiescent_cluster(seed=seed)
         cluster.isolate("n1")
         cluster.tick(10)
         waits = [cluster[n].raft.next_deadline_ms - cluster.now for n in ("n2", "n3")]
@@ -107,8 +107,8 @@ def test_leader_node_falls_silent__followers_elect_staggered():
     assert len(set(drawn)) > 20
 
 
-def test_link_to_the_leader_breaks__quick_failover_as_ever():
-    cluster = resting()
+def test_link_to_the_leader_breaks__fast_failover_still_works():
+    cluster = quiescent_cluster()
     cluster.isolate("n1")
     cluster["n2"].step(fx.LinkChanged("n1", False))
     assert not cluster["n2"].raft.quiescent
@@ -117,7 +117,7 @@ def test_link_to_the_leader_breaks__quick_failover_as_ever():
     assert cluster["n3"].raft.quiescent, "not its leader's"
 
 
-def test_last_heartbeat_is_lost__its_timer_asks_and_the_leader_wakes():
+def test_last_heartbeat_is_lost__the_followers_pre_vote_wakes_the_leader():
     cluster = Cluster(3, quiesce_after=3)
     leader = cluster.elect("n1")
     while not leader.raft.quiescent:
@@ -134,8 +134,8 @@ def test_last_heartbeat_is_lost__its_timer_asks_and_the_leader_wakes():
     assert all(node.raft.quiescent for node in cluster.nodes.values())
 
 
-def test_hand_over_of_a_resting_group__works():
-    cluster = resting()
+def test_leader_transfer_in_a_quiescent_group__works():
+    cluster = quiescent_cluster()
     cluster.now += 60_000
     cluster["n1"].step(fx.Transfer("n3"))
     cluster.settle()
@@ -144,8 +144,8 @@ def test_hand_over_of_a_resting_group__works():
     assert all(node.raft.quiescent for node in cluster.nodes.values())
 
 
-def test_newer_leader_is_heard__the_old_one_sleeps_no_more():
-    cluster = resting()
+def test_quiescent_leader_sees_a_newer_term__it_wakes_and_steps_down():
+    cluster = quiescent_cluster()
     newer = msg.HeartbeatResponse(7, 9)
     cluster["n1"].step(fx.Receive("n2", newer))
     assert cluster["n1"].raft.role == "follower"

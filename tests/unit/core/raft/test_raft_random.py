@@ -1,7 +1,8 @@
-"""Seeded random runs: messages lost, doubled, reordered and delayed; crashes; slow disks.
+"""Seeded random runs with lost, duplicated, reordered and delayed messages, crashes and slow disks.
 
-The cluster harness checks election safety and state machine safety at every step, the cores
-check themselves; here the logs are compared and, after a heal, everybody must converge.
+The cluster harness checks election safety and state machine safety on every step, and the cores
+check their own invariants. This module also compares the logs, and requires all nodes to converge
+once the faults end.
 """
 
 from __future__ import annotations
@@ -61,8 +62,8 @@ class Chaos:
             events.append(fx.Read(len(self.proposed)))
         effects = node.step(*events)
         if node.up:
-            answers = [e for e in effects if isinstance(e, fx.Proposed | fx.Refused)]
-            assert len(answers) == len(payloads)
+            responses = [e for e in effects if isinstance(e, fx.Proposed | fx.Refused)]
+            assert len(responses) == len(payloads)
 
     def fault(self) -> None:
         cluster, rng = self.cluster, self.rng
@@ -103,12 +104,12 @@ class Chaos:
         self.cluster.change(leader, name, remove=remove, incarnation=node.incarnation)
 
     def replace(self, name: str) -> None:
-        """A removed node loses its disk, and waits to be added again."""
+        """Replace a removed node with an empty one that waits to be added again."""
         self.cluster.wipe(name)
         self.replaced += 1
         self.cluster.join(name, f"i-{self.replaced}")
 
-    def add_everybody(self) -> None:
+    def add_all_nodes(self) -> None:
         cluster = self.cluster
         for _ in range(20):
             leader = cluster.await_leader(30_000)
@@ -147,8 +148,8 @@ class Chaos:
             node.sync()
         cluster.settle_local()
         cluster.run(3_000)
-        self.add_everybody()
-        for _ in range(5):  # a leader that is handing over refuses proposals for a while
+        self.add_all_nodes()
+        for _ in range(5):  # A leader refuses proposals during a leader transfer.
             leader = cluster.await_leader(30_000)
             refused = leader.step(fx.Propose(1, b"last"))[0]
             cluster.run(2_000)

@@ -53,13 +53,13 @@ def test_read_before_the_own_noop_is_committed__waits_for_it():
     assert of(node.effects, fx.ReadReady) == [fx.ReadReady(1, 1)]
 
 
-def test_read_after_a_pause__a_deposed_leader_never_answers_it():
+def test_read_after_a_pause__a_deposed_leader_never_serves_it():
     cluster, old = elected()
     cluster.isolate(old.name)
     new = cluster.elect("n2")
     new.step(fx.Propose(1, b"newer"))
     cluster.settle()
-    old.step(fx.Read(7))  # it still believes to lead: no timer has fired
+    old.step(fx.Read(7))  # No timer has fired, so it still believes that it is the leader.
     assert old.raft.role == "leader"
     cluster.heal()
     cluster.run(300)
@@ -67,7 +67,7 @@ def test_read_after_a_pause__a_deposed_leader_never_answers_it():
     assert [e.ref for e in of(old.effects, fx.ReadFailed)] == [7]
 
 
-def test_answer_to_an_older_round__does_not_confirm_a_later_read():
+def test_response_to_an_older_round__does_not_confirm_a_later_read():
     _, leader = elected()
     raft = leader.raft
     raft.step([fx.Read(1)], 9_000)
@@ -76,7 +76,7 @@ def test_answer_to_an_older_round__does_not_confirm_a_later_read():
     assert of(raft.step([late], 9_002), fx.ReadReady) == [fx.ReadReady(1, 1)]
 
 
-def test_lost_read_round__is_repeated_by_the_next_heartbeat():
+def test_lost_read_round__is_retried_by_the_next_heartbeat():
     cluster, leader = elected()
     leader.step(fx.Read(1))
     cluster.wire.clear()
@@ -150,7 +150,7 @@ def test_transfer_to_none__picks_the_most_caught_up_voter():
     assert cluster["n3"].raft.role == "leader"
 
 
-def test_transfer_to_a_dead_target__is_given_up_after_one_election_timeout():
+def test_transfer_to_a_dead_target__is_aborted_after_one_election_timeout():
     cluster, old = elected()
     cluster.isolate("n3")
     old.step(fx.Transfer("n3"))
@@ -160,7 +160,7 @@ def test_transfer_to_a_dead_target__is_given_up_after_one_election_timeout():
     assert of(old.step(fx.Propose(2, b"y")), fx.Proposed) == [fx.Proposed(2, 2)]
 
 
-def test_transfer_to_a_stranger_or_oneself__changes_nothing():
+def test_transfer_to_a_non_member_or_oneself__changes_nothing():
     _, old = elected()
     old.step(fx.Transfer("zz"), fx.Transfer("n1"))
     assert of(old.step(fx.Propose(1, b"x")), fx.Proposed)
@@ -170,7 +170,7 @@ def test_transfer_to_a_stranger_or_oneself__changes_nothing():
 
 
 def behind_a_snapshot(log_tail_entries: int = 2, **settings: object) -> tuple[Cluster, Node, Node]:
-    """n3 is cut off while n1 and n2 go on, take snapshots and drop their log."""
+    """Partition n3 while n1 and n2 keep committing, take snapshots and compact their logs."""
     cluster, leader = elected(log_tail_entries=log_tail_entries, **settings)
     cluster.isolate("n3")
     for i in range(20):
@@ -184,7 +184,7 @@ def behind_a_snapshot(log_tail_entries: int = 2, **settings: object) -> tuple[Cl
 
 
 def until_it_is_sent(cluster: Cluster, leader: Node) -> None:
-    """The leader has begun to send a snapshot; nobody has got anything of it."""
+    """Run until the leader has started a snapshot transfer, but no chunk has been delivered."""
     while not of(leader.effects, fx.SendSnapshot):
         cluster.tick(10)
         if cluster.wire:
@@ -207,7 +207,7 @@ def test_snapshot_taken__leaves_a_tail():
     assert leader.raft.log.term_at(18) is None
 
 
-def test_lagging_follower__gets_the_snapshot_in_chunks_one_in_flight_and_goes_on():
+def test_lagging_follower__gets_the_snapshot_one_chunk_at_a_time_and_catches_up():
     cluster, leader, behind = behind_a_snapshot()
     leader.effects.clear()
     cluster.run(100)
@@ -237,7 +237,7 @@ def test_follower_within_the_tail__needs_no_snapshot():
     assert cluster["n3"].machine == leader.machine
 
 
-def test_lost_chunk__is_repeated_after_a_stall():
+def test_lost_chunk__is_resent_after_a_stall():
     cluster, leader, behind = behind_a_snapshot()
     until_it_is_sent(cluster, leader)
     cluster.wire.clear()
@@ -245,7 +245,7 @@ def test_lost_chunk__is_repeated_after_a_stall():
     assert behind.machine == leader.machine
 
 
-def test_repeated_chunk_answer__does_not_double_the_stream():
+def test_duplicate_chunk_response__does_not_send_the_next_chunk_twice():
     cluster, leader, _ = behind_a_snapshot()
     progress = leader.raft._leading.peers["n3"]
     while progress.state != "snapshot":
@@ -267,7 +267,7 @@ def test_newer_snapshot_while_sending__the_one_under_way_is_finished():
     leader.step(fx.Propose(70, b"x"))
     cluster.settle()
     leader.take_snapshot()
-    assert leader.raft.log.base_index <= 21  # what follows the one that is sent
+    assert leader.raft.log.base_index <= 21  # The entries after the snapshot in transfer are kept.
     cluster.heal()
     cluster.run(1_500)
     sent = of(leader.effects, fx.SendSnapshot)
@@ -282,7 +282,7 @@ def test_snapshots_come_faster_than_a_transfer__the_follower_catches_up_with_the
         cluster.tick(10)
         if behind.machine and behind.machine[: len(leader.machine)] == leader.machine:
             break
-        # Before every step of the transfer there is a newer snapshot.
+        # Take a newer snapshot before every step of the transfer.
         leader.step(fx.Propose(ref, b"w%d" % ref))
         for _ in range(len(cluster.wire)):
             cluster.deliver(*cluster.wire.pop(0))
@@ -299,7 +299,7 @@ def test_snapshots_come_faster_than_a_transfer__the_follower_catches_up_with_the
     assert leader.older == {}
 
 
-def test_receiver_is_away_for_long__what_was_kept_for_it_goes_and_it_gets_the_newest():
+def test_transfer_stalls_for_long__its_snapshot_is_dropped_and_the_newest_is_sent():
     cluster, leader, behind = behind_a_snapshot(log_tail_entries=0, snapshot_keep_ms=2_000)
     until_it_is_sent(cluster, leader)
     cluster.isolate("n3")
@@ -316,7 +316,7 @@ def test_receiver_is_away_for_long__what_was_kept_for_it_goes_and_it_gets_the_ne
     assert behind.machine == leader.machine
 
 
-def test_more_is_written_than_is_kept__another_snapshot_follows_the_first():
+def test_log_outgrows_the_transfer_limit__a_second_snapshot_follows_the_first():
     cluster, leader, behind = behind_a_snapshot(log_tail_entries=0, transfer_log_bytes_max=100)
     until_it_is_sent(cluster, leader)
     held, cluster.wire = cluster.wire, []
@@ -363,8 +363,8 @@ def chunk(index: int, term: int, offset: int = 0, size: int = 4) -> fx.Receive:
 
 def test_whole_snapshot__holds_back_apply_until_it_is_installed():
     raft = bare(term=5, entries=entries_of([1, 1]))
-    beat = fx.Receive("a", msg.AppendRequest(GROUP, 5, 2, 1, 2, ()))
-    effects = raft.step([chunk(9, 4), beat], 1)
+    append = fx.Receive("a", msg.AppendRequest(GROUP, 5, 2, 1, 2, ()))
+    effects = raft.step([chunk(9, 4), append], 1)
     assert of(effects, fx.StoreChunk)
     assert of(effects, fx.Apply) == []
     effects = raft.step([fx.SnapshotInstalled(9, 4, 70, 4, configuration("abd"))], 2)
@@ -374,7 +374,7 @@ def test_whole_snapshot__holds_back_apply_until_it_is_installed():
     assert list(raft.membership.voters) == ["a", "b", "d"]
 
 
-def test_snapshot_of_what_the_log_holds__is_answered_without_storing_it():
+def test_snapshot_of_entries_already_in_the_log__is_acknowledged_without_storing_it():
     raft = bare(term=5, entries=entries_of([1, 1, 1]))
     effects = raft.step([chunk(2, 1)], 1)
     assert of(effects, fx.StoreChunk) == []
@@ -398,7 +398,7 @@ def test_recovery__continues_from_a_snapshot_with_the_tail_before_it():
     assert raft.synced_index == 7
 
 
-def test_recovery__entries_of_another_history_than_the_snapshot_are_dropped():
+def test_recovery__entries_that_conflict_with_the_snapshot_are_dropped():
     meta = SnapshotMeta(5, 4, 40, 100)
     assert RaftLog(meta, entries_of([1, 1, 2], first=4)).last_index == 5
     assert RaftLog(meta, entries_of([1, 1], first=1)).last_index == 5
@@ -416,7 +416,7 @@ def test_recovery_with_a_gap__raises():
 # --- status -------------------------------------------------------------------------------
 
 
-def test_status__tells_what_the_contract_lists():
+def test_status__has_the_documented_fields():
     cluster, leader = elected()
     status = leader.raft.status()
     assert status["group_id"] == GROUP

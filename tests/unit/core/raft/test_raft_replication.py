@@ -1,4 +1,4 @@
-"""Log replication: Raft thesis §3.5, §3.6, §10.2.1; back-pressure and log time."""
+"""Log replication (Raft thesis §3.5, §3.6, §10.2.1), backpressure and log time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dss.core.raft import messages as msg
 from dss.core.raft.raft import Raft
 from dss.core.raft.settings import RaftSettings
 
-# Figure 3.6 of the thesis (figure 7 of the paper): logs a new leader of term 8 may meet.
+# Figure 3.6 of the thesis (figure 7 of the paper): follower logs that a term 8 leader may find.
 LEADER_LOG = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
 FIGURE_7 = {
     "a": [1, 1, 1, 4, 4, 5, 5, 6, 6],
@@ -53,13 +53,13 @@ def request(
     return fx.Receive("a", msg.AppendRequest(GROUP, term, prev, prev_term, commit, tuple(entries)))
 
 
-def answer(effects: list[fx.Effect]) -> msg.AppendResponse:
+def response(effects: list[fx.Effect]) -> msg.AppendResponse:
     (found,) = of(effects, fx.SendAfterSync)
     return found.message
 
 
 def leading(size: int = 3, **settings: object) -> tuple[Cluster, Raft]:
-    """A leader of term 1 whose no-op is committed, known to all."""
+    """Return a cluster whose leader in term 1 has committed its no-op on all nodes."""
     cluster = Cluster(size, **settings)
     raft = cluster.elect("n1").raft
     cluster.tick(50)
@@ -103,7 +103,7 @@ def test_conflict_backtracking_5_3__at_most_one_rejection_per_term(name: str):
 
 
 def test_figure_8__old_term_entries_are_not_committed_by_counting():
-    # (c): S1, back as leader of term 4, brings its entry 2 (term 2) to a majority.
+    # Panel (c): S1, leader again in term 4, replicates its entry 2 (term 2) to a majority.
     raft = Raft(
         group=GROUP,
         node_id="s1",
@@ -121,7 +121,7 @@ def test_figure_8__old_term_entries_are_not_committed_by_counting():
     acks = [fx.Receive(p, msg.AppendResponse(GROUP, 4, True, 2)) for p in ("s2", "s3", "s4")]
     assert of(raft.step(acks, 903), fx.Apply) == []
     assert raft.commit_index == 0
-    # (e): once its own entry is on a majority, everything before is committed too.
+    # Panel (e): once an entry of its own term is on a majority, all earlier ones commit too.
     acks = [fx.Receive(p, msg.AppendResponse(GROUP, 4, True, 3)) for p in ("s2", "s3")]
     (apply,) = of(raft.step([*acks, fx.Synced(3, 4)], 904), fx.Apply)
     assert [e.index for e in apply.entries] == [1, 2, 3]
@@ -194,7 +194,7 @@ def test_window_by_bytes__stops_before_the_count():
     assert len(sent(out, msg.AppendRequest)) == 2 * 2
 
 
-def test_large_batch__is_cut_at_max_append_bytes_but_a_large_entry_goes_alone():
+def test_large_batch__is_split_at_max_append_bytes_but_a_large_entry_goes_alone():
     _, raft = leading(max_append_bytes=300)
     sizes = [100, 100, 100, 1_000, 10]
     effects = raft.step([fx.Propose(i, bytes(n)) for i, n in enumerate(sizes)], 5_000)
@@ -226,15 +226,15 @@ def test_heartbeat__carries_no_commit_beyond_what_the_follower_has():
     cluster["n1"].step(fx.Propose(1, b"x"))
     cluster.settle()
     cluster.now += 50
-    beats = {
+    heartbeats = {
         e.peer: e.message.commit
         for e in raft.step([fx.Tick()], cluster.now)
         if isinstance(e, fx.Send) and isinstance(e.message, msg.Heartbeat)
     }
-    assert beats == {"n2": 2, "n3": 1}
+    assert heartbeats == {"n2": 2, "n3": 1}
 
 
-def test_back_pressure__refuses_beyond_the_uncommitted_bound_and_recovers():
+def test_backpressure__refuses_beyond_the_uncommitted_bound_and_recovers():
     _, raft = leading(max_uncommitted_bytes=1_000)
     effects = raft.step([fx.Propose(i, bytes(400)) for i in range(5)], 5_000)
     assert [e.ref for e in of(effects, fx.Refused)] == [3, 4]
@@ -256,7 +256,7 @@ def test_follower__refuses_proposals_and_names_the_leader():
 def test_append__is_acknowledged_after_the_sync_up_to_what_was_verified():
     raft = follower([1, 1, 1, 1])
     effects = raft.step([request(1, 1, 1, 0, entries_of([1], 2))], 1)
-    assert answer(effects) == msg.AppendResponse(GROUP, 1, True, 2), "not 4: 3 and 4 unverified"
+    assert response(effects) == msg.AppendResponse(GROUP, 1, True, 2), "not 4: 3 and 4 unverified"
     assert of(effects, fx.Append) == []
     assert raft.last_index == 4, "no conflict, no truncation"
 
@@ -267,7 +267,7 @@ def test_requests_of_one_step__one_write_and_one_acknowledgement():
         [request(1, 1, 1, 0, entries_of([1], 2)), request(1, 2, 1, 1, entries_of([1, 1], 3))], 1
     )
     assert [len(e.entries) for e in of(effects, fx.Append)] == [3]
-    assert answer(effects).index == 4
+    assert response(effects).index == 4
 
 
 def test_conflict__truncates_and_rewrites_from_the_first_difference():
@@ -279,13 +279,13 @@ def test_conflict__truncates_and_rewrites_from_the_first_difference():
     assert raft.last_index == 4
 
 
-def test_old_delayed_request__does_not_cut_the_log():
+def test_old_delayed_request__does_not_truncate_the_log():
     raft = follower([1])
     raft.step([request(1, 1, 1, 3, entries_of([1, 1, 1], 2))], 1)
     effects = raft.step([request(1, 1, 1, 1, entries_of([1], 2))], 2)
     assert raft.last_index == 4
     assert raft.commit_index == 3
-    assert answer(effects).index == 3, "the commit index is verified too"
+    assert response(effects).index == 3, "the commit index is verified too"
 
 
 def test_commit_3_5__only_up_to_what_this_request_verified():
@@ -315,13 +315,13 @@ def test_entries_replaced_within_one_step__are_never_written():
 def test_gap__is_rejected_with_a_hint():
     raft = follower([1, 1])
     effects = raft.step([request(4, 9, 4, 0, entries_of([4], 10))], 1)
-    assert answer(effects) == msg.AppendResponse(GROUP, 4, False, 9, 2, 1)
+    assert response(effects) == msg.AppendResponse(GROUP, 4, False, 9, 2, 1)
 
 
-def test_older_term_request__tells_the_deposed_leader_the_newer_term():
+def test_older_term_request__is_rejected_with_the_newer_term():
     raft = follower([3])
     effects = raft.step([request(1, 0, 0, 0, [])], 1)
-    assert (answer(effects).ok, answer(effects).term) == (False, 3)
+    assert (response(effects).ok, response(effects).term) == (False, 3)
     effects = raft.step([fx.Receive("a", msg.Heartbeat(GROUP, 1, 0))], 2)
     assert of(effects, fx.SendAfterSync)[0].message.term == 3
     assert raft.leader is None
@@ -395,7 +395,7 @@ def test_log_ms__stands_still_until_the_own_noop_is_applied_then_follows_the_clo
     assert raft.log_ms(50_950) == 1_050, "only the no-op starts the clock"
 
 
-def test_log_ms__never_falls_over_leader_changes():
+def test_log_ms__never_decreases_across_leader_changes():
     cluster = Cluster(3)
     for name in ("n1", "n2", "n3", "n1"):
         cluster.elect(name)
@@ -407,10 +407,10 @@ def test_log_ms__never_falls_over_leader_changes():
     assert times[-1] >= 4 * 300 - 100
 
 
-# --- membership seam ----------------------------------------------------------------------
+# --- membership ---------------------------------------------------------------------------
 
 
-def test_configuration_entry_4_1__counts_when_appended_and_goes_with_a_truncation():
+def test_configuration_entry_4_1__takes_effect_when_appended_and_is_undone_by_truncation():
     raft = follower([1])
     payload = msgspec.msgpack.encode(configuration("abcd"))
     entry = msg.Entry(2, 1, msg.CONFIGURATION, 0, payload)

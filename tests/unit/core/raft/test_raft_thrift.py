@@ -1,4 +1,4 @@
-"""Thrifty replication: voters that the quorum does not need get their entries gathered."""
+"""Thrifty replication: entries are batched for voters that the quorum does not need."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LAZY_MS = 5
 
 
 def leading(size: int = 3, **settings: object) -> Cluster:
-    """n1 leads; for nobody anything gathers."""
+    """Return a cluster led by n1, with no entries deferred."""
     cluster = Cluster(size, lazy_ms=LAZY_MS, **settings)
     cluster.elect("n1")
     cluster.tick(50)
@@ -28,13 +28,13 @@ def thrift(cluster: Cluster):
     return leading.thrift
 
 
-def the_lazy_one(cluster: Cluster) -> str:
+def lazy_voter(cluster: Cluster) -> str:
     (name,) = (n for n, peer in cluster["n1"].raft.status()["peers"].items() if peer["lazy"])
     return name
 
 
 def propose(cluster: Cluster, *payloads: bytes, settle: bool = True) -> dict[str, list[int]]:
-    """Propose at the leader; who is sent which entries, in this one step."""
+    """Propose on the leader. Return the indexes sent to each peer in that step."""
     effects = cluster["n1"].step(*(fx.Propose(i, p) for i, p in enumerate(payloads or (b"x",))))
     if settle:
         cluster.settle()
@@ -51,7 +51,7 @@ def sent(effects: list[fx.Effect]) -> dict[str, list[int]]:
 
 
 def after(cluster: Cluster, ms: int) -> dict[str, list[int]]:
-    """Only the leader's clock goes on; what it then sends."""
+    """Advance the clock, tick only the leader, and return the indexes sent to each peer."""
     cluster.now += ms
     leader = cluster["n1"]
     due = leader.raft.next_deadline_ms <= cluster.now
@@ -59,7 +59,7 @@ def after(cluster: Cluster, ms: int) -> dict[str, list[int]]:
 
 
 @pytest.mark.parametrize(("size", "eager"), [(3, 1), (4, 2), (5, 2), (6, 3), (7, 3)])
-def test_group__as_many_are_served_at_once_as_a_quorum_needs(size: int, eager: int):
+def test_group__has_as_many_eager_voters_as_a_quorum_needs(size: int, eager: int):
     cluster = leading(size)
     served = propose(cluster)
     assert len(served) == eager
@@ -68,24 +68,24 @@ def test_group__as_many_are_served_at_once_as_a_quorum_needs(size: int, eager: i
 
 
 @pytest.mark.parametrize("size", [1, 2])
-def test_everybody_is_needed__everybody_is_served_at_once(size: int):
+def test_quorum_needs_all_voters__nothing_is_deferred(size: int):
     cluster = leading(size)
     for _ in range(3):
         assert len(propose(cluster)) == size - 1
         assert thrift(cluster).due_ms == NEVER_MS
 
 
-def test_first_entry_of_a_term__goes_to_everybody_and_the_quickest_is_chosen():
+def test_first_entry_of_a_term__goes_to_all_voters_and_the_fastest_becomes_eager():
     cluster = Cluster(3, lazy_ms=LAZY_MS)
     cluster.isolate("n2")
     cluster.elect("n1")
     assert thrift(cluster).eager == ("n3",)
-    assert the_lazy_one(cluster) == "n2"
+    assert lazy_voter(cluster) == "n2"
 
 
-def test_entries__gather_and_leave_in_one_request_of_which_all_are_applied():
+def test_deferred_entries__are_sent_in_one_request_and_all_committed():
     cluster = leading()
-    lazy = the_lazy_one(cluster)
+    lazy = lazy_voter(cluster)
     for _ in range(4):
         assert lazy not in propose(cluster)
         cluster.now += 1
@@ -94,11 +94,11 @@ def test_entries__gather_and_leave_in_one_request_of_which_all_are_applied():
     served = after(cluster, LAZY_MS - 4)
     assert served == {lazy: [2, 3, 4, 5]}
     cluster.settle()
-    # It hears of the commit in the same request.
+    # The same request carries the commit index.
     assert cluster[lazy].raft.commit_index == cluster[lazy].raft.last_index == 5
 
 
-def test_otherwise_idle_group__everybody_has_everything_after_lazy_ms():
+def test_otherwise_idle_group__all_voters_are_up_to_date_after_lazy_ms():
     cluster = leading(5)
     propose(cluster)
     leader = cluster["n1"].raft
@@ -110,50 +110,50 @@ def test_otherwise_idle_group__everybody_has_everything_after_lazy_ms():
     assert leader.next_deadline_ms == leader._leading.heartbeat_due_ms
 
 
-def test_much_gathers__it_leaves_before_lazy_ms():
+def test_deferred_entries_reach_lazy_bytes__they_are_sent_before_lazy_ms():
     cluster = leading(lazy_bytes=1_000)
-    lazy = the_lazy_one(cluster)
+    lazy = lazy_voter(cluster)
     assert lazy not in propose(cluster, b"x" * 800)
     assert propose(cluster, b"x" * 200)[lazy] == [2, 3]
-    assert lazy not in propose(cluster)  # and the next begins to gather
+    assert lazy not in propose(cluster)  # The next entry is deferred again.
     assert thrift(cluster).due_ms == cluster.now + LAZY_MS
 
 
-def test_eager_one_is_slow__everybody_is_served_and_the_quicker_one_takes_its_place():
+def test_eager_voter_is_slow__all_voters_are_served_and_a_faster_one_replaces_it():
     cluster = leading()
-    (slow,), lazy = thrift(cluster).eager, the_lazy_one(cluster)
+    (slow,), lazy = thrift(cluster).eager, lazy_voter(cluster)
     cluster[slow].auto_sync = False
     assert list(propose(cluster)) == [slow]
     assert cluster["n1"].raft.commit_index == 1
     assert after(cluster, LAZY_MS) == {lazy: [2]}
-    assert set(propose(cluster)) == {slow, lazy}  # in doubt
+    assert set(propose(cluster)) == {slow, lazy}  # The selection was reset.
     assert cluster["n1"].raft.commit_index == 3
     assert thrift(cluster).eager == (lazy,)
     cluster[slow].sync()
     cluster.settle()
-    assert thrift(cluster).eager == (lazy,)  # no way back for one good answer
+    assert thrift(cluster).eager == (lazy,)  # One good response does not undo the change.
     assert list(propose(cluster)) == [lazy]
 
 
-@pytest.mark.parametrize("how", ["link", "refusal"])
-def test_eager_one_leaves_the_pipeline__everybody_is_served_at_once(how: str):
+@pytest.mark.parametrize("fault", ["link", "refusal"])
+def test_eager_voter_leaves_the_pipeline__all_voters_are_served_at_once(fault: str):
     cluster = leading()
-    (eager,), lazy = thrift(cluster).eager, the_lazy_one(cluster)
+    (eager,), lazy = thrift(cluster).eager, lazy_voter(cluster)
     propose(cluster)
-    if how == "link":
+    if fault == "link":
         effects = cluster["n1"].step(fx.LinkChanged(eager, False), fx.Propose(1, b"y"))
     else:
         refusal = msg.AppendResponse(7, cluster["n1"].raft.term, False, 2, 1, 1)
-        cluster["n1"].raft._leading.peers[eager].match = 1  # what it has lost since
+        cluster["n1"].raft._leading.peers[eager].match = 1  # Make the rejection count as current.
         effects = cluster["n1"].step(fx.Receive(eager, refusal), fx.Propose(1, b"y"))
     assert sent(effects)[lazy] == [2, 3]
     cluster.settle()
     assert cluster["n1"].raft.commit_index == 3
 
 
-def test_lazy_one_has_a_backlog__it_is_pumped_without_waiting():
+def test_lazy_voter_has_a_backlog__it_is_sent_without_further_delay():
     cluster = leading(max_inflight=1, max_append_bytes=1)
-    lazy = the_lazy_one(cluster)
+    lazy = lazy_voter(cluster)
     propose(cluster, b"a", b"b", b"c")
     assert cluster[lazy].raft.last_index == 1
     assert after(cluster, LAZY_MS) == {lazy: [2]}
@@ -161,7 +161,7 @@ def test_lazy_one_has_a_backlog__it_is_pumped_without_waiting():
     assert cluster[lazy].raft.last_index == 4
 
 
-def test_learner__waits_for_nothing():
+def test_learner__gets_entries_immediately():
     cluster = leading(3, promote_learners=False)
     cluster.join("n4")
     cluster.change("n1", "n4")
@@ -171,9 +171,9 @@ def test_learner__waits_for_nothing():
     assert cluster["n4"].raft.last_index == cluster["n1"].raft.last_index
 
 
-def test_members_change__the_lazy_one_is_served_at_once_and_may_become_eager():
+def test_members_change__the_lazy_voter_is_served_at_once_and_may_become_eager():
     cluster = leading(4)
-    lazy = the_lazy_one(cluster)
+    lazy = lazy_voter(cluster)
     propose(cluster)
     assert cluster[lazy].raft.last_index == 1
     cluster.change("n1", thrift(cluster).eager[0], remove=True)
@@ -182,9 +182,9 @@ def test_members_change__the_lazy_one_is_served_at_once_and_may_become_eager():
     assert len(thrift(cluster).eager) == 1
 
 
-def test_hand_over__nothing_gathers_any_more():
+def test_leader_transfer__sends_the_deferred_entries():
     cluster = leading()
-    lazy = the_lazy_one(cluster)
+    lazy = lazy_voter(cluster)
     propose(cluster)
     assert cluster[lazy].raft.last_index == 1
     effects = cluster["n1"].step(fx.Transfer(lazy))
@@ -193,18 +193,18 @@ def test_hand_over__nothing_gathers_any_more():
     assert cluster[lazy].raft.role == "leader"
 
 
-def test_now_and_then__everybody_gets_one_entry_at_once_to_see_who_is_quick():
+def test_reselect_interval_passes__the_fastest_voter_becomes_eager():
     cluster = leading()
-    (eager,), lazy = thrift(cluster).eager, the_lazy_one(cluster)
+    (eager,), lazy = thrift(cluster).eager, lazy_voter(cluster)
     assert list(propose(cluster)) == [eager]
     cluster.run(RESELECT_MS)
     assert set(propose(cluster, settle=False)) == {eager, lazy}
-    cluster.wire.sort(key=lambda message: message[1] != lazy)  # now it is the nearer one
+    cluster.wire.sort(key=lambda message: message[1] != lazy)  # The lazy voter is now faster.
     cluster.settle()
     assert thrift(cluster).eager == (lazy,)
 
 
-def test_idle_group__rests_once_everybody_has_everything():
+def test_idle_group__quiesces_once_all_voters_are_up_to_date():
     cluster = leading(quiesce_after=2)
     propose(cluster)
     cluster.run(300)
@@ -215,7 +215,7 @@ def test_idle_group__rests_once_everybody_has_everything():
 
 
 def leader_dies_behind_a_lazy_one(size: int = 3) -> tuple[Cluster, list[str]]:
-    """What is committed, some do not have. Returns also who has it."""
+    """Kill the leader while the lazy voters lack a committed entry. Also return the eager ones."""
     cluster = leading(size)
     eager = list(thrift(cluster).eager)
     propose(cluster)
@@ -228,7 +228,7 @@ def leader_dies_behind_a_lazy_one(size: int = 3) -> tuple[Cluster, list[str]]:
     return cluster, eager
 
 
-def test_lazy_one_asks_for_a_pre_vote__the_one_that_has_more_stands_at_once():
+def test_lazy_voter_requests_a_pre_vote__the_up_to_date_voter_campaigns_at_once():
     cluster, (eager,) = leader_dies_behind_a_lazy_one()
     (lazy,) = (name for name in cluster.nodes if name not in ("n1", eager))
     cluster.now = cluster[lazy].raft.next_deadline_ms
@@ -240,7 +240,7 @@ def test_lazy_one_asks_for_a_pre_vote__the_one_that_has_more_stands_at_once():
 
 
 @pytest.mark.parametrize("size", [3, 5])
-def test_leader_dies__service_is_back_as_quickly_as_ever(size: int):
+def test_leader_dies__failover_is_as_fast_as_without_thrift(size: int):
     cluster, eager = leader_dies_behind_a_lazy_one(size)
     died_ms = cluster.now
     for _ in range(200):
@@ -254,9 +254,9 @@ def test_leader_dies__service_is_back_as_quickly_as_ever(size: int):
     assert cluster.now - died_ms <= 101  # link_lost_max_ms, and one round
 
 
-def test_pre_vote_of_one_that_is_behind__is_no_reason_to_stand_while_a_leader_lives():
+def test_pre_vote_from_a_lagging_voter__causes_no_campaign_while_the_leader_lives():
     cluster = leading()
-    (eager,), lazy = thrift(cluster).eager, the_lazy_one(cluster)
+    (eager,), lazy = thrift(cluster).eager, lazy_voter(cluster)
     propose(cluster)
     cluster[lazy].step(fx.LinkChanged("n1", False))
     cluster.now = cluster[lazy].raft.next_deadline_ms
