@@ -58,7 +58,7 @@ class BridgeMonitor(Monitor):
     async def _transfer_to_bridge(
         self, led: dict[int, tuple[str, ...]], reachable: dict[str, None], others: list[str]
     ) -> None:
-        """Transfer each group to the voter that reaches the most voters, if it beats this node."""
+        """Transfer each group to the voter that reaches the most voters, unless this node does."""
         host = self._host
         requests = [
             probe_via(host.links, node, others, 2 * self._ping_timeout_ms) for node in reachable

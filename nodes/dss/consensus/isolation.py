@@ -23,8 +23,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.raft")
 
 MISSED_ROUNDS_MAX: Final = 2
-"""The number of consecutive ping rounds without a quorum after which the node counts as isolated.
-"""
+"""The node counts as isolated after this many consecutive ping rounds without a quorum."""
 STARTUP_GRACE_S: Final = 10.0
 """How long a newly started node may take to reach its peers before isolation is detected."""
 

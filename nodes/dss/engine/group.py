@@ -99,7 +99,13 @@ refusal code.
 
 
 class Group:
-    """One Raft group on this node: its Raft core, state machine and outstanding requests."""
+    """One Raft group on this node: its Raft core, state machine and outstanding requests.
+
+    A proposal moves from `pending` (not yet given to the core) to `proposals_by_ref` (given to the
+    core) to `proposals` (appended, by log index). A configuration change likewise moves from
+    `changes_by_ref` to `changes`, and a read from `reads` to `read_waiters` (confirmed, but waiting
+    for entries to be applied).
+    """
 
     __slots__ = (
         "applied_bytes",
@@ -169,9 +175,7 @@ class Group:
         self.entries_since_snapshot = 0
         self.applied_bytes = 0
         self.snapshot_busy = False
-        self.encoding_snapshot = (
-            False  # True while a thread encodes a snapshot. Nothing is applied then.
-        )
+        self.encoding_snapshot = False  # Applying is paused while this is True.
         self.snapshot_index = 0
         self.receiver: SnapshotReceiver | None = None
         self.install: SnapshotChunk | None = None
@@ -200,8 +204,6 @@ def refuse(
         else:
             sink.respond(rids[position], *refusal)
     sink.flush()
-    rids, commands = (
-        [rids[position] for position in kept],
-        [commands[position] for position in kept],
-    )
+    rids = [rids[position] for position in kept]
+    commands = [commands[position] for position in kept]
     return rids, b"".join(map(group.machine.codec.encode_item, rids, commands)), commands

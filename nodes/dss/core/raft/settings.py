@@ -49,8 +49,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     log_tail_entries: int = limits.LOG_TAIL_ENTRIES
     log_tail_bytes: int = limits.LOG_TAIL_BYTES
     apply_align_entries: int = limits.SNAPSHOT_ALIGN_ENTRIES
-    """An Apply effect never crosses a multiple of this index, so that replicas can snapshot there.
-    """
+    """An Apply effect never crosses a multiple of this index, where replicas take snapshots."""
     snapshot_keep_ms: int = limits.SNAPSHOT_KEEP_MS
     transfer_log_bytes_max: int = limits.TRANSFER_LOG_BYTES_MAX
 
