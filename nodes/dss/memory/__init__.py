@@ -1,17 +1,16 @@
-"""The cache's main memory: `open_memory(url, cluster_id)` gives one behind `ports.Memory`,
-`follow_url` hands it a new password.
+"""The cache's backing store, in Redis or SQLite. `open_memory` creates one from MEMORY_URL.
 
-* `ports.py`: main memory as the cache service sees it
-* `ledger.py`: how a loss is noticed, so that no stale value is read
-* `batching.py`: what both kinds share
-* `listing.py`: which of the names that they find have a value
-* `redis.py`: one Redis
-* `redis_server.py`: how to reach it
-* `redis_scripts.py`: its Lua scripts
-* `redis_settings.py`: what it may lose by its own settings
-* `embedded.py`: one SQLite file
-* `tables.py`: its tables, and each operation on them
-* `sqlite_library.py`: whether Python's SQLite can hold it
+* `ports.py`: the interface that the cache service uses, and its errors
+* `ledger.py`: how data loss in the store is detected, so that no stale value is read
+* `batching.py`: the operation queue that both implementations share
+* `listing.py`: filters scanned keys down to those that have a live value
+* `redis.py`: the Redis implementation
+* `redis_server.py`: connecting to Redis: DNS, Sentinel and TLS
+* `redis_scripts.py`: the Lua scripts
+* `redis_settings.py`: warnings about Redis settings that can lose data
+* `embedded.py`: the SQLite implementation
+* `tables.py`: the SQLite schema and the SQL of each operation
+* `sqlite_library.py`: version checks on Python's SQLite library
 """
 
 from __future__ import annotations
@@ -26,14 +25,14 @@ __all__ = ["AnotherMemory", "Memory", "follow_url", "open_memory"]
 
 
 class AnotherMemory(Exception):
-    """The URL names another place: it has to be claimed anew, by a process that starts with it."""
+    """The new MEMORY_URL names a different backing store, which requires a restart of the node."""
 
 
 def open_memory(url: str, cluster_id: str) -> Memory:
-    """The main memory that `url` names; nothing is connected or opened yet.
+    """Create the backing store client for `url`, without connecting yet.
 
     Raises:
-        ConfigProblem: the URL has none of the known forms. Never shows its password.
+        ConfigProblem: the URL is invalid. The message never includes its password.
     """
     try:
         place, credentials = parse_memory_url(url)
@@ -48,13 +47,13 @@ def open_memory(url: str, cluster_id: str) -> Memory:
 
 
 def follow_url(memory: Memory, old: str, new: str) -> bool:
-    """Use the credentials of `new` from the next connection on; whether they are others.
+    """Use the credentials in URL `new` for future connections. Return True if they changed.
 
     Args:
-        old: the URL that `memory` was opened with, or has followed last; both are valid.
+        old: the URL that `memory` currently uses. Both URLs must be valid.
 
     Raises:
-        AnotherMemory: `new` differs in more than its credentials.
+        StoreChanged: the URLs differ in more than their credentials.
     """
     (before, known), (after, credentials) = parse_memory_url(old), parse_memory_url(new)
     if before != after:

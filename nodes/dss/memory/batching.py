@@ -1,7 +1,4 @@
-"""What both main memories share: operations waiting with their futures, and how they end.
-
-What must not live here: a database.
-"""
+"""The operation queue shared by the Redis and SQLite stores: batching, stamping, completion."""
 
 from __future__ import annotations
 
@@ -34,34 +31,37 @@ FENCE: Final = "fence"
 KEYS: Final = "keys"
 LOOK: Final = "look"
 UNSTAMPED: Final = (CLAIM, KEYS, LOOK)
-"""What anybody may do."""
+"""The operations that do not require slot ownership, and so carry no Stamp."""
 
 WAITING_OPS_MAX: Final = 65_536
-"""Operations not yet begun: each belongs to an open transaction, so this is never reached in
-health; it bounds memory when main memory hangs."""
+"""The limit on queued operations, which bounds RAM use when the backing store hangs. A healthy
+store never reaches it, because each operation belongs to an open transaction.
+"""
 EXPIRED_KEPT_MS: Final = 1_000
 DRIFT_PARTS: Final = 1_000
-"""See `kept_ms`."""
+"""Clock rates are assumed to differ by less than one part in this many."""
 FORGOTTEN_QUIET_S: Final = 60.0
-"""One line in the log for all that is found forgotten without a pause as long as this."""
+"""Data loss is logged again only after this long without any detected loss."""
 
 OK: Final = 0
 STALE: Final = 1
-"""A version at or below the slot's sequence: it did nothing."""
+"""The status of a write whose version was not above the slot's sequence. It had no effect."""
 LOST: Final = 2
 FORGOTTEN: Final = 3
-"""A read found the slot's bookkeeping gone or old, and may not write: `fence` renews it."""
+"""The status of a read that found the slot's record missing or rolled back. Reads cannot write, so
+the operation is retried as a fence, which restores the record.
+"""
 
 
 def kept_ms(ttl_ms: int) -> int:
-    """How long main memory keeps a value that has `ttl_ms` left.
+    """Return how long the backing store should keep a value that has `ttl_ms` left.
 
-    The home that wrote a value ends it by its own clock, so main memory must not remove it earlier.
-    For that it is told a length and not a time: only the clocks' rates count, and these differ by
-    less than 1 in 1,000. The second is for the way there. Nothing depends on an expired value still
-    being there: a late write is refused by the slot's sequence, and a value that is missing while
-    nodes have copies is taken from them. The end that is stored with the value, for whoever reads
-    it later, is a time by main memory's clock (`ports.Memory.unix_ms`).
+    The home expires a value by its own clock, so the store must not remove it earlier. The store is
+    given a duration rather than a time, so that only the clocks' rates matter. One more second
+    covers the network delay.
+
+    Correctness does not depend on an expired value still being stored. A late write is rejected by
+    the slot's sequence number, and a missing value is fetched from a node that has a copy.
     """
     return max(ttl_ms, 0) * (DRIFT_PARTS + 1) // DRIFT_PARTS + EXPIRED_KEPT_MS
 
@@ -71,7 +71,7 @@ def unix_ms() -> int:
 
 
 class Operation:
-    """One pending operation: `kind`, its arguments, and the future of its result."""
+    """One queued or in-flight operation: its `kind`, its arguments, and its result's future."""
 
     __slots__ = (
         "after",
@@ -105,13 +105,13 @@ class Operation:
         self.version = version
         self.stored = stored
         self.owner = owner
-        """Of a claim: name and epoch."""
+        """For ACQUIRE, the new owner's name and epoch."""
         self.slots = slots
         self.after = after
         self.wanted = wanted
-        """Of a look at the keys."""
+        """For KEYS, the listing to perform."""
         self.stamp: Stamp | None = None
-        """Made when it is sent; none for what is UNSTAMPED."""
+        """The stamp, which is set when the operation is sent. None for the UNSTAMPED kinds."""
         self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     def succeed(self, result: Any) -> None:
@@ -123,7 +123,10 @@ class Operation:
             self.future.set_exception(error)
 
     def abandon(self, why: str, *, begun: bool) -> None:
-        """It has no answer. `begun`: main memory may have done it, or may yet."""
+        """Fail an operation that got no reply.
+
+        If it was already sent (`begun`), a write or delete has an unknown outcome.
+        """
         if begun and self.kind in (WRITE, DELETE):
             self.fail(MemoryUnknown(why))
         else:
@@ -131,10 +134,10 @@ class Operation:
 
 
 class OperationQueue:
-    """Operations in order, and a call to `wake` when one comes. Half of `ports.Memory`.
+    """A FIFO queue of store operations, and the base class of both `ports.Memory` implementations.
 
     Args:
-        wake: called on the loop when an operation has been put in.
+        wake: is called on the event loop after an operation has been queued.
     """
 
     def __init__(self, wake: Callable[[], None]) -> None:
@@ -148,7 +151,7 @@ class OperationQueue:
         return len(self._waiting)
 
     def take(self) -> list[Operation]:
-        """The next batch, in order, to be sent now: one at a time is under way."""
+        """Dequeue and stamp the next batch. Only one batch may be in flight at a time."""
         count = min(len(self._waiting), limits.MEMORY_BATCH_OPS_MAX)
         batch = [self._waiting.popleft() for _ in range(count)]
         for operation in batch:
@@ -157,14 +160,14 @@ class OperationQueue:
         return batch
 
     def put_back(self, operations: Sequence[Operation]) -> None:
-        """Main memory did nothing about these: they go first in the next batch."""
+        """Put operations that were not applied back at the front of the queue."""
         self._waiting.extendleft(reversed(operations))
 
     def finish(self, operation: Operation, status: int, renewed: bool, result: Any) -> None:
-        """End an operation with main memory's answer.
+        """Complete an operation with the backing store's reply.
 
         Args:
-            renewed: the slot's bookkeeping had been forgotten, and was made anew.
+            renewed: True if the store had lost the slot's record, and this operation restored it.
         """
         if renewed:
             self._note_forgotten()
@@ -182,7 +185,7 @@ class OperationQueue:
             operation.fail(MemoryLost("another process has become the home of these keys"))
 
     def finish_claim(self, operation: Operation, numbers: dict[int, int] | None) -> None:
-        """End a claim. None: refused."""
+        """Complete an ACQUIRE with each slot's sequence number, or with None if it was refused."""
         if numbers is None:
             operation.fail(MemoryLost("another node owns these slots under a newer epoch"))
             return

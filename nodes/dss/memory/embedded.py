@@ -1,10 +1,10 @@
-"""Main memory in one SQLite file, shared by the cache nodes of one machine.
+"""A backing store in one SQLite file, shared by the cache nodes on one machine.
 
-Write-ahead journal, `synchronous=FULL`: a commit is an fsync. One thread per node takes everything
-that is pending into one transaction (one fsync for all) and hands the results to the loop in one
-call. Source: sqlite.org/wal.html, sqlite.org/pragma.html#pragma_synchronous.
+The file uses WAL mode with `synchronous=FULL`, so every commit is an fsync. Each node has one
+worker thread that does group commit: it executes a batch of pending operations in one transaction,
+and returns all results to the event loop in one call.
 
-What must not live here: coherence, SQL (tables.py).
+Source: sqlite.org/wal.html, sqlite.org/pragma.html#pragma_synchronous.
 """
 
 from __future__ import annotations
@@ -29,13 +29,14 @@ _READS: Final = (batching.READ, batching.KEYS, batching.LOOK)
 
 
 class EmbeddedMemory(OperationQueue):
-    """`ports.Memory` over SQLite.
+    """The SQLite implementation of `ports.Memory`.
 
     Args:
-        path: the database file; its folder is made.
-        cluster_id: a file of another cluster is refused.
-        timeout_ms: after this a batch's outcome counts as unknown.
-        max_mib: beyond this, the values that were written longest ago go; 0: none does.
+        path: the database file. Its directory is created if needed.
+        cluster_id: this cluster's id. A file that belongs to another cluster is refused.
+        timeout_ms: how long a batch may take before its outcome counts as unknown.
+        max_mib: the size above which the least recently written values are evicted. 0 means no
+            limit.
 
     Raises:
         ConfigProblem: Python's SQLite is too old.
@@ -103,7 +104,7 @@ class EmbeddedMemory(OperationQueue):
             self._loop.call_soon(self._begin)
 
     def _begin(self) -> None:
-        """Hand everything pending to the thread, one batch at a time: order is kept."""
+        """Pass the next batch to the thread, unless one is in flight. This preserves the order."""
         self._scheduled = False
         if self._in_flight is not None or not len(self) or self._loop is None:
             return
@@ -112,8 +113,10 @@ class EmbeddedMemory(OperationQueue):
         self._batches.put(batch)
 
     def _given_up(self, batch: list[Operation]) -> None:
-        """The thread hangs (a disk that stalls): callers must not. The batch stays in flight, so
-        that nothing later overtakes it."""
+        """Fail a batch that has timed out, so that callers do not hang on a stalled disk.
+
+        The batch still counts as in flight, so that no later operation overtakes it.
+        """
         for operation in batch:
             operation.abandon("main memory (sqlite) has not answered in time", begun=True)
 
@@ -153,7 +156,7 @@ class EmbeddedMemory(OperationQueue):
                 break
             try:
                 loop.call_soon_threadsafe(self._done, batch, outcomes, error, begun)
-            except RuntimeError:  # the loop has been closed meanwhile: nobody waits
+            except RuntimeError:  # the event loop has been closed in the meantime
                 break
             if time.monotonic() >= self._sweep_at:
                 self._sweep()
@@ -161,7 +164,11 @@ class EmbeddedMemory(OperationQueue):
             self._database.close()
 
     def _execute(self, batch: list[Operation]) -> tuple[list[Any], str, bool]:
-        """One transaction: (outcomes, error or "", may a failed batch have been done)."""
+        """Execute a batch in one transaction.
+
+        Return the outcomes, an error message or "", and whether a failed batch may have been
+        committed.
+        """
         committing = False
         try:
             database = self._open()
@@ -179,7 +186,7 @@ class EmbeddedMemory(OperationQueue):
         return outcomes, "", False
 
     def _roll_back(self) -> bool:
-        """By closing the file, which is opened anew next time."""
+        """Roll back by closing the connection, which is reopened later. Return True on success."""
         database, self._database = self._database, None
         try:
             if database is not None:
@@ -189,18 +196,18 @@ class EmbeddedMemory(OperationQueue):
         return True
 
     def _sweep(self) -> None:
-        """Remove expired values: as many between any two batches as a batch can bring."""
+        """Delete expired values, fast enough to keep up with the batches that write them."""
         full = False
         if self._database is not None:
             try:
                 full = tables.sweep(self._database, batching.unix_ms())
                 self._shrink(self._database)
-            except sqlite3.Error:  # locked, or a full disk: the next batch says so
+            except sqlite3.Error:  # locked, or the disk is full; the next batch reports it
                 self._roll_back()
         self._sweep_at = time.monotonic() + (0.0 if full else SWEEP_EVERY_S)
 
     def _shrink(self, database: sqlite3.Connection) -> None:
-        """Go on where a batch has left too much, as after the size was lowered."""
+        """Continue to evict if the file is still over its limit, as after max_mib was lowered."""
         if self._bytes_max and tables.excess_bytes(database, self._bytes_max):
             database.execute("BEGIN IMMEDIATE")
             tables.make_room(database, (), self._bytes_max)
@@ -210,12 +217,12 @@ class EmbeddedMemory(OperationQueue):
         if self._database is not None:
             return self._database
         Path(self.path).parent.mkdir(parents=True, exist_ok=True)
-        # SQLite gives the files beside it the same mode.
+        # SQLite gives its -wal and -shm files the same permissions as the database.
         os.close(os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600))
         database = sqlite3.connect(self.path, timeout=self._timeout_ms / 2000, isolation_level=None)
         database.execute("PRAGMA journal_mode=WAL")
         database.execute("PRAGMA synchronous=FULL")
-        database.execute("PRAGMA fullfsync=ON")  # macOS: else the drive may still hold a commit
+        database.execute("PRAGMA fullfsync=ON")  # on macOS, a plain fsync does not flush the drive
         try:
             tables.prepare(database, self._cluster_id)
         except BaseException:

@@ -1,47 +1,49 @@
-"""What a home's process knows of its slots, so that main memory may forget without a stale read.
+"""Detects data loss in the backing store, so that a flush or rollback never causes a stale read.
 
-Main memory keeps for each slot who owns it, the `sequence` (the newest version used) and a `floor`:
-lines up to the floor count as missing. Every operation carries a Stamp, made when it is *sent*, and
-main memory checks it in the same step that does the work:
+Theory of operation
+-------------------
 
-| the slot says | what has happened | what is done |
+For each slot, the store keeps a record of its owner, its `sequence` (the newest version used) and a
+`floor`. Values with a version up to the floor count as missing. Every operation carries a Stamp
+with what the sending process knows about the slot. The store compares the two atomically with the
+operation:
+
+| the slot's record | meaning | action |
 |---|---|---|
-| my name, a sequence at or above `acknowledged` | nothing | the operation |
-| nothing | flushed, or this key was evicted | renewed, then the operation |
-| my name, a smaller sequence | an older copy came back | renewed, then the operation |
-| another name, a sequence below `claimed` | an older copy: a process before me | renewed, … |
-| another name, a sequence at or above `claimed`, or a newer epoch | a process after me | refused |
+| same owner, sequence >= `acknowledged` | nothing was lost | execute |
+| missing | flushed or evicted | renew, then execute |
+| same owner, sequence < `acknowledged` | rolled back | renew, then execute |
+| other owner, sequence < `acquired` | rolled back to an earlier process | renew, then execute |
+| other owner, sequence >= `acquired` or newer epoch | a later process took over | refuse |
 
-*Renewed* means: owned by me again, sequence and floor at `given`. Any line that is left may be
-older than what was acknowledged, so all of the slot count as missing. Nobody waits: what nodes
-still have copies of, the home's directory knows, and that goes on being served from there.
+To *renew* a slot is to make the sender its owner again, and to set both the sequence and the floor
+to `sent`. Any surviving value could be older than an acknowledged write, so all of the slot's
+values count as missing. Nothing has to wait: values that nodes still hold copies of are served from
+those copies.
 
-**Why the last two cannot be mistaken.** A claim raises the sequence above what it finds. So whoever
-claims after me leaves a sequence of at least `claimed`, and whatever was copied before my claim has
-a smaller one.
+**The last two rows cannot be confused.** Acquiring a slot raises its sequence. A later owner
+therefore leaves a sequence of at least `acquired`, while any snapshot from before this process
+acquired the slot has a smaller one.
 
-**Why versions never repeat**, though main memory may have lost the sequence and the home's process
-its own knowledge with it: a claim also raises the sequence to the time in microseconds since 1970.
-A slot gets far less than one write in a microsecond, so its versions stay behind the time, and the
-next claim begins above all of them. A clock that was set back can repeat one only by hitting the
-few microseconds that were used up, between two claims that also have a loss between them.
+**Versions never repeat**, even if the store loses the sequence and the home restarts. Acquiring a
+slot also raises its sequence to the current Unix time in microseconds. A slot gets far less than
+one write per microsecond, so its versions stay behind the clock, and the next owner starts above
+them all. A repeat would need a data loss between two acquisitions, and a clock set back to exactly
+the few microseconds that were used.
 
-**Stand-ins.** While a home is away after a planned stop, another cache node owns its slots. It
-claims a slot only if the home's stopped process still owns it, or the stand-in itself does from a
-try whose answer was lost, in one step with that check. So a claim that comes late takes nothing
-away from the home's next process, which claims whatever it finds. That process does not ask whether
-a stand-in is there, and the stand-in may learn of it only here. Therefore a stand-in renews
-nothing: where the table says "renewed", it is refused. Else it could take a slot, lost a moment
-ago, from the home's next process, whose copies nodes may have. For the same reason it cannot claim
-a slot that says nothing; and a home that leaves renews nothing any more before it asks for a
-stand-in. Versions rise as ever, since each claim goes above the one before; two nodes' clocks that
-differ are as one clock that was set back.
+**Failover.** A successor takes over a slot only if the home's old process still owns it, or if the
+successor itself does after an attempt whose reply was lost. The check is atomic with the takeover,
+so a late takeover cannot take a slot from the home's next process. That process acquires its slots
+unconditionally, and the successor may find out only when an operation is refused. A successor is
+therefore refused wherever the table says "renew". Otherwise it could take a freshly lost slot from
+the new process, which may have granted copies. For the same reason, a successor cannot take over a
+slot that has no record, and a home stops renewing before it requests a handover. Versions keep
+rising, because each acquisition starts above the previous one. Clock skew between nodes has the
+same effect as a clock that is set back.
 
-**Why the stamp is made when it is sent.** One batch is under way at a time, and a connection never
-sees main memory replaced by an older copy within a batch. So `acknowledged` is everything that was
-acknowledged before, and a copy that lacks any of it in this slot has a smaller sequence.
-
-What must not live here: a database.
+**Stamps are made at send time.** Only one batch is in flight, and a connection never sees a
+rollback in the middle of a batch. `acknowledged` therefore covers every earlier acknowledgement,
+and a snapshot that lacks any of them in this slot has a smaller sequence.
 """
 
 from __future__ import annotations
@@ -54,21 +56,21 @@ STANDS_IN: Final = -1
 
 
 class Stamp(msgspec.Struct, frozen=True, gc=False):
-    """Who sends, and what it knows of the slot."""
+    """Identifies an operation's sender and what it knows about the slot, for the store to check."""
 
     slot: int
     owner: str
     epoch: int
     claimed: int
-    """The sequence that this process's claim began with; STANDS_IN: it may renew nothing."""
+    """The slot's sequence when this process acquired it, or NO_RENEWAL if it must not renew it."""
     acknowledged: int
-    """The newest version that main memory has acknowledged to this process."""
+    """The newest version that the backing store has acknowledged to this process."""
     given: int
-    """The newest version that this process has sent before."""
+    """The newest version that this process sent before this operation."""
 
 
 class Ledger:
-    """The stamps of one process."""
+    """Tracks one process's versions in each slot, and creates the Stamp for each operation."""
 
     def __init__(self) -> None:
         self._owner = ""
@@ -80,18 +82,18 @@ class Ledger:
     def claimed(
         self, owner: str, epoch: int, numbers: dict[int, int], *, stands_in: bool = False
     ) -> None:
-        """Main memory has taken `owner` for the owner of these slots."""
+        """Record that `owner` has acquired the slots in `numbers`, with these sequence numbers."""
         self._owner, self._epoch = owner, epoch
         self._claimed.update(dict.fromkeys(numbers, STANDS_IN) if stands_in else numbers)
         self._acknowledged.update(numbers)
         self._given.update(numbers)
 
     def renounce(self) -> None:
-        """Renew nothing from now on: a stand-in may claim these slots."""
+        """Stop renewing lost slots, because a successor may take them over."""
         self._claimed = dict.fromkeys(self._claimed, STANDS_IN)
 
     def stamp(self, slot: int, version: int = 0) -> Stamp:
-        """For an operation that is being sent; `version` is the one that it uses up."""
+        """Return the Stamp for an operation that is being sent, and record `version` as used."""
         given = self._given[slot]
         if version > given:
             self._given[slot] = version
@@ -105,6 +107,6 @@ class Ledger:
         )
 
     def acknowledge(self, slot: int, version: int) -> None:
-        """Main memory's sequence has reached `version`."""
+        """Record that the slot's sequence in the backing store has reached `version`."""
         if version > self._acknowledged[slot]:
             self._acknowledged[slot] = version

@@ -1,7 +1,4 @@
-"""A page of names: what a main memory has found, held against its slots' floors and the time.
-
-What must not live here: a database.
-"""
+"""Builds the pages of a key listing, leaving out values that have expired or count as lost."""
 
 from __future__ import annotations
 
@@ -15,13 +12,13 @@ from dss.core.ring.ring import slot_of
 from dss.memory.ports import Named, Names
 
 LOOKED_AT_MAX: Final = 10 * limits.BATCH_ITEMS_MAX
-"""Names that one page may pass over in search of its prefix: a few ms of Redis."""
+"""The most keys that Redis scans for one page. This takes it a few milliseconds."""
 BYTES_MAX: Final = 64 * limits.MIB
-"""SQLite reads through a value to what stands behind it: a page ends after so much."""
+"""A SQLite page ends once its values total this size, because the scan reads through each value."""
 
 
 class Wanted(msgspec.Struct, frozen=True, gc=False):
-    """What `ports.Memory.keys` was asked for."""
+    """The arguments of a `ports.Memory.keys` call."""
 
     prefix: str
     after: str
@@ -29,7 +26,7 @@ class Wanted(msgspec.Struct, frozen=True, gc=False):
 
 
 class Found(msgspec.Struct, frozen=True, gc=False):
-    """A line as it is stored."""
+    """The metadata of a stored value, before it is checked for expiry and loss."""
 
     key: str
     version: int
@@ -38,9 +35,12 @@ class Found(msgspec.Struct, frozen=True, gc=False):
 
 
 def page(found: Iterable[Found], floors: Mapping[int, int], now_unix_ms: int, after: str) -> Names:
-    """Those of `found` that have a value. `floors` has the slots that main memory knows: what is
-    left of another one counts as missing."""
-    names = {}  # Redis may tell one twice
+    """Return a page with those lines in `found` that have a live value.
+
+    `floors` has an entry for each slot with a record in the store. Values in other slots count as
+    missing.
+    """
+    names = {}  # a dict, because Redis may return a key twice
     for line in found:
         floor = floors.get(slot_of(line.key))
         ended = 0 < line.expires_unix_ms <= now_unix_ms

@@ -1,14 +1,14 @@
-"""Main memory as the cache service sees it.
+"""The interface of the backing store, as the cache service uses it.
 
-Every operation returns a future at once; the implementation batches what is pending. All are for
-the loop's thread. A slot has one owner (the home's process, under an epoch) and a sequence that
-only rises: a write whose owner or version is behind does nothing.
+Every operation returns a future immediately, and the implementation batches the pending operations.
+All methods must be called on the event loop's thread.
 
-Main memory may forget: be emptied, evict single keys, come back as an older copy. What it has lost
-is missing from then on, and what may be older than what it acknowledged counts as missing, too:
-`read` and `fence` never return it (ledger.py says how that is known). `forgotten` counts it.
+Each slot has one owner (a process, under a ring epoch) and a sequence number that only increases. A
+write from a former owner, or with a version that is not above the sequence number, has no effect.
 
-What must not live here: an implementation.
+The store may lose data: it can be flushed, evict keys, or be rolled back to an older snapshot. Lost
+values count as missing, and so do values that may be older than an acknowledged write. `read` and
+`fence` never return those (ledger.py explains how they are detected).
 """
 
 from __future__ import annotations
@@ -23,31 +23,31 @@ from dss.base.errors import Unavailable
 
 
 class MemoryUnavailable(Unavailable):
-    """Main memory did not do it and never will: repeat later."""
+    """The operation was not applied and never will be, so it is safe to retry."""
 
     code = "memory_unavailable"
 
 
 class MemoryFull(MemoryUnavailable):
-    """Main memory has no room and may evict nothing: reads and deletes go on."""
+    """The backing store is full and may not evict. Reads and deletes still work."""
 
     code = "memory_full"
 
 
 class MemoryUnknown(Unavailable):
-    """It may have happened, or may yet: `fence` decides it."""
+    """The write may have been applied, or may still be. A `fence` settles its outcome."""
 
     code = "memory_unknown"
 
 
 class MemoryLost(Unavailable):
-    """Another process owns the slot: this home must serve no more."""
+    """Another process owns the slot, so this process must stop serving it."""
 
     code = "memory_lost"
 
 
 class Stored(msgspec.Struct, frozen=True, gc=False):
-    """A value. `expires_unix_ms` 0: never. Expired values may still be returned."""
+    """A stored value. `expires_unix_ms` is 0 if it has no TTL. Reads may return expired values."""
 
     value: bytes
     version: int
@@ -56,100 +56,106 @@ class Stored(msgspec.Struct, frozen=True, gc=False):
 
 
 class Named(msgspec.Struct, frozen=True, gc=False):
-    """A key that has a value."""
+    """One entry of a key listing: a key that has a value, and the value's content type."""
 
     key: str
     content_type: str
 
 
 class Owner(msgspec.Struct, frozen=True, gc=False):
-    """Of a slot. `name` empty: nobody."""
+    """A slot's owning process and sequence number. `name` is "" if the slot has no owner."""
 
     name: str
     sequence: int
 
 
 class Names(msgspec.Struct, frozen=True, gc=False):
-    """One page. `after` leads to the next one; empty: this is the last."""
+    """One page of a key listing. `after` is the cursor for the next page, or "" on the last."""
 
     names: list[Named]
     after: str
 
 
 class Memory(Protocol):
-    """One cluster's main memory."""
+    """The backing store of one cluster's cache."""
 
     kind: str
     """`redis` or `sqlite`, for status pages."""
     forgotten: int
-    """How often a slot's bookkeeping was found missing or older than what was acknowledged."""
+    """How many times a slot's record was found missing or rolled back, and was restored."""
 
     async def start(self) -> None:
-        """Begin to work. Does not wait for main memory to be reachable."""
+        """Start processing operations, without waiting for the store to be reachable."""
 
     async def stop(self) -> None:
-        """Finish what is pending (bounded), release everything."""
+        """Finish or fail the pending operations within a bounded time, and disconnect."""
 
     def claim(
         self, owner: str, epoch: int, slots: Sequence[int], after: str = ""
     ) -> Future[dict[int, int]]:
-        """Become the owner of `slots`: slot -> a number above every version ever used in it.
+        """Make `owner` the owner of `slots`, which reads, writes and fences require.
 
-        `after`: stand in for that owner. Slots that neither it nor `owner` has are left alone, and
-        are not in the answer.
+        Args:
+            predecessor: if set, take over only the slots that this process or `owner` still owns.
+                The other slots are left unchanged and are omitted from the result.
 
-        Raises MemoryLost when another owner has a newer epoch. The operations below are for
-        slots that have been claimed.
+        Returns:
+            For each acquired slot, a number above every version ever used in it.
+
+        Raises:
+            OwnershipLost: another owner has a newer epoch.
         """
         ...
 
     def renounce(self) -> None:
-        """This process leaves its slots to whoever claims them, and takes none back."""
+        """Stop restoring lost slot records, because a successor may take the slots over."""
         ...
 
     def unix_ms(self) -> int:
-        """Now, by the one clock that the ends of values are stored by, whichever node asks."""
+        """Return the current Unix time on the store's clock, which all expiry times refer to."""
         ...
 
     def read(self, slot: int, key: str) -> Future[Stored | None]:
-        """Raises MemoryUnavailable, MemoryLost."""
+        """Return the key's value, or None. Raises MemoryUnavailable or OwnershipLost."""
         ...
 
     def write(self, slot: int, key: str, stored: Stored) -> Future[bool]:
-        """True: the key had a value. Raises MemoryUnavailable, MemoryUnknown, MemoryLost.
+        """Store a value. Return True if the key already had one.
 
-        `stored.version` is above every version that this process has used in the slot.
+        `stored.version` must be above every version that this process has used in the slot. Raises
+        MemoryUnavailable, MemoryUnknown or OwnershipLost.
         """
         ...
 
     def delete(self, slot: int, key: str, version: int) -> Future[bool]:
-        """True: the key had a value. Raises like `write`."""
+        """Delete a key. Return True if it had a value. Raises the same errors as `write`."""
         ...
 
     def fence(self, slot: int, key: str, version: int) -> Future[Stored | None]:
-        """From now on no write up to `version` in the slot can happen; the key as it is.
+        """Reject all future writes in the slot up to `version`, and read the key atomically.
 
-        Raises MemoryUnavailable, MemoryLost.
+        Raises MemoryUnavailable or OwnershipLost.
         """
         ...
 
     def look(self, slot: int) -> Future[Owner]:
-        """Whose the slot is, whoever asks. Raises MemoryUnavailable."""
+        """Return the owner of any slot, including another node's. Raises MemoryUnavailable."""
         ...
 
     def keys(self, prefix: str, after: str, limit: int) -> Future[Names]:
-        """The next keys that begin with `prefix`, whoever owns them, after those before `after`.
+        """Return the next page of keys that start with `prefix`, across all slots.
 
-        Bounded work: a page may have fewer names than `limit`, or none, and yet not be the last.
-        Redis may also tell a few more, and tell one twice. What has a value all the time is told;
-        what comes or goes meanwhile may be.
+        The work per page is bounded, so a page may have fewer than `limit` keys, or none, without
+        being the last. Redis may also return a few more, or repeat a key. A key that has a value
+        throughout the listing is always returned. A key that is created or deleted meanwhile may
+        be.
 
         Raises:
-            MemoryUnavailable: also where the Redis user may not ask.
-            Invalid: `after` is not from a page before.
+            MemoryUnavailable: the store is down, or the Redis user may not run SCAN.
+            Invalid: `after` is not the cursor of an earlier page.
         """
         ...
 
     def warnings(self) -> list[str]:
-        """Why what is acknowledged might not be durable; empty when it is."""
+        """Describe each way in which the store could lose acknowledged writes, if any."""
         ...

@@ -1,14 +1,13 @@
-"""Main memory in one Redis.
+"""A backing store in one Redis server.
 
-One connection, one pipeline at a time: everything pending goes out together and in order. Each
-operation is one Lua script, so that checking the slot and the work are one step. A write is
-acknowledged when Redis has answered; with `appendfsync always` that is after its fsync.
+There is one connection, with one pipeline in flight at a time: pending operations are sent together
+and in order. Each operation is a Lua script, which makes the slot check atomic with the operation.
+A write is acknowledged when Redis replies. With `appendfsync always`, that is after its fsync.
 
-Keys, all under `dss:{cluster_id}:`: `slot:<n>` and `line:<key>` (redis_scripts.py says what is in
-them). A value with a TTL has a TTL in Redis, too, a little longer (garbage collection only). Its
-end is a time by the server's clock, which every node asks for: their own may differ.
-
-What must not live here: coherence.
+The keys are `slot:<n>` and `line:<key>` under the prefix `dss:{cluster_id}:`, and redis_scripts.py
+describes their fields. A value with a TTL also gets a slightly longer Redis TTL, only for garbage
+collection. Its stored expiry is a time on the Redis server's clock, because the nodes' own clocks
+may differ.
 """
 
 from __future__ import annotations
@@ -42,25 +41,26 @@ from dss.memory.redis_settings import ASKED, warnings_of
 from dss.topology.memory_url import Credentials, RedisPlace
 
 RECONNECT_PAUSE_MS: Final = 200
-"""While Redis is away, what is pending fails this often, instead of waiting for it."""
+"""The delay before reconnecting. While Redis is down, queued operations fail at this interval."""
 NOT_AFTER: Final = -2
-"""A claim's answer where the slot belongs to another than the one it had to belong to."""
+"""The acquire script's reply if the slot is not owned by the expected predecessor."""
 IDLE_S: Final = 0.1
-"""A connection unused for longer is asked first whether it lives: Redis may have restarted, and a
-write that is sent into a dead connection has an unknown outcome."""
+"""A connection that was idle for longer than this is checked with PING before use. Redis may have
+restarted, and a write sent on a dead connection has an unknown outcome.
+"""
 CLOCK_KEPT_S: Final = 60.0
-"""The server's clock is asked for again after this: either clock may have been put right."""
+"""How often the offset to the server's clock is refreshed, in case either clock was adjusted."""
 
 
 _GLOB: Final = re.compile(r"[*?\[\]\\]")
-"""What means something in a pattern of SCAN."""
+"""Matches the characters that must be escaped in a SCAN pattern."""
 
 
 class RedisMemory(OperationQueue):
-    """`ports.Memory` over Redis (6 or newer), or what speaks like it, such as Valkey.
+    """The implementation of `ports.Memory` for Redis 6 or newer, or a compatible server (Valkey).
 
     Args:
-        timeout_ms: after this a batch is given up and its writes are of unknown outcome.
+        timeout_ms: how long a batch may take before the outcome of its writes counts as unknown.
     """
 
     kind = "redis"
@@ -83,7 +83,7 @@ class RedisMemory(OperationQueue):
         self._used_at = 0.0
         self._clock_asked_at = 0.0
         self._boot_unix_ms = 0
-        """When this machine was started, by the server's clock."""
+        """The Unix time on the server's clock at which this machine's CLOCK_BOOTTIME was zero."""
         self._work = asyncio.Event()
         self._pump: asyncio.Task[None] | None = None
 
@@ -96,14 +96,14 @@ class RedisMemory(OperationQueue):
             await asyncio.gather(self._pump, return_exceptions=True)
         self._server.close()
         self.abandon_all("main memory has been closed")
-        with suppress(RedisError):  # TLS has a word to say at the end, and Redis may be silent
+        with suppress(RedisError):  # closing TLS waits for the server, which may not respond
             await self._disconnect(nowait=False)
 
     def warnings(self) -> list[str]:
         return self._warnings
 
     def use_credentials(self, credentials: Credentials) -> None:
-        """For the next connection; Redis keeps the one that is open."""
+        """Set the credentials for future connections. The open connection stays authenticated."""
         self._server.credentials = credentials
 
     def unix_ms(self) -> int:
@@ -123,7 +123,7 @@ class RedisMemory(OperationQueue):
                     await asyncio.sleep(RECONNECT_PAUSE_MS / 1000)
 
     async def _serve(self, batch: list[Operation]) -> str:
-        """Carry out one batch; else why there is no connection any more."""
+        """Send a batch and complete its operations. Return the connection error, or "" if none."""
         begun = False
         try:
             async with asyncio.timeout(self._timeout_s):
@@ -154,11 +154,11 @@ class RedisMemory(OperationQueue):
             ]
         )
         if any(isinstance(error, ReadOnlyError) for error in refusals):
-            await self._disconnect()  # it has become a replica: the name may lead to another now
+            await self._disconnect()  # demoted to a replica, so look up the primary again
         return ""
 
     async def _connected(self) -> Connection:
-        """The connection, if it lives, else a new one."""
+        """Return the current connection if it is still alive, or else open a new one."""
         connection = self._connection
         if connection is not None:
             try:
@@ -202,7 +202,10 @@ class RedisMemory(OperationQueue):
         self._warnings = warnings_of(settings)
 
     async def _read_clock(self, connection: Connection) -> bool:
-        """Of the server; this machine's own if it is not allowed to."""
+        """Measure the offset to the server's clock.
+
+        If the TIME command is not allowed, use this machine's clock and return False.
+        """
         self._clock_asked_at = time.monotonic()
         asked_ms = boottime_ms()
         try:
@@ -221,7 +224,7 @@ class RedisMemory(OperationQueue):
     def _commands(self, operation: Operation) -> list[tuple[Any, ...]]:
         kind, sha = operation.kind, self._shas.get(operation.kind, "")
         if kind == batching.CLAIM:
-            at_least = time.time_ns() // 1_000  # ledger.py: why versions never repeat
+            at_least = time.time_ns() // 1_000  # ledger.py explains why versions never repeat
             after = operation.after
             return [
                 ("EVALSHA", sha, 1, f"{self._prefix}slot:{slot}", *operation.owner, at_least, after)
@@ -263,9 +266,9 @@ class RedisMemory(OperationQueue):
         return [command]
 
     async def _settle(self, connection: Connection, operation: Operation) -> ResponseError | None:
-        """Read one operation's answers and end it, unless it is to be repeated (NoScriptError).
+        """Read an operation's replies and complete it. Return the error from Redis, if any.
 
-        Returns the error that Redis refused it with.
+        After a NoScriptError the operation stays incomplete, so that the caller can retry it.
         """
         replies: list[Any] = []
         refusal: ResponseError | None = None
@@ -307,12 +310,12 @@ class RedisMemory(OperationQueue):
         why = f"main memory (redis at {self.where}): {error}"
         if isinstance(error, NoScriptError):
             return
-        # Redis 6 says it from within the script, and only where that has written nothing yet.
+        # Redis 6 reports OOM from inside the script, but only before the script's first write.
         is_full = isinstance(error, OutOfMemoryError) or "-OOM " in str(error)
         if operation.kind == batching.KEYS:
             operation.fail(_no_names(error, why))
         elif "user_script" in str(error) and not is_full:
-            # It ended within the script, and Redis does not undo what came before.
+            # The script failed partway, and Redis does not roll back its earlier writes.
             operation.abandon(why, begun=True)
         elif is_full:
             operation.fail(
@@ -326,7 +329,7 @@ class RedisMemory(OperationQueue):
 
 
 def _no_names(error: ResponseError, why: str) -> DssError:
-    """Why keys could not be listed."""
+    """Convert a Redis error during a key listing into the error to report to the client."""
     text = str(error)
     if "invalid cursor" in text:
         return Invalid("after: expected `next` of the page before", field="after")

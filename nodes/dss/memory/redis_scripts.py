@@ -1,21 +1,22 @@
-"""The Lua scripts of `redis.py`: each checks the slot's bookkeeping and does its work in one step.
+"""The Lua scripts of redis.py. Each checks the slot's record and does its work atomically.
 
-KEYS: the slot's hash (owner, epoch, sequence, floor), the line's (v value, n version, t content
-type, x expiry in Unix ms). ARGV of a claim: owner, epoch, the least number, and whose slot it must
-be unless it is the owner's already (empty: anybody's), else -2. ARGV of the others: the Stamp
-(owner, epoch, claimed, acknowledged, given; ledger.py says what is decided by it), then the
-version, then now in Unix ms. They answer {status, was the bookkeeping renewed, result}.
+KEYS are the slot's hash (owner, epoch, sequence, floor) and the value's hash (v: value, n: version,
+t: content type, x: expiry in Unix ms).
 
-The keys' script takes the first slot's hash as KEYS, because some hosted services refuse a script
-without keys. ARGV: how the slots' keys begin, SCAN's cursor and pattern, how many lines are wanted
-and how many may be looked at, how many slots there are. It answers {cursor, lines {Redis key, n, x,
-t}, slots {sequence, floor}}: no slots without lines.
+* The acquire script takes the owner, the epoch, the minimum sequence and the expected predecessor
+  (empty for any) in ARGV. It returns the new sequence, -1 if the slot has a newer epoch, or -2 if
+  neither the predecessor nor the owner owns it.
+* The read, write, delete and fence scripts take the Stamp (owner, epoch, acquired, acknowledged,
+  sent; see ledger.py), the version and the current Unix time in ms. They return {status, whether
+  the slot's record was renewed, result}.
+* The listing script takes the prefix of the slot keys, SCAN's cursor and pattern, the page size,
+  the scan limit and the number of slots. It returns {cursor, lines {Redis key, n, x, t}, slots
+  {sequence, floor}}, without slots if there are no lines. Its KEYS is the first slot's hash,
+  because some hosted services refuse a script without keys.
 
-Flags (Redis 7): a full Redis refuses a write before it begins; claims, deletes and fences work on,
-or nothing could ever be deleted; reads never write. Redis 6 knows no flags: there the line is left
-out, and a full Redis refuses them all but reads.
-
-What must not live here: connections.
+The first line of each script sets Redis 7 flags. A full Redis refuses a write before it starts, but
+still runs reads, acquisitions, deletes and fences, so that space can be freed. Redis 6 has no
+flags, so that line is removed for it, and a full Redis 6 refuses everything except reads.
 """
 
 from __future__ import annotations
@@ -113,5 +114,5 @@ SCRIPTS: Final = {
 
 
 def without_flags(script: str) -> str:
-    """For Redis 6."""
+    """Return the script without its first line, whose flags Redis 6 does not support."""
     return script.split("\n", 1)[1]

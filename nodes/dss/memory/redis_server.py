@@ -1,7 +1,7 @@
-"""How to reach the Redis of a MEMORY_URL: its address, asked for at each connection, and TLS.
+"""Opens connections to the Redis in MEMORY_URL, with DNS lookup, Sentinel discovery and TLS.
 
-A restarted Redis may have another address, and after a failover its name, or its Sentinels, lead to
-another server. What must not live here: what is said over the connection.
+The address is resolved for every new connection, because it can change after a restart or a
+failover.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _PLAIN: Final = Credentials()
 
 
 class _TlsConnection(SSLConnection):
-    """The certificate is for the server's name, and not for the address that it led to."""
+    """A TLS connection to an IP address that verifies the certificate against the host name."""
 
     def __init__(self, *, name: str, **options: Any) -> None:
         super().__init__(**options)
@@ -33,15 +33,15 @@ class _TlsConnection(SSLConnection):
 
 
 class RedisServer:
-    """One Redis, wherever it is.
+    """Locates one Redis server, directly or through Sentinels, and opens connections to it.
 
     Args:
-        timeout_s: of each step; all together may take longer.
+        timeout_s: the timeout for each step. A whole `connect` call may take longer.
     """
 
     def __init__(self, place: RedisPlace, credentials: Credentials, timeout_s: float) -> None:
         self.credentials = credentials
-        """For the next connection; Redis keeps the one that is open."""
+        """The credentials for future connections. An open connection stays authenticated."""
         self.name = ",".join(f"{host}:{port}" for host, port in place.hosts)
         self._place = place
         self._timeout_s = timeout_s
@@ -55,16 +55,19 @@ class RedisServer:
             lookup.cancel()
 
     async def connect(self) -> Connection:
-        """A connection to the server, or to the one that is the master now.
+        """Open a connection to the server or, with Sentinels, to the current master.
 
         Raises:
-            RedisError, OSError, TimeoutError: why there is none.
+            RedisError, OSError, TimeoutError: the connection failed.
         """
         host, port = await self._master() if self._sentinels else self._place.hosts[0]
         return await self._open(host, port, self._place.database, self.credentials)
 
     async def _master(self) -> tuple[str, int]:
-        """As the first Sentinel says that knows it. Who answered is asked first the next time."""
+        """Return the master's address from the first Sentinel that knows it.
+
+        That Sentinel is tried first the next time.
+        """
         why = ""
         for sentinel in list(self._sentinels):
             try:
@@ -81,7 +84,7 @@ class RedisServer:
         raise RedisError(f"no Sentinel says where the master is; the last one, {why}")
 
     async def _ask_sentinel(self, host: str, port: int) -> list[bytes] | None:
-        """Sentinels may have the same password as their Redis, or none."""
+        """Query one Sentinel for the master, with the Redis password and then without one."""
         try:
             connection = await self._open(host, port, 0, self.credentials)
         except AuthenticationError:
@@ -126,28 +129,31 @@ class RedisServer:
             "password": credentials.password,
             "retry": Retry(NoBackoff(), 0),
             "socket_connect_timeout": self._timeout_s,
-            "socket_timeout": None,  # whoever asks has one
+            "socket_timeout": None,  # the caller applies its own timeout
             "protocol": 2,
         }
         if self._place.tls is None:
             connection = Connection(**options)
         else:
             tls: dict[str, Any] = dict(self._place.tls)
-            # Always passed: the default of redis-py 5 is not to check.
+            # Always pass this option, because redis-py 5 skips the host name check by default.
             tls["ssl_check_hostname"] = tls.get("ssl_check_hostname", "true") == "true"
             if tls.get("ssl_cert_reqs") == "none":
                 tls["ssl_check_hostname"] = False
             connection = _TlsConnection(name=host, **options, **tls)
         try:
             await connection.connect()  # type: ignore[no-untyped-call]
-        except BaseException:  # a time-out may come when it is half open
+        except BaseException:  # a timeout may leave the connection half open
             await connection.disconnect(nowait=True)
             raise
         return connection
 
     async def _addresses(self, host: str, port: int) -> list[str]:
-        """A look-up may outlive the time of one batch, and then serves the next: a resolver whose
-        first server is dead needs seconds."""
+        """Resolve `host` to its addresses, reusing a lookup that is already in progress.
+
+        A lookup can outlast a batch's timeout, because a resolver whose first server is down takes
+        seconds. Its result then serves the next batch.
+        """
         lookup = self._lookups.get(host)
         if lookup is None:
             loop = asyncio.get_running_loop()
@@ -160,6 +166,6 @@ class RedisServer:
 
 
 def _retrieve(future: asyncio.Future[Any]) -> None:
-    """Its failure has been seen, even if nobody waits any more."""
+    """Retrieve the future's exception, so that asyncio does not log it as never retrieved."""
     if not future.cancelled():
         future.exception()

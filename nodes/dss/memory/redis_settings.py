@@ -1,7 +1,4 @@
-"""What a Redis may lose by its own settings, in words.
-
-What must not live here: asking it.
-"""
+"""Warnings about Redis settings that can lose acknowledged writes."""
 
 from __future__ import annotations
 
@@ -18,10 +15,10 @@ ASKED: Final = (
 
 
 def warnings_of(settings: Mapping[str, str]) -> list[str]:
-    """One line for each way to lose what was acknowledged.
+    """Return one warning for each setting that can lose acknowledged writes.
 
     Args:
-        settings: of `ASKED`; one that is missing could not be read.
+        settings: the values of `CHECKED_SETTINGS`, without those that could not be read.
     """
     found = []
     if settings.get("appendonly", "yes") != "yes":

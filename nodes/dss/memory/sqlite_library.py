@@ -1,5 +1,4 @@
-"""The SQLite that Python brings: whether it can hold the cache's main memory, and what is known
-against it.
+"""Checks Python's SQLite library: whether it is recent enough, and whether it has known bugs.
 
 Source: sqlite.org/lang_upsert.html, sqlite.org/wal.html#walresetbug.
 """
@@ -14,17 +13,17 @@ from typing import Final
 from dss.base.errors import ConfigProblem
 
 OLDEST: Final = (3, 24, 0)
-"""The first with `ON CONFLICT DO UPDATE`."""
+"""The oldest supported SQLite version, which is the first with `ON CONFLICT DO UPDATE`."""
 _RESET_BUG_ENDS: Final = (3, 51, 3)
 _RESET_BUG_MENDED: Final[dict[tuple[int, ...], int]] = {(3, 44): 6, (3, 50): 7}
-"""Older lines that got the mend as well: from which release on."""
+"""Maps each older release series with a backported fix to its first fixed patch version."""
 
 _AS_RELEASED: Final = re.compile(r"\b[0-9a-f]{40,64}$")
-"""How `sqlite_source_id()` ends when nobody has changed the sources."""
+"""Matches the end of `sqlite_source_id()` in a build from unmodified sources."""
 
 
 def require() -> None:
-    """Raises ConfigProblem when this SQLite is too old."""
+    """Raise ConfigProblem if Python's SQLite is too old."""
     if sqlite3.sqlite_version_info < OLDEST:
         raise ConfigProblem(
             f"the cache's main memory needs SQLite {_text(OLDEST)} or newer, and this Python has"
@@ -34,7 +33,7 @@ def require() -> None:
 
 
 def warnings() -> list[str]:
-    """What users should know about this SQLite."""
+    """Return a warning if Python's SQLite has a known bug that can corrupt the database."""
     if not has_reset_bug(sqlite3.sqlite_version_info, _source_id()):
         return []
     return [
@@ -45,10 +44,10 @@ def warnings() -> list[str]:
 
 
 def has_reset_bug(version: tuple[int, ...], source_id: str) -> bool:
-    """Whether it certainly has the WAL-reset bug.
+    """Return True if this SQLite build certainly has the WAL-reset bug.
 
-    Distributions mend bugs and keep the number. The hash of the sources then ends with "alt1" or
-    the like instead of hex digits: such a one may have the mend or not.
+    Linux distributions backport fixes without changing the version number. The source hash of such
+    a build ends in "alt1" or similar, and whether it has the fix is unknown.
     """
     if version >= _RESET_BUG_ENDS or _AS_RELEASED.search(source_id) is None:
         return False

@@ -1,11 +1,11 @@
-"""The cache's tables in SQLite, and each operation on them. Pure SQL: the simulation runs it, too.
+"""The SQLite schema of the backing store, and the SQL of each operation.
 
-Schema, version 1 (`PRAGMA user_version`): `slots(slot, epoch, owner, sequence)`,
-`floors(slot, floor)`, `lines(key, version, value, content_type, expires_unix_ms)`,
-`meta(name, value)`. A release that does not know `floors` reads and writes the others beside one
-that does.
+This module manages no threads or files, so the simulation can run it on an in-memory database.
+ledger.py explains the checks on an operation's Stamp.
 
-What must not live here: threads, files, what a stamp decides (ledger.py says it).
+Schema version 1 (`PRAGMA user_version`) has the tables `slots(slot, epoch, owner, sequence)`,
+`floors(slot, floor)`, `lines(key, version, value, content_type, expires_unix_ms)` and `meta(name,
+value)`. Older releases ignore `floors`, and can share the file with this one.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from dss.memory.ports import Names, Owner, Stored
 
 SCHEMA_VERSION: Final = 1
 SWEEP_ROWS_MAX: Final = 2 * limits.MEMORY_BATCH_OPS_MAX
-"""Removed in one go: more than a batch can write, so that expired values never pile up."""
+"""The most rows that one sweep deletes. It exceeds a batch, so expired values never pile up."""
 _ROW_BYTES: Final = 48
-"""About what a line takes beside its texts: numbers, headers, entries of indexes."""
+"""The approximate overhead of one row: its numbers, headers and index entries."""
 
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS meta (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
@@ -45,11 +45,11 @@ _FLOORS: Final = (
 )
 
 Outcome = tuple[int, bool, Any]
-"""Status, was the slot's bookkeeping renewed, result."""
+"""The result of an operation: (status, whether the slot's record was renewed, return value)."""
 
 
 def prepare(database: sqlite3.Connection, cluster_id: str) -> None:
-    """Make what is missing.
+    """Create any missing tables, and check that the database belongs to this cluster.
 
     Raises:
         ConfigProblem: the file belongs to another cluster, or to a later release.
@@ -69,7 +69,7 @@ def prepare(database: sqlite3.Connection, cluster_id: str) -> None:
 def apply(
     database: sqlite3.Connection, operation: Operation
 ) -> Outcome | dict[int, int] | Names | Owner | None:
-    """Carry out one operation. Of a claim: its numbers, or None when it is refused."""
+    """Execute one operation. ACQUIRE returns the slots' sequence numbers, or None if refused."""
     if operation.kind == batching.CLAIM:
         now_us = time.time_ns() // 1_000
         return claim(database, *operation.owner, operation.slots, now_us, operation.after)
@@ -97,7 +97,12 @@ def claim(
     at_least: int,
     after: str = "",
 ) -> dict[int, int] | None:
-    """`at_least`: microseconds since 1970; ledger.py says why versions never repeat."""
+    """Make `owner` the owner of `slots`, and return their new sequence numbers.
+
+    Return None if a slot has a newer epoch. With `predecessor`, skip the slots that neither it nor
+    `owner` owns. `at_least` is the Unix time in microseconds, which keeps versions from repeating
+    after a data loss (ledger.py).
+    """
     numbers = {}
     for slot in slots:
         row = database.execute(
@@ -160,7 +165,7 @@ def delete(database: sqlite3.Connection, stamp: Stamp, key: str, version: int) -
 
 
 def keys(database: sqlite3.Connection, wanted: Wanted, now_unix_ms: int) -> Names:
-    """A range of the key's index. `after` is the last key of the page before."""
+    """Return one page of keys in index order. The cursor is the last key of the previous page."""
     next_to_last = wanted.after + "\0" if wanted.after else ""
     rows = database.execute(
         "SELECT key, version, length(value), expires_unix_ms, content_type FROM lines"
@@ -184,11 +189,11 @@ def keys(database: sqlite3.Connection, wanted: Wanted, now_unix_ms: int) -> Name
 
 
 def sweep(database: sqlite3.Connection, now_unix_ms: int) -> bool:
-    """Remove values that have expired; whether there may be more of them."""
+    """Delete a bounded number of expired values. Return True if more may remain."""
     before = (now_unix_ms - batching.EXPIRED_KEPT_MS,)
     some = "FROM lines WHERE expires_unix_ms > 0 AND expires_unix_ms < ?"
     if database.execute(f"SELECT 1 {some} LIMIT 1", before).fetchone() is None:
-        return False  # without the lock that writers need
+        return False  # nothing to do, so avoid taking the write lock
     removed = database.execute(
         f"DELETE FROM lines WHERE key IN (SELECT key {some} LIMIT {SWEEP_ROWS_MAX})",  # noqa: S608
         before,
@@ -197,14 +202,14 @@ def sweep(database: sqlite3.Connection, now_unix_ms: int) -> bool:
 
 
 def make_room(database: sqlite3.Connection, written: Iterable[str], bytes_max: int) -> None:
-    """Give up the values that were written longest ago, while the pages in use take more.
+    """Evict the least recently written values until the used pages fit in `bytes_max`.
 
-    Bounded: `excess_bytes` says whether more is to do. Only lines go. Slots and floors stay, so a
-    late write is refused as ever, and another node can stand in.
+    The work is bounded, so check `excess_bytes` to see whether more remains. Slots and floors are
+    never evicted, so late writes are still rejected and failover still works.
 
     Args:
-        written: the keys that this transaction has written. The order is that of the row ids, and a
-            row that is overwritten keeps its own: so these move to the end.
+        written: the keys written in this transaction. Eviction goes by rowid, which an overwrite
+            does not change, so these rows are moved to the end first.
     """
     database.executemany(
         "UPDATE lines SET rowid = (SELECT max(rowid) FROM lines) + 1 WHERE key=?",
@@ -227,7 +232,7 @@ def make_room(database: sqlite3.Connection, written: Iterable[str], bytes_max: i
 
 
 def excess_bytes(database: sqlite3.Connection, bytes_max: int) -> int:
-    """What the pages in use take beyond `bytes_max`."""
+    """Return the number of bytes by which the used pages exceed `bytes_max`, or 0."""
     pages, free, size = (
         int(database.execute(f"PRAGMA {name}").fetchone()[0])
         for name in ("page_count", "freelist_count", "page_size")
@@ -236,7 +241,10 @@ def excess_bytes(database: sqlite3.Connection, bytes_max: int) -> int:
 
 
 def _check(database: sqlite3.Connection, stamp: Stamp) -> tuple[int, int, int]:
-    """(OK, LOST or FORGOTTEN; the slot's sequence; its floor)."""
+    """Compare the stamp with the slot's record, and return (status, sequence, floor).
+
+    The status is OK, NOT_OWNER or DATA_LOST.
+    """
     row = database.execute(
         "SELECT owner, epoch, sequence, floor FROM slots LEFT JOIN floors USING (slot)"
         " WHERE slot=?",
@@ -256,7 +264,10 @@ def _check(database: sqlite3.Connection, stamp: Stamp) -> tuple[int, int, int]:
 
 
 def _check_and_renew(database: sqlite3.Connection, stamp: Stamp) -> tuple[int, bool, int, int]:
-    """(OK or LOST, was the bookkeeping renewed, the slot's sequence, its floor)."""
+    """Check the stamp, and renew the slot's record if it was lost.
+
+    Return (OK or NOT_OWNER, whether the record was renewed, sequence, floor).
+    """
     status, sequence, floor = _check(database, stamp)
     if status != batching.FORGOTTEN:
         return status, False, sequence, floor

@@ -1,29 +1,54 @@
-"""Directory MESI: `node.CacheNode` joins the home's side (directory) and the requester's (agent).
+"""The cache's coherence protocol: directory-based MESI with leases.
 
-Pure: events and the time go in, effects come out. No main memory, no sockets; where a key's home is
-says the ring, by a function that is passed in.
+The code is pure: events and the current time go in, effects come out. It opens no sockets and never
+calls the backing store. `node.CacheNode` combines all the parts for one node.
 
-* `node.py`: one cache node's coherence: its directory, its copies, and planned stops
-* `messages.py`: what nodes say to each other
-* `effects.py`: what goes into the cores and comes out
-* `states.py`: the states of a line, and the error of an impossible step
-* `agent.py`: the requester's side: copies, and what it has asked for
-* `lines.py`: what an agent keeps
-* `combining.py`: requests for one key that go to its home as one
-* `leases.py`: how long copies live, at both ends
-* `routes.py`: whom it asks for a key
-* `silence.py`: nodes that do not answer it
-* `eviction.py`: which copy goes when the cache is full
-* `directory.py`: the home's side: who has copies, and who may write
-* `entries.py`: what a home keeps
-* `conditions.py`: when a write may happen
-* `near.py`: clients that have copies of a node's copies
-* `claims.py`: who loads a value that is missing
-* `claiming.py`: the requester's side of that
-* `deadlines.py`: what ends when
-* `handover.py`: planned stops: another node serves a home's keys while it is away
-* `standin.py`: that node's directory for them
-* `tenure.py`: how long a home may trust what it knows of its keys
-* `audit.py`: do homes know of all copies
-* `takeover.py`: a home that is gone without a word, and who takes its keys over
+Terms used throughout this package:
+
+* The *home* of a key is the node that consistent hashing assigns to the key's *slot*. The home's
+  *directory* orders the key's operations and tracks which nodes hold a copy (the *sharers*).
+* The *agent* is the requester's side of a node. It holds copies in *lines* and sends requests.
+* The *backing store* is Redis or SQLite (`dss.memory`). Names that contain "memory" refer to it.
+* A *boot id* (`boot`) identifies one process of a node. It changes at every restart.
+* A *copy lease* bounds how long a node may read its copies from one home.
+* An *ownership lease* bounds how long a home may assume that no other node serves its keys.
+* A *load lease* lets one client load a missing value. The public API calls it a `claim`.
+* A *failover home* serves the keys of a home that is down. The *successor* is the node that runs
+  it.
+* A *legacy* node runs a release below feature level 3, which has no failover and no load leases.
+
+Definitions:
+
+* `node.py`: routes events to the parts below
+* `messages.py`: the messages between nodes
+* `effects.py`: the events that go in and the effects that come out
+* `states.py`: line states and transaction phases
+* `leases.py`: copy leases, at the holder and at the home
+* `deadlines.py`: a timer queue
+
+The requester's side:
+
+* `agent.py`: the state machine of a line
+* `lines.py`: the agent's data structures
+* `combining.py`: merges concurrent requests for one key
+* `routes.py`: which node currently serves a home's keys
+* `failure_detector.py`: detects homes that do not respond
+* `eviction.py`: SIEVE eviction
+* `load_requests.py`: requests for load leases
+* `near.py`: tracks and invalidates the near caches of clients
+
+The home's side:
+
+* `directory.py`: the state machine of a transaction
+* `entries.py`: the directory's data structures
+* `conditions.py`: preconditions of writes
+* `load_leases.py`: single-flight loading
+* `audit.py`: checks in the background that homes know of all copies
+
+Failover:
+
+* `handover.py`: moves a home's keys to a successor during a graceful shutdown
+* `takeover.py`: moves them after a crash or a partition
+* `ownership.py`: the ownership lease and its heartbeat
+* `failover_home.py`: the directory that the successor runs
 """

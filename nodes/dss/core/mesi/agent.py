@@ -1,19 +1,28 @@
-"""The requester's side: this node's copies, the requests it has open at homes, eviction.
+"""The requester's side of the protocol: this node's copies and its pending requests.
 
-A line has at most one request open at its home; what comes meanwhile waits at the line, in order,
-and goes there together where it can (combining.py).
+Theory of operation
+-------------------
 
-Copies from one home live under one lease. It counts from the *send* time of the last request (or
-Renew) that the home answered, less the drift bound; the home counts from the receipt, plus the
-bound, so it always ends here first. A lease that has ended never revives: its lines are dead for
-good, later copies get a new `Lease` object. A copy is served only while `now < lease.end_ms` and
-before its own expiry; check and read happen in one call without a pause.
+Each key that this node uses has a line, and each line is a small state machine. It has four stable
+states (I, S, E, M) and three transient ones (I_S, I_M, S_M), in which a request is pending at the
+key's home. Events come from local clients (Read, Write) and from the home (Grant, Refuse,
+Invalidate, Downgrade). `_table` lists the legal transitions. Stale and duplicate messages are
+dropped before the lookup, so a pair that is missing from the table is a bug.
 
-A Grant's value always answers the request that asked for it (the home's transaction lies between
-question and answer). It becomes a copy only if the lease held throughout and no Invalidate of a
-later transaction overtook it (`voided_by`).
+A line has at most one pending request. Operations that arrive meanwhile wait in a FIFO queue on the
+line, and are combined where possible (combining.py). If no node serves the key at the moment but
+one is expected to soon, the request is *parked* until the routes change.
 
-What must not live here: who may write, main memory (directory.py).
+All copies from one home share one lease. The agent counts the lease from the time it *sent* the
+last request or renewal that the home responded to, minus the bound on clock drift. The home counts
+from the time of arrival, plus that bound. The lease therefore always expires here first. An expired
+lease is never revived: its copies stay unreadable, and later copies get a new `Lease` object. A
+copy is served only while both its lease and its TTL hold, and the check and the read happen in one
+synchronous call.
+
+The value in a Grant is always a valid result for its request, because the home's transaction took
+place between the request and the response. The value is kept as a copy only if the lease still
+covers it and no Invalidate from a later transaction overtook the Grant (`voided_by`).
 """
 
 from __future__ import annotations
@@ -65,7 +74,7 @@ Handler = Callable[["Agent", Line, Any, int], None]
 
 
 def _table() -> dict[tuple[State, type], Handler]:
-    """What a copy in each state does with each event. Any other pair is a defect."""
+    """Build the transition table, which maps (line state, event type) to a handler."""
     return {
         (State.I, Read): Agent._ask_shared,
         (State.I, Write): Agent._ask_exclusive,
@@ -110,16 +119,17 @@ WAITED_BEHIND: Final = (
 
 
 class Agent:
-    """Copies of one node.
+    """Holds one node's copies, and sends misses and writes to the keys' homes.
 
     Args:
-        me: this node's id; `boot`: this process's.
-        home_of: key -> node id of its home.
-        lease_ms: the cluster's lease length.
-        capacity_bytes: of all copies.
-        story: called with one line per notable step.
-        strangers_until_ms: homes that have not been seen yet are waited for until then.
-        heirs_ms: how long requests wait for somebody who takes over from a home that is gone.
+        me: this node's id.
+        boot: this process's boot id.
+        home_of: maps a key to the node id of its home.
+        lease_ms: the configured length of a copy lease.
+        capacity_bytes: the limit on the total size of all copies.
+        trace: receives one line for each notable step, for bug reports.
+        discovery_until_ms: until this time, requests wait for homes that have not connected yet.
+        failover_wait_ms: how long requests wait for a successor to replace a failed home.
     """
 
     def __init__(
@@ -146,10 +156,10 @@ class Agent:
         self._lines: dict[str, Line] = {}
         self._sieve = Sieve(capacity_bytes)
         self.kept: Container[str] = ()
-        """Keys whose copies stay when there is no room: clients have them, too (near.py)."""
+        """The keys that must not be evicted, because clients hold them in near caches."""
         self.routes = Routes(me, boot, strangers_until_ms)
         self._parked: dict[str, Parked] = {}
-        """By key, in the order in which they gave up waiting."""
+        """The requests that wait for a node to serve their key, by key, in deadline order."""
         self._keeps_copies = True
         self._parks = True
         self._leases = Leases(me, lease_ms, self.counters, story)
@@ -159,10 +169,10 @@ class Agent:
         self._story = story
         self._out: list[Effect] = []
 
-    # --- what the driver reads --------------------------------------------------------------
+    # --- queries and controls for the driver ------------------------------------------------
 
     def lookup(self, key: str, now_ms: int) -> Line | None:
-        """A local hit: the readable line, or None. The whole hot path of a cached read."""
+        """Return the key's line if it is readable, and count a hit. This is the hot read path."""
         line = self._lines.get(key)
         if (
             line is None
@@ -176,7 +186,7 @@ class Agent:
         return line
 
     def state_of(self, key: str, now_ms: int) -> tuple[State, int, int]:
-        """(state, version, ms left of the lease): a copy past its lease or TTL is I."""
+        """Return (state, version, remaining lease in ms). An expired copy is reported as I."""
         line = self._lines.get(key)
         if line is None:
             return State.I, 0, 0
@@ -186,7 +196,7 @@ class Agent:
         return line.state, line.version, left
 
     def states(self) -> dict[str, int]:
-        """How many lines are in each state (a walk over all lines: for status pages)."""
+        """Count the lines in each state. This scans all lines, so use it only for status pages."""
         counts = {state.name: 0 for state in State}
         for line in self._lines.values():
             counts[line.state.name] += 1
@@ -205,7 +215,7 @@ class Agent:
         return len(self._pending) + len(self._parked)
 
     def drop_all(self) -> None:
-        """Forget every line: after a defect, nothing here may be read any more."""
+        """Drop all lines and requests, so that nothing is served after an internal error."""
         self._lines.clear()
         self._pending.clear()
         self._parked.clear()
@@ -213,39 +223,42 @@ class Agent:
         self._leases.by_home.clear()
 
     def end_own_copies(self) -> None:
-        """Another process is the home of this node's keys: their copies here may be old."""
+        """Expire the copies of this node's own keys, because another process now serves them."""
         self._leases.end(self.me)
 
     def keys(self) -> Iterable[str]:
-        """Those of all lines."""
+        """Return the keys of all lines, whatever their state."""
         return self._lines
 
     def peek(self, key: str, now_ms: int) -> Line | None:
-        """As `lookup`, but it is no hit, and does not save the line from eviction."""
+        """Return the key's line if it is readable, without counting a hit or marking it used."""
         line = self._lines.get(key)
         if line is None or not 0 < line.state <= STABLE_MAX or self._is_dead(line, now_ms):
             return None
         return line
 
     def readable(self, key: str, now_ms: int) -> int:
-        """The transaction that a copy came with, if it can be read; else 0."""
+        """Return the id of the transaction that granted the key's copy, or 0 if unreadable."""
         line = self.peek(key, now_ms)
         return 0 if line is None else line.txn
 
     def on_tenure(self, until_ms: int, now_ms: int) -> None:
-        """Until then no other node serves this node's keys: its copies of them are right."""
+        """Keep the copies of this node's own keys readable until its ownership lease expires."""
         self._leases.own_until_ms = until_ms
         self._leases.extend(self.me, now_ms, now_ms)
 
     def stop_keeping(self) -> None:
-        """This node stops: its copies end, and it keeps none any more."""
+        """Expire all copies and keep no new ones, because this node is shutting down."""
         self._keeps_copies = False
         for home in list(self._leases.by_home):
             self._leases.end(home)
 
     def stop_parking(self, now_ms: int) -> None:
-        """This node ends: no request waits for a home any more. Homes with a new list of nodes
-        begin only after that end."""
+        """Resume all parked requests and park no new ones, because this core is closing.
+
+        When the node list changes, the new homes start only after this core has closed, so a parked
+        request would wait in vain.
+        """
         self._parks = False
         for key in list(self._parked):
             self._unpark(key, now_ms)
@@ -257,7 +270,7 @@ class Agent:
     # --- events -----------------------------------------------------------------------------
 
     def on_operation(self, op: Read | Write, now_ms: int) -> None:
-        """A client's read or write."""
+        """Handle a read or write from a local client."""
         line = self._lines.get(op.key)
         if line is None:
             line = self._lines[op.key] = Line(op.key)
@@ -266,7 +279,7 @@ class Agent:
         self._begin(line, Asking(op, now_ms), now_ms)
 
     def on_message(self, event: Receive, now_ms: int) -> None:
-        """Grant, Refuse, Invalidate, Downgrade or LeaseGrant. Stale ones end here."""
+        """Handle a Grant, Refuse, Invalidate, Downgrade or LeaseGrant. Drop it if it is stale."""
         message: Any = event.message
         if message.epoch != self.epoch or message.home_boot != self.routes.boots.get(event.peer):
             return
@@ -280,13 +293,14 @@ class Agent:
             return
         line = self._lines.get(message.key)
         if type(message) in (Grant, Refuse):
-            mine = message.boot == self.boot  # else an earlier process of this node asked
+            # Request ids restart in each process, so ignore responses meant for an earlier process.
+            mine = message.boot == self.boot
             pending = self._pending.get(message.request) if mine else None
             if pending is None or line is None or line.pending is not pending:
                 self._decline(event.peer, message, line)
                 return
         if line is None:
-            line = Line(message.key)  # I: answers, and is not kept
+            line = Line(message.key)  # a temporary line in state I, used only to reply
             self._handle(line, message, now_ms)
             return
         if 0 < line.state <= STABLE_MAX and self._is_dead(line, now_ms):
@@ -294,7 +308,10 @@ class Agent:
         self._handle(line, message, now_ms)
 
     def on_link_up(self, event: LinkUp, now_ms: int) -> None:
-        """A home with a new boot has forgotten its sharers: copies from the old one are dead."""
+        """Handle a new link. If the peer has restarted, expire the copies that it granted.
+
+        A restarted home has lost its directory, so it would never invalidate those copies.
+        """
         if self.routes.boots.get(event.peer) != event.boot:
             self._leases.end(event.peer)
             self._fail_pending(event.peer, f"{event.peer} restarted", now_ms)
@@ -303,39 +320,42 @@ class Agent:
         self._have_news(event.peer, now_ms)
 
     def on_link_down(self, event: LinkDown, now_ms: int) -> None:
-        """Open writes fail at once; copies stay readable until their lease ends."""
+        """Fail or reroute the requests pending at the peer. Copies last until their lease ends."""
         if not self.routes.is_older(event.peer):
             self.routes.expect_heir(event.peer, now_ms + self._heirs_ms)
         self._fail_pending(event.peer, f"no link to {event.peer}", now_ms)
 
     def on_lease_of(self, home: str, lease_ms: int) -> None:
-        """How long that home counts on copies; it does not ask for their end after that."""
+        """Record the home's lease length. The home stops invalidating a copy after that time."""
         self._leases.on_length_of(home, lease_ms)
 
     def on_leaving(self, home: str) -> None:
-        """That home stops: copies from it end, and none is kept any more."""
+        """Expire the copies from a home that is shutting down, and keep no new ones from it."""
         self.routes.on_leaving(home)
         self._leases.end(home)
 
     def on_gone(self, home: str, home_boot: str) -> None:
-        """Another node takes its keys over: copies from that process end, and none is kept."""
+        """Expire the copies granted by a failed process of `home`, and keep no new ones."""
         if self.routes.boots.get(home) == home_boot:
             self.on_leaving(home)
 
     def on_stands_in(self, home: str, home_boot: str, node: str, now_ms: int) -> bool:
-        """`node` serves the home's keys, whose process `home_boot` has left. False: late news."""
+        """Route the keys of `home` to `node`, which has replaced the process `home_boot`.
+
+        Return False if the announcement is stale and was ignored.
+        """
         if not self.routes.on_stands_in(home, home_boot, node):
             return False
         self._have_news(home, now_ms)
         return True
 
     def on_serves(self, home: str, now_ms: int) -> None:
-        """That home serves its keys itself."""
+        """Route the keys of `home` back to that home, and retry the requests parked for it."""
         self.routes.on_serves(home)
         self._have_news(home, now_ms)
 
     def on_tick(self, now_ms: int) -> None:
-        """Renew leases that carry lines; give up requests past their deadline."""
+        """Renew leases that are in use, probe silent homes, and time out overdue requests."""
         for home in list(self._leases.by_home):
             lease = self._leases.at(home, now_ms)
             if lease.lines and lease.renew_at_ms <= now_ms and lease.end_ms < FOREVER_MS:
@@ -361,7 +381,7 @@ class Agent:
             self._unpark(key, now_ms)
 
     def next_deadline_ms(self) -> int:
-        """When `on_tick` will have something to do."""
+        """Return the next time at which `on_tick` has work to do."""
         due = self._silence.due_ms()
         for lease in self._leases.by_home.values():
             if lease.lines and lease.end_ms < FOREVER_MS:
@@ -374,12 +394,15 @@ class Agent:
         return due
 
     def on_loading(self, key: str, until_ms: int) -> None:
-        """Somebody loads the key's value anew: until then nobody here need ask who does."""
+        """Record that a client is refreshing the key's value.
+
+        Until `until_ms`, local reads of the key do not request its load lease.
+        """
         line = self._lines.get(key)
         if line is not None:
             line.loading_until_ms = until_ms
 
-    # --- handlers of the table --------------------------------------------------------------
+    # --- transition handlers ----------------------------------------------------------------
 
     def _handle(self, line: Line, event: Any, now_ms: int) -> None:
         handler = TABLE.get((line.state, type(event)))
@@ -414,13 +437,13 @@ class Agent:
             )
 
     def _ask_shared(self, line: Line, asking: Asking, now_ms: int) -> None:
-        """I -> I_S."""
+        """Send a read miss to the home: I -> I_S."""
         self.counters.misses += len(asking.refs)
         asking.since_ms = now_ms
         self._ask(line, State.I_S, asking, now_ms)
 
     def _ask_exclusive(self, line: Line, asking: Asking, now_ms: int) -> None:
-        """I -> I_M; S, E, M -> S_M."""
+        """Send a write to the home: I -> I_M, or S, E, M -> S_M."""
         self.counters.writes += len(asking.refs)
         asking.since_ms = now_ms
         line.before = line.state
@@ -439,7 +462,7 @@ class Agent:
             self._refuse_busy(line, asking, BUSY_KEY)
 
     def _granted(self, line: Line, grant: Grant, now_ms: int) -> None:
-        """I_S, I_M, S_M -> S, E, M (or I, when no copy may be kept)."""
+        """Complete the pending request: I_S, I_M, S_M -> S, E, M, or I if no copy may be kept."""
         pending = self._close(line)
         keep = grant.state != State.I and self._may_keep(pending, grant, now_ms)
         if line.state is State.S_M:
@@ -457,7 +480,11 @@ class Agent:
         self._make_room(now_ms)
 
     def _refused(self, line: Line, refuse: Refuse, now_ms: int) -> None:
-        """Back to I, or after 412 and 422 (nothing was touched) to what the line was before."""
+        """Fail the pending request, or resend it if the home asks for a retry.
+
+        The line moves to I. After a 412 or 422 the value is unchanged, so a line in S_M returns to
+        its previous state instead.
+        """
         pending = self._close(line)
         waited_ms = now_ms - pending.asking.since_ms
         if refuse.ask_again and self._parks and waited_ms < limits.CACHE_HAND_OVER_MS:
@@ -484,11 +511,11 @@ class Agent:
         self._drain(line, now_ms)
 
     def _invalidated(self, line: Line, message: Invalidate, now_ms: int) -> None:
-        """S, E, M -> I; S_M -> I_M; I, I_S, I_M stay. Always acknowledged."""
+        """Drop the copy and acknowledge: S, E, M -> I, or S_M -> I_M. Other states stay."""
         if line.pending is not None:
             line.pending.voided_by = max(line.pending.voided_by, message.txn)
         if line.state in (State.S, State.E, State.M, State.S_M):
-            if line.txn > message.txn:  # a late one: this copy was granted after it
+            if line.txn > message.txn:  # stale: this copy was granted by a later transaction
                 return
             self.counters.invalidations += 1
             self._drop(line, State.I_M if line.state is State.S_M else State.I)
@@ -499,7 +526,7 @@ class Agent:
         )
 
     def _downgraded(self, line: Line, message: Downgrade, now_ms: int) -> None:
-        """M, E -> S; the value goes to the home. Without a copy the reply says so."""
+        """Send the value to the home: M, E -> S. If there is no copy, reply with version 0."""
         version, value, kind = 0, b"", ""
         if line.state in (State.S, State.E, State.M, State.S_M) and line.txn < message.txn:
             if line.state is State.S_M:
@@ -518,6 +545,7 @@ class Agent:
     # --- requests ---------------------------------------------------------------------------
 
     def _ask(self, line: Line, state: State, asking: Asking, now_ms: int) -> None:
+        """Send the batch to the node that serves the key, or else park or refuse the batch."""
         op, refs = asking.op, asking.refs
         if len(self._pending) + len(self._parked) >= limits.CACHE_PENDING_MAX:
             self._refuse(refs, 429, "overloaded", "too many cache requests are open here")
@@ -577,7 +605,7 @@ class Agent:
         self._send(node, message)
 
     def _ask_again(self, line: Line, pending: Pending, now_ms: int) -> None:
-        """Whoever was asked has done nothing: ask who serves the key now, or wait to hear of it."""
+        """Resend a request that had no effect, or park it until another node serves the key."""
         line.state = self._without_copy(line)
         if self.routes.on_refused(self._home_of(line.key), pending.node):
             self._resume(line, pending.asking, now_ms)
@@ -585,7 +613,11 @@ class Agent:
             self._park(line, pending.asking, now_ms)
 
     def _may_wait(self, home: str, now_ms: int) -> bool:
-        """Whether somebody may soon serve the home's keys, and other homes' requests have room."""
+        """Return True if a node may soon serve the home's keys and the request can be parked.
+
+        Parked requests may use only half of the pending limit, so that one failed home cannot
+        starve the requests for other homes.
+        """
         room = len(self._parked) < limits.CACHE_PENDING_MAX // 2
         return self._parks and room and self.routes.may_come(home, now_ms)
 
@@ -601,13 +633,13 @@ class Agent:
         line.state = State.I
         if now_ms - asking.since_ms < limits.CACHE_REQUEST_MS + self._heirs_ms:
             self._ask(line, state, asking, now_ms)
-        else:  # its home comes and goes
+        else:  # rerouted for too long, for example because the link is flapping
             why = f"cache key {line.key!r}: its home {self._home_of(line.key)} has not answered"
             self._refuse(asking.refs, 503, "home_unavailable", why, retry_after_ms=RETRY_AFTER_MS)
         self._drain(line, now_ms)
 
     def _have_news(self, home: str, now_ms: int) -> None:
-        """Of who serves the home's keys."""
+        """Retry the requests that are parked for `home`, after its route has changed."""
         for key in [key for key, parked in self._parked.items() if parked.home == home]:
             self._unpark(key, now_ms)
 
@@ -620,7 +652,10 @@ class Agent:
         return pending
 
     def _fail(self, pending: Pending, why: str, now_ms: int) -> None:
-        """No answer will be taken any more. A write may still happen: its outcome is unknown."""
+        """Stop waiting for a response. Fail a read with 503, and a write with 504.
+
+        A write's outcome is unknown, because the home may still execute it.
+        """
         line = self._lines[pending.key]
         self._close(line)
         if line.state is State.S_M:
@@ -644,7 +679,7 @@ class Agent:
         self._drain(line, now_ms)
 
     def _fail_pending(self, node: str, why: str, now_ms: int) -> None:
-        # First unreachable: what waits behind these must fail too, not be sent.
+        # Mark the node unreachable first, so that operations queued behind these are not sent.
         self.routes.on_lost(node)
         for pending in [p for p in self._pending.values() if p.node == node]:
             other = self.routes.node_of(self._home_of(pending.key))
@@ -668,10 +703,10 @@ class Agent:
         return self.routes.is_older(self.routes.node_of(self._home_of(key)))
 
     def _refuse_older(self, op: Write, refs: list[int]) -> bool:
-        """Whether the home's release is too old for that, and would do something else."""
+        """Refuse a write that a legacy home would misinterpret. Return True if it was refused."""
         what = unknown_to_older(op)
         key = f"cache key {op.key!r}"
-        if len(refs) > 1:  # they came together while another process was the home
+        if len(refs) > 1:  # combined before a legacy process became the home
             why = "its home has changed, and nothing was done"
             self._refuse(refs, 503, "home_unavailable", f"{key}: {why}", retry_after_ms=1)
         elif op.claim:
@@ -687,7 +722,7 @@ class Agent:
         self._refuse(asking.refs, 429, "overloaded", why, retry_after_ms=RETRY_AFTER_MS)
 
     def _drain(self, line: Line, now_ms: int) -> None:
-        """Handle what waited, up to the next request that has to be sent."""
+        """Process the line's queued operations, until one of them has to wait for the home."""
         while line.waiting and line.state <= STABLE_MAX:
             asking = line.waiting.popleft()
             if asking.since_ms + limits.CACHE_REQUEST_MS <= now_ms:
@@ -698,7 +733,10 @@ class Agent:
         self._forget_if_idle(line)
 
     def _decline(self, peer: str, message: Grant | Refuse, line: Line | None) -> None:
-        """A Grant nobody waits for: late (no copy is kept) or a duplicate (the copy stays)."""
+        """Acknowledge a Grant that matches no pending request.
+
+        A late Grant leaves no copy. A duplicate Grant leaves the existing copy in place.
+        """
         if type(message) is not Grant or message.state == State.I:
             return
         kept = line is not None and line.txn == message.txn and line.state != State.I
@@ -736,7 +774,7 @@ class Agent:
         if not self._keeps_copies or self.routes.has_left(pending.node):
             return False
         lease = self._leases.extend(pending.node, pending.sent_ms, now_ms)
-        unbroken = lease is pending.lease  # held when the request left, and ever since
+        unbroken = lease is pending.lease  # held without a gap since the request was sent
         if (
             not unbroken
             and pending.sent_ms + self._leases.length_ms(pending.node) <= now_ms
@@ -784,7 +822,7 @@ class Agent:
         self._sieve.add(line, texts + limits.CACHE_LINE_OVERHEAD_BYTES)
 
     def _drop(self, line: Line, state: State) -> None:
-        """Destroy the copy's data; the line goes to `state`."""
+        """Discard the line's value and move the line to `state`."""
         self._sieve.remove(line)
         line.lease.lines -= 1
         line.lease = NO_LEASE
@@ -793,7 +831,7 @@ class Agent:
         line.state = state
 
     def _without_copy(self, line: Line) -> State:
-        """The state of a line that asks, after its copy has been given up."""
+        """Drop the old copy that a line in S_M retains, and return the line's resulting state."""
         if line.state is State.S_M:
             self._drop(line, State.I_M)
         return line.state
@@ -820,7 +858,7 @@ class Agent:
         return type(link) is Line and 0 < link.state <= STABLE_MAX and link.key not in self.kept
 
     def check_invariants(self) -> None:
-        """Raise AssertionError when lines, queue, leases and requests disagree."""
+        """Raise AssertionError if the lines, eviction queue and requests are inconsistent."""
         held = 0
         for line in self._lines.values():
             has_data = line.state in (State.S, State.E, State.M, State.S_M)
@@ -836,4 +874,4 @@ class Agent:
         assert held == self._sieve.held_bytes, (held, self._sieve.held_bytes)
 
 
-TABLE: Final = _table()  # only here do its handlers exist
+TABLE: Final = _table()  # built last, because it refers to the methods of Agent

@@ -1,12 +1,12 @@
-"""A running audit: does each home know of the copies that nodes have from it?
+"""A background audit which checks that every home knows of the copies that nodes hold.
 
-Every now and then a node names some of its copies to their homes. A home answers with those that
-it does not know. Some have just ended, so the node looks again: a copy that can still be read then
-is a fault, because its home would not ask for its end. It is counted, and ends.
+Each node periodically sends a sample of its copies to their homes, and a home replies with the ones
+that are missing from its directory. A copy may have been dropped in the meantime, so the node
+checks again. If the copy is still readable, the protocol has a bug: the next write would not
+invalidate it. The node counts the fault and drops the copy.
 
-Delays and lost messages make no false alarm: a home forgets a copy only when that is gone or its
-lease has ended, which it does at the node first. What must not live here: what is done about faults
-of the protocol.
+Delayed and lost messages cause no false alarms. A home forgets a copy only after the node dropped
+it or its lease expired, and a lease always expires at the node first.
 """
 
 from __future__ import annotations
@@ -22,15 +22,16 @@ from dss.core.mesi.messages import Copies, CopiesUnknown, Invalidate
 
 AUDIT_MS: Final = 10_000
 COPIES_MAX: Final = 100
-"""Looked at each time."""
+"""The maximum number of lines sampled in one audit round."""
 
 
 class Audit:
-    """Of one node.
+    """Runs both sides of the audit on one node.
 
     Args:
-        home_of: key -> node id of its home.
-        out: takes what is to be said.
+        own: the directory of this node's own keys.
+        home_of: maps a key to the node id of its home.
+        out: the list to which outgoing effects are appended.
     """
 
     def __init__(
@@ -50,7 +51,7 @@ class Audit:
         self._out = out
 
     def on_tick(self, now_ms: int) -> None:
-        """Name the next copies to their homes."""
+        """Send the next sample of copies to their homes, if an audit round is due."""
         if now_ms < self.due_ms:
             return
         self.due_ms = now_ms + self.every_ms
@@ -67,7 +68,7 @@ class Audit:
             self._out.append(Send(home, Copies(agent.epoch, boot, tuple(copies))))
 
     def on_copies(self, peer: str, message: Copies) -> None:
-        """At the home."""
+        """Reply to `peer` with the sampled copies that this home's directory does not list."""
         own = self._own
         if message.home_boot != own.boot or own.withdrawn:
             return
@@ -76,7 +77,7 @@ class Audit:
             self._out.append(Send(peer, CopiesUnknown(own.epoch, own.boot, unknown)))
 
     def on_unknown(self, peer: str, message: CopiesUnknown, now_ms: int) -> list[Invalidate]:
-        """At the node that has them: what ends those that can still be read."""
+        """Count the reported copies that are still readable, and return an Invalidate for each."""
         agent, boot = self._agent, message.home_boot
         if boot != agent.routes.boots.get(peer):
             return []

@@ -1,11 +1,12 @@
-"""Claims on the requester's side: clients that read a value, or are the one to load it.
+"""The requester's side of single-flight loading: read a value, or get the lease to load it.
 
-Each begins with an ordinary read (agent.py), which finds whoever serves the key and leaves a copy.
-If there is no value, or it is about to end, the key's home is asked for the claim. The request does
-not go through the key's line: while it waits at the home, the value comes through that line.
+Each request starts as an ordinary read (agent.py), which locates the node that serves the key and
+leaves a copy. If the value is missing or about to expire, this node requests the load lease from
+the home (load_leases.py). That request bypasses the key's line, because it may wait at the home
+while the loaded value is written through the same line.
 
-A home that cannot give a claim costs nobody the value: the client hears what the read has found,
-and loads without storing. What must not live here: who gets a claim (claims.py).
+If the home cannot grant a lease, the client still gets the result of the read. It can then load the
+value without storing it.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ from dss.core.mesi.effects import (
 from dss.core.mesi.messages import ClaimReply, EndClaim, GetClaim
 
 LOOK_MS = 100
-"""For so long a node takes it for granted that somebody loads a value that is about to end."""
+"""How long a node stops requesting the load lease of a value that is already being refreshed."""
 
 
 class Wish:
-    """A client that reads or loads."""
+    """The state of one client's ReadOrLoad operation."""
 
     __slots__ = ("found", "is_last", "op", "until_ms")
 
@@ -40,34 +41,34 @@ class Wish:
         self.op = op
         self.until_ms = until_ms
         self.found: Answer | None = None
-        """What its read has answered."""
+        """The result of the most recent read."""
         self.is_last = False
-        """Its time is over: what is read now is its answer."""
+        """True once the client's wait has timed out, so the current read's result is final."""
 
 
 class Question:
-    """A request for a claim that is open at a home."""
+    """A load lease request that is pending at a home."""
 
     __slots__ = ("end_ms", "node", "wish")
 
     def __init__(self, wish: Wish, node: str, end_ms: int) -> None:
         self.wish: Wish | None = wish
-        """None: it is no longer waited for, and a claim goes back."""
+        """The client operation, or None if it stopped waiting. A late lease is then released."""
         self.node = node
         self.end_ms = end_ms
 
 
 class Claiming:
-    """Of one node.
+    """Executes the ReadOrLoad operations of one node's clients.
 
     Args:
-        agent: this node's; it reads.
-        home_of: key -> node id of its home.
+        agent: this node's agent, which performs the reads.
+        home_of: maps a key to the node id of its home.
     """
 
     def __init__(self, agent: Agent, home_of: Callable[[str], str]) -> None:
         self.reading: dict[int, Wish] = {}
-        """By `ref`: the answers to these reads come here first (`on_read`)."""
+        """The operations with a read in progress, by `ref`. Their results go to `on_read`."""
         self._agent = agent
         self._home_of = home_of
         self._questions: dict[int, Question] = {}
@@ -81,7 +82,7 @@ class Claiming:
         self._read(Wish(op, now_ms + op.wait_ms), now_ms)
 
     def on_read(self, answer: Answer, now_ms: int) -> None:
-        """What the read of a wish has found."""
+        """Return a read's result to the client, or request the load lease if a load is needed."""
         wish = self.reading.pop(answer.ref)
         ends = answer.status == 200 and 0 < answer.ttl_left_ms <= wish.op.stale_ms
         if wish.is_last or not (ends or answer.status == 404):
@@ -98,7 +99,7 @@ class Claiming:
     # --- events -----------------------------------------------------------------------------
 
     def on_reply(self, event: Receive, now_ms: int) -> None:
-        """Late and duplicate ones end here."""
+        """Handle a LoadLeaseReply from a home. Drop it if it is stale or a duplicate."""
         message, agent = event.message, self._agent
         assert type(message) is ClaimReply, message
         if message.epoch != agent.epoch or message.boot != agent.boot:
@@ -119,7 +120,7 @@ class Claiming:
             self._answer(wish, message.claim, message.why, now_ms)
 
     def on_lost(self, node: str, now_ms: int) -> None:
-        """Its answers may not come any more: see who serves the keys."""
+        """Restart the operations that wait at `node`, because its replies may have been lost."""
         for question in self._questions.values():
             if question.node == node and question.wish is not None:
                 wish, question.wish = question.wish, None
@@ -134,7 +135,7 @@ class Claiming:
             if unanswered is None:
                 del self._questions[request]
                 continue
-            # A claim that comes late is given back: nobody here loads under it.
+            # Keep the entry a little longer, so that a lease granted late can be released.
             question.end_ms = now_ms + limits.CACHE_REQUEST_MS
             self._ends.add(request, question.end_ms)
             self._answer(unanswered, 0, "its home has not answered in time", now_ms)
@@ -150,7 +151,7 @@ class Claiming:
         self._agent.on_operation(Read(wish.op.ref, wish.op.key), now_ms)
 
     def _look_again(self, wish: Wish, pause_ms: int, now_ms: int) -> None:
-        """Only for a value that was missing: nobody waits while there is one."""
+        """Read a missing key again after the backoff. If there was a value, return it instead."""
         assert wish.found is not None, wish.op
         if wish.found.status == 200:
             self._answer(wish, 0, "", now_ms)
@@ -189,7 +190,7 @@ class Claiming:
         self._agent.emit(Send(node, message))
 
     def _answer(self, wish: Wish, claim: int, why: str, now_ms: int) -> None:
-        """What the read found, with the claim if there is one."""
+        """Return the read's result to the client, with the load lease token if one was granted."""
         found = wish.found
         assert found is not None, wish.op
         if found.status == 200:
@@ -199,7 +200,7 @@ class Claiming:
         self._agent.emit(replace(found, claim=claim, key=wish.op.key))
 
     def _node_of(self, key: str) -> str:
-        """Who gives the key's claims; empty: nobody who can be asked."""
+        """Return the node that grants the key's load leases, or "" if it is down or legacy."""
         routes = self._agent.routes
         node = routes.node_of(self._home_of(key))
         return node if routes.reachable.get(node) and not routes.is_older(node) else ""

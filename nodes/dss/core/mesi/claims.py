@@ -1,19 +1,20 @@
-"""Claims at a key's home: who in the cluster loads a value that is missing, or is about to end.
+"""Single-flight loading: the home picks one client to load a missing or expiring value.
 
-One claim is open for a key, and others who want it wait, in order. It is a number of the slot's
-sequence, used up without a write, so it is never given twice. It ends
+This prevents a cache stampede. The home grants one *load lease* per key at a time (the public API
+calls it a `claim`), and other clients that need the missing value wait in FIFO order. The lease's
+token is allocated from the slot's version sequence, so it is never reused. A lease ends:
 
-* with any write or delete of the key, from the moment when that begins: whoever waits reads again;
-* when it is given back: the next waiter gets it, or, after a failed load, no waiter does;
-* when the home cannot tell whether it has been replaced (tenure.py);
-* with this directory: when the home stops, or another process or a stand-in serves its keys.
+* as soon as any write or delete of the key begins. The waiters read the key again.
+* when its holder releases it. The next waiter gets a lease, unless the load failed.
+* when the home's ownership lease expires, because another node may serve the key (ownership.py).
+* when the home shuts down, or another process takes over its keys.
 
-When its time is over the next one gets a claim, too; that may be somebody who comes later. What the
-first one loads is stored all the same if it comes first. So a value is stored under a claim only if
-the key has not been written since it was given. What was loaded before a change that has deleted
-the key can therefore not come back.
+When a lease times out, the next client that wants the value gets a lease too. The first holder may
+still store its value if it finishes first. In every case, a loaded value is stored only if the key
+has not been written since the lease was granted. A value loaded before a delete can therefore never
+reappear after it.
 
-What must not live here: what main memory has (directory.py), the clients' side (claiming.py).
+The requester's side is in load_requests.py.
 """
 
 from __future__ import annotations
@@ -27,21 +28,21 @@ from dss.core.mesi.entries import Claim, Entry, Waiter, Window
 from dss.core.mesi.messages import ClaimReply, GetClaim
 
 OVERDUE_MS = 600_000
-"""For so long what comes late is still stored: the longest time that a load may have."""
+"""How long a timed-out lease can still store its value. It equals the longest allowed load."""
 TOO_MANY = "too many values are being loaded at once: this one is not stored"
 TOO_MANY_WAIT = "too many wait for this value at once: load it without storing it"
 LOAD_FAILED = "the load that this request waited for produced no value"
 
 
 class Claims:
-    """Of one directory.
+    """The load leases of one directory, and the requests that wait for them.
 
     Args:
-        boot: this process's.
-        next_number: key -> the next number of its slot's sequence.
-        send: to a node.
-        is_alive: whether a process of a node still runs, for all that is known.
-        forget: called with an entry that has no claim any more.
+        boot: this process's boot id.
+        next_number: allocates the next number in the version sequence of the key's slot.
+        send: sends a reply to a node.
+        is_alive: returns True if the given boot id is the node's latest known process.
+        forget: is called with an entry whose lease has ended, so the directory can remove it.
     """
 
     def __init__(
@@ -55,9 +56,9 @@ class Claims:
         forget: Callable[[Entry], None],
     ) -> None:
         self.closed = False
-        """No claim is given here any more."""
+        """True if this table no longer grants leases."""
         self.waiting = 0
-        """Requests that wait for a claim."""
+        """The number of requests that wait for a lease, across all keys."""
         self._epoch = epoch
         self._boot = boot
         self._next_number = next_number
@@ -67,18 +68,21 @@ class Claims:
         self._windows: dict[str, Window] = {}
         self._open: dict[Claim, None] = {}
         self._overdue: dict[Claim, None] = {}
-        """Those of them whose time is over while nobody else wants the value."""
+        """The open leases that have timed out with no waiter to take them, oldest first."""
         self._ends: Deadlines[Claim | Waiter] = Deadlines()
 
     def window(self, peer: str, boot: str) -> Window:
-        """Which of that process's requests for claims have been seen."""
+        """Return the window that deduplicates the load lease requests of a peer's process."""
         window = self._windows.get(peer)
         if window is None or window.boot != boot:
             window = self._windows[peer] = Window(boot)
         return window
 
     def ask(self, entry: Entry, peer: str, boot: str, message: GetClaim, now_ms: int) -> None:
-        """The key's value is what the requester knows: give it the claim, or have it wait."""
+        """Grant the key's load lease, queue the request behind the current holder, or deny it.
+
+        The caller has checked that the requester saw the key's current version.
+        """
         claim = entry.claim
         if self.closed:
             self.reply(peer, boot, message, look_again=True, pause_ms=RETRY_AFTER_MS)
@@ -104,7 +108,7 @@ class Claims:
             self._ends.add(waiter, waiter.end_ms)
 
     def written(self, entry: Entry) -> None:
-        """A write or delete of the key begins: what was loaded before it is not stored."""
+        """End the key's lease because a write or delete has begun. Tell the waiters to reread."""
         claim = entry.claim
         if claim is not None:
             self._end(claim)
@@ -112,9 +116,9 @@ class Claims:
                 self._look_again(claim, waiter)
 
     def given_back(self, entry: Entry, number: int, now_ms: int, *, failed: bool = False) -> None:
-        """Release the claim, if it is still open, and pass it to the first waiter.
+        """Release the lease, if it is still open, and pass it to the first waiter.
 
-        After a failed load, all waiters return without a claim instead. The next load would
+        After a failed load, all waiters return without a lease instead. The next load would
         probably fail too, and the last waiter would have to sit through one failure per waiter.
         """
         claim = entry.claim
@@ -127,19 +131,19 @@ class Claims:
         self._pass_on(claim, now_ms)
 
     def gone(self, peer: str) -> None:
-        """No link to `peer`: whoever waited there asks again, if anybody is left."""
+        """Remove the waiters of a disconnected peer. The peer resends its requests by itself."""
         if self.waiting:
             for claim in self._open:
                 for waiter in [one for one in claim.waiters if one.peer == peer]:
                     self._remove(claim, waiter)
 
     def close(self) -> None:
-        """Another process serves the keys, or soon will: whoever waits asks there."""
+        """Revoke all leases and grant no more, because another process is taking over the keys."""
         self.closed = True
         self.end_all()
 
     def end_all(self) -> None:
-        """Another node may have written their keys."""
+        """Revoke all leases, because another node may have written their keys."""
         for claim in list(self._open):
             self.written(claim.entry)
             self._forget(claim.entry)
@@ -152,7 +156,7 @@ class Claims:
                     self._look_again(claim, item)
             elif item is claim and (claim.waiters or claim.overdue):
                 self._pass_on(claim, now_ms, claim.since)
-            elif item is claim:  # nobody else wants it
+            elif item is claim:  # timed out, and no other client is waiting
                 claim.overdue = True
                 claim.end_ms = now_ms + OVERDUE_MS
                 self._overdue[claim] = None
@@ -173,7 +177,7 @@ class Claims:
         why: str = "",
     ) -> None:
         if not self._is_alive(peer, boot):
-            return  # the node's next process may be of a release that knows no claims
+            return  # the peer's new process may be a legacy release that cannot decode the reply
         self._send(
             peer,
             ClaimReply(
@@ -207,7 +211,10 @@ class Claims:
         self.reply(peer, boot, message, claim=number)
 
     def _pass_on(self, claim: Claim, now_ms: int, since: int = 0) -> None:
-        """To the next one who still waits. `since`: of those whose time was over."""
+        """End the lease and grant a new one to the first waiter whose process is still alive.
+
+        After a timeout, `first_number` is the oldest token that can still store a value.
+        """
         self._end(claim)
         while claim.waiters:
             waiter = next(iter(claim.waiters))
@@ -227,7 +234,7 @@ class Claims:
         self._ends.remove(claim, claim.end_ms)
 
     def _end_overdue(self) -> bool:
-        """Make room: the one that has been overdue for longest."""
+        """Free capacity by ending the lease that timed out first. Return False if there is none."""
         for claim in self._overdue:
             self._end(claim)
             self._forget(claim.entry)
@@ -244,6 +251,6 @@ class Claims:
         self._ends.remove(waiter, waiter.end_ms)
 
     def check_invariants(self) -> None:
-        """Raise AssertionError when claims, waiters and their ends disagree."""
+        """Raise AssertionError if the leases, entries and waiter count are inconsistent."""
         assert all(claim.entry.claim is claim for claim in self._open)
         assert self.waiting == sum(len(claim.waiters) for claim in self._open)

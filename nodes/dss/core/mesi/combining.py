@@ -1,13 +1,13 @@
-"""What a line asks its home for: one operation of a client, or several that are carried out as one.
+"""Request combining: concurrent operations on one key go to its home as a single request.
 
-While a line has a request open at its home, others wait at the line. Those of one kind join: reads
-share an answer, puts and additions become one write. So however many clients use one key, the home
-is asked as often as it can answer.
+While a line has a pending request, later operations queue on the line. Adjacent operations of the
+same kind are merged: reads share one response, and puts or increments become one write. A hot key
+therefore costs one request per round trip, however many clients use it.
 
-Each put still gets a version of its own, as if all had happened one after another; only the last
-one's value is kept and sent. Each addition gets the sum that it has made. Additions only join while
-all have one sign: then every sum in between fits if the last one does. What must not live here:
-when a line asks (agent.py).
+The results are the same as if the operations had run one after another. Each put gets its own
+version, although only the last value is sent. Each increment gets its own running total. Increments
+are merged only if their deltas have the same sign, so that no intermediate total can overflow
+unless the final one does.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from dss.core.mesi.messages import ANY_VERSION, INCR, PUT, Grant
 
 
 class Asking:
-    """`op` is what the home has to do for all of `refs`."""
+    """One or more client operations on a key, which the home executes as one request, `op`."""
 
     __slots__ = ("deltas", "op", "refs", "since_ms")
 
@@ -30,10 +30,10 @@ class Asking:
         self.refs = [op.ref]
         self.deltas = [op.delta] if type(op) is Write and op.op == INCR else []
         self.since_ms = since_ms
-        """When the last one began to wait; then, when the home was asked."""
+        """The time at which the last operation was queued or, later, the batch left the queue."""
 
     def join(self, op: Read | Write, now_ms: int) -> bool:
-        """Take `op` in, behind the others. False: it has to wait for its own turn."""
+        """Append `op` to the batch. Return False if the batch is full or `op` cannot be merged."""
         if len(self.refs) >= limits.CACHE_COMBINED_MAX:
             return False
         if type(op) is Write:
@@ -50,7 +50,7 @@ class Asking:
         return True
 
     def answers(self, grant: Grant, ttl_left_ms: int) -> list[Answer]:
-        """What each one hears when the home has done it."""
+        """Derive the result of each operation in the batch from the home's single Grant."""
         version, value, kind = grant.version, grant.value, grant.content_type
         refs, reads = self.refs, type(self.op) is Read
         status = 200 if version or reads else 204
@@ -69,7 +69,7 @@ class Asking:
         return answers
 
     def apart(self, now_ms: int) -> list[Asking]:
-        """Additions one by one: together they do not fit, some of them may."""
+        """Split a batch of increments that was refused, because some of them may succeed alone."""
         op = self.op
         assert type(op) is Write, op
         return [
@@ -79,7 +79,7 @@ class Asking:
 
 
 def _joined(before: Read | Write, op: Write) -> Write | None:
-    """One write that does what both do; None: there is none."""
+    """Return one write with the effect of `before` followed by `op`, or None if there is none."""
     if type(before) is not Write or before.op != op.op or not (_is_plain(before) and _is_plain(op)):
         return None
     if op.op == PUT:

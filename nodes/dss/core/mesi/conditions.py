@@ -1,7 +1,4 @@
-"""Whether a write may happen: its conditions, whether a sum exists, and what older homes know.
-
-What must not live here: when that is asked (directory.py).
-"""
+"""Checks on a write: its preconditions, counter overflow, and support by legacy homes."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ INTEGER_MAX: Final = 2**63 - 1
 
 
 def conditions_hold(message: GetExclusive, version: int) -> bool:
-    """RFC 9110 §13.2.2, on strong validators; `version` 0: the key does not exist."""
+    """Evaluate If-Match and If-None-Match as in RFC 9110 §13.2.2. Version 0 is a missing key."""
     wanted, unwanted = message.if_match, message.if_none_match
     if wanted is not None and not (version and (ANY_VERSION in wanted or version in wanted)):
         return False
@@ -29,7 +26,7 @@ def condition_text(version: int) -> str:
 
 
 def why_no_sum(record: Record | None, delta: int) -> str:
-    """Why `delta` cannot be added to the value; empty: it can."""
+    """Return the reason that `delta` cannot be added to the value, or "" if it can."""
     if record is None:
         return ""
     text = record.value
@@ -50,7 +47,7 @@ def counter_type(stored_type: str) -> str:
 
 
 def unknown_to_older(op: Write) -> str:
-    """What a home below feature level 3 does not know of it; empty: it knows all."""
+    """Name the feature of `op` that a home below feature level 3 lacks, or return "" if none."""
     if op.op == TOUCH:
         return "how to give a value another end"
     return "counters that keep their end" if op.keep_end else ""

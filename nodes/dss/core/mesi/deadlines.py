@@ -1,7 +1,7 @@
-"""What ends when, without a look at all that does not end yet.
+"""A timer queue that finds the expired items without scanning the others.
 
-Ends are rounded up to steps. So what ends earlier than planned leaves nothing behind, and adding
-and removing cost the same however much there is.
+Deadlines are rounded up to buckets of `STEP_MS`, and only the buckets are kept in a heap. Adding
+and removing an item therefore take constant time, and a removed item leaves no tombstone.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ Item = TypeVar("Item", bound=Hashable)
 
 
 class Deadlines(Generic[Item]):
-    """Items with their ends, in ms of one clock."""
+    """A set of items with deadlines, in milliseconds on one clock."""
 
     def __init__(self) -> None:
         self._steps: dict[int, dict[Item, None]] = {}
         self._order: list[int] = []
-        """A heap of the steps."""
+        """A min-heap of the bucket numbers."""
 
     def add(self, item: Item, end_ms: int) -> None:
         step = -(-end_ms // STEP_MS)
@@ -33,17 +33,17 @@ class Deadlines(Generic[Item]):
         self._steps[step][item] = None
 
     def remove(self, item: Item, end_ms: int) -> None:
-        """`end_ms`: the one that it was added with. Nothing happens if it is not there."""
+        """Remove `item` if it is present. `end_ms` must be the deadline that it was added with."""
         self._steps.get(-(-end_ms // STEP_MS), {}).pop(item, None)
 
     def next_ms(self) -> int:
-        """When `due` will have something; FOREVER_MS: never."""
+        """Return the time at which the next item is due, or FOREVER_MS if there are no items."""
         while self._order and not self._steps[self._order[0]]:
             del self._steps[heappop(self._order)]
         return self._order[0] * STEP_MS if self._order else FOREVER_MS
 
     def due(self, now_ms: int) -> list[Item]:
-        """Take out what has ended, in the order of the ends."""
+        """Remove and return the items whose deadline has passed, earliest bucket first."""
         items: list[Item] = []
         while self.next_ms() <= now_ms:
             items += self._steps.pop(heappop(self._order))

@@ -1,32 +1,46 @@
-"""The home's side: a blocking directory.
+"""The home's side of the protocol: a blocking, write-through directory.
 
-One transaction per key at a time; it stays open until the requester's GrantAck (or the end of its
-lease), and later requests wait in a bounded queue. Write-through: a write's Grant leaves after
-main memory has acknowledged, so M means "exclusive and newest" and a crash loses nothing.
+Theory of operation
+-------------------
 
-Who may hold a copy is a superset of who does: a sharer leaves the list by an ack, an Evict, a
-declined Grant, or the end of its node's lease. Messages to peers that do not answer are repeated
-until one of these happens, so a dead sharer costs at most one lease.
+Each key has at most one open transaction, and later requests wait in a bounded FIFO queue. A
+transaction is a state machine whose phase says what it is waiting for. The usual paths are:
 
-Versions begin above the number that main memory gave for the slot (`Claimed`), so they rise for
-ever, across deletion and restart. A write of unknown outcome is *fenced*: main memory then refuses
-every version up to it that has not happened yet and reads the key, atomically; until that has
-worked the transaction stays open, and the key serves no read.
+    read:   READING (from the backing store) or FETCHING (from a sharer) -> GRANTED
+    write:  READING (if it needs the old value) -> INVALIDATING -> WRITING -> GRANTED
 
-Main memory may forget a line (evicted, flushed, or too old to be trusted). While nodes have copies
-of it, they are right and it is taken from one of them; once they are gone, the key has no value.
-So nobody sees a value missing that others still read.
+The transaction closes when the requester sends GrantAck or its lease expires. `_table` lists the
+legal transitions. Stale and duplicate messages are dropped before the lookup, so a pair that is
+missing from the table is a bug.
 
-When another process has become this home, this one *withdraws*, for good: it grants no copy and
-extends no lease any more, and its own node's copies end at once (node.py).
+A write is granted only after the backing store has acknowledged it. State M therefore means
+"exclusive and newest" rather than "dirty", and a crash loses nothing.
 
-An *uncached* directory grants no copies, extends no lease, and trusts nothing that it has learnt
-before: with each operation main memory checks whether the slot is still this node's. So it can
-never serve anything old, whoever else serves the keys meanwhile; whoever asks is then told to ask
-that node. A home is uncached once it leaves, and a stand-in always is (standin.py).
+A key's sharers are a superset of the nodes that hold a copy. A sharer is removed when it
+acknowledges an invalidation, evicts the copy, declines the Grant, or lets its lease expire.
+Messages are retransmitted until one of these happens, so a dead sharer delays a write by at most
+one lease.
 
-What must not live here: copies (agent.py), who loads values (claims.py), how main memory does it
-(dss.memory), who serves the keys of a home that is away (handover.py).
+Versions start above the number that the backing store returned for the slot (`SlotsAcquired`), so
+they keep rising across deletes and restarts. A write whose outcome is unknown is *fenced*: in one
+atomic step, the backing store starts to reject all versions up to that write's, and reads the key.
+The transaction stays open until the fence succeeds, so the key serves no reads meanwhile.
+
+The backing store may lose a value through eviction, a flush or a rollback. Existing copies are
+still correct, so the directory fetches the value from a sharer. The key counts as missing only when
+no copy is left. No client therefore sees a miss while others still read the value.
+
+Degraded modes
+--------------
+
+A directory that finds another process owning its slots *withdraws* permanently. It grants no copies
+and extends no leases, and its own node's copies expire immediately (node.py).
+
+An *uncached* directory still serves requests, but grants no copies, extends no leases and does not
+trust its entries. Every operation goes to the backing store, which checks that this process still
+owns the slot. The directory therefore cannot serve a stale value, even if another node has taken
+over; the requester is told to retry there. A home is uncached during a graceful shutdown and while
+it has no ownership lease (ownership.py). A failover home is always uncached.
 """
 
 from __future__ import annotations
@@ -85,7 +99,7 @@ Handler = Callable[["Directory", Entry, Txn, Any, str, int], None]
 
 
 def _table() -> dict[tuple[Phase, type], Handler]:
-    """What a transaction in each phase does with each event. Any other pair is a defect."""
+    """Build the transition table, which maps (transaction phase, event type) to a handler."""
     return {
         (Phase.READING, MemoryRead): Directory._have_record,
         (Phase.READING, MemoryFailed): Directory._read_failed,
@@ -108,18 +122,23 @@ ANSWERS: Final[dict[type, type]] = {
 }
 RESOLVE_RETRY_MS: Final = 100
 LOOKED_AT: Final = 4
-"""Entries, whenever there is a new one: so at most every second is of no use any more."""
+"""The number of entries checked for removal each time an entry is added. At this rate, at most half
+of all entries are obsolete.
+"""
 
 
 class Directory:
-    """The home of this node's slots.
+    """Orders the operations on the keys whose home is this node, and tracks their sharers.
 
     Args:
-        me: this node's id; `boot`: this process's, in every message.
-        slot_of: key -> slot; `owns`: is this node the key's home.
-        lease_ms: the cluster's lease length.
-        started_ms: copies granted by an earlier process of this node may live until a lease after.
-        windows: of another directory of this node, to whose peers this one answers, too.
+        me: this node's id.
+        boot: this process's boot id, which every message carries.
+        slot_of: maps a key to its slot.
+        owns: returns True if this directory is responsible for the key.
+        lease_ms: the configured length of a copy lease.
+        started_ms: this process's start time. Copies granted by the previous process may be
+            readable for one more lease.
+        windows: the deduplication windows to share with another directory on this node.
     """
 
     def __init__(
@@ -139,10 +158,13 @@ class Directory:
         self.boot = boot
         self.epoch = epoch
         self.withdrawn = ""
-        """Why this home serves no more; empty: it serves."""
+        """The reason that this directory has stopped serving, or "" if it has not.
+
+        The format is "summary: cause". The cache service logs the part after the first ": ".
+        """
         self.uncached = False
         self.left = False
-        """For good: this process is about to end."""
+        """True once a graceful shutdown has started. It is never reset."""
         self.open_transactions = 0
         self.slot_of = slot_of
         self._owns = owns
@@ -154,16 +176,16 @@ class Directory:
         self._to_look_at: list[str] = []
         self.windows: dict[str, Window] = {} if windows is None else windows
         self._leaving: dict[str, None] = {}
-        """Peers that stop, and keep no copies any more."""
+        """The peers that are shutting down, which must not be granted copies."""
         self._sequences: dict[int, int] = {}
         self._timed: dict[int, Entry] = {}
-        """Transactions that wait for peers or for a retry, by id."""
+        """The transactions that wait for peers or for a retry timer, by transaction id."""
         self._wake_ms = FOREVER_MS
         self.claimed = False
         self._draining: Entry | None = None
         self._next_txn = 1
         self._sure_txn = 0
-        """What transactions before this one have found may be old (`doubt`)."""
+        """Transactions with a lower id may have read stale data (see `distrust_entries`)."""
         self.story = story
         self._out: list[Effect] = []
         self.claims = Claims(
@@ -175,10 +197,10 @@ class Directory:
             forget=self._forget_if_idle,
         )
 
-    # --- what the driver reads --------------------------------------------------------------
+    # --- queries for the driver -------------------------------------------------------------
 
     def why_not_serving(self, now_ms: int) -> str:
-        """Empty when this home serves, else a reason for a person."""
+        """Return a readable reason why this home cannot serve requests, or "" if it can."""
         if self.withdrawn:
             return self.withdrawn
         if now_ms < self.serving_from_ms:
@@ -187,7 +209,7 @@ class Directory:
         return "" if self.claimed else "main memory has not been reached yet"
 
     def view(self, key: str, now_ms: int) -> tuple[State, str | None, list[str], Phase]:
-        """(state, owner in E or M, nodes that hold a copy, phase) as the home knows it."""
+        """Return the home's view of a key: (state, exclusive owner, sharers, phase)."""
         entry = self._entries.get(key)
         if entry is None:
             return State.I, None, [], Phase.IDLE
@@ -202,8 +224,8 @@ class Directory:
     def loading_keys(self) -> list[str]:
         """Return the keys under which a value that is being loaded now may still be stored.
 
-        A claim ends when its write begins, before the backing store has the value. Such a write
-        counts too: a scan of the store could miss it.
+        A load lease ends when its write begins, before the backing store has the value. Such a
+        write counts too: a scan of the store could miss it.
         """
         return [key for key, entry in self._entries.items() if _is_loading(entry)]
 
@@ -218,7 +240,7 @@ class Directory:
         self._sequences.update(event.sequences)
 
     def on_link_up(self, event: LinkUp) -> None:
-        """A peer's new process: the old one is dead, and its copies with it."""
+        """Handle a new link. If the peer has restarted, forget the copies of its old process."""
         window = self.windows.get(event.peer)
         if window is None or window.boot != event.boot:
             self.windows[event.peer] = Window(event.boot)
@@ -226,27 +248,30 @@ class Directory:
             self.copies_gone(event.peer)
 
     def on_leaving(self, peer: str) -> None:
-        """That node stops: it keeps no copies any more."""
+        """Stop granting copies to a peer that is shutting down, and forget the ones it had."""
         self._leaving[peer] = None
         self.copies_gone(peer)
 
     def leave(self) -> None:
-        """Another node is to serve these keys: trust main memory alone from now on."""
+        """Switch to uncached mode permanently, because a successor is about to serve these keys."""
         self.left = self.uncached = True
         self.claims.close()
 
     def trust(self, sure: bool) -> None:
-        """Whether it is sure that no other node serves these keys (tenure.py)."""
+        """Enable caching while this home holds its ownership lease, and disable it otherwise."""
         self.uncached = self.left or not sure
 
     def doubt(self) -> None:
-        """Another node may have served these keys, and main memory may have forgotten that. So
-        nothing that was found out until now decides a write, or becomes a copy."""
+        """Stop relying on anything read so far, and revoke all load leases.
+
+        Another node may have written these keys, and the backing store may have lost the record of
+        that takeover. Earlier reads must therefore not decide a write or become a copy.
+        """
         self._sure_txn = self._next_txn
         self.claims.end_all()
 
     def knows_copy(self, peer: str, key: str, txn: int) -> bool:
-        """Whether `peer` would be asked for the end of the copy that it had from `txn`."""
+        """Return True if the directory lists the copy that transaction `txn` granted to `peer`."""
         entry = self._entries.get(key)
         return entry is not None and entry.sharers.get(peer, (0, 0))[0] == txn
 
@@ -255,28 +280,31 @@ class Directory:
         return bool(self._sequences)
 
     def beat(self) -> tuple[int, int]:
-        """The first slot, and its next version."""
+        """Return the slot and the newly allocated version for the next heartbeat."""
         slot = min(self._sequences)
         return slot, self._next_version(slot)
 
     def withdraw(self, why: str, now_ms: int) -> None:
-        """Serve no more: another process is the home."""
+        """Stop serving permanently, because another process is or will be these keys' home."""
         if not self.withdrawn:
             self.withdrawn = f"withdrawn from main memory: {why}"
             self.story.append(f"{now_ms}: {self.withdrawn}")
             self.claims.close()
 
     def copies_gone(self, peer: str) -> None:
-        """No copy that was granted to `peer` is readable any more."""
+        """Record that `peer` can no longer read any copy granted by this directory."""
         self._leases.end(peer)
-        self._wake_ms = 0  # whoever waits for it need not
+        self._wake_ms = 0  # let transactions that wait for this peer proceed
 
     def copies_until_ms(self) -> int:
-        """From when on no other node can read a copy from here, if this directory is uncached."""
+        """Return the time at which the last copy lease of another node expires.
+
+        The result is final only while this directory is uncached and so extends no leases.
+        """
         return self._leases.until_ms()
 
     def on_message(self, event: Receive, now_ms: int) -> None:
-        """Anything from a requester; stale and duplicate messages end here."""
+        """Handle a message from an agent. Drop it if it is stale or a duplicate."""
         message: Any = event.message
         window = self.windows.get(event.peer)
         if window is None or window.boot != event.boot:
@@ -292,7 +320,7 @@ class Directory:
         if kind is Renew:
             if self.withdrawn:
                 return
-            request = 0  # extends nothing, but tells that this home lives
+            request = 0  # id 0 extends no lease, but shows that this home is alive
             if not self.uncached:
                 request = message.request
                 self._leases.extend(event.peer, now_ms)
@@ -313,12 +341,13 @@ class Directory:
         if txn is None or txn.id != message.txn:
             return
         asked = txn.waiting.get(event.peer)
-        if asked is None or ANSWERS[type(asked)] is not kind:  # to an earlier question, repeated
+        # A duplicate reply to an earlier phase of this transaction.
+        if asked is None or ANSWERS[type(asked)] is not kind:
             return
         self._handle(entry, txn, message, event.peer, now_ms)
 
     def on_memory(self, event: MemoryRead | MemoryWritten | MemoryFailed, now_ms: int) -> None:
-        """An answer of main memory; one for a closed transaction is stale."""
+        """Handle a result from the backing store. Ignore it if its transaction has closed."""
         entry = self._entries.get(event.key)
         txn = entry.txn if entry is not None else None
         if entry is None or txn is None or txn.id != event.txn:
@@ -328,7 +357,7 @@ class Directory:
         self._handle(entry, txn, event, self.me, now_ms)
 
     def on_tick(self, now_ms: int) -> None:
-        """Peers whose lease has ended count as having answered; repeat to the others."""
+        """Stop waiting for peers whose lease has expired, and retransmit to the others."""
         self.claims.on_tick(now_ms)
         if now_ms < self._wake_ms:
             return
@@ -349,7 +378,7 @@ class Directory:
                 self._wake_ms = min(self._wake_ms, self._due_ms(entry.txn))
 
     def next_deadline_ms(self) -> int:
-        """When `on_tick` may have something to do: at times early, never late."""
+        """Return the next time at which `on_tick` may have work. It can be early but never late."""
         return min(self._wake_ms, self.claims.next_deadline_ms())
 
     # --- requests ---------------------------------------------------------------------------
@@ -365,7 +394,8 @@ class Directory:
         if why:
             self._turn_away(peer, window.boot, message, why, now_ms)
             return
-        if not self.left:  # it may be sure of its keys again when it answers
+        # Extend even while uncached: the ownership lease may be back when the Grant is sent.
+        if not self.left:
             self._leases.extend(peer, now_ms)
         entry = self._entries.get(message.key)
         if entry is None:
@@ -380,7 +410,7 @@ class Directory:
             self._refuse(peer, window.boot, message, 0, 429, "overloaded", BUSY_KEY, RETRY_AFTER_MS)
 
     def _begin(self, entry: Entry, peer: str, boot: str, message: Request, now_ms: int) -> None:
-        """IDLE -> FETCHING, READING, EXPIRING, INVALIDATING or WRITING."""
+        """Open a transaction for the request, and enter the first phase that it needs."""
         assert entry.phase is Phase.IDLE, entry.key
         txn = entry.txn = Txn(self._next_txn, peer, boot, message)
         self._next_txn += 1
@@ -388,11 +418,11 @@ class Directory:
         for other in [p for p in entry.sharers if not self._is_live(entry, p, now_ms)]:
             self._remove_sharer(entry, other)
         if self.uncached and not entry.sharers:
-            entry.known = False  # another node may have written since
+            entry.known = False  # another node may have written the key in the meantime
         if entry.known and entry.expires_ms <= now_ms:
             self._expire(entry, txn)
         elif type(message) is GetShared:
-            if peer in entry.sharers:  # it asks, so it has none (evicted, or declined)
+            if peer in entry.sharers:  # it would not miss if it still had its copy
                 self._remove_sharer(entry, peer)
             source = self._source(entry)
             if source is None:
@@ -419,13 +449,16 @@ class Directory:
         return entry.known and entry.learnt_txn >= self._sure_txn
 
     def _source(self, entry: Entry) -> str | None:
-        """Who sends the value: the owner, else this node's own copy, else nobody."""
+        """Return the node to fetch the value from, or None to read it from the backing store.
+
+        An exclusive owner must be downgraded anyway. Otherwise only a local copy is used.
+        """
         if entry.state in (State.E, State.M):
             return next(iter(entry.sharers), None)
         return self.me if self.me in entry.sharers else None
 
     def _check_and_write(self, entry: Entry, txn: Txn, now_ms: int) -> None:
-        """The conditions, on the state this transaction has exclusively; then invalidate."""
+        """Check the write's preconditions. If they hold, invalidate the other copies."""
         message = txn.message
         assert type(message) is GetExclusive, message
         version = entry.version if entry.known else 0
@@ -453,7 +486,7 @@ class Directory:
         self._ask_peers(entry, txn, dict(others), now_ms)
 
     def _write(self, entry: Entry, txn: Txn, now_ms: int) -> None:
-        """INVALIDATING -> WRITING: no copy is left that may be read."""
+        """Send the write to the backing store once no copy is readable: INVALIDATING -> WRITING."""
         message = txn.message
         assert type(message) is GetExclusive, message
         if txn.id < self._sure_txn and _rests_on_a_check(message):
@@ -493,13 +526,16 @@ class Directory:
         self._out.append(ReadMemory(entry.key, txn.id, self.slot_of(entry.key)))
 
     def _expire(self, entry: Entry, txn: Txn) -> None:
-        """The TTL has ended, and with it every copy's life: delete, then go on without it."""
+        """Delete an expired value, and then continue the request as if the key were missing.
+
+        No invalidation is needed, because every copy expires no later than the value.
+        """
         entry.phase = Phase.EXPIRING
         slot = self.slot_of(entry.key)
         txn.version = self._next_version(slot)
         self._out.append(DeleteMemory(entry.key, txn.id, slot, txn.version))
 
-    # --- handlers of the table --------------------------------------------------------------
+    # --- transition handlers ----------------------------------------------------------------
 
     def _handle(self, entry: Entry, txn: Txn, event: Any, peer: str, now_ms: int) -> None:
         handler = TABLE.get((entry.phase, type(event)))
@@ -515,7 +551,7 @@ class Directory:
     def _have_record(
         self, entry: Entry, txn: Txn, event: MemoryRead, peer: str, now_ms: int
     ) -> None:
-        """READING: main memory's record, or None."""
+        """Continue with the record that was read, or fetch a lost value from a sharer."""
         version = event.record.version if event.record is not None else 0
         if entry.sharers and version != entry.version:
             self.story.append(f"{now_ms}: {entry.key!r} txn {txn.id}: main memory has forgotten")
@@ -542,7 +578,10 @@ class Directory:
         self._finish_undone(entry, txn, event, now_ms)
 
     def _claim(self, entry: Entry, txn: Txn, now_ms: int) -> None:
-        """Whether the requester still knows the newest state: only then it may load."""
+        """Pass a load lease request on if the requester saw the current version of the key.
+
+        Otherwise the value has changed, and the requester is told to read it again.
+        """
         message = txn.message
         assert type(message) is GetClaim, message
         if message.version == entry.version:
@@ -563,7 +602,7 @@ class Directory:
     def _written(
         self, entry: Entry, txn: Txn, event: MemoryWritten, peer: str, now_ms: int
     ) -> None:
-        """WRITING -> GRANTED: the write is committed."""
+        """Respond to the requester now that the write is committed: WRITING -> GRANTED."""
         message = txn.message
         assert type(message) is GetExclusive, message
         entry.sharers.clear()
@@ -583,7 +622,11 @@ class Directory:
     def _write_failed(
         self, entry: Entry, txn: Txn, event: MemoryFailed, peer: str, now_ms: int
     ) -> None:
-        """Nothing happened: 503. Unknown: 504 to the client, and RESOLVING."""
+        """Fail the request with 503 if nothing was written, or with 504 if the outcome is unknown.
+
+        An unknown outcome moves the transaction to RESOLVING. If the write only deleted an expired
+        value, the client's own request had no effect and gets a 503.
+        """
         if not event.unknown:
             self._finish_undone(entry, txn, event, now_ms)
             return
@@ -610,7 +653,7 @@ class Directory:
         self._repeat(entry, txn, now_ms)
 
     def _resolved(self, entry: Entry, txn: Txn, event: MemoryRead, peer: str, now_ms: int) -> None:
-        """RESOLVING -> IDLE: the write has happened or never will; main memory says which."""
+        """Close the transaction, now that the fence has settled the write: RESOLVING -> IDLE."""
         self._learn(entry, event.record)
         self.story.append(f"{now_ms}: {entry.key!r} txn {txn.id}: resolved, {entry.version}")
         self._finish(entry, now_ms)
@@ -631,12 +674,12 @@ class Directory:
             self._advance(entry, txn, now_ms)
 
     def _fetched(self, entry: Entry, txn: Txn, event: FetchReply, peer: str, now_ms: int) -> None:
-        """FETCHING: the owner is a sharer now, or has no copy."""
+        """Continue with the value that a sharer sent, or remove the sharer if it had no copy."""
         del txn.waiting[peer]
         if event.version:
             assert entry.known, entry.key
             assert event.version == entry.version, (entry.key, event.version, entry.version)
-            # An Evict that was sent after this may have come before it.
+            # The sharer may already be gone: its later Evict can overtake this reply.
             entry.state = State.S if entry.sharers else State.I
             expires_ms = entry.expires_ms if entry.expires_ms < FOREVER_MS else 0
             txn.record = Record(event.value, event.version, event.content_type, expires_ms)
@@ -651,7 +694,7 @@ class Directory:
         self._advance(entry, txn, now_ms)
 
     def _advance(self, entry: Entry, txn: Txn, now_ms: int) -> None:
-        """Nobody is waited for any more."""
+        """Move the transaction to its next phase, once it no longer waits for any peer."""
         self._timed.pop(txn.id, None)
         txn.retry_ms = FOREVER_MS
         if entry.phase is Phase.INVALIDATING:
@@ -667,7 +710,7 @@ class Directory:
             assert entry.phase is Phase.GRANTED, (entry.key, entry.phase)
             self._finish(entry, now_ms)
 
-    # --- ends -------------------------------------------------------------------------------
+    # --- completing transactions ------------------------------------------------------------
 
     def _grant_read(self, entry: Entry, txn: Txn, now_ms: int) -> None:
         record = txn.record
@@ -701,9 +744,9 @@ class Directory:
         self, entry: Entry, txn: Txn, state: State, record: Record | None, now_ms: int
     ) -> Grant:
         message = txn.message
-        # A put's requester has the value already.
+        # Do not echo the value of a PUT: the requester already has it.
         echo = record is not None and not (type(message) is GetExclusive and message.op == PUT)
-        # Past its end it is negative, never 0, which would mean "no expiry".
+        # An expired value gets a negative TTL, never 0, which would mean "no expiry".
         ttl_left_ms = (entry.expires_ms - now_ms or -1) if entry.expires_ms < FOREVER_MS else 0
         return Grant(
             entry.key,
@@ -734,7 +777,10 @@ class Directory:
         self._finish(entry, now_ms)
 
     def _finish_undone(self, entry: Entry, txn: Txn, event: MemoryFailed, now_ms: int) -> None:
-        """Main memory has done nothing. If another node owns the slot, that one is to be asked."""
+        """Refuse a request that the backing store did not apply.
+
+        If an uncached directory has lost the slot, the requester is told to retry at the new owner.
+        """
         moved = event.lost and self.uncached
         code = "home_unavailable" if moved else event.code
         peer, boot, message = txn.peer, txn.boot, txn.message
@@ -744,19 +790,19 @@ class Directory:
         self._finish(entry, now_ms)
 
     def _finish(self, entry: Entry, now_ms: int) -> None:
-        """Close the transaction and begin the next request whose time is not over."""
+        """Close the transaction, and begin the next queued request that has not timed out."""
         assert entry.txn is not None, entry.key
         self._timed.pop(entry.txn.id, None)
         self.open_transactions -= 1
         entry.txn = None
         entry.phase = Phase.IDLE
         if self._draining is entry:
-            return  # the loop below, further up the stack, goes on: no recursion
+            return  # the loop below is already running further up the stack
         self._draining = entry
         while entry.queue and entry.txn is None:
             until_ms, peer, boot, message = entry.queue.popleft()
             if self.windows[peer].boot != boot:
-                continue  # its process is dead: nobody waits for an answer
+                continue  # the requester has restarted, so no response is expected
             why = self.why_not_serving(now_ms)
             if why:
                 self._turn_away(peer, boot, message, why, now_ms)
@@ -769,10 +815,10 @@ class Directory:
         self._forget_if_idle(entry)
 
     def _turn_away(self, peer: str, boot: str, message: Request, why: str, now_ms: int) -> None:
-        """Nothing is done here. Asking again helps if this home, or another node, soon serves."""
+        """Refuse a request with 503, and ask for a retry if some node will soon serve the key."""
         soon = not self._owns(message.key)
         if not self.withdrawn:
-            # Right after the start, others may still say that nobody has to wait for a lease.
+            # Just after a start, the peers' Hello messages may still cut the lease wait short.
             soon = soon or now_ms < self._started_ms + limits.CACHE_HAND_OVER_MS
             soon = soon or abs(now_ms - self.serving_from_ms) < limits.CACHE_HAND_OVER_MS
         code = "home_unavailable"
@@ -820,7 +866,7 @@ class Directory:
     def _ask_peers(
         self, entry: Entry, txn: Txn, messages: dict[str, CacheMessage], now_ms: int
     ) -> None:
-        """Send to each, and wait for all; with nobody to ask, go on at once."""
+        """Send each peer its message and wait for all replies. With no peers, advance at once."""
         if not messages:
             self._advance(entry, txn, now_ms)
             return
@@ -836,7 +882,7 @@ class Directory:
 
     def _repeat(self, entry: Entry, txn: Txn, now_ms: int) -> None:
         if entry.phase is Phase.RESOLVING:
-            txn.retry_ms = FOREVER_MS  # its answer sets the next one
+            txn.retry_ms = FOREVER_MS  # set again if this fence fails
             slot = self.slot_of(entry.key)
             self._out.append(FenceMemory(entry.key, txn.id, slot, txn.version))
             return
@@ -875,8 +921,11 @@ class Directory:
             entry.state = State.I
 
     def _forget_some(self, now_ms: int) -> None:
-        """Copies that end by themselves, with their TTL, lease or process, do not tell their home.
-        So it looks for them, at a few keys in turn."""
+        """Check the next few entries, and remove those that no node holds a copy of any more.
+
+        The sweep is needed because the home is not notified when a copy's TTL or lease expires, or
+        when its process dies.
+        """
         keys = self._to_look_at or list(self._entries)
         self._to_look_at = keys
         for key in keys[-LOOKED_AT:]:
@@ -897,7 +946,7 @@ class Directory:
         self._out.append(Send(peer, message))
 
     def check_invariants(self) -> None:
-        """Raise AssertionError when an entry contradicts itself."""
+        """Raise AssertionError if a directory entry is inconsistent."""
         self.claims.check_invariants()
         opened = sum(entry.txn is not None for entry in self._entries.values())
         assert opened == self.open_transactions, (opened, self.open_transactions)
@@ -920,7 +969,8 @@ def _has_conditions(message: GetExclusive) -> bool:
 
 
 def _rests_on_a_check(message: GetExclusive) -> bool:
+    """Return True if the write depends on the key's earlier state, which could be stale."""
     return message.op in (INCR, TOUCH) or bool(message.claim) or _has_conditions(message)
 
 
-TABLE: Final = _table()  # only here do its handlers exist
+TABLE: Final = _table()  # built last, because it refers to the methods of Directory

@@ -1,7 +1,8 @@
-"""What goes into the coherence cores and what comes out of them.
+"""The events that the coherence core consumes and the effects that it produces.
 
-`CacheNode.step(events, now_ms) -> list[Effect]`; `now_ms` is CLOCK_BOOTTIME in ms. Every memory
-effect is answered by exactly one of MemoryRead, MemoryWritten, MemoryFailed with its `txn`.
+The driver calls `CacheNode.step(events, now_ms)`, where `now_ms` is CLOCK_BOOTTIME in milliseconds,
+and executes the returned effects. It must complete every ReadMemory, WriteMemory, DeleteMemory and
+FenceMemory with exactly one MemoryRead, MemoryWritten or MemoryFailed that has the same `txn`.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from dss.core.mesi.messages import CacheMessage, Record
 
 
 class Receive(msgspec.Struct, frozen=True, gc=False):
-    """A message from `peer`, whose link proved that its process is `boot`."""
+    """A message arrived from `peer`. `boot` is the peer's boot id, as authenticated by the link."""
 
     peer: str
     boot: str
@@ -24,12 +25,12 @@ class Receive(msgspec.Struct, frozen=True, gc=False):
 
 
 class LinkUp(msgspec.Struct, frozen=True, gc=False):
-    """A link to `peer`, whose process is `boot`. A new boot means the old process is dead."""
+    """The link to `peer` came up. A changed `boot` proves that the peer's old process is dead."""
 
     peer: str
     boot: str
     hands_over: bool = False
-    """Its feature level is at least 3: it knows hand-overs, claims and TOUCH."""
+    """True if both nodes have feature level 3, which adds failover, load leases and TOUCH."""
 
 
 class LinkDown(msgspec.Struct, frozen=True, gc=False):
@@ -37,18 +38,18 @@ class LinkDown(msgspec.Struct, frozen=True, gc=False):
 
 
 class Tick(msgspec.Struct, frozen=True, gc=False):
-    """Time has passed."""
+    """A timer fired. The driver sends this event once `CacheNode.next_deadline_ms()` has passed."""
 
 
 class Read(msgspec.Struct, frozen=True, gc=False):
-    """A client reads `key`; answered by Answer with the same `ref`."""
+    """A client reads `key`. The core responds with a CacheResult that has the same `ref`."""
 
     ref: int
     key: str
 
 
 class Write(msgspec.Struct, frozen=True, gc=False):
-    """A client writes; fields as in GetExclusive."""
+    """A client writes `key`. GetExclusive documents the fields."""
 
     ref: int
     key: str
@@ -64,10 +65,12 @@ class Write(msgspec.Struct, frozen=True, gc=False):
 
 
 class ReadOrLoad(msgspec.Struct, frozen=True, gc=False):
-    """A client reads `key`, or is to be the one who loads it; answered like Read, with a claim.
+    """A client reads `key`, and wants the load lease if the value is missing or about to expire.
 
-    It is also to load a value that has at most `stale_ms` left. `load_ms`: how long the claim
-    lasts; `wait_ms`: how long the client waits while another one loads.
+    Attributes:
+        load_ms: the duration of the load lease.
+        wait_ms: how long the client waits while another client loads the value.
+        stale_ms: a value with at most this much TTL left counts as about to expire.
     """
 
     ref: int
@@ -78,7 +81,7 @@ class ReadOrLoad(msgspec.Struct, frozen=True, gc=False):
 
 
 class GiveBack(msgspec.Struct, frozen=True, gc=False):
-    """A client releases its claim. `failed`: its load ran and produced no value to store."""
+    """A client releases its load lease. `failed` is True if its load produced no value to store."""
 
     key: str
     claim: int
@@ -86,17 +89,23 @@ class GiveBack(msgspec.Struct, frozen=True, gc=False):
 
 
 class Claimed(msgspec.Struct, frozen=True, gc=False):
-    """Main memory knows this home; a number for each of its slots, above every version used."""
+    """The backing store has recorded this process as the owner of its slots.
+
+    `sequences` maps each slot to a number above every version ever used in that slot.
+    """
 
     sequences: dict[int, int]
 
 
 class Leave(msgspec.Struct, frozen=True, gc=False):
-    """This node is about to stop: others are to serve its keys (handover.py)."""
+    """This node starts a graceful shutdown and should hand its keys over to a successor."""
 
 
 class ClaimedAfter(msgspec.Struct, frozen=True, gc=False):
-    """Answer to ClaimAfter: as Claimed, of the slots that were still `home_boot`'s."""
+    """The result of TakeOverSlots.
+
+    `sequences` maps each slot that was taken over to a number above every version used in it.
+    """
 
     home: str
     home_boot: str
@@ -104,21 +113,25 @@ class ClaimedAfter(msgspec.Struct, frozen=True, gc=False):
 
 
 class ClaimAfterFailed(msgspec.Struct, frozen=True, gc=False):
-    """ClaimAfter has no answer: main memory may have done it."""
+    """TakeOverSlots failed or timed out. The backing store may have applied it nevertheless."""
 
     home: str
     home_boot: str
 
 
 class Beaten(msgspec.Struct, frozen=True, gc=False):
-    """Answer to Beat, if main memory has one. `lost`: the slot is another process's."""
+    """The result of a Heartbeat. `lost` is True if another process now owns the slot."""
 
     asked_ms: int
     lost: bool = False
 
 
 class Looked(msgspec.Struct, frozen=True, gc=False):
-    """Answer to Look: the `sequence` of the home's first slot; 0: `home_boot` does not own it."""
+    """The result of a ProbeSlot.
+
+    `sequence` is the sequence number of the home's first slot if process `home_boot` still owns
+    that slot, and 0 otherwise.
+    """
 
     home: str
     home_boot: str
@@ -126,11 +139,11 @@ class Looked(msgspec.Struct, frozen=True, gc=False):
     sequence: int
     asked_ms: int = 0
     own_sequence: int = 0
-    """The slot's, if the process that has asked owns it."""
+    """The slot's sequence number if the probing process owns the slot, and 0 otherwise."""
 
 
 class MemoryRead(msgspec.Struct, frozen=True, gc=False):
-    """Answer to ReadMemory and FenceMemory."""
+    """The result of ReadMemory or FenceMemory. `record` is None if the key has no value."""
 
     key: str
     txn: int
@@ -138,7 +151,7 @@ class MemoryRead(msgspec.Struct, frozen=True, gc=False):
 
 
 class MemoryWritten(msgspec.Struct, frozen=True, gc=False):
-    """Answer to WriteMemory and DeleteMemory. `existed`: the key had a value before."""
+    """The result of WriteMemory or DeleteMemory. `existed` is True if the key had a value."""
 
     key: str
     txn: int
@@ -146,7 +159,12 @@ class MemoryWritten(msgspec.Struct, frozen=True, gc=False):
 
 
 class MemoryFailed(msgspec.Struct, frozen=True, gc=False):
-    """`unknown`: it may have happened, now or later. `lost`: another process is this home now."""
+    """An operation on the backing store failed.
+
+    Attributes:
+        unknown: the operation may have been applied, or may still be applied later.
+        lost: another process now owns the key's slot.
+    """
 
     key: str
     txn: int
@@ -208,8 +226,10 @@ class DeleteMemory(msgspec.Struct, frozen=True, gc=False):
 
 
 class FenceMemory(msgspec.Struct, frozen=True, gc=False):
-    """Make every write up to `version` in the slot that has not happened yet impossible, and
-    read the key, in one step."""
+    """Fence off a write whose outcome is unknown, and read the key in the same atomic step.
+
+    Afterwards, the backing store rejects every write in the slot with a version up to `version`.
+    """
 
     key: str
     txn: int
@@ -218,18 +238,22 @@ class FenceMemory(msgspec.Struct, frozen=True, gc=False):
 
 
 class Claim(msgspec.Struct, frozen=True, gc=False):
-    """Become the owner of this node's slots, however long it takes; answered by Claimed."""
+    """Acquire this node's slots in the backing store. The driver retries until it succeeds."""
 
 
 class ClaimAfter(msgspec.Struct, frozen=True, gc=False):
-    """Become the owner of those slots of `home` that its process `home_boot` still owns."""
+    """Acquire the slots of `home` that its process `home_boot` still owns in the backing store."""
 
     home: str
     home_boot: str
 
 
 class Beat(msgspec.Struct, frozen=True, gc=False):
-    """Raise the slot's sequence to `version` if it is still this process's; answered by Beaten."""
+    """Show that this home is alive by raising the slot's sequence number to `version`.
+
+    The write succeeds only if this process still owns the slot. The driver responds with a
+    HeartbeatResult, unless the backing store is unavailable.
+    """
 
     slot: int
     version: int
@@ -237,8 +261,10 @@ class Beat(msgspec.Struct, frozen=True, gc=False):
 
 
 class Look(msgspec.Struct, frozen=True, gc=False):
-    """See whether `home_boot` still owns the first slot of `home`, and beats; answered by Looked,
-    if main memory has an answer."""
+    """Read the owner and sequence number of the first slot of `home`, to check its heartbeat.
+
+    The driver responds with a ProbeResult, unless the backing store is unavailable.
+    """
 
     home: str
     home_boot: str
@@ -246,10 +272,10 @@ class Look(msgspec.Struct, frozen=True, gc=False):
 
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
-    """The end of a client's request. Below 400: done, with the value and version.
+    """The result of the client request numbered `ref`.
 
-    `status`: 200 read or written, 201 created, 204 deleted, 404, 409, 412, 422, 429, 503, 504.
-    `ttl_left_ms` 0: the value has no end.
+    `status` is an HTTP status: 200 (read or written), 201 (created), 204 (deleted), or one of the
+    errors 404, 409, 412, 422, 429, 503 and 504. `ttl_left_ms` is 0 if the value has no TTL.
     """
 
     ref: int
@@ -262,13 +288,17 @@ class Answer(msgspec.Struct, frozen=True, gc=False):
     retry_after_ms: int = 0
     ttl_left_ms: int = 0
     claim: int = 0
-    """Above 0: whoever asked is the one to load the value."""
+    """The token of the load lease that was granted to the client, or 0 if none was granted."""
     key: str = ""
-    """That of the claim."""
+    """The key of the load lease, so that the driver can release it if the client has disconnected.
+    """
 
 
 class AskBack(msgspec.Struct, frozen=True, gc=False):
-    """A near client is to drop this key, and then to say this number. None: all keys (near.py)."""
+    """Tell a client to drop `key` from its near cache, or all keys if `key` is None.
+
+    The client acknowledges by sending `number` back.
+    """
 
     client: int
     number: int

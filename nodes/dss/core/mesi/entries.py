@@ -1,7 +1,4 @@
-"""What a home keeps: its keys, the open transaction of each, and what it knows of its peers.
-
-What must not live here: what is done with them (directory.py).
-"""
+"""The directory's data structures: entries, transactions, load leases, deduplication windows."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from dss.core.mesi.states import Phase, State
 
 
 class Window:
-    """Which request ids of one peer's process have been seen: a duplicate does nothing."""
+    """The request ids seen from one process of a peer, used to drop duplicate requests."""
 
     __slots__ = ("boot", "floor", "seen")
 
@@ -23,11 +20,12 @@ class Window:
         self.seen: dict[int, None] = {}
 
     def is_new(self, request: int, floor: int) -> bool:
+        """Record the request id. Return True unless it was seen before or is below the floor."""
         if request < self.floor or request in self.seen:
             return False
         if floor > self.floor:
             self.floor = floor
-            # Ids arrive nearly in order, so the ones below the floor stand in front.
+            # Ids arrive nearly in order, so those below the floor are at the front of the dict.
             while self.seen:
                 oldest = next(iter(self.seen))
                 if oldest >= floor:
@@ -61,12 +59,12 @@ class Txn:
         self.version = 0
         self.created = False
         self.waiting: dict[str, CacheMessage] = {}
-        """Peers that have not answered yet, and what to repeat to them."""
+        """The peers that have not replied yet, each with the message to retransmit to it."""
         self.retry_ms = FOREVER_MS
 
 
 class Waiter:
-    """A request for a claim that another one has."""
+    """A request that waits for a load lease held by another client."""
 
     __slots__ = ("boot", "end_ms", "entry", "message", "peer")
 
@@ -79,7 +77,7 @@ class Waiter:
 
 
 class Claim:
-    """Somebody loads the key's value."""
+    """One client's right to load a key's value and store it. `number` is the lease's token."""
 
     __slots__ = ("end_ms", "entry", "number", "overdue", "since", "waiters")
 
@@ -89,16 +87,20 @@ class Claim:
         self.entry = entry
         self.number = number
         self.since = since
-        """The first claim since the key was written, or one was given back: its value is stored if
-        it comes before the others'."""
+        """The oldest token that can still store a value. It is below `number` if earlier leases
+        timed out without being released.
+        """
         self.overdue = False
         self.end_ms = end_ms
         self.waiters = waiters
-        """In the order in which they get it."""
+        """The requests that wait for this lease, in FIFO order."""
 
 
 class Entry:
-    """A key at its home. `known`: `version` and `expires_ms` are what main memory has."""
+    """The directory's state for one key.
+
+    `version` and `expires_ms` match the backing store only while `known` is True.
+    """
 
     __slots__ = (
         "claim",
@@ -119,13 +121,14 @@ class Entry:
         self.phase = Phase.IDLE
         self.state = State.I
         self.sharers: dict[str, tuple[int, int]] = {}
-        """node -> (transaction that granted the copy, number of the node's lease then)."""
+        """Maps each sharer to (id of the granting transaction, its lease's number at that time)."""
         self.known = False
         self.learnt_txn = 0
-        """The transaction that has made it known."""
+        """The id of the transaction that last read or wrote `version` and `expires_ms`."""
         self.version = 0
         self.expires_ms = FOREVER_MS
         self.txn: Txn | None = None
         self.claim: Claim | None = None
         self.queue: deque[tuple[int, str, str, Request]] | None = None
-        """(give up at, node, its process, request). None when nobody waits, as in lines.py."""
+        """The waiting requests as (deadline, peer, boot id, request). None if empty, to save RAM.
+        """

@@ -1,10 +1,10 @@
-"""Which copy goes when the cache is full: SIEVE, by bytes.
+"""SIEVE eviction, with a capacity in bytes.
 
-One queue in order of insertion and a hand that moves from old to new: a line read since the hand
-last passed is spared once, the first other one goes. A hit only sets a flag, so that it costs
-nothing. Source: Zhang et al., "SIEVE is Simpler than LRU" (NSDI 2024).
+Lines form one queue in insertion order, and a hand moves from the oldest to the newest. A line that
+was read since the hand last passed is spared once, and the first unread line is evicted. A hit only
+sets a flag, which keeps reads cheap.
 
-What must not live here: what a line means.
+Source: Zhang et al., "SIEVE is Simpler than LRU" (NSDI 2024).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 
 class Link:
-    """A place in the queue. `visited` is set by a hit."""
+    """A node in the doubly linked eviction queue. A cache hit sets `visited`."""
 
     __slots__ = ("newer", "older", "size", "visited")
 
@@ -25,10 +25,10 @@ class Link:
 
 
 class Sieve:
-    """The queue of all copies and its byte count.
+    """The eviction queue of all copies, and their total size.
 
     Args:
-        capacity_bytes: `victim` names lines as long as more than this is held.
+        capacity_bytes: `victim` returns lines to evict while the total size exceeds this limit.
     """
 
     __slots__ = ("_hand", "_newest", "_oldest", "capacity_bytes", "count", "held_bytes")
@@ -42,7 +42,7 @@ class Sieve:
         self._hand: Link | None = None
 
     def add(self, link: Link, size: int) -> None:
-        """Put a line of `size` bytes at the new end."""
+        """Append a line of `size` bytes at the newest end of the queue."""
         link.size = size
         link.visited = False
         link.newer = None
@@ -56,7 +56,7 @@ class Sieve:
         self.count += 1
 
     def remove(self, link: Link) -> None:
-        """Take a line out, wherever it stands."""
+        """Unlink a line from any position in the queue."""
         if self._hand is link:
             self._hand = link.newer
         if link.newer is not None:
@@ -73,9 +73,9 @@ class Sieve:
         link.size = 0
 
     def victim(self, evictable: Callable[[Link], bool]) -> Link | None:
-        """The next line to go, or None: it all fits, or nothing may go.
+        """Return the next line to evict, or None if the cache fits or no line is evictable.
 
-        Two rounds suffice: the first clears every flag.
+        Two passes over the queue are enough, because the first one clears every `visited` flag.
         """
         if self.held_bytes <= self.capacity_bytes:
             return None

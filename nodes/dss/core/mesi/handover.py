@@ -1,33 +1,36 @@
-"""A planned stop: while a home is away, another cache node stands in for it.
+"""Graceful shutdown: a home hands its keys over to a successor, which serves them until it returns.
 
-    H, which stops                     every other node A                G, one of them
-    uncached from now on; its agent
-    gives all its copies up
-    Leaving ------------------------>  ends its copies from H, keeps
-                                       none any more; H's copies are
-                                       gone
-            <------------------ Noted
-    waits for all, or for the end of
-    their leases; serves meanwhile
-    TakeOver --------------------------------------------------------->  claims H's slots, if they
-                                                                         are still this process's
-                                       asks G for H's keys  <----------  StandsIn
-            <----------- Noted(moved)
-    has answered all that it was
-    asked: it may go
+Theory of operation
+-------------------
 
-H's next process waits until no copy from the one before can be read: every node says so (Forgot),
-or a lease has passed. G goes on meanwhile. Then that process claims what it finds, and says Serves.
+    Home H, shutting down              Every other node                  Successor G
+    becomes uncached and
+    drops its own copies
+    Leaving ------------------------>  drops its copies from H
+            <------------ HandoverAck
+    keeps serving, and waits for
+    all acks or for the leases
+    to expire
+    HandoverRequest -------------------------------------------------->  acquires H's slots, if H's
+                                                                         process still owns them
+                                       routes H's keys to G  <---------  FailoverStarted
+            <----- HandoverAck(moved)
+    finishes its open
+    transactions and exits
 
-Main memory decides at each operation who may do it, H or G or H's next process, and all that is
-kept of a key meanwhile is there. So none of these messages needs to come, or to come in time:
-without them a request is refused, has done nothing, and is asked again.
+H must wait before it sends HandoverRequest, because G does not know H's sharers and could not
+invalidate their copies.
 
-No copy may be readable when G begins, because G will not ask for its end: that is what H waits for.
+H's next process waits until no copy from its predecessor is readable: either every node has sent
+Hello, or one lease has passed. G keeps serving meanwhile. The new process then acquires the slots,
+whichever process owns them, and broadcasts Serving.
 
-Every connected cache node must know these messages, else the home stops without a stand-in. So it
-does when anything here takes too long: it goes on serving until it ends. What must not live here:
-copies (agent.py), transactions (directory.py).
+Safety does not depend on these messages arriving. During a handover no values are cached, and the
+backing store checks the slot's owner in every operation. A request that reaches the wrong node is
+refused without effect, and is retried.
+
+If a legacy node is connected or the handover times out, H keeps serving until it exits, and no
+successor is appointed.
 """
 
 from __future__ import annotations
@@ -64,26 +67,27 @@ from dss.core.mesi.standin import StandIn
 
 
 class Stage(IntEnum):
-    """How far this node's own planned stop is."""
+    """The progress of this node's own graceful shutdown."""
 
     STAYS = 0
     CLEARING = 1
-    """Copies from here may be readable elsewhere."""
+    """Waiting until no other node can read a copy granted by this home."""
     ASKED = 2
-    """A node has been asked to stand in."""
+    """A HandoverRequest has been sent to the chosen successor."""
     MOVING = 3
-    """It does; not every node has said yet that it asks there."""
+    """The successor is serving. Waiting for the other nodes to confirm that they route to it."""
     OVER = 4
-    """This node may end: its keys are served elsewhere, or that is not to be had."""
+    """This node may exit: the handover has finished or was abandoned."""
 
 
 class HandOver:
-    """One node's part in planned stops: its own, and those of others.
+    """Runs this node's graceful shutdown and startup, and its part in those of its peers.
 
     Args:
-        own: the directory of this node's own keys; `agent`: this node's.
-        home_of: key -> node id of its home.
-        peers: all other cache nodes; None: they are not known.
+        own: the directory of this node's own keys.
+        agent: this node's agent.
+        home_of: maps a key to the node id of its home.
+        peers: the ids of all other cache nodes, or None if they are unknown.
     """
 
     def __init__(
@@ -96,7 +100,8 @@ class HandOver:
     ) -> None:
         self.stage = Stage.STAYS
         self.stand_ins: dict[str, StandIn] = {}
-        """By home. One that has ended goes when all that it has begun is answered."""
+        """The failover homes on this node, by home. An ended one stays until its requests finish.
+        """
         self._own = own
         self._agent = agent
         self._home_of = home_of
@@ -104,35 +109,41 @@ class HandOver:
         self._links: dict[str, LinkUp] = {}
         self._leaving: dict[str, None] = {}
         self._readers = None if peers is None else dict.fromkeys(peers)
-        """Who may still read copies from the process before this one; None: a lease tells."""
+        """The peers that may still read copies granted by this node's previous process.
+
+        With None, `serving_from_ms` of the directory alone decides when those copies are gone.
+        """
         self._claiming = False
         self._announced = False
         self.heir = ""
-        """The node that stands in for this one."""
+        """The id of the node that has taken over this node's keys, or "" if none has."""
         self._asked = ""
         self._moving: dict[str, None] = {}
-        """Nodes that may still ask this one for its keys."""
+        """The nodes that may still send requests for this home's keys here."""
         self._moved: dict[str, str] = {}
-        """Nodes that do not, and their processes: they may say so before the heir does."""
+        """The boot ids of the nodes that already route to the successor, by node id.
+
+        Their acks can arrive before the successor's own announcement.
+        """
         self._deadline_ms = FOREVER_MS
         self._out: list[Effect] = []
 
-    # --- what the node reads ----------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------
 
     def directory_of(self, key: str) -> Directory:
-        """The one that serves `key` here, or says that none does."""
+        """Return the directory on this node that handles requests for `key`, or refuses them."""
         if not self.stand_ins:
             return self._own
         return self.stand_ins.get(self._home_of(key), self._own)
 
     @property
     def stands_in_for(self) -> list[str]:
-        """Homes whose keys this node serves."""
+        """The ids of the homes whose keys this node is serving as their successor."""
         return sorted(home for home, at in self.stand_ins.items() if at.home_boot)
 
     @property
     def rests(self) -> bool:
-        """Nothing happens here until a link, a message or a claim changes, or this node leaves."""
+        """True if no startup, shutdown or failover is in progress, so `advance` can be skipped."""
         return (
             self._announced and self.stage is Stage.STAYS and not self.stand_ins and not self._out
         )
@@ -160,13 +171,13 @@ class HandOver:
     # --- events -----------------------------------------------------------------------------
 
     def on_link_up(self, event: LinkUp) -> None:
-        """Tell the peer what it has missed."""
+        """Send a newly connected peer the announcements that it may have missed."""
         known = self._links.get(event.peer)
         self._links[event.peer] = event
         if known is None or known.boot != event.boot:
             self._leaving.pop(event.peer, None)
         if not event.hands_over:
-            self._end_stand_in(event.peer, event.boot)  # it will not say when it serves
+            self._end_stand_in(event.peer, event.boot)  # a legacy node never sends Serving
             return
         self._send(event.peer, Forgot(self._own.epoch, event.boot, self._agent.lease_ms))
         for home in self.stands_in_for:
@@ -183,7 +194,7 @@ class HandOver:
             self._ask_heir()
 
     def on_leave(self, now_ms: int) -> None:
-        """This node is about to stop."""
+        """Start the handover, or skip it if this home is not serving or cannot have a successor."""
         if self.stage is not Stage.STAYS:
             return
         able = self._links and all(link.hands_over for link in self._links.values())
@@ -197,7 +208,7 @@ class HandOver:
         self._tell(Leaving(self._own.epoch, self._own.boot))
 
     def on_message(self, event: Receive, now_ms: int) -> None:
-        """From a peer; what it says of a process that is gone changes nothing."""
+        """Handle a handover message. Ignore it if the sending process is no longer connected."""
         message, peer = event.message, event.peer
         link = self._links.get(peer)
         if link is None or link.boot != event.boot or message.epoch != self._own.epoch:
@@ -225,11 +236,14 @@ class HandOver:
             self._agent.on_serves(peer, now_ms)
 
     def stand_in(self, home: str, boot: str, sequences: dict[int, int], now_ms: int) -> None:
-        """Serve these slots of a home whose copies have all ended, and say so."""
+        """Start serving the given slots of `home`, and announce it to all peers.
+
+        The caller guarantees that no copy granted by that home is still readable.
+        """
         if self.stage is not Stage.STAYS:
             return
         if not self._agent.routes.may_stand_in(home, boot):
-            return  # the home is back, and has said so: nothing would end this stand-in
+            return  # the home has already sent Serving, so nothing would end this failover
         if home not in self.stand_ins:
             self.stand_ins[home] = StandIn(self._own)
         self.stand_ins[home].begin(boot, Claimed(sequences))
@@ -238,13 +252,13 @@ class HandOver:
         self._tell(StandsIn(self._own.epoch, home, boot))
 
     def on_claim_after_failed(self, event: ClaimAfterFailed) -> None:
-        """Try again until the home's next process is here."""
+        """Retry taking over the slots, unless the home's next process has connected."""
         link = self._links.get(event.home)
         if self.stage is Stage.STAYS and (link is None or link.boot == event.home_boot):
             self._out.append(ClaimAfter(event.home, event.home_boot))
 
     def look(self, now_ms: int) -> None:
-        """Go on where something has come about; after every event."""
+        """Advance the startup, the failover homes and the shutdown. Called after every event."""
         if self.stage is Stage.STAYS and not self._announced:
             self._begin(now_ms)
         if self.stand_ins:
@@ -257,7 +271,7 @@ class HandOver:
             return
         if self.stage is Stage.CLEARING:
             if not self._heirs():
-                self.stage = Stage.OVER  # all stop: nobody is left to wait for
+                self.stage = Stage.OVER  # every peer is shutting down too
             elif self._own.copies_until_ms() <= now_ms:
                 self._ask_heir()
         if self.stage is Stage.MOVING and not self._moving and not self._own.open_transactions:
@@ -269,9 +283,9 @@ class HandOver:
     # --- steps ------------------------------------------------------------------------------
 
     def _begin(self, now_ms: int) -> None:
-        """Claim this home's slots once no copy from the process before can be read; then serve.
+        """Acquire this home's slots once the previous process's copies are gone, then announce it.
 
-        A stand-in serves them until then.
+        If there is a successor, it serves the keys until then.
         """
         own = self._own
         if self._readers is not None and not self._readers:
@@ -287,7 +301,7 @@ class HandOver:
             self._agent.on_serves(own.me, now_ms)
 
     def _heirs(self) -> list[str]:
-        """Who may stand in, in the order of their names, from this node's on."""
+        """Return the possible successors in ring order by name, starting after this node."""
         here = [
             peer
             for peer, link in self._links.items()
@@ -335,7 +349,7 @@ class HandOver:
             stand_in.end()
 
     def _tell(self, message: HandOverMessage) -> None:
-        """Every node that knows these messages."""
+        """Send `message` to every connected peer that supports failover."""
         for peer, link in self._links.items():
             if link.hands_over:
                 self._send(peer, message)
@@ -344,7 +358,7 @@ class HandOver:
         self._out.append(Send(peer, message))
 
     def check_invariants(self) -> None:
-        """Raise AssertionError when this node's parts contradict each other."""
+        """Raise AssertionError if a failover home or a home that is handing over allows caching."""
         for home, stand_in in self.stand_ins.items():
             assert stand_in.uncached, home
             stand_in.check_invariants()

@@ -1,7 +1,8 @@
-"""Both ends of the leases under which copies live; agent.py and directory.py say what they mean.
+"""Copy leases, as tracked by the node that holds the copies and by the home that granted them.
 
-A lease ends where the copies are before it ends at their home: clocks run apart, and both are read
-as whole ms. What must not live here: copies, and what nodes say to each other.
+A lease must expire at the holder before it expires at the home. Clocks drift and are read in whole
+milliseconds, so the holder shortens the lease by a safety margin and the home lengthens it.
+agent.py explains how the protocol uses the leases.
 """
 
 from __future__ import annotations
@@ -14,16 +15,16 @@ from dss.core.mesi.lines import Counters, Lease
 
 DRIFT_PPM: Final = 1_000
 CLOCK_GRAIN_MS: Final = 2
-"""Both clocks are read as whole ms: the home waits this much longer."""
+"""Extra time that the home waits, because both clocks are rounded to whole milliseconds."""
 
 
 class Leases:
-    """Those of one node's copies, one for each home.
+    """The copy leases that one node holds, one for each home.
 
     Args:
         me: this node's id.
-        lease_ms: its own length of a lease.
-        counters, story: those of its agent.
+        lease_ms: this node's configured lease length.
+        counters, trace: the agent's counters and trace, which record expired leases.
     """
 
     def __init__(self, me: str, lease_ms: int, counters: Counters, story: deque[str]) -> None:
@@ -31,9 +32,9 @@ class Leases:
         self._me = me
         self._lease_ms = here_ms(lease_ms)
         self.own_until_ms = FOREVER_MS
-        """How long this node's home may trust its own copies (tenure.py)."""
+        """The expiry of this node's ownership lease, which covers the copies of its own keys."""
         self._lengths_ms: dict[str, int] = {}
-        """Of homes whose lease is shorter."""
+        """The lease length for each home that has announced one, capped at this node's own."""
         self._counters = counters
         self._story = story
 
@@ -41,11 +42,11 @@ class Leases:
         return self._lengths_ms.get(home, self._lease_ms)
 
     def on_length_of(self, home: str, lease_ms: int) -> None:
-        """How long that home counts on copies; it does not ask for their end after that."""
+        """Record the home's lease length. The home stops invalidating a copy after that time."""
         self._lengths_ms[home] = min(self._lease_ms, here_ms(lease_ms))
 
     def at(self, home: str, now_ms: int) -> Lease:
-        """The lease that a copy asked for now would join: a fresh one after a gap."""
+        """Return the current lease from `home`, replacing it with a new one if it has expired."""
         lease = self.by_home.get(home)
         if lease is None or now_ms >= lease.end_ms > 0:
             if lease is not None and lease.lines:
@@ -55,10 +56,10 @@ class Leases:
         return lease
 
     def extend(self, home: str, sent_ms: int, now_ms: int) -> Lease:
-        """The home has answered what was sent then."""
+        """Extend the lease, counting from `sent_ms`, the send time of a confirmed request."""
         lease = self.at(home, now_ms)
         if home == self._me:
-            lease.end_ms = self.own_until_ms  # home and copies live and die together
+            lease.end_ms = self.own_until_ms  # local copies follow the ownership lease
             lease.renew_at_ms = FOREVER_MS
         elif sent_ms + self.length_ms(home) > lease.end_ms:
             lease.end_ms = sent_ms + self.length_ms(home)
@@ -66,14 +67,17 @@ class Leases:
         return lease
 
     def end(self, home: str) -> None:
-        """No copy from it is read any more."""
+        """Expire the lease from `home` immediately, which makes all its copies unreadable."""
         lease = self.by_home.pop(home, None)
         if lease is not None:
-            lease.end_ms = 0  # the lines have it, too
+            lease.end_ms = 0  # the lines still refer to this object
 
 
 class PeerLease:
-    """All copies of one node from this home. `number` grows at every gap."""
+    """The home's record of one node's copy lease.
+
+    `number` increases whenever the lease is interrupted, which marks all earlier copies as expired.
+    """
 
     __slots__ = ("end_ms", "number")
 
@@ -83,10 +87,10 @@ class PeerLease:
 
 
 class PeerLeases:
-    """Those that one home has given, one for each node.
+    """The copy leases that one home has granted, one for each node.
 
     Args:
-        me: the home's node id: copies there need no lease.
+        me: the home's node id. The home's own copies need no copy lease.
     """
 
     def __init__(self, me: str, lease_ms: int) -> None:
@@ -107,7 +111,7 @@ class PeerLeases:
         lease.end_ms = max(lease.end_ms, now_ms + self.length_ms)
 
     def end(self, peer: str) -> None:
-        """No copy that was granted to it is readable any more."""
+        """Expire the lease of `peer` immediately, because it no longer reads its copies."""
         lease = self.of(peer)
         lease.number += 1
         lease.end_ms = 0
@@ -116,18 +120,17 @@ class PeerLeases:
         return peer == self._me or now_ms < self.of(peer).end_ms
 
     def until_ms(self) -> int:
-        """When the last one ends, but for the home's own."""
+        """Return the time at which the last lease of another node expires."""
         return max(
             (lease.end_ms for peer, lease in self._by_peer.items() if peer != self._me), default=0
         )
 
 
 def here_ms(length_ms: int) -> int:
-    """How long a lease, or a value that ends, holds for whoever has it: less than for others, as
-    clocks may differ."""
+    """Return how long the holder may rely on a lease or TTL: its length minus the drift margin."""
     return length_ms * (1_000_000 - DRIFT_PPM) // 1_000_000 - 1
 
 
 def there_ms(lease_ms: int) -> int:
-    """How long others wait for its end."""
+    """Return how long other nodes must wait for a lease to expire: its length plus the margin."""
     return (lease_ms * (1_000_000 + DRIFT_PPM) + 999_999) // 1_000_000 + CLOCK_GRAIN_MS

@@ -1,7 +1,4 @@
-"""What an agent keeps: copies of keys, the leases they live under, the requests it has open.
-
-What must not live here: what is done with them (agent.py).
-"""
+"""The agent's data structures: cache lines, their leases, and pending requests."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ from dss.core.mesi.states import State
 
 
 class Lease:
-    """The life of all copies from one home, up to its first gap."""
+    """The lease shared by all copies from one home. Once expired, it is replaced, never renewed."""
 
     __slots__ = ("end_ms", "lines", "renew_at_ms")
 
@@ -29,7 +26,7 @@ class Lease:
 
 
 class Parked:
-    """An operation that waits for news of who serves its key: nothing has been done about it."""
+    """A request that is held here until some node serves its key. It has had no effect yet."""
 
     __slots__ = ("asking", "home", "until_ms")
 
@@ -40,7 +37,7 @@ class Parked:
 
 
 class Pending:
-    """The one request that a line has open, at its home or at the home's stand-in."""
+    """A line's request that has been sent to the home or its successor and awaits the response."""
 
     __slots__ = (
         "asking",
@@ -73,7 +70,7 @@ class Pending:
 
 
 class Line(Link):
-    """One key here. Data is meaningful in S, E, M and S_M only."""
+    """This node's state for one key. The value is valid only in states S, E, M and S_M."""
 
     __slots__ = (
         "before",
@@ -102,13 +99,13 @@ class Line(Link):
         self.expires_ms = FOREVER_MS
         self.lease: Lease = NO_LEASE
         self.loading_until_ms = 0
-        """A value that is about to end is taken to be loaded by somebody until then."""
+        """Until this time, reads assume that another client is refreshing the expiring value."""
         self.pending: Pending | None = None
         self.waiting: deque[Asking] | None = None
-        """None when nobody waits: an empty deque would be the largest part of a small copy."""
+        """The queued operations. None if empty, because a deque is larger than a small copy."""
 
     def ttl_left_ms(self, now_ms: int) -> int:
-        """Of a copy that may be read; 0: it has no end."""
+        """Return the remaining TTL of a readable copy (at least 1), or 0 if it has no TTL."""
         return max(1, self.expires_ms - now_ms) if self.expires_ms < FOREVER_MS else 0
 
 
@@ -116,7 +113,7 @@ NO_LEASE: Final = Lease()
 
 
 class Counters(msgspec.Struct):
-    """Since start. Shown by `/v1/cache:stats` and as metrics."""
+    """Event counts since the node started. `/v1/cache:stats` and the metrics use these names."""
 
     hits: int = 0
     misses: int = 0
@@ -126,4 +123,4 @@ class Counters(msgspec.Struct):
     lapsed: int = 0
     near_silent: int = 0
     unknown: int = 0
-    """Copies that their home did not know of."""
+    """The number of copies that the audit found missing from their home's directory."""

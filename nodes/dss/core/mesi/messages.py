@@ -1,10 +1,11 @@
-"""The coherence protocol's messages: frozen structs, encoded by position. A new field goes last.
+"""The messages of the coherence protocol.
 
-Every message names its key, the ring epoch, the home's boot, and (as far as they exist yet) the
-home's transaction and the requester's request, so that late and duplicate ones can be told apart.
-The sender is not in the message: the link that carried it proved node and boot.
+They are frozen structs encoded by position, so a new field must go last and have a default.
 
-What must not live here: behaviour.
+The common fields let a receiver recognise late and duplicate messages: `epoch` is the epoch of the
+hash ring, `home_boot` is the boot id of the home's process, `txn` is the home's transaction id, and
+`request` is the requester's request id. Messages do not name their sender, because the link has
+already authenticated the sender's node id and boot id.
 """
 
 from __future__ import annotations
@@ -17,18 +18,22 @@ PUT: Final = 0
 DELETE: Final = 1
 INCR: Final = 2
 TOUCH: Final = 3
-"""Gives a value another end, without sending it."""
+"""The write operation that sets a new TTL without sending the value."""
 
 TAGS: Final = "; dss-tags="
-"""In a stored content type: what follows are the value's tags (api/cache_tags.py). A counter keeps
-them when it is added to."""
+"""Separates a stored content type from the value's tags, which follow it. An increment keeps the
+counter's tags.
+"""
 
 ANY_VERSION: Final = -1
 """`*` in If-Match / If-None-Match: any existing version."""
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A value as main memory has it. `expires_ms` is on the reader's CLOCK_BOOTTIME; 0: never."""
+    """A value as held by the backing store.
+
+    `expires_ms` is the expiry time on the reading node's CLOCK_BOOTTIME, or 0 if there is no TTL.
+    """
 
     value: bytes
     version: int
@@ -40,7 +45,11 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class GetShared(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """Read. `floor`: no request below it is open any more; `wait_ms`: give up after this."""
+    """A request to read a key.
+
+    The sender has no pending request with an id below `floor`, so the home can trim its
+    deduplication window. The request times out after `wait_ms`.
+    """
 
     key: str
     epoch: int
@@ -51,12 +60,19 @@ class GetShared(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class GetExclusive(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """Write, with the write itself, so that conditions are checked inside the transaction.
+    """A request to write a key. It carries the write, so the home can check conditions atomically.
 
-    `ttl_ms` 0: no expiry. `delta` is INCR's. `if_match`/`if_none_match`: versions, or
-    ANY_VERSION; None: no condition. INCR with `keep_end`: `ttl_ms` is for a counter that it makes.
-    `claim`: written only while this claim is open. `count`: of the writes that this one stands for;
-    it uses up as many versions, and is told the last.
+    The first six fields are those of GetShared.
+
+    Attributes:
+        op: PUT, DELETE, INCR or TOUCH.
+        ttl_ms: the new TTL, or 0 for none.
+        if_match, if_none_match: versions, or ANY_VERSION. None means no condition.
+        delta: the amount that INCR adds.
+        keep_ttl: for INCR, apply `ttl_ms` only if the counter does not exist yet.
+        claim: if not 0, write only while this load lease is still valid.
+        count: the number of client writes combined into this request. The home allocates that many
+            versions and returns the last one.
     """
 
     key: str
@@ -78,6 +94,8 @@ class GetExclusive(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False
 
 
 class InvalidateAck(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
+    """The reply to Invalidate: the sender has dropped its copy."""
+
     key: str
     epoch: int
     home_boot: str
@@ -85,7 +103,7 @@ class InvalidateAck(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=Fals
 
 
 class FetchReply(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """Answer to Downgrade. `version` 0: there is no copy here any more."""
+    """The reply to Downgrade, with the value. `version` is 0 if the sender no longer has a copy."""
 
     key: str
     epoch: int
@@ -97,7 +115,7 @@ class FetchReply(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
 
 class GrantAck(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """Ends the transaction. `kept` False: no copy is held here."""
+    """Acknowledges a Grant and ends the transaction. `kept` is True if the sender kept a copy."""
 
     key: str
     epoch: int
@@ -107,7 +125,7 @@ class GrantAck(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
 
 class Evict(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """The copy granted by `txn` is gone."""
+    """Notifies the home that the sender evicted the copy granted by transaction `txn`."""
 
     key: str
     epoch: int
@@ -116,7 +134,7 @@ class Evict(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """Keep all copies from this home alive. Every request renews likewise."""
+    """Renews the sender's lease on all its copies from this home, as any other request does."""
 
     epoch: int
     home_boot: str
@@ -127,10 +145,14 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
-    """The request is done. `state` 0 (I): no copy may be kept, and no ack is wanted.
+    """The home's response to a successful read or write.
 
-    `version` 0 with state I: the key was deleted. `ttl_left_ms` 0: no expiry. `boot`: of the
-    process that asked (request ids start anew in each).
+    Attributes:
+        state: the state in which the requester may keep a copy. With 0 (I), it may keep none and
+            sends no GrantAck.
+        version: the value's version, or 0 after a delete.
+        ttl_left_ms: the remaining TTL, or 0 if the value has none.
+        boot: the requester's boot id. Request ids restart at 1 in each process.
     """
 
     key: str
@@ -148,7 +170,7 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
 
 
 class Refuse(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
-    """The request failed with an HTTP status and a stable code; see STATUSES in directory.py."""
+    """The home's response to a failed request, with an HTTP status and a stable error code."""
 
     key: str
     epoch: int
@@ -162,11 +184,13 @@ class Refuse(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
     retry_after_ms: int = 0
     boot: str = ""
     ask_again: bool = False
-    """Nothing was done: another node serves the key now, or this one will within a moment."""
+    """True if the request had no effect and the agent should resend it, because another node now
+    serves the key or this node soon will.
+    """
 
 
 class Invalidate(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
-    """Destroy the copy, and keep none from a transaction before `txn`."""
+    """Orders a sharer to drop its copy and to keep none granted by a transaction before `txn`."""
 
     key: str
     epoch: int
@@ -175,7 +199,7 @@ class Invalidate(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False)
 
 
 class Downgrade(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
-    """Fall from M or E to S and send the value."""
+    """Orders a sharer to send its value to the home, and to move from M or E to S."""
 
     key: str
     epoch: int
@@ -184,7 +208,7 @@ class Downgrade(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
 
 
 class LeaseGrant(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
-    """The Renew numbered `request` has been taken into account."""
+    """The reply to Renew. `request` is the renewal's id, or 0 if the lease was not extended."""
 
     epoch: int
     home_boot: str
@@ -192,19 +216,24 @@ class LeaseGrant(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False)
     boot: str = ""
 
 
-# --- hand-over (handover.py): only to nodes that know it ------------------------------------
+# --- handover (handover.py): only to nodes of feature level 3 ------------------------------
 
 
 class Leaving(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
-    """This node stops. It keeps no copies any more, and nobody may keep one from it."""
+    """Announces a graceful shutdown.
+
+    The sender has dropped all its copies, and receivers must drop the copies that it granted.
+    """
 
     epoch: int
     home_boot: str
 
 
 class Noted(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
-    """To a home that leaves: no copy from it is read here any more; `moved`: and its keys are asked
-    for at its stand-in."""
+    """Tells a home that is shutting down that the sender no longer reads any copy granted by it.
+
+    With `moved`, the sender also routes the home's keys to the successor from now on.
+    """
 
     epoch: int
     home_boot: str
@@ -212,14 +241,17 @@ class Noted(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
 
 
 class TakeOver(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
-    """From a home that leaves, once no copy from it is left: stand in for it."""
+    """Requests that the receiver serve the sender's keys while the sender is down.
+
+    A home sends it during a graceful shutdown, once no copy that it granted is readable.
+    """
 
     epoch: int
     home_boot: str
 
 
 class StandsIn(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
-    """The sender serves the keys of `home`, whose process `home_boot` has left."""
+    """Announces that the sender now serves the keys of `home`, replacing process `home_boot`."""
 
     epoch: int
     home: str
@@ -227,26 +259,33 @@ class StandsIn(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
 
 
 class Serves(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
-    """The sender serves its own keys."""
+    """Announces that the sender is ready to serve its own keys."""
 
     epoch: int
     home_boot: str
 
 
 class Forgot(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
-    """The first word on a new link, to a home: no copy that a process before it has granted is read
-    here any more. `lease_ms`: the sender's own; until all nodes are restarted, they may differ."""
+    """The first message on a new link.
+
+    It confirms that the sender no longer reads copies granted by the receiver's earlier processes.
+    `lease_ms` is the sender's configured lease length, which can differ between nodes during a
+    rolling restart.
+    """
 
     epoch: int
     home_boot: str
     lease_ms: int
 
 
-# --- take-over (tenure.py, takeover.py): only to nodes of feature level 3 ---------------------
+# --- takeover (ownership.py, takeover.py): only to nodes of feature level 3 ----------------
 
 
 class Vouch(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
-    """From a home: do you leave my keys to me? `asked_ms`: by its own clock, and comes back."""
+    """A home's request that the receiver confirm it has not started to take over the home's keys.
+
+    `sent_ms` is the time on the home's clock. The reply echoes it.
+    """
 
     epoch: int
     home_boot: str
@@ -254,7 +293,7 @@ class Vouch(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
 
 
 class Vouched(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
-    """The sender had not begun to take the keys of that home's process over."""
+    """The reply to OwnershipCheck: the sender has not started to take over the home's keys."""
 
     epoch: int
     home_boot: str
@@ -262,7 +301,7 @@ class Vouched(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
 
 
 class Gone(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False):
-    """The sender takes the keys of that home's process over: end your copies from it."""
+    """Announces a takeover. Receivers must drop the copies granted by process `home_boot`."""
 
     epoch: int
     home: str
@@ -270,7 +309,7 @@ class Gone(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False):
 
 
 class GoneNoted(msgspec.Struct, frozen=True, array_like=True, tag=29, gc=False):
-    """Answer to Gone: no copy from that process is read here any more."""
+    """The reply to HomeFailed: the sender no longer reads copies granted by the failed process."""
 
     epoch: int
     home: str
@@ -281,7 +320,7 @@ class GoneNoted(msgspec.Struct, frozen=True, array_like=True, tag=29, gc=False):
 
 
 class Copies(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
-    """To a home: the sender has copies of these keys, from these transactions."""
+    """Sends a home a sample of the copies that the sender holds, as (key, transaction id) pairs."""
 
     epoch: int
     home_boot: str
@@ -289,21 +328,26 @@ class Copies(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
 
 
 class CopiesUnknown(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
-    """Of those, the ones that the home does not know."""
+    """The reply to AuditRequest: the sampled copies that are missing from the home's directory."""
 
     epoch: int
     home_boot: str
     copies: tuple[tuple[str, int], ...]
 
 
-# --- claims (claims.py, claiming.py): only to nodes of feature level 3 ------------------------
+# --- load leases (load_leases.py, load_requests.py): only to nodes of feature level 3 ------
 
 
 class GetClaim(msgspec.Struct, frozen=True, array_like=True, tag=30, gc=False):
-    """Be the one who loads the value, if the key's version is still `version` (0: no value).
+    """A request for the key's load lease, on condition that the key's version is still `version`.
 
-    The first fields are as in GetShared, but its requests have numbers of their own. `load_ms`: the
-    claim's length. `park_ms`: how long to wait while another one loads a value that is missing.
+    The first six fields are those of GetShared, but the request ids come from a separate sequence.
+
+    Attributes:
+        version: the version that the requester read, or 0 if the key was missing.
+        load_ms: the duration of the lease.
+        park_ms: how long the request may wait at the home while another client loads a missing
+            value.
     """
 
     key: str
@@ -318,8 +362,12 @@ class GetClaim(msgspec.Struct, frozen=True, array_like=True, tag=30, gc=False):
 
 
 class ClaimReply(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=False):
-    """`claim` above 0: load it. `look_again`: read the key anew, after `pause_ms`. Neither: no
-    claim is to be had, and `why`."""
+    """The home's response to GetLoadLease.
+
+    If `claim` is above 0, the lease is granted and `claim` is its token. If `reread` is set, the
+    requester should read the key again after `backoff_ms`. Otherwise the lease is denied, and
+    `reason` explains the denial.
+    """
 
     key: str
     epoch: int
@@ -333,7 +381,10 @@ class ClaimReply(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=False)
 
 
 class EndClaim(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
-    """The holder releases its claim. See GiveBack for `failed`, which older homes ignore."""
+    """Releases the load lease whose token is `claim`.
+
+    `failed` is True if the load produced no value. Older homes ignore that field.
+    """
 
     key: str
     epoch: int

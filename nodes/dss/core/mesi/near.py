@@ -1,22 +1,25 @@
-"""Near caches: clients of this node that have copies of its copies.
+"""Near caches: tracks the copies that this node's clients hold, and invalidates them.
 
-A home knows this node alone as the one that has a copy. So what ends or replaces that copy (an
-`Invalidate`, a write of this node's own clients, a home that restarts or leaves) waits here until
-each client that has the key has said that it dropped it, or until that client's lease has ended.
-Then it goes on to the agent as if it had come then. Until then the copies are right, because the
-write that ends them has not happened.
+Theory of operation
+-------------------
 
-A client has one lease for all that it keeps. It counts from when it sent its renewal, less the
-bound for clocks that run apart; this node counts from the arrival, plus that bound. The lease is
-never longer than those under which the node has the copies itself (leases.py), and it is not
-renewed while the client owes a word.
+Homes know only nodes as sharers, so each node is responsible for its clients' copies. An event that
+would drop or replace the node's own copy (an Invalidate, a local write, or a home that restarts or
+leaves) is deferred. It waits until every client that holds the key has acknowledged an
+invalidation, or until that client's lease has expired. The event is then processed as if it had
+just arrived. The copies are correct in the meantime, because the write has not happened yet.
 
-A home is told when a copy goes for want of room, and asks for its end no more. So copies that
-clients have stay, up to half of the node's room. To know who has them may take a third as much as
-that room, besides.
+A client has one lease for all its copies. The client counts it from the time it sent its renewal,
+minus the bound on clock drift. This node counts from the arrival, plus that bound. The lease never
+outlasts the leases on the node's own copies (leases.py), and it is not renewed while the client has
+an unacknowledged invalidation.
 
-With no such clients this costs one comparison for each step and each event. What must not live
-here: copies (agent.py), how clients are told (services/cache/near.py).
+After an eviction, the home sends no more invalidations for the key. Lines that clients hold are
+therefore pinned, up to half of the node's capacity. The tracking data may take memory equal to
+another third of the capacity.
+
+Without near clients, this module costs one comparison per step and per event. The messages to
+clients are sent by services/cache/near.py.
 """
 
 from __future__ import annotations
@@ -41,37 +44,37 @@ from dss.core.mesi.lines import Lease, Line
 from dss.core.mesi.messages import Gone, Invalidate, Leaving
 
 Scope = tuple[str, str]
-"""What has to be dropped by all: ("key", a key), ("home", all keys of a home) or ALL."""
+"""The copies that an invalidation covers: ("key", key), ("home", node id) or ALL."""
 ALL: Final[Scope] = ("all", "")
 LINE_BYTES: Final = 350
 COPY_BYTES: Final = 100
-"""What it takes to know that clients have a copy, and that one more has it (measured)."""
+"""The measured memory cost of tracking one client's copy. LINE_BYTES is the cost per key."""
 SWEPT: Final = 1_000
-"""Copies that are forgotten in one step, of clients whose lease has ended."""
+"""The maximum number of copies of expired clients that are cleaned up in one step."""
 
 
 class NearClient:
-    """One client, from the beginning of its lease to the end."""
+    """The state of one client's near cache, for the duration of one uninterrupted lease."""
 
     __slots__ = ("counts", "end_ms", "homes", "keys", "owes", "ref", "until_ms")
 
     def __init__(self, ref: int) -> None:
         self.ref = ref
         self.until_ms = 0
-        """It reads no copy after this."""
+        """The nominal expiry of the client's lease, without a margin for clock drift."""
         self.end_ms = 0
-        """The same, as far as this node can be sure of it."""
+        """The time by which the lease has certainly expired: `until_ms` plus the drift margin."""
         self.keys: dict[str, None] = {}
         self.homes: dict[str, Lease] = {}
-        """Of these keys; the leases under which this node has the copies."""
+        """This node's copy lease from each home whose keys the client holds."""
         self.counts: dict[str, int] = {}
-        """Of these keys, by home."""
+        """The number of keys that the client holds from each home."""
         self.owes: dict[int, str | None] = {}
-        """What it was asked to drop, by number. None: everything."""
+        """The unacknowledged invalidations: number -> key, or None for all keys."""
 
 
 class NearLine:
-    """A copy of this node that clients have, too."""
+    """The size of one of this node's lines, and the clients that hold a copy of it."""
 
     __slots__ = ("clients", "size")
 
@@ -81,7 +84,7 @@ class NearLine:
 
 
 class Wait:
-    """Events that go on when no client has a copy any more that they end."""
+    """Holds events back until clients have dropped the copies that the events would make stale."""
 
     __slots__ = ("asked", "events", "until_ms")
 
@@ -89,31 +92,32 @@ class Wait:
         self.events: list[Event] = []
         self.asked = asked
         self.until_ms = max(client.end_ms for client, _ in asked)
-        """No lease of theirs is renewed before they have said their word."""
+        """The expiry of the last of these clients' leases, which are not renewed before they ack.
+        """
 
     def is_over(self, now_ms: int) -> bool:
         return now_ms >= self.until_ms or not any(n in client.owes for client, n in self.asked)
 
 
 class Near:
-    """The near clients of one node.
+    """Grants, tracks and invalidates the near copies of one node's clients.
 
     Args:
-        agent: whose copies they have.
-        home_of: key -> node id of its home.
-        capacity_bytes: of the agent's copies.
+        agent: this node's agent, whose lines the clients copy.
+        home_of: maps a key to the node id of its home.
+        capacity_bytes: the capacity of the agent's cache.
     """
 
     def __init__(self, agent: Agent, home_of: Callable[[str], str], capacity_bytes: int) -> None:
         self.busy = False
-        """There are such clients, or something is left of them."""
+        """True while there are near clients, deferred events, or copies left to clean up."""
         self.clients: dict[int, NearClient] = {}
-        """Those whose lease may not have ended, the next one to end first."""
+        """The clients whose lease may still be valid, in the order of their last renewal."""
         self.lines: dict[str, NearLine] = {}
         self.held_bytes = 0
-        """Of those copies."""
+        """The total size of the lines that are pinned for clients."""
         self.kept = 0
-        """Copies that clients have, all together."""
+        """The total number of copies held by all clients."""
         self.quiet_ms = limits.CACHE_NEAR_COOLDOWN_MS
         self._agent = agent
         self._home_of = home_of
@@ -121,21 +125,22 @@ class Near:
         self._bytes_max = capacity_bytes // 2
         self._tracking_bytes_max = capacity_bytes // 3
         self._ended: list[NearClient] = []
-        """Their copies are still to be forgotten."""
+        """The clients whose lease has ended, and whose copies have not been cleaned up yet."""
         self._waits: dict[Scope, Wait] = {}
         self._quiet: dict[str, int] = {}
-        """Keys that were written while clients had them -> until when no client gets them."""
+        """Maps a recently invalidated key to the time until which it is granted to no client."""
         self._next_number = 1
         self._out: list[AskBack] = []
 
-    # --- what clients say -------------------------------------------------------------------
+    # --- requests from clients --------------------------------------------------------------
 
     def renew(self, ref: int, now_ms: int, *, fresh: bool, gone: Iterable[str] = ()) -> int:
-        """How long the client's lease is from now on, in ms; 0: it is not renewed now.
+        """Renew a client's lease. Return its length in ms, or 0 if it cannot be renewed now.
 
         Args:
-            fresh: the client has no copy at all.
-            gone: keys that it has no copy of any more.
+            ref: the client's id.
+            fresh: True if the client holds no copies at all.
+            gone: the keys that the client has dropped by itself.
         """
         client = self.clients.get(ref)
         if client is not None and (fresh or client.end_ms <= now_ms):
@@ -161,7 +166,9 @@ class Near:
         return length_ms
 
     def grant(self, ref: int, line: Line, now_ms: int) -> bool:
-        """Whether the client may keep a copy of `line`, which may be read now."""
+        """Try to register a near copy of the readable `line`. Return True if the client may keep
+        it.
+        """
         client = self.clients.get(ref)
         if client is None or client.owes or now_ms >= client.until_ms:
             return False
@@ -179,7 +186,7 @@ class Near:
         return True
 
     def dropped(self, ref: int, number: int) -> None:
-        """The client has done what it was asked with that number."""
+        """Handle a client's acknowledgement of the invalidation numbered `number`."""
         client = self.clients.get(ref)
         if client is None or number not in client.owes:
             return
@@ -189,10 +196,10 @@ class Near:
         else:
             self._drop(client, key)
 
-    # --- for the node's steps ---------------------------------------------------------------
+    # --- called from CacheNode.step ---------------------------------------------------------
 
     def before(self, events: Sequence[Event], now_ms: int) -> Sequence[Event]:
-        """What is to be done now: `events`, and before them what has waited long enough."""
+        """Expire client leases. Return the deferred events that are now ready, then `events`."""
         while self.clients:
             client = next(iter(self.clients.values()))
             if client.end_ms > now_ms:
@@ -209,7 +216,7 @@ class Near:
         return [*released, *events] if released else events
 
     def keeps_back(self, event: Any, now_ms: int) -> bool:
-        """Whether `event` has to wait; `before` gives it back."""
+        """Defer `event` and return True if clients must drop copies before it is processed."""
         kind = type(event)
         if kind is Write:
             return self._waits_for(("key", event.key), event, now_ms)
@@ -218,7 +225,7 @@ class Near:
         if kind not in (Receive, LinkUp, LinkDown):
             return False
         home = ("home", event.peer)
-        if home in self._waits:  # all that comes from a node keeps its order
+        if home in self._waits:  # preserve the order of all events from one peer
             self._waits[home].events.append(event)
             return True
         if kind is LinkUp:
@@ -235,7 +242,7 @@ class Near:
         return False
 
     def next_deadline_ms(self) -> int:
-        """When `before` has something to do."""
+        """Return the next time at which `release_deferred` has work to do."""
         if self._ended:
             return 0
         due = FOREVER_MS
@@ -252,13 +259,13 @@ class Near:
 
     @property
     def has_news(self) -> bool:
-        """A step is due: clients are to be told, or something may go on."""
+        """True if there are invalidations to send, or deferred events that may now be released."""
         return bool(self._out or self._waits)
 
-    # --- asking copies back -------------------------------------------------------------------
+    # --- invalidation -----------------------------------------------------------------------
 
     def _waits_for(self, scope: Scope, event: Event, now_ms: int) -> bool:
-        """Whether `event` waits until no client has a copy of `scope`."""
+        """Invalidate the near copies in `scope` and defer `event`. Return False if none exist."""
         wait = self._waits.get(scope)
         if wait is None:
             kind, name = scope
@@ -280,7 +287,10 @@ class Near:
         return [client for client in self.clients.values() if kind == "all" or name in client.homes]
 
     def _ask_back(self, client: NearClient, key: str | None) -> int:
-        """One key, or everything: what seldom happens is not worth a list of its keys."""
+        """Tell a client to drop one key, or all keys if `key` is None. Return the ack number.
+
+        Events that affect a whole home are rare, so they drop everything rather than list keys.
+        """
         number = self._next_number
         self._next_number += 1
         client.owes[number] = key
@@ -288,7 +298,7 @@ class Near:
         return number
 
     def _keep_quiet(self, key: str, now_ms: int) -> None:
-        """Who writes it will write it again: no client gets it for a while."""
+        """Grant `key` to no client for a while, because it is likely to be written again soon."""
         quiet = self._quiet
         quiet.pop(key, None)
         while quiet:
@@ -298,10 +308,10 @@ class Near:
             del quiet[first]
         quiet[key] = now_ms + self.quiet_ms
 
-    # --- who has what -------------------------------------------------------------------------
+    # --- tracking ---------------------------------------------------------------------------
 
     def _add(self, client: NearClient, line: Line) -> bool:
-        """Whether there is room to know of one more copy."""
+        """Record that the client holds `line`. Return False if that would exceed a memory limit."""
         key = line.key
         known = self.lines.get(key)
         lines = len(self.lines) + (known is None)
@@ -318,14 +328,14 @@ class Near:
         return True
 
     def _end(self, client: NearClient) -> None:
-        """The client has no copy any more."""
+        """End the client's lease, and queue its copies for cleanup."""
         del self.clients[client.ref]
         client.until_ms = client.end_ms = 0
         client.owes.clear()
         self._ended.append(client)
 
     def _sweep(self) -> None:
-        """Forget copies of clients that have ended, some at a time."""
+        """Clean up a bounded number of copies of clients whose lease has ended."""
         left = SWEPT
         while self._ended and left > 0:
             client = self._ended[-1]
@@ -336,7 +346,7 @@ class Near:
                 self._ended.pop()
 
     def _drop(self, client: NearClient, key: str) -> None:
-        """The client does not have this one any more."""
+        """Record that the client no longer holds `key`."""
         if key not in client.keys:
             return
         del client.keys[key]
@@ -344,7 +354,7 @@ class Near:
         if client.end_ms:
             home = self._home_of(key)
             client.counts[home] -= 1
-            if not client.counts[home]:  # a lease that nothing here needs may end
+            if not client.counts[home]:  # this home's lease no longer limits the client's lease
                 del client.counts[home], client.homes[home]
         line = self.lines[key]
         del line.clients[client]
@@ -353,7 +363,7 @@ class Near:
             self.held_bytes -= line.size
 
     def check_invariants(self) -> None:
-        """Raise AssertionError when clients and lines disagree."""
+        """Raise AssertionError if the per-client and per-line records are inconsistent."""
         clients = [*self.clients.values(), *self._ended]
         held = sum(len(client.keys) for client in clients)
         assert held == self.kept == sum(len(line.clients) for line in self.lines.values())

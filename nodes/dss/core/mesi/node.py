@@ -1,7 +1,7 @@
-"""One cache node's coherence: its directory, its copies, claims, and planned stops, joined.
+"""The entry point of the coherence core: routes one node's events to the parts that handle them.
 
-`step` feeds a batch of events and returns the effects. What one half sends to the other on the same
-node is delivered here, in the same step. What must not live here: the protocol itself.
+`CacheNode.step` takes a batch of events and returns the resulting effects. Messages between the
+node's own agent and its own directory are delivered within the same step.
 """
 
 from __future__ import annotations
@@ -74,18 +74,19 @@ _REQUESTS = frozenset((GetShared, GetExclusive, GetClaim, EndClaim))
 
 
 class CacheNode:
-    """The coherence of one node.
+    """The complete coherence state of one cache node's process.
 
     Args:
         me: this node's id.
-        boot: random, new for each process.
-        home_of: key -> node id of its home under `epoch`.
-        slot_of: key -> slot: part of the key space with one home and one version sequence.
-        lease_ms: how long a silent node's copies live; the same on all nodes.
-        capacity_bytes: of this node's copies.
-        started_ms: CLOCK_BOOTTIME now.
-        peers: all other cache nodes, if they are known: a home then seldom waits a lease.
-        takes_over: the keys of a node that is gone are served by another one; needs `peers`.
+        boot: a random id that is new for each process.
+        home_of: maps a key to the node id of its home under `epoch`.
+        slot_of: maps a key to its slot. All keys of a slot share a home and a version sequence.
+        lease_ms: the length of a copy lease. It should be the same on all nodes.
+        capacity_bytes: the limit on the total size of this node's copies.
+        started_ms: the current time on CLOCK_BOOTTIME.
+        peers: the ids of all other cache nodes, if known. With them, a starting home rarely has to
+            wait for a full lease.
+        takeover_enabled: whether nodes take over the keys of a failed peer. Requires `peers`.
     """
 
     def __init__(
@@ -136,7 +137,7 @@ class CacheNode:
         self.takeovers: TakeOvers | None = None
         self.audit: Audit | None = None
         self._rare: list[Effect] = []
-        """Of the two."""
+        """The effects emitted by the ownership lease, the takeover monitor and the audit."""
         if takes_over:
             others = tuple(peers or ())
             self.tenure = Tenure(
@@ -145,10 +146,10 @@ class CacheNode:
             self.audit = Audit(self.agent, self.directory, home_of, started_ms, self._rare)
             self.takeovers = TakeOvers(me, epoch, others, lease_ms, self._rare)
         self._rests = False
-        """The hand-over has nothing to do until an event of its own comes."""
+        """True while `handover` has no work, which lets the hot path skip it."""
 
     def step(self, events: Sequence[Event], now_ms: int) -> list[Effect]:
-        """Feed `events`, in order; return what has to be done."""
+        """Process `events` in order, and return the effects that the driver must execute."""
         effects: list[Effect] = []
         if self.tenure is not None:
             self.tenure.look(now_ms)
@@ -167,7 +168,7 @@ class CacheNode:
         return effects
 
     def next_deadline_ms(self) -> int:
-        """When a Tick is due."""
+        """Return the time at which the driver must send the next Tick."""
         due = min(
             self.agent.next_deadline_ms(),
             self.claiming.next_deadline_ms(),
@@ -182,7 +183,7 @@ class CacheNode:
         return due if self._rests else min(due, self.handover.next_deadline_ms())
 
     def close(self, why: str, now_ms: int) -> None:
-        """Begin nothing more for any node; what has begun is still answered."""
+        """Refuse new requests in every directory on this node. Open transactions still complete."""
         self.directory.withdraw(why, now_ms)
         for stand_in in self.handover.stand_ins.values():
             stand_in.end()
@@ -190,7 +191,7 @@ class CacheNode:
 
     @property
     def is_busy(self) -> bool:
-        """Whether anything waits for an answer, here or elsewhere."""
+        """True while this node has a pending request or an open transaction."""
         directories = (self.directory, *self.handover.stand_ins.values())
         return self.agent.pending_count > 0 or any(each.open_transactions for each in directories)
 
@@ -242,7 +243,7 @@ class CacheNode:
             self._dispatch_rare(event, now_ms)
 
     def _hear(self, event: Receive, now_ms: int) -> None:
-        """What nodes say to each other about tenures."""
+        """Pass a peer's message about ownership or takeover to the part that handles it."""
         if self.tenure is None or self.takeovers is None:
             return
         message = event.message
@@ -263,7 +264,7 @@ class CacheNode:
             self.tenure.on_replaced(now_ms)
 
     def _look_at_copies(self, event: Receive, now_ms: int) -> None:
-        """What the audit says, here or elsewhere."""
+        """Pass an audit message to the audit, and drop any copy that it finds to be faulty."""
         message = event.message
         if self.audit is None:
             return
@@ -314,7 +315,7 @@ class CacheNode:
             self.directory.on_claimed(event)
 
     def _claimed_after(self, event: ClaimedAfter, now_ms: int) -> None:
-        """The slots of a home that has agreed are served at once, others after a wait."""
+        """Serve the slots at once after a handover, or start the safety wait after a takeover."""
         home, boot = event.home, event.home_boot
         if self.takeovers is not None and self.takeovers.has_begun(home, boot):
             waits = self.takeovers.on_claimed_after(event, now_ms)
@@ -322,14 +323,16 @@ class CacheNode:
                 self.agent.on_leaving(home)
             earlier = self.handover.stand_ins.get(home)
             if earlier is not None and event.sequences and (waits or earlier.home_boot != boot):
-                earlier.suspend()  # main memory would let it serve under the new claim
+                # The store would accept its operations now, before the safety wait is over.
+                earlier.suspend()
         elif event.sequences:
             self.handover.stand_in(home, boot, event.sequences, now_ms)
 
     def _collect(self, effects: list[Effect], now_ms: int) -> None:
-        """Move both halves' effects out; deliver what they send to each other, in order.
+        """Append all parts' effects to `effects`, and deliver local messages immediately, in order.
 
-        Ends, since a request to oneself causes a bounded exchange and each queue is bounded.
+        The loop terminates because a local request causes a bounded exchange of messages, and every
+        queue is bounded.
         """
         local: deque[Effect] = deque()
         self._take(local)

@@ -1,8 +1,7 @@
-"""Which node an agent asks for a home's keys: the home, or while it is away its stand-in.
+"""The agent's routing table: which node serves a home's keys, the home or its successor.
 
-What is known here may be late, and need not be right: whoever is asked and does not serve the key
-says so and has done nothing (`Refuse.ask_again`), and the agent asks again. What must not live
-here: requests (agent.py), who stands in for whom (handover.py).
+The table may be out of date without harm. A node that does not serve a key refuses the request
+without effect (`Refuse.should_retry`), and the agent sends it again.
 """
 
 from __future__ import annotations
@@ -11,11 +10,12 @@ from dss.core.mesi.effects import LinkUp
 
 
 class Routes:
-    """Of one node.
+    """One node's view of which peers are reachable and which peer serves each home's keys.
 
     Args:
-        me: this node's id; `boot`: this process's.
-        strangers_until_ms: homes that this process has not seen yet are waited for until then.
+        me: this node's id.
+        boot: this process's boot id.
+        discovery_until_ms: until this time, requests wait for homes that have not connected yet.
     """
 
     def __init__(self, me: str, boot: str, strangers_until_ms: int) -> None:
@@ -25,30 +25,30 @@ class Routes:
         self._newer: dict[str, None] = {me: None}
         """Nodes whose feature level is at least 3."""
         self._stand_ins: dict[str, str] = {}
-        """home -> the node that serves its keys."""
+        """Maps a home that is down to its successor."""
         self._serving: dict[str, str] = {}
-        """home -> its process that has said that it serves."""
+        """Maps a home to the boot id of its last process that announced Serving."""
         self._heirs_until_ms: dict[str, int] = {}
         self._left: dict[str, str] = {}
-        """home -> its process that stops: no copy from it is kept."""
+        """Maps a home to the boot id of its process that left or failed. Its copies are not kept.
+        """
 
     def node_of(self, home: str) -> str:
-        """Whom to ask for its keys."""
+        """Return the node to which requests for the keys of `home` should be sent."""
         return self._stand_ins.get(home, home)
 
     def may_come(self, home: str, now_ms: int) -> bool:
-        """Whether a home that cannot be reached has just not been met yet, or somebody will stand
-        in for it."""
+        """Return True if an unreachable home is expected to connect or to be replaced soon."""
         if home in self.reachable:
             return now_ms < self._heirs_until_ms.get(home, 0)
         return now_ms < self._strangers_until_ms
 
     def expect_heir(self, home: str, until_ms: int) -> None:
-        """Its process may be gone: until then another node may take its keys over."""
+        """Note that `home` may have failed, and that a successor may replace it by `until_ms`."""
         self._heirs_until_ms[home] = until_ms
 
     def is_older(self, node: str) -> bool:
-        """Whether its release knows neither claims, TOUCH nor `keep_end`."""
+        """Return True if `node` is below feature level 3: no load leases, TOUCH or `keep_ttl`."""
         return node not in self._newer
 
     def has_left(self, home: str) -> bool:
@@ -63,7 +63,7 @@ class Routes:
             self._newer.pop(event.peer, None)
 
     def on_lost(self, node: str) -> None:
-        """No link to that process any more: whom it stood in for has to be asked again."""
+        """Mark `node` unreachable, and forget that it was the successor of any home."""
         self.reachable[node] = False
         self._stand_ins = {home: at for home, at in self._stand_ins.items() if at != node}
 
@@ -71,12 +71,12 @@ class Routes:
         self._left[home] = self.boots[home]
 
     def may_stand_in(self, home: str, home_boot: str) -> bool:
-        """Whether that process has no successor that is known to serve."""
+        """Return True unless a process of `home` other than `home_boot` is known to be serving."""
         boot = self.boots.get(home, "")
         return boot == home_boot or self._serving.get(home) != boot
 
     def on_stands_in(self, home: str, home_boot: str, node: str) -> bool:
-        """Whether `node` is to be asked."""
+        """Route the keys of `home` to `node`. Return False if the announcement is stale."""
         if not self.may_stand_in(home, home_boot):
             return False
         self._stand_ins[home] = node
@@ -84,12 +84,15 @@ class Routes:
 
     def on_serves(self, home: str) -> None:
         if self.has_left(home):
-            return  # it was said before
+            return  # stale: this process sent Serving before it left
         self._serving[home] = self.boots[home]
         self._stand_ins.pop(home, None)
 
     def on_refused(self, home: str, node: str) -> bool:
-        """`node` does not serve one of the home's keys. Whether there is another one to ask now."""
+        """Handle a refusal by `node` to serve a key of `home`.
+
+        Return True if the key now routes to a different node, so that a retry can be sent.
+        """
         back = self.reachable.get(home) and not self.has_left(home)
         if back and node != home and self._stand_ins.get(home) == node:
             del self._stand_ins[home]

@@ -1,12 +1,12 @@
-"""Nodes that say nothing while reads wait for them.
+"""A timeout-based failure detector for homes that have reads pending.
 
-One that is silent for a lease is taken for stopped. Halfway it is asked to renew, which a live one
-answers at once however slow its main memory is; then the reads fail with 503, and later ones at
-once, until it is heard again (each may ask it to renew). Nothing depends on that guess being right:
-a late Grant is answered as any that nobody waits for. Writes wait for their full time, because
-giving one up makes its outcome unknown.
+A home that sends nothing for one lease while reads are pending is suspected to have failed. Halfway
+through, the agent probes it with a Renew, which a live home answers immediately even if its backing
+store is slow. Reads for a suspected home wait for a successor or fail with 503, until a message
+from the home arrives. Such reads also trigger further probes.
 
-What must not live here: the asking (agent.py).
+A wrong suspicion is harmless, because a late Grant is simply declined. Writes that were already
+sent wait for their full timeout, because abandoning a write makes its outcome unknown.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from dss.core.mesi.lines import Pending
 
 
 class Silence:
-    """Of the nodes that one agent asks.
+    """Tracks which nodes have stopped responding. `node in detector` is True for a suspected node.
 
     Args:
-        silence_ms: after this a node counts as stopped.
+        timeout_ms: a node that stays silent for this long is suspected.
     """
 
     def __init__(self, silence_ms: int) -> None:
         self._half_ms = silence_ms // 2
         self._reads: dict[str, dict[int, Pending]] = {}
-        """Open reads by node, in the order they were sent."""
+        """The pending reads by node and request id, in the order in which they were sent."""
         self._heard_ms: dict[str, int] = {}
         self._asked_ms: dict[str, int] = {}
-        """When a node was last heard, and last asked to say something because reads waited."""
+        """The time at which each node was last probed."""
         self._silent: dict[str, None] = {}
-        """Nodes that reads waited for in vain and that have not been heard since."""
+        """The nodes that timed out and have sent nothing since."""
 
     def __contains__(self, node: str) -> bool:
         return node in self._silent
@@ -39,7 +39,7 @@ class Silence:
         self._reads.clear()
 
     def waits(self, pending: Pending) -> None:
-        """A read has been sent."""
+        """Start tracking a read that has just been sent."""
         self._reads.setdefault(pending.node, {})[pending.message.request] = pending
 
     def waits_no_more(self, pending: Pending) -> None:
@@ -50,19 +50,19 @@ class Silence:
         self._silent.pop(node, None)
 
     def met(self, node: str) -> None:
-        """There is a new link to it."""
+        """Stop suspecting a node whose link has just come up."""
         self._silent.pop(node, None)
 
     def asked(self, node: str, now_ms: int) -> None:
-        """It has been asked to renew, which it will answer if it lives."""
+        """Record the time at which `node` was probed."""
         self._asked_ms[node] = now_ms
 
     def may_ask(self, node: str, now_ms: int) -> bool:
-        """Whether one that is silent may be asked again."""
+        """Return True if enough time has passed to probe a suspected node again."""
         return now_ms - self._asked_ms[node] >= self._half_ms
 
     def due_ms(self) -> int:
-        """When `due` will name a node."""
+        """Return the next time at which `due` returns a node."""
         due = FOREVER_MS
         for node, reads in self._reads.items():
             if reads:
@@ -70,16 +70,19 @@ class Silence:
         return due
 
     def due(self, now_ms: int) -> list[str]:
-        """Nodes that have said nothing for half the time: to be asked, or given up."""
+        """Return the nodes to probe or to suspect, after a silence of half the timeout."""
         waited_for = [node for node, reads in self._reads.items() if reads]
         return [node for node in waited_for if now_ms >= self._due_ms(node)]
 
     def is_asked(self, node: str) -> bool:
-        """Whether it was asked to say something since it last did (maybe within the same ms)."""
+        """Return True if `node` has been probed since it last sent a message.
+
+        A message in the same millisecond as the probe counts as its reply.
+        """
         return self._asked_ms.get(node, -1) > self._since_ms(node)
 
     def give_up(self, node: str) -> list[Pending]:
-        """Take it for stopped; the reads that wait for it."""
+        """Mark `node` as suspected, and return the reads that are pending there."""
         self._silent[node] = None
         return list(self._reads[node].values())
 
@@ -88,5 +91,5 @@ class Silence:
         return max(oldest.sent_ms, self._heard_ms.get(node, 0))
 
     def _due_ms(self, node: str) -> int:
-        # Counted from the question: this node itself may have been paused before it.
+        # Count from the probe, because this node itself may have been paused before sending it.
         return max(self._since_ms(node), self._asked_ms.get(node, -1)) + self._half_ms

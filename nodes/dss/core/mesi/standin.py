@@ -1,16 +1,16 @@
-"""A directory for the keys of a home that is away.
+"""The failover home: a directory that serves the keys of a home that is down.
 
-It is uncached (directory.py): every read and write goes to main memory, which checks the owner of
-the slot in the same step. So a stand-in needs no lease and no word from anybody to be right:
+It is always uncached (directory.py): every read and write goes to the backing store, which checks
+the slot's owner in the same atomic step. It therefore needs no lease and no notification to stay
+correct:
 
-* the home's stopped process asked for it only when no copy from it was readable any more, or the
-  node has waited for their end (takeover.py); and the stand-in makes none;
-* once the home's next process has claimed the slots, the next operation here is refused, and
-  whoever asked is sent there. Nothing old is served, however late this node hears of it.
+* No copies exist. The old home's copies were gone before the failover began (handover.py,
+  takeover.py), and a failover home grants none.
+* Once the home's next process has acquired the slots, the next operation here is refused and the
+  requester is redirected. Nothing stale is served, however late this node learns of the change.
 
-The requests that it takes are told apart by the same window as those for the node's own keys:
-their ids come from one sequence. What must not live here: who asks for a stand-in, and who hears
-of it (handover.py).
+A failover home shares its deduplication windows with the node's own directory, because an agent
+numbers all its requests from one sequence.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from dss.core.mesi.states import State
 
 
 class StandIn(Directory):
-    """For one home that is away, each time it is.
+    """Serves the keys of one other home while that home is down. It can be reused after `end`.
 
     Args:
         own: the directory of this node's own keys.
@@ -42,27 +42,28 @@ class StandIn(Directory):
         self.uncached = True
         self.serving_from_ms = 0
         self.home_boot = ""
-        """The home's process that has left; empty: the home serves again."""
+        """The boot id of the replaced process, or "" if this failover has ended."""
         self._slots: frozenset[int] = frozenset()
 
     def begin(self, home_boot: str, claimed: Claimed) -> None:
-        """Serve the keys of the slots that main memory has given to this node."""
+        """Start serving the slots that this node has taken over in the backing store."""
         if claimed.sequences:
             self.withdrawn = ""
-        self.claims.end_all()  # those from before: another node may have written since
+        # Leases from an earlier failover are void: another node may have written since.
+        self.claims.end_all()
         self.claims.closed = False
         self.home_boot = home_boot
         self._slots = frozenset(claimed.sequences)
         self.on_claimed(claimed)
 
     def end(self) -> None:
-        """Begin nothing more; what has begun is still answered."""
+        """Stop accepting new requests. Those already accepted still complete."""
         self.home_boot = ""
         self._slots = frozenset()
         self.claims.close()
 
     def suspend(self) -> None:
-        """End, and also turn away the requests that wait for their key."""
+        """Stop accepting new requests, and also refuse those that are already queued."""
         self.end()
         self.withdrawn = "copies from its home may still be read"
 

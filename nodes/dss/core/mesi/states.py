@@ -1,10 +1,9 @@
-"""The states of a line at a cache node and of a transaction at its home.
+"""The states of a cache line, and the phases of a transaction at the key's home.
 
-What lives here: names, what each state allows, the error of an impossible step. What must not:
-transitions (agent.py, directory.py).
+The transitions are in agent.py and directory.py.
 
-Source: Nagarajan, Sorin, Hill, Wood, "A Primer on Memory Consistency and Cache Coherence"
-(2nd ed.), ch. 8 (directory protocols, blocking directory, transient states as `FROM_TO`).
+Source: Nagarajan, Sorin, Hill, Wood, "A Primer on Memory Consistency and Cache Coherence" (2nd
+ed.), ch. 8 (directory protocols, blocking directory, transient states named `FROM_TO`).
 """
 
 from __future__ import annotations
@@ -15,48 +14,55 @@ from typing import Final
 
 
 class State(IntEnum):
-    """A line here. Readable exactly when `0 < state <= M` (and its lease and TTL hold)."""
+    """The MESI state of a line on this node.
+
+    A line is readable exactly when `0 < state <= M` and neither its lease nor its TTL has expired.
+    """
 
     I = 0  # noqa: E741 (the field's own name)
-    """No copy."""
+    """Invalid: this node has no copy."""
     S = 1
-    """A copy; others may have one."""
+    """Shared: this node has a copy, and other nodes may have one too."""
     E = 2
-    """The only copy."""
+    """Exclusive: this node has the only copy."""
     M = 3
-    """The only copy, written here, and (write-through) already in main memory."""
+    """Modified: this node wrote the value and has the only copy. The backing store has it too."""
     I_S = 4
-    """Asked the home to read."""
+    """A read request is pending at the home."""
     I_M = 5
-    """Asked the home to write; no copy."""
+    """A write request is pending at the home, and this node has no copy."""
     S_M = 6
-    """Asked the home to write; the old copy is kept in case of a refusal, and not served."""
+    """A write request is pending. The old copy is not served, but is kept in case of a refusal."""
 
 
 STABLE_MAX: Final = State.M
 
 
 class Phase(IntEnum):
-    """Where the one open transaction of a key stands at its home."""
+    """What a key's open transaction is waiting for. The member names appear in the HTTP API."""
 
     IDLE = 0
     READING = 1
-    """Main memory is being read."""
+    """Waiting for a read from the backing store."""
     FETCHING = 2
-    """The owner gives up exclusivity and sends its value."""
+    """Waiting for a sharer to send its value. An exclusive owner also downgrades to S."""
     INVALIDATING = 3
-    """Other copies are being destroyed."""
+    """Waiting for the other sharers to acknowledge that they dropped their copies."""
     WRITING = 4
     EXPIRING = 5
-    """A value whose TTL has ended is being deleted."""
+    """Waiting for the backing store to delete a value whose TTL has expired."""
     RESOLVING = 6
-    """A write's outcome is unknown: fenced and re-read until main memory answers."""
+    """A write's outcome is unknown. Waiting for the backing store to fence it and read the key."""
     GRANTED = 7
-    """Waits for GrantAck (or for the end of the requester's lease)."""
+    """Waiting for the requester's GrantAck, or for its lease to expire."""
 
 
 class IllegalTransition(AssertionError):
-    """An event that its state can not have: a defect here, never a peer's doing."""
+    """An event arrived in a state that has no transition for it.
+
+    This always indicates a bug in this node, because stale and duplicate messages from peers are
+    filtered out before the table lookup.
+    """
 
     def __init__(self, where: str, state: str, event: str, story: Sequence[str]) -> None:
         lines = "\n  ".join(story)

@@ -1,31 +1,33 @@
-"""A home that is gone without a word: another cache node takes its keys over.
+"""Unplanned failover: a successor takes over the keys of a home that crashed or is partitioned.
 
-    H, dead or cut off                 G, another cache node
-                                       no link to H, or no question from it for a lease
-                                       Look: main memory still names H's process, and its number
-                                       stands still: H does not beat
-                                       ClaimAfter: main memory refuses H from now on
-                                       Gone: the other nodes end their copies from H
-                                       waits until H has surely noticed (tenure.py), and until no
-                                       copy that H has granted can be read
-                                       Look: H's first slot is still this node's
-                                       stands in for H, as after a planned stop (handover.py)
+Theory of operation
+-------------------
 
-Only that wait keeps old values from being read: H trusts what it knows for a lease after it has
-asked whether it may, and the copies that it grants live for one lease more, unless every other node
-has said that it has ended them. Looking first is there so that a home that lives, but has no
-link to this node, keeps its keys.
+Successor G replaces home H in these steps:
 
-The last look proves that the wait has worked. Main memory may forget the claim of the first slot:
-H's next beat then renews that slot, and its tenure and copies go on. A stand-in renews nothing, so
-a slot that is still its own has refused every beat. One look is enough: H's copies have ended for
-good, and for a new one H needs the slot of that very key, which main memory gives to one of them.
+1. G suspects H, because the link is down or H has sent no OwnershipCheck for one lease.
+2. G probes H's first slot in the backing store. If the sequence number keeps changing, H is alive
+   and sending heartbeats, and keeps its keys.
+3. Otherwise G takes over H's slots. The backing store refuses H from then on.
+4. G broadcasts HomeFailed, and the other nodes drop their copies from H.
+5. G waits until H's ownership lease has expired (ownership.py) and no copy from H is readable.
+6. G probes once more to confirm that it still owns H's first slot.
+7. G serves H's keys, as it would after a graceful shutdown (handover.py).
 
-The nodes take turns, in the order of their names from the home's on: each waits a lease longer than
-the one before it. If two claim all the same, main memory gives the keys to one.
+The wait in step 5 is what prevents stale reads. H trusts its directory for one lease after its last
+confirmation, and the copies that it grants last for one more lease. G skips the second lease if
+every other node has acknowledged HomeFailed.
 
-H's process that finds its keys taken begins anew, as a new process would. What must not live here:
-serving the keys (standin.py), who is asked for them (routes.py).
+The probe in step 6 proves that the wait was effective. If the backing store loses the takeover of
+the first slot, H's next heartbeat restores its ownership, and its lease and copies stay valid. A
+successor never restores a lost slot, so if G still owns the slot, every heartbeat was refused. One
+probe is enough: H's copies have expired for good, and to grant a new one H needs the slot of that
+key, which the backing store gives to only one of the two nodes.
+
+Candidates are staggered in ring order by name, starting after H: each waits one lease longer than
+the previous one. If two still race, the backing store gives each slot to only one.
+
+If H is alive and finds its slots taken, it rejoins with a new boot id, as if it had restarted.
 """
 
 from __future__ import annotations
@@ -47,11 +49,11 @@ from dss.core.mesi.leases import there_ms
 from dss.core.mesi.messages import Gone, GoneNoted, Vouch, Vouched
 
 EXPECTED_LEASES: Final = 4
-"""How long requests wait for somebody to take over, by the length of a lease."""
+"""How long requests wait for a successor to take over, as a multiple of the lease length."""
 
 
 class Home:
-    """One that this node has met: its process, and signs of life."""
+    """What this node knows about the liveness of one peer's process, and about its takeover."""
 
     __slots__ = (
         "boot",
@@ -71,35 +73,36 @@ class Home:
         self.boot = boot
         self.lease_ms = lease_ms
         self.due_ms = now_ms + lease_ms
-        """When to look at its number; for ever: it is no matter of this node."""
+        """The time of the next probe, or FOREVER_MS if this home no longer needs to be watched."""
         self.silent = False
         self.sequence = 0
         self.since_ms = 0
-        """Since when main memory has had that number."""
+        """The time at which a probe first returned the current `sequence`."""
         self.looked_ms = 0
-        """When it said so last."""
+        """The time at which the last probe result arrived."""
         self.claimed = False
-        """This node has begun to take over, and cannot go back."""
+        """True once this node has started to take over. It then confirms no OwnershipCheck."""
         self.from_ms = 0
-        """Since when it has the keys."""
+        """The time at which this node acquired the home's slots, which starts the safety wait."""
         self.sequences: dict[int, int] = {}
-        """The slots that it has claimed, while it waits to serve them."""
+        """The acquired slots and their sequence numbers. Empty except during the safety wait."""
         self.readers: dict[str, None] = {}
-        """Nodes that may still read copies from it then."""
+        """The nodes that may still read copies from this home, as they have not acked HomeFailed.
+        """
 
     @property
     def is_watched(self) -> bool:
-        """Whether a look at its first slot may decide anything."""
+        """True if probes are still useful: before a takeover starts, and during its safety wait."""
         return not self.claimed or bool(self.sequences)
 
 
 class TakeOvers:
-    """Of one node.
+    """Watches the other homes, and takes over the keys of one that has failed.
 
     Args:
-        peers: all other cache nodes.
-        lease_ms: this node's own length of a lease.
-        out: takes what is to be done.
+        peers: the ids of all other cache nodes.
+        lease_ms: this node's configured lease length.
+        out: the list to which outgoing effects are appended.
     """
 
     def __init__(
@@ -112,13 +115,13 @@ class TakeOvers:
         self._homes: dict[str, Home] = {}
         self._linked: dict[str, None] = {}
         self._slots: dict[str, int] = {}
-        """By home: the first one, which its tenure hangs on."""
+        """The first slot of each home that is being taken over, which receives its heartbeats."""
         self._begun: dict[str, str] = {}
-        """By home: its process whose keys this node takes over without its word."""
+        """Maps each home that is being taken over to the boot id of its failed process."""
         self._stopped = False
         self._out = out
 
-    # --- what the node reads ----------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------
 
     def next_deadline_ms(self) -> int:
         due_ms = FOREVER_MS
@@ -130,25 +133,26 @@ class TakeOvers:
         return due_ms
 
     def has_begun(self, home: str, boot: str) -> bool:
-        """Whether this node has claimed the keys of that process without its word."""
+        """Return True if this node started a takeover of that process, as opposed to a handover."""
         return self._begun.get(home) == boot
 
     # --- events -----------------------------------------------------------------------------
 
     def on_claimed_after(self, event: ClaimedAfter, now_ms: int) -> bool:
-        """Whether the wait for the end of the home's copies begins."""
+        """Start the safety wait once the slots are acquired. Return False if it was not started."""
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot:
-            return False  # its next process is here, and claims them back
+            return False  # the home has restarted and will acquire its slots again
         if not event.sequences and not home.from_ms:
             del self._begun[event.home]
-            home.claimed = False  # somebody else has its keys
+            home.claimed = False  # another process owns the slots
             return False
         if self._slots[event.home] not in event.sequences:
-            return False  # main memory has forgotten it, and the home may have it again
+            return False  # the store lost the first slot, so the home may own it again
         home.from_ms, home.sequences = now_ms, event.sequences
         home.due_ms = self._waits_until_ms(home)
-        # Not before: a home that keeps its keys would be gone for the others until it restarts.
+        # Announce the failure only now. Peers treat the home as failed until it restarts, which
+        # would be wrong if it had kept its slots.
         for peer in self._linked:
             if peer != event.home:
                 self._out.append(Send(peer, Gone(self._epoch, event.home, home.boot)))
@@ -173,7 +177,7 @@ class TakeOvers:
             home.silent, home.due_ms = True, now_ms
 
     def on_lease_of(self, peer: str, lease_ms: int) -> None:
-        """How long that home counts on copies, and on its tenure."""
+        """Record the lease length that `peer` uses for its copy leases and its ownership lease."""
         home = self._homes.get(peer)
         if home is not None:
             home.lease_ms = lease_ms
@@ -186,15 +190,16 @@ class TakeOvers:
         self._out.append(Send(peer, Vouched(self._epoch, boot, message.asked_ms)))
 
     def on_looked(self, event: Looked, now_ms: int) -> None:
+        """Start a takeover if the suspected home's heartbeat has stalled for long enough."""
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot or home.claimed or not home.silent:
             return
         paused = now_ms - home.looked_ms >= 2 * self._lease_ms // 3
         home.looked_ms = now_ms
         if not event.sequence:
-            home.due_ms = FOREVER_MS  # somebody else has its keys, or its next process
+            home.due_ms = FOREVER_MS  # another process already owns the slot
         elif paused or event.sequence != home.sequence:
-            # Where main memory was away for this node, the home could not beat either.
+            # After a gap in the probes, restart the timer: the home may have lost the store too.
             home.sequence, home.since_ms = event.sequence, now_ms
         elif now_ms - home.since_ms >= self._patience_ms(event.home):
             home.claimed = True
@@ -204,10 +209,11 @@ class TakeOvers:
             self._out.append(ClaimAfter(event.home, event.home_boot))
 
     def on_last_look(self, event: Looked, now_ms: int) -> dict[int, int] | None:
-        """The slots to serve from now on; None: this look ends no wait.
+        """Return the slots to serve if this probe ends the safety wait, and None otherwise.
 
-        Without the first slot there are none. The node stands in all the same: the others take the
-        home for gone until it begins anew, and it does when it hears of a stand-in.
+        If this node no longer owns the first slot, the result is empty. It must still announce the
+        failover: peers treat the home as failed until it rejoins, and only that announcement makes
+        it rejoin.
         """
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot or not home.sequences:
@@ -215,7 +221,8 @@ class TakeOvers:
         if event.asked_ms < self._waits_until_ms(home):
             return None
         if event.own_sequence not in (0, home.sequences[event.slot]):
-            # A claim that was given up has arrived after all. The home may have beaten before it.
+            # An attempt that had timed out was applied late. The home may have sent a heartbeat
+            # before it, so the wait starts again.
             home.sequences = home.sequences | {event.slot: event.own_sequence}
             home.from_ms = now_ms
             home.due_ms = self._waits_until_ms(home)
@@ -224,11 +231,11 @@ class TakeOvers:
         return sequences if event.own_sequence else {}
 
     def stop(self) -> None:
-        """This node is about to end."""
+        """Stop probing, because this node is shutting down."""
         self._stopped = True
 
     def on_gone_noted(self, peer: str, message: GoneNoted) -> None:
-        """That node has ended its copies, so the wait may be shorter."""
+        """Record that `peer` dropped its copies from the failed home. The wait may get shorter."""
         home = self._homes.get(message.home)
         if home is None or home.boot != message.home_boot or not home.sequences:
             return
@@ -245,7 +252,7 @@ class TakeOvers:
     # --- steps ------------------------------------------------------------------------------
 
     def _heard(self, home: Home, now_ms: int) -> None:
-        """It lives. It asks three times a lease."""
+        """Stop suspecting `home`, until one lease passes without an OwnershipCheck from it."""
         home.silent, home.sequence = False, 0
         home.due_ms = now_ms + max(home.lease_ms, self._lease_ms)
 
@@ -254,7 +261,10 @@ class TakeOvers:
         return home.from_ms + leases * there_ms(home.lease_ms)
 
     def _patience_ms(self, home: str) -> int:
-        """How long the number must stand still: the home beats three times a lease."""
+        """Return how long the home's heartbeat must stall before this node takes over.
+
+        The first candidate waits for two missed heartbeats, and each later one a lease longer.
+        """
         others = [peer for peer in (self._me, *self._linked) if peer != home]
         turn = sorted(others, key=lambda peer: (peer < home, peer)).index(self._me)
         return 2 * self._lease_ms // 3 + turn * self._lease_ms

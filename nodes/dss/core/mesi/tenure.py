@@ -1,21 +1,24 @@
-"""How long a home may trust what it knows of its keys: its tenure.
+"""The ownership lease: how long a home may assume that no other node serves its keys.
 
-A home that is cut off may have been replaced without hearing of it (takeover.py). So it grants
-copies, extends leases and reads its own copies only while it is sure that nobody else serves its
-keys. One of two things tells it, and both count from when it *asked*:
+Theory of operation
+-------------------
 
-* every other cache node has vouched: it has not begun to take these keys over;
-* main memory still has this process as the owner of the home's first slot. That is asked for when a
-  node does not vouch, by a write: whoever thinks that this home is gone sees there that it is not.
+A partitioned home can be replaced without noticing (takeover.py). It therefore grants copies,
+extends copy leases and reads its own copies only while it holds its ownership lease. Either of two
+confirmations renews the lease, counted from the time at which the request was *sent*:
 
-So neither a node that is away nor main memory that is away costs a home its copies; both together
-do. When the tenure has ended the home goes on, *uncached* (directory.py). Only main memory begins
-another one: the node that took the keys over may have restarted, and know nothing of it.
+* Every other cache node replies to an OwnershipCheck that it has not started a takeover.
+* A heartbeat succeeds. This is a write to the home's first slot in the backing store, which fails
+  if another process owns the slot. The home sends heartbeats when a peer does not reply. They also
+  show that peer that the home is alive.
 
-Main memory may have forgotten it, too. So what the home has found out ends with its tenure, and
-without one after each lease: an heir writes no sooner than a lease after its claim.
+A home thus keeps caching if it loses a peer or the backing store, but not if it loses both. Without
+the lease, the home keeps serving in uncached mode (directory.py). Only a heartbeat can restore an
+expired lease, because a node that took over may have restarted and forgotten that.
 
-What must not live here: who takes over (takeover.py).
+The backing store may lose the record of a takeover too. The home therefore distrusts everything
+that it has read when the lease expires, and again after every lease period without one. That is
+often enough, because a successor waits for one lease before its first write.
 """
 
 from __future__ import annotations
@@ -32,12 +35,13 @@ NEVER_MS = -FOREVER_MS
 
 
 class Tenure:
-    """Of one home.
+    """Renews one home's ownership lease, and switches its directory to uncached when it expires.
 
     Args:
-        peers: all other cache nodes.
-        lease_ms: a tenure lasts as long as a lease.
-        out: takes what is to be done.
+        own: the directory of this node's own keys.
+        peers: the ids of all other cache nodes.
+        lease_ms: the length of the ownership lease, which equals that of a copy lease.
+        out: the list to which outgoing effects are appended.
     """
 
     def __init__(
@@ -53,12 +57,13 @@ class Tenure:
         self._agent = agent
         self._lease_ms = lease_ms
         self._vouched_ms = dict.fromkeys(peers, NEVER_MS)
-        """Of each node: when it was asked what it has answered last."""
+        """The send time of the latest OwnershipCheck that each peer has confirmed."""
         self._beaten_ms = NEVER_MS
         self._ended_ms = NEVER_MS
-        """When a tenure ended last."""
+        """The time at which the ownership lease last expired."""
         self._doubt_ms = now_ms
-        """Without a tenure: when what the home has found out ends next."""
+        """While there is no lease, the next time at which the directory's entries are distrusted.
+        """
         self._replaced = False
         self._links: dict[str, None] = {}
         self._due_ms = now_ms
@@ -67,7 +72,7 @@ class Tenure:
         self._own.trust(False)
         self._count(now_ms)
 
-    # --- what the node reads ----------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------
 
     def next_deadline_ms(self) -> int:
         return min(self._due_ms, self.until_ms if not self._own.uncached else FOREVER_MS)
@@ -85,13 +90,13 @@ class Tenure:
         self._links.pop(peer, None)
 
     def on_vouched(self, peer: str, asked_ms: int, now_ms: int) -> None:
-        """`peer` has not begun to take this home's keys over."""
+        """Record that `peer` confirmed the OwnershipCheck sent at `sent_ms`."""
         if asked_ms > self._vouched_ms.get(peer, FOREVER_MS):
             self._vouched_ms[peer] = asked_ms
             self._count(now_ms)
 
     def on_beaten(self, event: Beaten, now_ms: int) -> None:
-        """Main memory has answered."""
+        """Extend the lease after a heartbeat, or withdraw if this home has been replaced."""
         if event.lost or (self._replaced and not self._own.left):
             self._own.withdraw("another process serves these keys", now_ms)
             self._agent.end_own_copies()
@@ -100,17 +105,19 @@ class Tenure:
             self._count(now_ms)
 
     def on_replaced(self, now_ms: int) -> None:
-        """Another node says that it serves these keys. The others ask there until this home has
-        begun anew, so it must, even if main memory has forgotten that node's claim.
+        """Prepare to withdraw, because another node has announced that it serves this home's keys.
 
-        The beat comes first: an older copy may name an earlier process of this node, which would
-        pass for a second one that runs.
+        Peers route to that node until this home rejoins with a new boot id. The home must therefore
+        withdraw even if the backing store has lost the record of the takeover.
+
+        A heartbeat goes first. A rolled-back store may name an earlier process of this node as the
+        owner, and the service would mistake that for a duplicate process that is still running.
         """
         self._replaced = True
         self._beat(now_ms)
 
     def on_tick(self, now_ms: int) -> None:
-        """Ask anew, three times a tenure."""
+        """Check all peers three times per lease period, and send a heartbeat if needed."""
         if now_ms < self._due_ms:
             return
         for peer in self._links:
@@ -123,7 +130,7 @@ class Tenure:
         self._due_ms = now_ms + max(1, self._lease_ms // 3) if self._vouched_ms else FOREVER_MS
 
     def look(self, now_ms: int) -> None:
-        """Before anything else is done at this time."""
+        """Disable caching if the lease has expired. This must run before any event of a step."""
         if now_ms < self.until_ms:
             return
         if not self._own.uncached:
