@@ -1,13 +1,16 @@
-"""Every order in which messages can reach three cache nodes that share one key. The nodes are the
-real cores, and so are main memory's rules. `python -m simulation.cache` looks at all scenarios.
+"""An explicit-state model checker for the cache's coherence protocol.
 
-* `scenarios.py`: what clients do, and what goes wrong
-* `search.py`: all worlds that a scenario leads to
-* `orders.py`: a world, and every step that it can take
-* `things.py`: what can be under way
-* `gone.py`: how nodes watch each other, when a home may be gone without a word
-* `rules.py`: what users may see, and which copies there may be
-* `memory.py`: main memory
-* `near.py`: a client with a copy of its own
-* `frozen.py`: nodes as values, so that equal worlds are found
+It explores every order in which messages can reach three cache nodes that share one key. The nodes
+are the real cores, and the backing store runs the real SQL. `python -m simulation.cache` checks all
+scenarios.
+
+* `scenarios.py`: the client operations and faults to explore
+* `search.py`: breadth-first search over the reachable states
+* `model.py`: the global state (a *world*) and its transitions
+* `in_flight.py`: the messages and operations that can be in flight
+* `failover.py`: heartbeats and probes, for scenarios in which the home fails
+* `invariants.py`: the safety properties, including linearizability
+* `memory.py`: the backing store
+* `near.py`: a client with a near cache
+* `frozen.py`: serializes nodes, so that equal states are recognised
 """

@@ -1,6 +1,7 @@
-"""`python -m simulation.cache`: every order of each scenario, or of those named.
+"""Check every message order of the named cache scenarios, or of all scenarios.
 
-Exit code 1 when something does not hold, with the shortest way there; 2: no such scenario.
+Exit code 1 means that an invariant was violated, and the shortest trace to it is printed. Exit code
+2 means an unknown scenario.
 """
 
 from __future__ import annotations

@@ -1,9 +1,12 @@
-"""Nodes as values: frozen after each step, thawed for the next, equal when they would act alike.
+"""Serializes nodes into immutable snapshots, so that the search can recognise equal states.
 
-A node is pickled whole, so nothing of it can be overlooked. Immutable parts (text, messages) become
-numbers in a table, and closures are made anew over what they have closed over. Left out is what no
-step looks at: the story, and counts for metrics. Two nodes with the same bytes are the same; two
-that are alike may differ in their bytes, which costs work and hides nothing.
+A node is frozen after each step and thawed for the next. It is pickled whole, so no part of its
+state can be overlooked. Immutable values (strings, messages) are replaced by indexes into a table,
+and closures are rebuilt from their cells. The trace and the metric counters are cleared, because no
+step reads them.
+
+Nodes with equal bytes are equal. Equivalent nodes may have different bytes, which makes the search
+slower but hides no state.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from dss.memory.ledger import Ledger
 
 
 class Process:
-    """One process of a node: its core, and what it knows of main memory."""
+    """One process of a node: its coherence core and its ledger for the backing store."""
 
     __slots__ = ("core", "ledger")
 
@@ -33,7 +36,7 @@ class Process:
 
 
 class Freezer:
-    """Turns processes into numbers and back."""
+    """Converts a process to an id and back. Processes with equal snapshots get the same id."""
 
     def __init__(self) -> None:
         self._numbers: dict[bytes, int] = {}
@@ -65,7 +68,7 @@ class Freezer:
 
 
 class _Immutable(dict[type, bool]):
-    """Whether all of a kind are."""
+    """A memo that maps a type to True if all its instances are immutable."""
 
     def __missing__(self, kind: type) -> bool:
         is_record = issubclass(kind, msgspec.Struct) and kind.__struct_config__.frozen
@@ -103,7 +106,10 @@ class _Pickler(pickle.Pickler):
 
 
 def _function(code: CodeType, module: str, cells: int) -> FunctionType:
-    """Its cells are filled once all that it has closed over is there, which may hold it."""
+    """Create a function with empty closure cells.
+
+    `_close_over` fills them later, because their contents may refer back to the function.
+    """
     closure = tuple(CellType() for _ in range(cells))
     return FunctionType(code, vars(sys.modules[module]), code.co_name, None, closure)
 

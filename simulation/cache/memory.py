@@ -1,7 +1,7 @@
-"""Main memory of one key: the real rules and tables (dss.memory.tables), as values.
+"""The model's backing store: the real SQL (dss.memory.tables), applied to immutable rows.
 
-What it has is a tuple of rows, so a state of the search can hold it, and an operation gives another
-one. What must not live here: when an operation arrives (orders.py).
+The store's contents are a tuple of rows, so they can be part of a search state. Each operation
+returns a new tuple.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ from dss.memory.ports import Stored
 
 Operation = fx.ReadMemory | fx.WriteMemory | fx.DeleteMemory | fx.FenceMemory
 Rows = tuple[tuple[tuple[Any, ...], ...], ...]
-"""Of slots, floors, lines."""
+"""The rows of the tables `slots`, `floors` and `lines`, in that order."""
 EMPTY: Final[Rows] = ((), (), ())
 _TABLES: Final = ("slots", "floors", "lines")
 _COLUMNS: Final = (4, 2, 5)
 
 
 class Done(msgspec.Struct, frozen=True):
-    """What an operation has led to."""
+    """The outcome of one store operation: the new rows and the event for the node."""
 
     rows: Rows
     answer: fx.MemoryRead | fx.MemoryWritten | fx.MemoryFailed
     acknowledged: int = 0
-    """Up to this version, for the ledger of whoever hears the answer."""
+    """The version that the node's ledger records as acknowledged when the result arrives."""
     written: bool = False
 
 
 class MainMemory:
-    """Carries operations out; each only once, as the same rows give the same outcome."""
+    """Executes store operations. Outcomes are memoized, because they are deterministic."""
 
     def __init__(self) -> None:
         self._database = sqlite3.connect(":memory:", isolation_level=None)
@@ -56,7 +56,7 @@ class MainMemory:
     def claim(
         self, rows: Rows, boot: str, slot: int, at_least: int, after: str = ""
     ) -> tuple[Rows, int]:
-        """The rows then, and the slot's sequence; 0: it is not `after`'s any more."""
+        """Acquire a slot. Return the new rows and its sequence, or 0 if `predecessor` lost it."""
         asked = rows, boot, slot, at_least, after
         claimed = self._claimed.get(asked)
         if claimed is None:

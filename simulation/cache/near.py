@@ -1,8 +1,8 @@
-"""A client that has a copy of the key in its own memory, at one of the nodes.
+"""Models a client that holds the key in its near cache, at one of the nodes.
 
-It takes the copy in one step. Then it is asked to drop it, and says so: both messages may arrive
-before or after anything else, or when its lease has ended. (How questions and answers cross is in
-tests/unit/core/mesi/cache_near.py.)
+The client takes its copy in a single step. The invalidation and its acknowledgement can each arrive
+at any point, even after the client's lease has expired. Races between a client's requests and
+invalidations are covered by tests/unit/core/mesi/cache_near.py instead.
 """
 
 from __future__ import annotations
@@ -19,32 +19,32 @@ CLIENT: Final = 1
 
 
 class Copy(NamedTuple):
-    """What the client has. Version 0: nothing."""
+    """The client's near copy and the expiry of its lease. Version 0 means no copy."""
 
     version: int = 0
     until_ms: int = 0
 
 
 class Take(msgspec.Struct, frozen=True):
-    """It asks for a lease and the value."""
+    """The event in which the client renews its lease and takes a copy of the value."""
 
 
 class Drop(msgspec.Struct, frozen=True):
-    """On its way to the client of `node`."""
+    """An invalidation in flight from `node` to its client."""
 
     node: int
     number: int
 
 
 class Dropped(msgspec.Struct, frozen=True):
-    """On its way back."""
+    """The client's acknowledgement of an invalidation, in flight to `node`."""
 
     node: int
     number: int
 
 
 def step(core: CacheNode, event: Take | Dropped, now_ms: int) -> list[fx.Effect | Copy]:
-    """What the node does."""
+    """Apply a client event to the node. Return its effects, and the Copy if one was granted."""
     out: list[fx.Effect | Copy] = []
     if type(event) is Dropped:
         core.near.dropped(CLIENT, event.number)
@@ -58,7 +58,7 @@ def step(core: CacheNode, event: Take | Dropped, now_ms: int) -> list[fx.Effect 
 
 
 def check(copy: Copy, now: Moment, now_ms: int) -> None:
-    """What the client can read is the newest."""
+    """Assert that the client's copy is the newest version, unless its lease has expired."""
     if now_ms < copy.until_ms:
         newest = now.value is not None and copy.version == now.version
         assert newest, f"a client reads version {copy.version} of its own, but the key is {now}"

@@ -1,11 +1,11 @@
-"""Three real nodes, one key, and every next step that the world can take.
+"""The model: three real nodes, one key, and every transition that the global state can take.
 
-Node 0 is the key's home. Whatever is under way (a message, an operation of main memory, a link) may
-arrive next, before or after anything else. A scenario says how often a message gets lost or comes
-twice, time passes, a node restarts, the home is gone, and main memory fails or forgets.
+Node 0 is the key's home. Any item in flight (a message, a store operation, a link) can arrive next.
+A scenario's fault budget limits how often a message is lost or duplicated, time advances, a node
+restarts, the home fails, and the backing store fails or loses data.
 
-A node's step depends on the node, the event and the time alone. So it is carried out once, by the
-real core, and remembered (frozen.py). What must not live here: which states to look at (search.py).
+A node's step depends only on the node's state, the event and the time. Each distinct step therefore
+runs once in the real core and is then memoized (frozen.py).
 """
 
 from __future__ import annotations
@@ -49,51 +49,53 @@ from simulation.cache.things import (
 NAMES: Final = ("a", "b", "c")
 HOME: Final = 0
 HEIR: Final = 1
-"""The first one to take over from a home that is gone."""
+"""The node that is first in line to take over from the home."""
 SLOT: Final = HOME
-"""Each node has one, numbered like it."""
+"""The key's slot. Each node owns one slot, with the same number as the node."""
 LEASE_MS: Final = 1_000
 PASSES_MS: Final = 600
-"""Two of these end a lease. One lies between what a node counts from and what its home does."""
+"""The default time step. Two steps expire a lease, and one step can separate the holder's start of
+a lease from the home's.
+"""
 
 
 class Chances(NamedTuple):
-    """How often something may still happen."""
+    """How many more times each kind of fault or optional event may occur."""
 
     lost: int = 0
     doubled: int = 0
     passes: int = 0
-    """Of time."""
+    """The number of times that the clock advances."""
     stops: int = 0
-    """Of the home's first process, as planned: another node stands in for it."""
+    """Graceful shutdowns of the home's first process, with a handover to a successor."""
     kills: int = 0
-    """Of the home, which comes back at any time. Until it is gone, no time passes."""
+    """Crashes of the home, which can restart at any time. Time advances only after the crash."""
     cuts: int = 0
-    """Likewise: the home lives, but has neither main memory nor a link to its heir."""
+    """Partitions of the home from the store and its successor. Time advances only afterwards."""
     restarts: int = 0
     failures: int = 0
-    """Of an operation of main memory: it is refused, or its outcome is unknown."""
+    """Store operations that are refused, or whose outcome is unknown."""
     forgets: int = 0
     nears: int = 0
-    """That a client takes a copy of its own."""
+    """The number of times that a client takes a near copy."""
 
 
 class Client(NamedTuple):
-    """How far a client is with its deeds."""
+    """A client's progress through its operations."""
 
     done: int = 0
     since: int = -1
-    """The place in the past of the moment when it asked; -1: it waits for nothing."""
+    """The history's last index when the pending operation began, or -1 if none is pending."""
     claim: int = 0
 
 
 class World(NamedTuple):
-    """Equal worlds have equal futures."""
+    """The global state of the model. It alone determines which steps are possible next."""
 
     nodes: tuple[int, ...]
     boots: tuple[int, ...]
     under_way: tuple[int, ...]
-    """Sorted: where their order decides nothing, it is not a difference."""
+    """The ids of the items in flight, sorted so that an irrelevant order adds no states."""
     rows: Rows
     clients: tuple[Client, ...]
     past: Past
@@ -103,25 +105,25 @@ class World(NamedTuple):
 
 
 class Scenario(NamedTuple):
-    """What is explored: clients beside each other, each with deeds one after the other."""
+    """One case to explore: concurrent clients, each with a list of operations, and the faults."""
 
     name: str
     clients: tuple[tuple[Deed, ...], ...]
     chances: Chances = Chances()
     before: tuple[Deed, ...] = ()
-    """What has been done when the search begins."""
+    """The operations that run to completion before the search begins."""
     restarting: int = HOME
     late: bool = False
-    """Nodes may be slow to look at their clocks."""
+    """If True, a node's timers can fire late, as separate steps in any order."""
     ordered: bool = False
-    """What one node sends to another arrives in order, as on a TCP connection."""
+    """If True, messages between two nodes arrive in order, as on a TCP connection."""
     capacity_bytes: int = 10_000
     near_at: int = HOME
-    """The node whose client takes a copy."""
+    """The node whose client takes a near copy."""
     pace: tuple[int, ...] = (PASSES_MS, PASSES_MS)
-    """How much time passes; the last one of it at the last chance."""
+    """The lengths of the time steps. The last entry is used for the last step in the budget."""
     returns: tuple[type, ...] = (Start, Reach, Link)
-    """What may come back at any time. The rest does when nothing else is left to happen."""
+    """The kinds of recovery that can happen at any time. Others wait for the liveness check."""
 
     @property
     def takes_over(self) -> bool:
@@ -129,7 +131,7 @@ class Scenario(NamedTuple):
 
 
 class View(NamedTuple):
-    """A node as others may see it."""
+    """A summary of one node: the state and version of its copy, and its next deadline."""
 
     copy: tuple[LineState, int]
     due_ms: int
@@ -147,9 +149,9 @@ _WITHOUT_STAMP: Final = (
 _RETURNS: Final = (Start, Reach, Link)
 _WRITES: Final = (fx.WriteMemory, fx.DeleteMemory)
 Heard = tuple[int, fx.Event, int]
-"""A node, what it hears, and what main memory has acknowledged with it."""
+"""An event to deliver without delay: (node, event, version acknowledged by the store)."""
 Step = tuple[str, int]
-"""What happens, and to what."""
+"""One step of a trace: its description, and the number of its subject."""
 
 
 def home_of(key: str) -> str:
@@ -161,32 +163,32 @@ def slot_of(key: str) -> int:
 
 
 class Orders:
-    """The steps of one scenario's world."""
+    """Generates the initial world of one scenario and the successors of any world."""
 
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario
         self.steps_taken: list[Step] = []
-        """For the story of a failure; whoever wants it empties it first."""
+        """The steps taken since the caller last cleared this list, for the trace of a failure."""
         self.memory = MainMemory()
         self.freezer = Freezer()
         self._things: list[Thing] = []
         self._ranks: list[int] = []
-        """Of things with the same rank, only the first one can arrive next."""
+        """The rank of each item, by id. Items with the same rank arrive in FIFO order."""
         self._numbers: dict[Thing, int] = {}
         self._steps: dict[Any, tuple[int, tuple[Any, ...]]] = {}
         self._views: dict[tuple[int, int], View] = {}
         self._same: dict[Any, Any] = {}
         self._has_faults = any(scenario.chances._replace(doubled=0, stops=0))
 
-    # --- the first world --------------------------------------------------------------------
+    # --- the initial world ------------------------------------------------------------------
 
     @property
     def steps(self) -> int:
-        """Different ones of a node, each by the real core."""
+        """The number of distinct node steps that the real core has executed."""
         return len(self._steps)
 
     def first(self) -> World:
-        """All nodes serve, what comes before has been done, and nothing is under way."""
+        """Return the initial world: all nodes serve, setup is done, and nothing is in flight."""
         last = tuple((Deed(node, "get"),) for node in range(len(NAMES)))
         self.deeds = (*self.scenario.clients, *last)
         world = World(
@@ -229,10 +231,10 @@ class Orders:
         core.near.quiet_ms = 0
         return self.freezer.freeze(Process(core))
 
-    # --- what can happen next ---------------------------------------------------------------
+    # --- successor worlds -------------------------------------------------------------------
 
     def following(self, world: World) -> Iterator[World]:
-        """Every world that one step leads to. Check each: `check`."""
+        """Yield every world that is one step from `world`. The caller should `check` each one."""
         chances = world.chances
         last = None
         for number in world.under_way:
@@ -300,24 +302,24 @@ class Orders:
             )
 
     def is_end(self, world: World) -> bool:
-        """Whether nothing is under way, but for what comes back in the end."""
+        """Return True if nothing can arrive in `world`, apart from the deferred recoveries."""
         return not any(self._may_arrive(world, self._things[n]) for n in world.under_way)
 
     def come_back(self, world: World) -> World:
-        """Links, main memory and the home's process are there again."""
+        """Restore all links, the connection to the backing store and the home's process."""
         while back := [n for n in world.under_way if type(self._things[n]) in _RETURNS]:
             self.steps_taken.append(("arrives", back[0]))
             world = self.arrive(world, back[0])
         return world
 
     def check(self, world: World) -> None:
-        """What must hold in every world. (The nodes' own invariants: at each of their steps.)"""
+        """Assert that all readable copies are coherent. `_step` checks each node's own state."""
         copies = [self.view(world, node).copy for node in range(len(NAMES))]
         check_copies(copies, world.past[-1])
         check_near(world.near, world.past[-1], world.now_ms)
 
     def flow(self, world: World) -> World:
-        """Let all that is under way arrive, and all clocks be looked at, once."""
+        """Fire the due timers once, then deliver items until nothing is in flight."""
         world = self._tick(world)
         while world.under_way:
             self.steps_taken.append(("arrives", world.under_way[0]))
@@ -325,7 +327,7 @@ class Orders:
         return world
 
     def _due(self, world: World) -> list[int]:
-        """Nodes that would look at their clocks."""
+        """Return the nodes that have a timer due."""
         nodes = range(len(NAMES))
         return [node for node in nodes if self.view(world, node).due_ms <= world.now_ms]
 
@@ -340,7 +342,7 @@ class Orders:
         return at.since < 0 and at.done < len(deeds) and world.nodes[deeds[at.done].node] != DEAD
 
     def begin(self, world: World, client: int) -> World:
-        """The client's next deed."""
+        """Start the client's next operation."""
         at = world.clients[client]
         deed = self.deeds[client][at.done]
         needs_claim = deed.kind in ("fill", "give back")
@@ -411,7 +413,10 @@ class Orders:
         return self._hear(world, at_once)
 
     def _fail(self, world: World, number: int, work: Work) -> Iterator[World]:
-        """Refused; and for a write: done later or never, and nobody hears of it."""
+        """Yield the worlds in which a store operation fails.
+
+        Any operation can be refused. A write can also time out and remain in flight.
+        """
         key, txn = work.operation.key, work.operation.txn
         self.steps_taken.append(("is refused", number))
         without = _without(world, number)
@@ -422,7 +427,7 @@ class Orders:
             yield self._feed(unheard, work.node, fx.MemoryFailed(key, txn, True, "no answer"))
 
     def _end(self, world: World, node: int) -> World:
-        """Its process ends: what that was asked is gone, what it has said is under way."""
+        """End a node's process. Messages to it are lost, but those it has sent stay in flight."""
         under_way = []
         for number in world.under_way:
             thing = self._things[number]
@@ -443,7 +448,7 @@ class Orders:
         return self._add(world._replace(under_way=(), clients=clients), *under_way)
 
     def _restart(self, world: World, node: int) -> World:
-        """A new process."""
+        """Replace the node's process with a new one, whose links have yet to come up."""
         world = self._end(world, node)
         boots = tuple(n + (at == node) for at, n in enumerate(world.boots))
         process = self._new_process(node, boots[node], world.now_ms)
@@ -454,7 +459,7 @@ class Orders:
         return world
 
     def _kill(self, world: World) -> World:
-        """The home ends. What it has said is lost: had it arrived, it would have come before."""
+        """Crash the home and drop its messages. Other orders cover their earlier arrival."""
         world = self._without_letters(self._end(world, HOME), HOME, *range(len(NAMES)))
         world = self._send(self._put(world, HOME, DEAD), Start(HOME))
         for other in range(len(NAMES)):
@@ -463,7 +468,7 @@ class Orders:
         return world
 
     def _cut(self, world: World) -> World:
-        """The home loses main memory, which may still do what it was asked, and its heir."""
+        """Partition the home from the store and its successor. Writes in flight may still land."""
         world = self._without_letters(world, HOME, HEIR)
         for number in world.under_way:
             work = self._things[number]
@@ -476,7 +481,7 @@ class Orders:
         return self._feed(world, HEIR, fx.LinkDown(NAMES[HOME]))
 
     def _without_letters(self, world: World, node: int, *others: int) -> World:
-        """What is under way between them is lost."""
+        """Drop the messages in flight between `node` and any of `others`, in both directions."""
         for number in world.under_way:
             thing = self._things[number]
             if type(thing) is Letter and (
@@ -487,7 +492,7 @@ class Orders:
         return world
 
     def _forget(self, world: World) -> Iterator[World]:
-        """The value is evicted, or everything is gone."""
+        """Yield the worlds in which the backing store has evicted the value or been flushed."""
         now = world.past[-1]
         if now.value is not None and not now.forgotten:
             world = world._replace(past=(*world.past, now._replace(forgotten=True)))
@@ -504,13 +509,13 @@ class Orders:
         event: fx.Event | Claimed | Take | Dropped,
         acknowledged: int = 0,
     ) -> World:
-        """The node's step, and what comes out of it."""
+        """Step a node with `event`, and apply its effects and immediate replies to the world."""
         return self._hear(*self._feed_one(world, node, event, acknowledged))
 
     def _hear(self, world: World, at_once: list[Heard]) -> World:
         boots = world.boots
         for node, heard, acknowledged in at_once:
-            if world.boots[node] == boots[node]:  # else nobody is left to hear it
+            if world.boots[node] == boots[node]:  # skip the event if the node has restarted since
                 world = self._feed(world, node, heard, acknowledged)
         return world
 
@@ -521,7 +526,7 @@ class Orders:
         event: fx.Event | Claimed | Take | Dropped,
         acknowledged: int = 0,
     ) -> tuple[World, list[Heard]]:
-        """The same, and what is still to be heard at once."""
+        """Step a node with `event`. Return the new world and the events to deliver immediately."""
         asked = world.nodes[node], event, acknowledged, world.now_ms
         known = self._steps.get(asked)
         if known is None:
@@ -573,7 +578,7 @@ class Orders:
         acknowledged: int,
         now_ms: int,
     ) -> tuple[int, tuple[Any, ...]]:
-        """By the real core. Operations of main memory come out with their stamps."""
+        """Run one step in the real core. Return its new snapshot id and its stamped effects."""
         process = self.freezer.thaw(number)
         core, ledger = process.core, process.ledger
         if acknowledged:
@@ -632,10 +637,10 @@ class Orders:
         clients[client] = at
         return world._replace(clients=self._once(tuple(clients)))
 
-    # --- what is under way ------------------------------------------------------------------
+    # --- items in flight --------------------------------------------------------------------
 
     def _is_cut(self, world: World, one: int, other: int) -> bool:
-        """Whether the link between them is still to be made."""
+        """Return True if there is currently no link between the two nodes."""
         if DEAD in (world.nodes[one], world.nodes[other]):
             return True
         for number in world.under_way:
@@ -650,7 +655,7 @@ class Orders:
         return type(thing) not in _RETURNS or type(thing) in self.scenario.returns
 
     def _is_severed(self, world: World, node: int) -> bool:
-        """Whether it has no way to main memory."""
+        """Return True if the node is cut off from the backing store."""
         number = self._numbers.get(Reach(node))
         return number is not None and number in world.under_way
 
@@ -672,11 +677,11 @@ class Orders:
         return number
 
     def _once(self, part: Any) -> Any:
-        """Equal parts of many worlds are kept once."""
+        """Return the shared instance that equals `part`, so that worlds take less memory."""
         return self._same.setdefault(part, part)
 
     def tell(self, step: Step) -> str:
-        """For a person."""
+        """Format a step as one line of a failure trace."""
         what, number = step
         if what == "begins":
             return f"client {number} goes on"

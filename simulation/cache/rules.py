@@ -1,10 +1,8 @@
-"""What users may see of one key, and what its copies may be.
+"""The safety properties of the model: which results clients may see, and which copies may exist.
 
-Main memory carries writes out one after the other. So the order of all operations is known, and an
-answer is right if it fits a moment between question and answer. That makes each history
-linearizable without a search.
-
-What must not live here: how a state comes about (orders.py).
+The backing store executes writes one at a time, so their order is known. A result is correct if it
+matches the key's state at some moment between the request and the response. That checks
+linearizability without searching for an order.
 """
 
 from __future__ import annotations
@@ -21,17 +19,19 @@ KEY: Final = "k"
 LOAD_MS: Final = 600_000
 WAIT_MS: Final = 3_000
 PROCESS_APART: Final = 1_000
-"""Versions between two processes of a home: main memory takes the first ones from its clock."""
+"""The gap between the versions of two successive owners of a slot. It models the real store, where
+a new owner's versions start from the clock.
+"""
 
 
 class Moment(NamedTuple):
-    """What the key was from one change to the next."""
+    """The key's state between two changes."""
 
     version: int
     value: bytes | None
-    """None: missing."""
+    """The value, or None if the key is missing."""
     forgotten: bool = False
-    """Main memory may have lost it: it is there as long as nobody has found it missing."""
+    """True if the store may have lost the value. It stays valid until a client gets a miss."""
 
     @property
     def may_be_missing(self) -> bool:
@@ -39,11 +39,11 @@ class Moment(NamedTuple):
 
 
 Past = tuple[Moment, ...]
-"""All moments since the search began."""
+"""All the states of the key since the search began, oldest first."""
 
 
 class Deed(NamedTuple):
-    """What a client does at a node."""
+    """One operation that a client performs at a node."""
 
     node: int
     kind: str
@@ -51,7 +51,10 @@ class Deed(NamedTuple):
 
 
 def event(deed: Deed, ref: int, first: Moment, claim: int) -> fx.Event:
-    """`first`: what the key was when the search began; `claim`: what the client has, or 0."""
+    """Convert a client operation to an event for the core.
+
+    `first` is the key's state when the search began, and `claim` is the client's load lease token.
+    """
     kind = deed.kind
     if kind == "give back":
         return fx.GiveBack(KEY, claim)
@@ -74,12 +77,12 @@ def event(deed: Deed, ref: int, first: Moment, claim: int) -> fx.Event:
 def judge(
     deed: Deed, answer: fx.Answer, past: Past, since: int, claim: int, *, may_fail: bool
 ) -> Past:
-    """Raise AssertionError when the answer is wrong; what is known of the past with it.
+    """Assert that a result is linearizable. Return the history, with any loss that it revealed.
 
     Args:
-        since: the place in `past` of the moment when the client asked.
-        claim: under which it has filled.
-        may_fail: there are faults.
+        since: the history's last index when the operation began.
+        claim: the load lease token that a "fill" used.
+        may_fail: True if the scenario has faults, so that errors are acceptable.
     """
     status, kind = answer.status, deed.kind
     window = past[since:]
@@ -114,7 +117,7 @@ def judge(
 def _judge_write(
     deed: Deed, answer: fx.Answer, past: Past, since: int, claim: int, what: str
 ) -> None:
-    """It must have happened between question and answer, and on what it asked for."""
+    """Assert that the write took effect during the request, and that its condition held."""
     for place in range(since + 1, len(past)):
         before, after = past[place - 1], past[place]
         if deed.kind == "delete":
@@ -125,7 +128,7 @@ def _judge_write(
     else:
         raise AssertionError(f"{what}, but main memory has not done it: {past}")
     followed = after.version - answer.version
-    """Writes that became one with it, and came behind it."""
+    """The number of later writes that were combined with this one."""
     if deed.kind == "incr":
         least = 0 if before.may_be_missing else int(before.value or b"0")
         fits = least < int(answer.value) == int(after.value or b"0") - followed
@@ -141,7 +144,7 @@ def _judge_write(
 
 
 def check_writes(past: Past, deeds: Iterable[Deed]) -> None:
-    """Each write happens once at most, however often its request arrives."""
+    """Assert that no write was applied twice, however often its request arrived."""
     changes = [after for before, after in pairwise(past) if after.version > before.version]
     values = [moment.value for moment in changes if moment.value is not None]
     writes = sum(deed.kind not in ("get", "load", "give back") for deed in deeds)
@@ -150,7 +153,7 @@ def check_writes(past: Past, deeds: Iterable[Deed]) -> None:
 
 
 def check_claims(claims: Iterable[int], past: Past) -> None:
-    """Of two claims that clients have, a change of the key must have ended the earlier one."""
+    """Assert that a write or a change of home separates any two load leases that clients hold."""
     last = 0
     for claim in sorted(claims):
         ended = last // PROCESS_APART < claim // PROCESS_APART
@@ -160,7 +163,7 @@ def check_claims(claims: Iterable[int], past: Past) -> None:
 
 
 def check_copies(copies: Iterable[tuple[LineState, int]], now: Moment) -> None:
-    """One writer or many readers, and what can be read is the newest."""
+    """Assert that an E or M copy is the only copy, and that every readable copy is the newest."""
     readable = [copy for copy in copies if 0 < copy[0] <= LineState.M]
     if any(state is not LineState.S for state, _ in readable):
         assert len(readable) == 1, f"a copy is not the only one: {readable}"

@@ -1,6 +1,6 @@
-"""What is explored. Each scenario is small, as every order of everything in it is looked at.
+"""The scenarios to explore. Each must be small, because all of its orders are checked.
 
-`QUICK` is what pytest runs; `LONG` has more at once. In both, node 0 (`A`) is the home.
+pytest runs `QUICK`, and `LONG` has the larger ones. Node 0 (`A`) is always the home.
 """
 
 from __future__ import annotations
@@ -13,11 +13,12 @@ from simulation.cache.things import Link
 
 A, B, C = range(3)
 SHARED: Final = (Deed(B, "put", b"0"), Deed(C, "get"))
-"""B and C have copies."""
+"""The setup operations after which nodes B and C both have a copy."""
 EVERYWHERE: Final = (*SHARED, Deed(A, "get"))
 GONE_MS: Final = (350, 350, 700, 700)
-"""Its heir claims the keys after the second step, while the home still trusts what it knows, and
-serves them after the fourth."""
+"""The time steps of a takeover. The successor acquires the slot after the second step, while the
+home still holds its ownership lease, and serves it after the fourth.
+"""
 COUNTER: Final = (Deed(B, "incr"),)
 
 _WRITE: Final = ((Deed(B, "put", b"b"),),)
@@ -50,7 +51,7 @@ _FILL_AND_DELETE: Final = (_LOADERS[1], (Deed(B, "delete"),))
 def _taken_over(
     name: str, clients: tuple[tuple[Deed, ...], ...], chances: Chances, *before: Deed
 ) -> Scenario:
-    """The home is away until its heir serves."""
+    """Build a scenario in which the home stays down until its successor serves the key."""
     chances = chances._replace(passes=len(GONE_MS))
     return Scenario(name, clients, chances, before, ordered=True, pace=GONE_MS, returns=())
 

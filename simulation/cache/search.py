@@ -1,7 +1,7 @@
-"""All worlds that a scenario leads to, nearest first.
+"""Breadth-first search over all the worlds that a scenario can reach.
 
-Where nothing is left under way, time goes on until every client has its answer and can read. What
-must not live here: what a step does (orders.py).
+Every world is checked for safety. A world with nothing in flight is also checked for liveness: time
+advances until every client has its result and every node can serve a read.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from dss.core.mesi.effects import FOREVER_MS
 from simulation.cache.orders import LEASE_MS, NAMES, Orders, Scenario, World
 
 ENDS_WITHIN_MS: Final = 60_000
-"""Every answer: more than all time-outs and leases that can follow each other."""
+"""The time within which every request must finish. It exceeds any chain of timeouts and leases."""
 
 TAKEN_OVER_WITHIN_MS: Final = 4 * LEASE_MS
-"""Whoever has begun to take keys over serves them then, or the home does."""
+"""The time after which a takeover has either completed or been reverted by the home."""
 
 
 class Found(NamedTuple):
-    """What a search has seen."""
+    """The statistics of a search. `complete` is False if it stopped at the limit on worlds."""
 
     worlds: int
     ends: int
-    """Worlds in which nothing is under way."""
+    """The number of worlds in which nothing is in flight."""
     steps: int
-    """Different steps of a node."""
+    """The number of distinct node steps that were executed."""
     complete: bool
 
 
@@ -36,10 +36,10 @@ def search(
     worlds_max: int = 0,
     progress: Callable[[int, int], None] = lambda seen, waiting: None,
 ) -> Found:
-    """Look at every world, or at the nearest `worlds_max`.
+    """Check every reachable world, or only the first `worlds_max` if that is not 0.
 
     Raises:
-        AssertionError: something does not hold; with the shortest way there.
+        AssertionError: an invariant was violated. The message has the shortest trace to it.
     """
     orders = Orders(scenario)
     first = orders.first()
@@ -73,7 +73,7 @@ def search(
 
 
 def settle(orders: Orders, world: World) -> None:
-    """No more faults: all clients end, and then each node answers a read."""
+    """Check liveness: without further faults, all clients finish and each node serves a read."""
     until_ms = world.now_ms + ENDS_WITHIN_MS
     if orders.scenario.takes_over:
         world = orders.come_back(world)
@@ -98,7 +98,7 @@ def settle(orders: Orders, world: World) -> None:
 
 
 def _way(orders: Orders, before: dict[World, World | None], world: World) -> list[str]:
-    """The steps to a world, found anew."""
+    """Reconstruct the steps that lead to `world`, as lines of text."""
     way: list[str] = []
     while (previous := before[world]) is not None:
         for after in orders.following(previous):

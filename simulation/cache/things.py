@@ -1,7 +1,4 @@
-"""What can be under way: it arrives at any time, before or after anything else.
-
-What must not live here: what it does then (orders.py).
-"""
+"""The items that can be in flight in the model. Each may arrive at any point in the order."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ class Letter(msgspec.Struct, frozen=True):
 
 
 class Work(msgspec.Struct, frozen=True):
-    """An operation on its way to main memory. `node` below 0: nobody hears the answer."""
+    """An operation in flight to the backing store. If `node` is -1, its result is discarded."""
 
     node: int
     stamp: Stamp
@@ -29,22 +26,25 @@ class Work(msgspec.Struct, frozen=True):
 
 
 class Claiming(msgspec.Struct, frozen=True):
-    """A process asks main memory for its slot, or for that of the home, which stops."""
+    """A node's request to acquire its own slot, or to take over the home's slot."""
 
     node: int
     after: str = ""
-    """The home's process."""
+    """The boot id of the home's process to take over from, or "" for the node's own slot."""
 
 
 class Link(msgspec.Struct, frozen=True):
-    """To be made between a new process and another node, which has one to the old process."""
+    """A link that has yet to come up between node `newer` and node `other`.
+
+    If `newer` has restarted, `other` still holds its link to the old process until then.
+    """
 
     newer: int
     other: int
 
 
 class Claimed(msgspec.Struct, frozen=True):
-    """fx.Claimed or fx.ClaimedAfter, but equal ones can be found again."""
+    """A hashable form of fx.SlotsAcquired or fx.SlotsTakenOver, so that steps can be memoized."""
 
     slot: int
     sequence: int
@@ -52,13 +52,13 @@ class Claimed(msgspec.Struct, frozen=True):
 
 
 class Start(msgspec.Struct, frozen=True):
-    """The next process of a node that was killed."""
+    """The pending restart of a node that was killed."""
 
     node: int
 
 
 class Reach(msgspec.Struct, frozen=True):
-    """A node that was cut off from main memory has it again."""
+    """The pending reconnection of a node that is cut off from the backing store."""
 
     node: int
 

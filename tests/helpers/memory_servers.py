@@ -1,9 +1,7 @@
-"""A real Redis for tests: on a free port, in a temporary folder, durable as DSS wants it.
+"""Real backing stores for tests: Redis servers, Sentinels, and direct access to their data.
 
-Valkey is as good. `REDIS_SERVER` names the program that the tests start; else it is the first one
-that is installed.
-
-`tampered` reaches into a main memory from outside, as another client or a copied file does.
+Each server runs on a free port, in a temporary directory, with durable settings by default.
+`REDIS_SERVER` names the program to start. Without it, redis-server or else valkey-server is used.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ VALKEY: Final = shutil.which("valkey-server")
 
 
 def server_program() -> str:
-    """Skips the test, saying so, when there is none."""
+    """Return the path of the Redis server program, or skip the test if none is installed."""
     wanted = os.environ.get("REDIS_SERVER")
     program = shutil.which(wanted or "redis-server")
     if program is None and wanted is None:
@@ -47,7 +45,7 @@ def server_program() -> str:
 def redis_server(
     folder: Path, *settings: str, port: int = 0, host: str = "127.0.0.1", program: str | None = None
 ) -> Iterator[int]:
-    """Yields the port. `program`: default `server_program()`."""
+    """Run a Redis server and yield its port. `program` defaults to `server_program()`."""
     program = program or server_program()
     if port == 0:
         port = free_port()
@@ -72,7 +70,7 @@ def redis_server(
 
 @contextmanager
 def sentinel(folder: Path, master: int, *settings: str) -> Iterator[int]:
-    """One that knows `master` as `main`; its port."""
+    """Run a Sentinel that monitors the Redis on port `master` as `main`, and yield its port."""
     program, port = server_program(), free_port()
     file = folder / "sentinel.conf"
     lines = ("bind 127.0.0.1", f"port {port}", f"dir {folder}",
@@ -90,7 +88,7 @@ def sentinel(folder: Path, master: int, *settings: str) -> Iterator[int]:
 
 
 class RedisKeys:
-    """The keys of cluster `test` in a Redis."""
+    """Direct access to the Redis data of cluster `test`, to simulate data loss and rollbacks."""
 
     def __init__(self, url: str) -> None:
         self.client = redis.Redis.from_url(url)
@@ -114,7 +112,7 @@ class RedisKeys:
 
 
 class SqliteRows:
-    """The same of a SQLite file."""
+    """Direct access to a SQLite backing store, with the same methods as RedisKeys."""
 
     def __init__(self, url: str) -> None:
         self.database = sqlite3.connect(url.removeprefix("sqlite://"), isolation_level=None)
@@ -146,7 +144,7 @@ class SqliteRows:
 
 @contextmanager
 def tampered(url: str) -> Iterator[RedisKeys | SqliteRows]:
-    """The main memory at `url`, from outside."""
+    """Yield direct access to the data of the backing store at `url`, bypassing the cache."""
     found = SqliteRows(url) if url.startswith("sqlite") else RedisKeys(url)
     try:
         yield found

@@ -1,5 +1,7 @@
-"""Every order of small scenarios of the cache, and broken cores that they must tell from the real
-one. `python -m simulation.cache` looks at larger ones."""
+"""Model-checks the small cache scenarios, and confirms that the checker finds planted bugs.
+
+`python -m simulation.cache` also checks the larger scenarios.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +65,7 @@ def claim_survives_a_delete(patch: pytest.MonkeyPatch) -> None:
 
 
 def invalidated_copy_stays(patch: pytest.MonkeyPatch) -> None:
-    """The table's handler is replaced, not the method."""
+    """Patch the transition table, because it holds a reference to the original method."""
 
     def careless(self: Agent, line: Any, message: Invalidate, now_ms: int) -> None:
         answer = agent.InvalidateAck(line.key, self.epoch, message.home_boot, message.txn)
@@ -128,7 +130,7 @@ def heir_does_not_wait_for_readers(patch: pytest.MonkeyPatch) -> None:
 
 
 def heir_forgets_whom_it_replaces(patch: pytest.MonkeyPatch) -> None:
-    """When the next process is there."""
+    """Make the successor forget its takeover when the home's next process connects."""
     on_link_up = TakeOvers.on_link_up
 
     def careless(self: TakeOvers, event: LinkUp, now_ms: int) -> None:

@@ -1,4 +1,4 @@
-"""Main memory that forgets, over the real thing: what is lost is missing, nothing old is read."""
+"""Data loss in a real backing store: lost values are missing, and no stale value is read."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def test_copy_from_before_this_process__taken_back_not_left(url: str) -> None:
 
 
 def test_slot_forgotten_under_a_stand_in__not_taken_back(url: str) -> None:
-    """The home may have come back and claimed it before it was forgotten."""
+    """The home may have returned and acquired the slot before the record was lost."""
 
     async def scenario(home: Memory, outside: RedisKeys | SqliteRows) -> None:
         begin = (await home.claim("home/1", 1, [0, 1]))[0]
@@ -168,7 +168,7 @@ def test_flushed_under_two_nodes__empty_and_going_on_with_one_line_in_the_log(
         with tampered(url) as outside:
             outside.flush()
         for key in keys:
-            # Both have copies: main memory's loss is not theirs.
+            # Both nodes still have valid copies, despite the flush.
             assert one.lookup(key) is not None
             assert two.lookup(key) is not None
             missing = await two.read(f"{key}/never written")

@@ -1,4 +1,4 @@
-"""All main memories keep the same promises (dss.memory.ports), over the real thing."""
+"""The contract of `dss.memory.ports`, tested against real SQLite, Redis and Valkey."""
 
 from __future__ import annotations
 
@@ -290,7 +290,7 @@ def test_same_place_and_credentials__no_change(old: str, new: str) -> None:
 
 
 async def all_keys(memory: Memory, prefix: str, limit: int) -> list[str]:
-    """Page by page."""
+    """Return the keys from all pages of a listing."""
     found, after, pages = [], "", 0
     while after or not pages:
         page = await memory.keys(prefix, after, limit)

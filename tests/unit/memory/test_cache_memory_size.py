@@ -1,4 +1,4 @@
-"""A SQLite main memory with a size: what goes, what stays, and that nothing old comes back."""
+"""A SQLite backing store with a size limit: eviction order, and no return of stale values."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_tag_is_evicted_before_a_forgotten_value__that_does_not_come_back(tmp_pa
             await service.write("k", PUT, b"loaded before the forget", mark)
             line = cache_tags.PREFIX + "t"
             assert await service.memory.read(slot_of(line), line) is None
-            await made.stop("cache-1")  # with its copy of the tag
+            await made.stop("cache-1")  # this drops the node's copy of the tag
             service = (await made.start("cache-1")).service
             await made.ready()
             found = await service.read("k")

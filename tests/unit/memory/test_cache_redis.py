@@ -1,4 +1,4 @@
-"""Main memory in a real redis-server that behaves as they do on ordinary days."""
+"""The Redis backing store against a real server: restarts, failover, limits and ACLs."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def stored(version: int, value: bytes = b"x", expires_unix_ms: int = 0) -> Store
 def run_with_claimed_slot(
     port: int, scenario: Callable[[Memory, int], Awaitable[None]], user: str = ""
 ) -> None:
-    """The scenario with a memory that has claimed slot 0, and the number it begins at."""
+    """Acquire slot 0, then run `scenario` with the store and the slot's sequence number."""
 
     async def main() -> None:
         memory = open_memory(f"redis://{user}127.0.0.1:{port}/0", "test")

@@ -1,4 +1,4 @@
-"""Which SQLite the cache takes, and what it says about it."""
+"""Which SQLite versions the cache accepts, and which ones it warns about."""
 
 from __future__ import annotations
 

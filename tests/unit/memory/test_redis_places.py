@@ -1,4 +1,4 @@
-"""Main memory behind TLS and behind Sentinels, with real servers."""
+"""The Redis backing store with TLS and with Sentinels, against real servers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def stored(version: int) -> Stored:
 
 
 async def claimed(memory: Memory) -> int:
-    """The number that the slot begins at. On a busy machine one try may be too short."""
+    """Acquire slot 0 and return its sequence. Retry timeouts, which a busy machine can cause."""
     for _ in range(50):
         try:
             return (await memory.claim("me", 1, [0]))[0]
@@ -45,7 +45,7 @@ async def works(memory: Memory) -> None:
 
 @pytest.fixture
 def named(monkeypatch: pytest.MonkeyPatch) -> None:
-    """NAME leads to this machine."""
+    """Make the host name NAME resolve to 127.0.0.1."""
     real = asyncio.BaseEventLoop.getaddrinfo
 
     async def look_up(loop: asyncio.BaseEventLoop, host: str, port: int, **more: int) -> object:
@@ -56,7 +56,7 @@ def named(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def certificate(tmp_path: Path) -> Path:
-    """A self-made one for NAME; its key is beside it, in `key.pem`."""
+    """Return a self-signed certificate for NAME. Its key is `key.pem` in the same directory."""
     if shutil.which("openssl") is None:
         pytest.skip("openssl is not installed (apt-get install openssl)")
     made = tmp_path / "cert.pem"
@@ -94,7 +94,7 @@ def test_tls__the_server_must_be_who_its_name_says(
 def test_sentinel__the_master_is_found_before_and_after_a_failover(tmp_path: Path) -> None:
     for name in ("one", "two"):
         (tmp_path / name).mkdir()
-    with ExitStack() as stack:  # each server ends, whichever does not begin
+    with ExitStack() as stack:  # stops the started servers even if a later one fails
         first = stack.enter_context(redis_server(tmp_path / "one", "--requirepass", "secret"))
         options = ("--requirepass", "secret", "--masterauth", "secret")
         second = stack.enter_context(redis_server(tmp_path / "two", *options))
@@ -126,7 +126,7 @@ def test_sentinel__the_master_is_found_before_and_after_a_failover(tmp_path: Pat
                 try:
                     await memory.write(0, "k", stored(version))
                     break
-                except MemoryUnavailable:  # the Sentinels still lead to the old one
+                except MemoryUnavailable:  # the Sentinels still point to the old master
                     await asyncio.sleep(0.1)
             assert replica.hget("dss:{test}:line:k", "n") == b"%d" % version
 
@@ -145,7 +145,7 @@ def test_sentinel__the_master_is_found_before_and_after_a_failover(tmp_path: Pat
 def failed_over(guide: redis.Redis) -> bool:
     try:
         guide.execute_command("SENTINEL", "FAILOVER", "main")
-    except redis.ResponseError:  # it knows no good replica yet
+    except redis.ResponseError:  # the Sentinel has no eligible replica yet
         return False
     return True
 

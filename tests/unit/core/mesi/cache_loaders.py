@@ -1,17 +1,16 @@
-"""Clients of the simulated world (cache_world.py) who keep the rows of a database in the cache.
+"""Simulated clients (for cache_world.py) that cache a database row and increment a counter.
 
-The database is one row that only grows, here kept at one key. Whoever changes it deletes the key
-afterwards. Whoever wants it reads through a claim, as `get_or_load` does: loads the row some time
-after it got the claim, and stores it later still, if at all, through any node. Some take too long,
-some give the claim back, some just go away. Values are stored with an end that is far away, so that
-claims are also given for values that are there.
+The row is a number that only grows, cached under one key. A writer changes the row and then deletes
+the key. A reader works like `get_or_load`: it gets a load lease, reads the row some time later, and
+stores it later still, through any node. Some readers are too slow, some release the lease, and some
+disappear. Values have a long TTL, so that leases are also granted to refresh existing values.
 
-They also count, several at once at one node.
+The checks are:
 
-Rules: what is read is no older than the row was when its last acknowledged delete began. A claim
-stores once at most. Each count hears a number of its
-own, above all that were heard before it began; the last one is how often was counted. Once
-main memory has forgotten, counting may begin anew.
+* A read is never older than the row was when the last acknowledged delete began.
+* Each load lease stores at most one value.
+* Each increment returns a unique number, above all those returned before it began. The final value
+  equals the number of increments. After a data loss, the counter may start again.
 """
 
 from __future__ import annotations
@@ -30,21 +29,21 @@ FAR_MS = 600_000
 
 
 class Loaders:
-    """All clients of one row."""
+    """All the simulated clients of the row and the counter, and the results that they have seen."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.row = 1
         self.oldest = 1
-        """What anybody may still read: a delete after the last change has been acknowledged."""
+        """The oldest row value that a read may still return, given the acknowledged deletes."""
         self.claims: list[int] = []
-        """As clients got them."""
+        """The load lease tokens that clients have received, in order."""
         self.stored: set[int] = set()
         self.loads = 0
         self.refused = 0
         self.counts = 0
         self.unknown = 0
-        """Counts that may or may not have happened."""
+        """The number of increments whose outcome is unknown."""
         self.heard: set[int] = set()
 
     def operate(self, node: SimNode) -> None:
@@ -59,9 +58,10 @@ class Loaders:
 
     def count(self, node: SimNode) -> None:
         newest = max(self.heard, default=0)
-        self.unknown += 1  # until it is answered, if it ever is
+        self.unknown += 1  # unknown until its result arrives
         self.counts += 1
-        if_match = (ANY_VERSION,) if self.counts // 16 % 2 else None  # as `create: false` does
+        # like `create: false` in the API
+        if_match = (ANY_VERSION,) if self.counts // 16 % 2 else None
 
         def done(answer: fx.Answer) -> None:
             assert answer.status in (200, 201, 412, 429, 503, 504), answer
@@ -78,7 +78,7 @@ class Loaders:
         node.ask(lambda ref: fx.Write(ref, COUNTER, INCR, delta=1, if_match=if_match), done)
 
     def judge(self) -> None:
-        """When all is quiet."""
+        """Assert that the counter's final value matches the increments. Call it after the run."""
         if self.world.forgetful:
             return
         found = self.world.memory.value(COUNTER)
@@ -122,12 +122,12 @@ class Loaders:
         node.ask(lambda ref: fx.ReadOrLoad(ref, ROW, load_ms, wait_ms, stale_ms), done)
 
     def load(self, claim: int) -> None:
-        """Some time after the claim was given."""
+        """Use a load lease after a random delay: store the row, release the lease, or vanish."""
         self.loads += 1
         world, random = self.world, self.world.random
         fate = random.random()
         if fate < 0.1:
-            return  # the client is gone
+            return  # the client has disappeared
 
         def give_back() -> None:
             self.anybody(lambda node: node.feed(fx.GiveBack(ROW, claim, failed=fate < 0.15)))
@@ -142,7 +142,7 @@ class Loaders:
         world.after(random.randint(0, 100), give_back if fate < 0.25 else load)
 
     def anybody(self, action: Any) -> None:
-        """At any node that runs."""
+        """Run `action` at a random node that accepts requests, if there is one."""
         nodes = [node for node in self.world.nodes.values() if node.takes_requests()]
         if nodes:
             action(self.world.random.choice(nodes))

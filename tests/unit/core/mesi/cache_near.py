@@ -1,11 +1,11 @@
-"""Clients with a near cache in the simulated world: the SDK's copies (client/cache/near_copies.py)
-against the nodes' core (core/mesi/near.py), with everything between them slow and faulty.
+"""Simulated clients with near caches, for cache_world.py.
 
-Each client has a clock of its own within the bound, and one stream to a random node. Messages keep
-their order there, and are delayed. Streams break, and each end hears of it when it does. Clients
-are paused, and look at their copies first of all when they go on.
+They run the SDK's real near cache against the node's real core (core/mesi/near.py). Each client has
+its own drifting clock and one stream to a random node. Messages on the stream are delayed but stay
+in order. Streams break, and the client may notice that late. Clients also pause, and read their
+copies first when they resume.
 
-After every step: what a client would read is what main memory has.
+After every step, each copy that a client could read must be current.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from cache_world import SimNode, World
 
 NEAR_MS = 133
-"""A third of the nodes' lease."""
+"""The length of a client's lease, which is a third of the nodes' lease."""
 COUNT = 3
 
 
 class NearReader:
-    """One client."""
+    """One simulated client with a near cache."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -58,7 +58,10 @@ class NearReader:
         world.near_refs[self.ref] = self
 
     def travel(self, way: int, arrive: Callable[[], None]) -> None:
-        """0: to the node; 1: to the client. In order, as long as the stream is there."""
+        """Call `arrive` after a network delay, in order, unless the stream breaks first.
+
+        `way` is 0 for a message to the node and 1 for a message to the client.
+        """
         world, stream = self.world, self.streams
         when = self.last[way] = max(
             self.last[way], world.now + world.random.randint(0, self.delay_max)
@@ -78,13 +81,15 @@ class NearReader:
         world.at(when, come)
 
     def wakes(self, answered: Callable[[], None]) -> None:
-        """Who asked wakes a little after the answer, in order. What is told does not wait."""
+        """Run a response handler slightly later, like an awaiting task. Invalidations may overtake
+        it.
+        """
         stream = self.streams
         self.woken = max(self.woken, self.world.now + self.world.random.choice([0, 0, 1]))
         self.world.at(self.woken, lambda: answered() if self.streams == stream else None)
 
     def breaks(self) -> None:
-        """Nothing travels any more; the client hears of it later."""
+        """Break the stream. The client notices after a delay, and reconnects."""
         self.node_hears = False
         stream = self.streams
 
@@ -100,14 +105,14 @@ class NearReader:
 
         self.world.after(self.world.random.choice([0, 20, 1_000]), heard)
 
-    # --- what it does -----------------------------------------------------------------------
+    # --- the client's actions ---------------------------------------------------------------
 
     def pause(self) -> None:
         self.paused_until = self.world.now + self.world.random.randint(1, 700)
         self.world.at(self.paused_until, self.look)
 
     def look(self) -> None:
-        """Nothing that it would read is old."""
+        """Assert that every copy that this client could read now is current."""
         world = self.world
         if world.now < self.paused_until:
             return
@@ -124,7 +129,7 @@ class NearReader:
                 assert served, f"{world.now}: a client reads {key!r} while a stand-in serves it"
 
     def operate(self) -> None:
-        """Read something."""
+        """Read a random key from the near cache, or request it from the node on a miss."""
         from cache_world import Operation
 
         world = self.world
@@ -177,7 +182,7 @@ class NearReader:
         elif self.node.boots == self.boots and self.copies.lease_is_valid:
             self.renew()
 
-    # --- what its node does -----------------------------------------------------------------
+    # --- the node's side --------------------------------------------------------------------
 
     def asked(self, key: str, number: int, asked_s: float) -> None:
         core = self.node.core
@@ -211,12 +216,12 @@ class NearReader:
 def simulate_near_caches(
     seed: int, faults: float = 0.006, stops: float = 0.0, *, takes_over: bool = False
 ) -> World:
-    """Mostly reads, then quiet.
+    """Run a read-heavy simulation with near caches, let it settle, and return the world.
 
     Args:
-        faults, stops: the chance before each deed that something fails, or that a node is stopped
-            as planned.
-        takes_over: nodes stand in for those that are gone without a word.
+        faults: the probability of a fault at each step.
+        stops: the probability of a graceful shutdown at each step.
+        takeover_enabled: if True, nodes take over from failed peers.
     """
     from cache_world import World
 

@@ -1,8 +1,8 @@
-"""How many random worlds test_cache_all_faults.py runs."""
+"""The number of seeds that test_cache_all_faults.py runs."""
 
 import os
 
 
 def seeds(usual):
-    """Return CACHE_SEEDS, or `usual` where it is not set."""
+    """Return the value of the CACHE_SEEDS environment variable, or `usual` if it is not set."""
     return int(os.environ.get("CACHE_SEEDS", usual))

@@ -10,12 +10,12 @@ from dss.core.mesi import effects as fx
 
 
 def simulate(seed: int, forgets: float = 0, stops: float = 0, loads: bool = False) -> World:
-    """150 operations and some faults, then quiet; checks the history.
+    """Run 150 random operations with faults, let the cluster settle, and return the world.
 
     Args:
-        forgets: the chance before each operation that main memory forgets something.
-        stops: the chance before each operation that a node is stopped as planned.
-        loads: half of all operations are those of cache_loaders.py.
+        forgets: the probability of a data loss in the backing store after each operation.
+        stops: the probability of a graceful shutdown after each operation.
+        loads: if True, half of the operations come from cache_loaders.py.
     """
     older = 0.1 if stops and seed % 4 == 0 else 0
     world = World(seed, older, mixed_leases=stops > 0 and seed % 4 == 1, loads=loads)
@@ -38,6 +38,7 @@ def simulate(seed: int, forgets: float = 0, stops: float = 0, loads: bool = Fals
 
 
 def judge(world: World) -> None:
+    """Assert that the history is linearizable, all requests finished, and no home withdrew."""
     for key in world.keys:
         history = [op for op in world.history if op.key == key]
         assert linearizable(history), f"{key}: not linearizable"
@@ -50,7 +51,7 @@ def judge(world: World) -> None:
 
 
 def settle(world: World) -> None:
-    """No new faults: the old ones end, all are answered, and each node reads each key."""
+    """Run without new faults until every node can read every key, or raise AssertionError."""
     world.memory_faults = 0
     nodes = world.nodes.values()
     unread = {(node.name, key): "not answered" for node in nodes for key in world.keys}

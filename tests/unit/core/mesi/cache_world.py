@@ -1,24 +1,24 @@
-"""A seeded world for the coherence cores: real directories and agents, the real rules and tables of
-main memory (dss.memory.tables, SQLite without a file), faulty everything else.
+"""A seeded simulation of cache nodes: real coherence cores and real SQL, with injected faults.
 
-Faults: messages are delayed, reordered and duplicated; links break (losing what is under way) and
-come back; nodes crash (with directory and copies) and restart with a new boot; nodes pause; clocks
-run at different rates within the bound; main memory is slow, refuses, leaves a write's outcome
-unknown and carries it out late or never (behind the fence), and forgets: everything, the
-bookkeeping of some slots, some lines, or what came after an older copy of it.
+The backing store is `dss.memory.tables` on an in-memory SQLite database. The faults are:
 
-Nodes are also stopped as planned and come back (core/mesi/handover.py): another one stands in,
-unless an older release is among them. Its claim may come late, when nobody waits for it any more.
+* Messages are delayed, reordered and duplicated. Links break, losing what is in flight, and heal.
+* Nodes pause, crash and restart. Their clocks run at different rates within the drift bound.
+* Nodes shut down gracefully and return. A successor serves their keys, unless a legacy node is
+  present. Its takeover of the slots may be applied after it has timed out.
+* The store is slow, refuses operations, or leaves a write's outcome unknown and applies it late or
+  never.
+* The store loses everything, some slot records or some values, or rolls back to a snapshot.
 
-Clients may also keep the row of a database in the cache (cache_loaders.py), and copies in a near
-cache of their own (cache_near.py).
+Optional clients cache a database row (cache_loaders.py) or keep near caches (cache_near.py).
 
-After every step: one writer or many readers, no copy of a key that a stand-in serves, and every
-readable copy has main memory's version; if main memory has forgotten, all copies have one version.
-Whatever it forgot may be missing from then on, and an older copy may bring back what had been
-evicted; but only the newest value of a key is ever read, and no version is used twice. One
-exception: when an older copy comes back and the home ends before it could notice, or is away after
-a planned stop or a take-over, what the copy has counts.
+These invariants are checked after every step: a key has one exclusive copy or only shared ones, a
+key that a successor serves has no copies, and every readable copy has the store's version. After a
+data loss, all copies of a key must still have the same version.
+
+Lost values may be missing, and a rollback may restore an evicted value, but clients only ever read
+the newest value and no version is used twice. There is one exception: a rolled-back value counts as
+current if the home exits before it notices the rollback, or is being replaced by a successor.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ LEVEL_3 = frozenset(kind for kinds in _LATER for kind in get_args(kinds))
 
 @dataclass
 class Operation:
-    """One client operation as the checker sees it."""
+    """One client operation in the history that the linearizability checker examines."""
 
     key: str
     kind: str
@@ -73,14 +73,14 @@ class Operation:
     status: int = 0
     value: bytes = b""
     maybe: bool = False
-    """Its outcome is unknown: it may have happened at any time after `start`, or never."""
+    """True if the outcome is unknown: it took effect at some time after `start`, or never."""
 
 
 Rows = dict[str, list[tuple[Any, ...]]]
 
 
 class SimMemory:
-    """Main memory's own rules and tables, and ways to forget."""
+    """The simulated backing store: the real SQL, plus snapshots and rollbacks."""
 
     TABLES = ("slots", "floors", "lines")
 
@@ -88,9 +88,9 @@ class SimMemory:
         self.database = sqlite3.connect(":memory:", isolation_level=None)
         tables.prepare(self.database, "sim")
         self.newest: dict[str, int] = {}
-        """By key: the version of its last write or delete."""
+        """The version of each key's last write or delete."""
         self.acknowledged: dict[str, int] = {}
-        """The same, without those that were done late, when nobody waited any more."""
+        """Like `newest`, but without the writes that were applied after they had timed out."""
 
     def version(self, key: str) -> int:
         row = self.database.execute("SELECT version FROM lines WHERE key=?", (key,)).fetchone()
@@ -101,7 +101,10 @@ class SimMemory:
         return row[0] if row else None
 
     def apply(self, ledger: Ledger | None, stamp: Stamp, effect: Any) -> Any:
-        """The event that answers `effect`. `ledger`: of who hears the answer, if anybody does."""
+        """Execute a store effect and return its result event.
+
+        `ledger` is the sender's, or None if the sender has stopped waiting for the result.
+        """
         key, txn, database = effect.key, effect.txn, self.database
         if isinstance(effect, fx.ReadMemory):
             status, _, found = tables.read(database, stamp, key)
@@ -138,13 +141,13 @@ class SimMemory:
         return numbers
 
     def row(self, slot: int) -> tuple[str, int] | None:
-        """The process that owns the slot, and its sequence."""
+        """Return the slot's owning process and sequence number, or None if it has no record."""
         asked = "SELECT owner, sequence FROM slots WHERE slot=?"
         row: tuple[str, int] | None = self.database.execute(asked, (slot,)).fetchone()
         return row
 
     def owner(self, slot: int) -> str:
-        """The node whose process owns the slot; empty: none does."""
+        """Return the id of the node that owns the slot, or "" if the slot has no record."""
         row = self.row(slot)
         return row[0].partition("#")[0] if row else ""
 
@@ -162,7 +165,7 @@ class SimMemory:
 
 
 class SimNode:
-    """One process at a time under one node id."""
+    """A simulated cache node. It drives one core at a time, and creates a new one on restart."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
@@ -177,7 +180,7 @@ class SimNode:
         self.core: CacheNode | None = None
         self.answers: dict[int, Operation] = {}
         self.asked: dict[int, Callable[[fx.Answer], None]] = {}
-        """Questions of the loaders."""
+        """The result callbacks of the pending requests that are not in the history, by `ref`."""
         self.ledger = Ledger()
         self.timer = 0
         self.hands_over = True
@@ -196,7 +199,7 @@ class SimNode:
     def start(self) -> None:
         world = self.world
         if world.readers and world.now <= self.ended + NEAR_MS:
-            # As node.py does: clients may have copies of the process before.
+            # Like a real node, wait until the near copies from the previous process have expired.
             world.at(self.ended + NEAR_MS + 1, self.start)
             return
         self.boots += 1
@@ -221,7 +224,7 @@ class SimNode:
         self.memory_free_at = world.now
         self.ledger = Ledger()
         if not self.hands_over:
-            self.claim()  # an older release does so at once, and serves after a lease
+            self.claim()  # a legacy node acquires at once, and serves after a lease
         for other in world.nodes.values():
             if other is not self and other.core is not None:
                 world.cut.discard(frozenset((self.name, other.name)))
@@ -244,7 +247,7 @@ class SimNode:
         self.feed(fx.LinkUp(other.name, other.boot, both))
 
     def leave(self, away: int) -> None:
-        """A planned stop: hand over, answer what is open, end; come back after `away`."""
+        """Shut down gracefully: hand over, finish requests and exit. Restart `away` ms later."""
         world, boots = self.world, self.boots
         assert self.core is not None
         self.leaves = True
@@ -274,7 +277,7 @@ class SimNode:
                 self.world.unnoticed.pop(slot, None)
 
     def crash(self, last_words: int = 0) -> None:
-        """`last_words`: how long what it has sent may be under way before its links are down."""
+        """End the process. Peers see its links go down after `linger_ms`."""
         self.core = None
         self.ended = self.world.now
         for operation in self.answers.values():
@@ -298,20 +301,22 @@ class SimNode:
         return self.core is not None and not self.drains and self.world.now >= self.paused_until
 
     def ask(self, event: Callable[[int], Any], done: Callable[[fx.Answer], None]) -> None:
-        """A loader's question; `event` is told its number."""
+        """Send a request outside the history. `event` builds it from a `ref`; `done` gets the
+        result.
+        """
         self.world.asked += 1
         number = -self.world.asked
         self.asked[number] = done
         self.feed(event(number))
 
     def feed(self, event: Any) -> None:
-        """Step the core now, or when its pause ends."""
+        """Step the core with `event` now or, if the node is paused, when the pause ends."""
         if self.core is not None:
             self.unfed.append((self.boots, event))
             self.feed_waiting()
 
     def feed_waiting(self) -> None:
-        """Events keep their order, also where a pause is made longer or shorter meanwhile."""
+        """Deliver the buffered events in order, even if the pause was extended or cut short."""
         if self.world.now < self.paused_until:
             self.world.at(self.paused_until, self.feed_waiting)
             return
@@ -367,7 +372,7 @@ class SimNode:
             self.memory_effect(effect)
 
     def look_or_beat(self, effect: fx.Beat | fx.Look) -> None:
-        """Main memory may do it and say nothing."""
+        """Execute a probe or heartbeat. The store may apply it and then lose the reply."""
         world, boots, ledger = self.world, self.boots, self.ledger
         self.memory_free_at = max(self.memory_free_at, world.now) + world.random.randint(0, 5)
 
@@ -397,7 +402,7 @@ class SimNode:
         world.at(self.memory_free_at, sent)
 
     def is_severed(self) -> bool:
-        """Cut off from main memory."""
+        """Return True if this node is cut off from the backing store."""
         return self.world.now < self.severed_until
 
     def claim_after(self, effect: fx.ClaimAfter) -> None:
@@ -433,7 +438,7 @@ class SimNode:
 
         def back(event: Any) -> None:
             if isinstance(event, fx.MemoryRead) and event.record and event.record.expires_ms:
-                # Far away by each node's own clock.
+                # Convert the expiry to a distant time on this node's own clock.
                 record = replace(event.record, expires_ms=self.clock() + FAR_MS)
                 event = replace(event, record=record)
             delay = world.random.randint(0, 5)
@@ -461,15 +466,15 @@ class SimNode:
 
 
 class World:
-    """Runs `operations` random client operations under `seed`.
+    """A simulated cluster with its clock, network, backing store and clients, driven by `seed`.
 
     Args:
-        older: how many in 1 of all processes are of a release that knows no hand-over.
-        mixed_leases: the length of the lease is being changed, node by node.
-        loads: some clients keep a database's row in the cache.
-        near: some clients have near caches.
-        takes_over: nodes stand in for those that are gone without a word, and faults last longer.
-        audit_ms: from one audit of a node's copies to the next.
+        older: the probability that a new process runs a legacy release without failover.
+        mixed_leases: if True, nodes use different lease lengths, as during a rolling change.
+        loads: if True, some clients cache a database row.
+        near: if True, some clients have near caches.
+        takeover_enabled: if True, nodes take over from failed peers, and faults last longer.
+        audit_ms: the interval between two audit rounds of a node.
     """
 
     def __init__(
@@ -499,7 +504,8 @@ class World:
         self.memory_faults = self.random.choice([0, 0, 0.05, 0.2])
         self.reorder = self.random.random() < 0.5
         self.duplicates = self.random.choice([0, 0.1, 0.3])
-        self.mixed_leases = mixed_leases and not self.reorder  # the first word must come first
+        # This needs in-order delivery, because Hello must be the first message on a link.
+        self.mixed_leases = mixed_leases and not self.reorder
         self.delay_max = self.random.choice([3, 30, 300])
         self.history: list[Operation] = []
         self.steps = 0
@@ -511,11 +517,11 @@ class World:
         self.copies = [self.memory.copy()]
         self.forgetful = False
         self.unnoticed: dict[int, list[Operation]] = {}
-        """By slot: what an older copy brought back, until its home has looked."""
+        """The values restored by a rollback that the home has not detected yet, by slot."""
         self.taken: set[int] = set()
-        """Slots that a stand-in has claimed since their home did."""
+        """The slots that a successor has taken over, and their home has not acquired again."""
         self.brought_back: set[tuple[str, bytes]] = set()
-        """Keys and values of older copies that count, as nobody could notice."""
+        """The rolled-back (key, value) pairs that count as current, as no node could notice."""
         self.versions: dict[tuple[str, int], bytes] = {}
         self.readers: list[NearReader] = []
         self.near_streams = 0
@@ -532,7 +538,7 @@ class World:
         return self._homes[key]
 
     def slot_of(self, key: str) -> int:
-        """`a` and `n` share one if they have one home."""
+        """Return the key's slot. Keys `a` and `n` share a slot if they have the same home."""
         shared = key == "n" and self._homes["a"] == self._homes["n"]
         return self.keys.index("a" if shared else key)
 
@@ -596,7 +602,7 @@ class World:
     # --- clients ----------------------------------------------------------------------------
 
     def operate(self, node: SimNode) -> None:
-        """One random operation at `node`."""
+        """Start one random client operation at `node`."""
         if not node.takes_requests():
             return
         assert node.core is not None
@@ -606,7 +612,7 @@ class World:
         pick, number = self.random.random(), len(self.history) + 1
         key = self.random.choice(["a", "b", "n"])
         if sum(op.key == key for other in self.nodes.values() for op in other.answers.values()) > 5:
-            return  # the checker's work is exponential in what is open at once
+            return  # the checker's cost is exponential in the number of concurrent operations
         value = b"v%d" % number
         event: Any
         if pick < 0.5:
@@ -642,7 +648,7 @@ class World:
         fitting = {"get": (200,), "delete": (204,), "create": (201,)}.get(
             operation.kind, (200, 201)
         )
-        if self.forgetful:  # an older copy can bring a value back between the check and the write
+        if self.forgetful:  # a rollback can restore a value between the check and the write
             fitting = (*fitting, 200)
         assert answer.status >= 400 or answer.status in fitting, (operation, answer)
         operation.end = self.now
@@ -660,7 +666,7 @@ class World:
             assert known.setdefault(answer.value, answer.version) == answer.version
 
     def disturb(self) -> None:
-        """One random fault."""
+        """Inject one random fault: a crash, a broken link, a store partition or a pause."""
         node = self.random.choice(list(self.nodes.values()))
         pick = self.random.random()
         longer = 5 if self.takes_over else 1
@@ -677,18 +683,19 @@ class World:
             node.paused_until = self.now + longer * self.random.randint(1, 700)
 
     def stop_one(self) -> None:
-        """A planned stop of any node that runs."""
+        """Gracefully shut down a random node, if it is running."""
         node = self.random.choice(list(self.nodes.values()))
         if node.core is not None and node.core.handover.stage is Stage.STAYS:
             node.leave(self.random.choice([1, 100, 1_000, 3_000]))
 
-    # --- main memory that forgets -----------------------------------------------------------
+    # --- data loss in the backing store -----------------------------------------------------
 
     def forget(self) -> None:
-        """One random loss. Each key that it may have hit can be missing from now on."""
+        """Inject one random data loss, and allow the affected keys to be missing from now on."""
         self.forgetful = True
         node = self.random.choice(list(self.nodes.values()))
-        if self.random.random() < 0.3 and node.core is not None:  # they had one machine
+        # the node and the store shared a machine
+        if self.random.random() < 0.3 and node.core is not None:
             node.crash()
             self.after(self.random.randint(1, 800), node.start)
         execute, slots = self.memory.database.execute, {self.slot_of(key) for key in self.keys}
@@ -719,22 +726,22 @@ class World:
                 if version and version == self.memory.newest[key]:
                     self.history.append(back)
                 self.unnoticed.setdefault(self.slot_of(key), []).append(back)
-            for slot in sorted(self.taken):  # its home does not know what was written since
+            for slot in sorted(self.taken):  # the home does not know what the successor wrote
                 self.nobody_knows(slot)
             for other in self.nodes.values():
-                if other.leaves:  # it may not renew its slots, nor may its stand-in
+                if other.leaves:  # neither a leaving home nor its successor may renew a slot
                     for slot in self.slots_of(other.name):
                         self.nobody_knows(slot)
         self.history += [Operation(key, "delete", start=self.now, maybe=True) for key in hit]
 
     def nobody_knows(self, slot: int) -> None:
-        """The home has a new process, and the one before had not looked since an older copy."""
+        """Accept the slot's rolled-back values as current, because no node can detect them now."""
         for back in self.unnoticed.pop(slot, []):
             self.history.append(back)
             self.brought_back.add((back.key, back.arg))
 
     def may_be_read(self, key: str, version: int, value: bytes) -> bool:
-        """Of a copy: it is the last write, whatever main memory has forgotten since."""
+        """Return True if a copy with this version is current, allowing for data loss."""
         if not self.forgetful:
             return version == self.memory.version(key)
         return version >= self.memory.acknowledged.get(key, 0) or (key, value) in self.brought_back
@@ -742,7 +749,7 @@ class World:
     # --- checks -----------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Single writer or many readers; a readable copy is what main memory has."""
+        """Assert that an E or M copy is the only one, and that readable copies match the store."""
         for reader in self.readers:
             reader.look()
         for key in self.keys:
@@ -763,14 +770,14 @@ class World:
                     assert not self.has_stand_in(key), (self.now, key, readable, "replaced")
 
     def has_stand_in(self, key: str) -> bool:
-        """Whether another node than its home serves it now."""
+        """Return True if a successor currently serves `key` in place of its home."""
         home, owner = self.home_of(key), self.memory.owner(self.slot_of(key))
         core = self.nodes[owner].core if owner else None
         return owner != home and core is not None and home in core.handover.stands_in_for
 
 
 def linearizable(operations: list[Operation]) -> bool:
-    """Wing & Gong's search with memoised (done, state): is there one order that explains all?"""
+    """Return True if one sequential order explains all results (Wing & Gong, with memoization)."""
     ops = [op for op in operations if op.maybe or (op.status not in (0, 429, 503))]
     ops = [op for op in ops if op.maybe or op.end < INFINITY]
     ops.sort(key=lambda op: op.start)
@@ -788,7 +795,7 @@ def linearizable(operations: list[Operation]) -> bool:
         open_ops = [
             (i, op) for i, op in enumerate(ops) if op.start <= first_end and not done >> i & 1
         ]
-        # What changes nothing can go first: no other order could need it later.
+        # Operations that leave the state unchanged can go first without ruling out any order.
         still = sum(
             1 << i for i, op in open_ops if not op.maybe and _outcomes(op, state) == [state]
         )
@@ -801,7 +808,7 @@ def linearizable(operations: list[Operation]) -> bool:
 
 
 def _outcomes(op: Operation, state: bytes | None) -> list[bytes | None]:
-    """The states after `op` when its answer fits `state`; none: it does not fit."""
+    """Return the possible states after `op`, or [] if its result is impossible in `state`."""
     fits: bool
     after: bytes | None = op.arg
     failed = op.status in (404, 412)

@@ -9,7 +9,7 @@ from dss.core.mesi.node import CacheNode
 
 
 def node(name: str, *peers: str) -> CacheNode:
-    """Every key's home is a."""
+    """Return a started node that is linked to `peers`. Node `a` is the home of every key."""
     made = CacheNode(
         name,
         f"{name}1",
@@ -36,7 +36,10 @@ def said(peer: str, message: Any) -> fx.Receive:
 
 
 def take_over(heir: CacheNode, numbers: list[int]) -> tuple[int, list[fx.Effect]]:
-    """The home is gone at 5,000 ms; `numbers`: what main memory has, one answer after the other."""
+    """Disconnect the home at 5,000 ms, and answer the successor's probes with `numbers` in order.
+
+    Return the time and the effects of the step that starts the takeover, or (0, []) if none does.
+    """
     now_ms = 5_000
     heir.step([fx.LinkDown("a")], now_ms)
     for number in numbers:

@@ -1,4 +1,4 @@
-"""All that the simulated world has (cache_world.py), in the same runs."""
+"""Simulated runs that combine every kind of fault and client in cache_world.py."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BATCH = 20
 
 
 def simulate_all_faults(seed: int) -> Counter[str]:
-    """Faults, then quiet, then the checks. Returns how often what has happened."""
+    """Run and check one seed. Return counts of the notable events that it covered."""
     world = World(seed, loads=True, near=True, takes_over=True, audit_ms=400)
     chance, choice = world.random.random, world.random.choice
     nodes = list(world.nodes.values())
@@ -73,7 +73,8 @@ def test_planted_bug__a_replaced_home_that_goes_on_is_found(
     monkeypatch.setattr(Tenure, "on_replaced", Tenure._beat)
 
     def search() -> None:
-        for seed in range(37, 200):  # the first one finds it, until the code changes
+        # seed 37 finds it today; the rest allow for changes to the code
+        for seed in range(37, 200):
             simulate_all_faults(seed)
 
     with pytest.raises(AssertionError, match="refused for good"):

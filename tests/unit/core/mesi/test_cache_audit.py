@@ -1,4 +1,4 @@
-"""The running audit: a copy that its home does not know of is found, counted and ended."""
+"""The background audit finds, counts and drops a copy that its home does not know of."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Claims: one client in the whole cluster loads a value that is missing or about to end."""
+"""Load leases: only one client in the cluster loads a value that is missing or about to expire."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def claim(
 
 
 def waiting(made: Cluster) -> int:
-    """Clients that wait at the keys' homes."""
+    """Return the number of clients that wait for a load lease, across all homes."""
     return sum(node.service.core.directory.claims.waiting for node in made.nodes.values())
 
 
@@ -77,7 +77,8 @@ def test_value_changes_while_it_is_loaded__what_was_loaded_is_not_stored(tmp_pat
                 for op, left in ((DELETE, 404), (PUT, 200)):
                     number = (await claim(one, key)).claim
                     assert number
-                    await two.write(key, op, b"newer")  # a delete counts also where nothing is
+                    # even a delete of a missing key ends the lease
+                    await two.write(key, op, b"newer")
                     fill = await one.write(key, PUT, b"old", claim=number)
                     assert (fill.status, fill.code) == (412, "claim_ended")
                     assert (await two.read(key)).status == left

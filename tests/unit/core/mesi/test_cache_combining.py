@@ -1,4 +1,4 @@
-"""Many requests for one key at once: what can be done together goes to the home as one request."""
+"""Concurrent operations on one key are combined into one request to its home."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from dss.core.mesi.states import State
 
 
 def waiting_agent(level_3: bool = True) -> Agent:
-    """Node `b`, whose first write of `k` is open at home `a`."""
+    """Return the agent of node `b`, with a write of `k` pending at home `a`."""
     agent = Agent(
         "b",
         "b1",
@@ -42,7 +42,7 @@ def waiting_agent(level_3: bool = True) -> Agent:
 
 
 def granted(agent: Agent, request: int, version: int, value: bytes = b"") -> list[fx.Effect]:
-    """What the agent does when that request is done."""
+    """Deliver the Grant for `request`, and return the agent's effects."""
     grant = ms.Grant("k", 1, "a1", request, request, State.M, version, value, boot="b1")
     agent.on_message(fx.Receive("a", "a1", grant), 110)
     return agent.take_effects()

@@ -22,7 +22,7 @@ ONE_COPY = limits.CACHE_LINE_OVERHEAD_BYTES + 50
 
 
 def agent(**changes: int) -> Agent:
-    """Node `b`, linked to home `a` (boot `a1`)."""
+    """Return the agent of node `b`, linked to home `a` with boot id `a1`."""
     made = Agent(
         "b",
         "b1",
@@ -47,7 +47,7 @@ def grant(request: int, txn: int, state: State, version: int = 7, boot: str = "a
 
 
 def home_node(capacity_bytes: int = 1_000) -> CacheNode:
-    """One node that is every key's home."""
+    """Return a node that is the home of every key."""
     return CacheNode(
         "a",
         "a1",
@@ -222,7 +222,7 @@ def test_home_silent_for_a_lease__reads_fail_then_and_at_once_until_it_is_heard(
     made.on_tick(100 + LEASE_MS // 2)
     (probe,) = sent(made)
     assert isinstance(probe, ms.Renew), "a live home answers this however slow its memory is"
-    made.on_operation(fx.Read(3, "k"), 900)  # waits behind the first
+    made.on_operation(fx.Read(3, "k"), 900)  # queued behind the first read
     assert made.next_deadline_ms() == 100 + LEASE_MS
     made.on_tick(100 + LEASE_MS)
     assert answers(made.take_effects()) == [(1, 503), (3, 503)]
@@ -395,7 +395,7 @@ def test_copies_and_their_entries__take_about_the_memory_that_is_counted(size: i
     node.step([fx.Claimed({0: 0})], 0)
     with traced_allocations() as allocated:
         for n in range(4_000):
-            kind = b"text/plain".decode()  # each request brings a string of its own
+            kind = b"text/plain".decode()  # a distinct string object, as in a real request
             write = fx.Write(n, f"key-{n}", ms.PUT, b"%d" % n + b"v" * size, kind)
             (effect,) = node.step([write], 5_000)
             assert isinstance(effect, fx.WriteMemory)

@@ -1,4 +1,4 @@
-"""A home is replaced while it is silent, and main memory forgets that before the home is back."""
+"""The backing store loses the record of a takeover before the replaced home comes back."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WRITE = partial(fx.Write, key="a")
 
 @pytest.fixture
 def pair() -> tuple[SimNode, SimNode]:
-    """The home of the key `a` and its heir, in a world without faults."""
+    """Return the home of key `a` and its successor, in a world without faults."""
     worlds = (World(seed, takes_over=True) for seed in count())
     world = next(one for one in worlds if len(one.names) == 2 and one.delay_max == 3)
     world.memory_faults = 0
@@ -39,7 +39,10 @@ def ask(at: SimNode, event: Callable[[int], fx.Event]) -> fx.Answer:
 
 
 def replace_and_forget(home: SimNode, heir: SimNode) -> None:
-    """The heir deletes the key. The home goes on, and has no link to it for a second more."""
+    """Pause the home while its successor deletes the key, then flush the backing store.
+
+    The home resumes, but its link to the successor stays down for one more second.
+    """
     world = home.world
     home.paused_until = world.now + 3_000
     world.cut_link(home, heir, 4_500)
@@ -102,7 +105,7 @@ def test_last_look_is_lost_or_finds_a_late_claim__the_heir_waits_and_looks_again
 
 
 def evict(world: World, keys: str) -> None:
-    """The records of these keys' slots."""
+    """Delete the records of the slots of `keys` from the backing store."""
     world.forgetful = True
     for key in keys:
         world.memory.database.execute("DELETE FROM slots WHERE slot=?", (world.slot_of(key),))
@@ -111,7 +114,7 @@ def evict(world: World, keys: str) -> None:
 
 @cache
 def seed_with_two_slots(nodes: int) -> int:
-    """The key `a` is in the first slot of a home, and `b` in its second."""
+    """Return a seed that puts key `a` in a home's first slot and key `b` in its second."""
 
     def fits(world: World) -> bool:
         together = world.home_of("a") == world.home_of("b")
@@ -126,7 +129,7 @@ def seed_with_two_slots(nodes: int) -> int:
 def test_slots_are_evicted_after_the_claim__no_old_copy_is_read(
     nodes: int, evicted: str, after_ms: int
 ) -> None:
-    """The claim is slow, and meets a home that has a tenure and copies again."""
+    """The takeover is applied late, when the home has an ownership lease and copies again."""
     world = World(seed_with_two_slots(nodes), takes_over=True)
     world.memory_faults = 0
     world.run_until(world.now + 1_000)

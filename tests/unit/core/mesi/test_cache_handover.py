@@ -1,4 +1,4 @@
-"""Planned stops of cache nodes: who serves the keys meanwhile, step by step and simulated."""
+"""Graceful shutdown of a cache node and the handover of its keys, stepwise and simulated."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LEASE_MS = 1_000
 
 
 def node(name: str, home: str = "a") -> CacheNode:
-    """One of the nodes a, b and c; `home` is every key's."""
+    """Return a started node called `name`. `home` is the home of every key."""
     made = CacheNode(
         name,
         f"{name}1",
@@ -36,7 +36,7 @@ def node(name: str, home: str = "a") -> CacheNode:
 
 
 def next_process(*peers: str, lease_ms: int = LEASE_MS) -> CacheNode:
-    """Of the home a, which has restarted at 5,000 ms."""
+    """Return the second process of home `a`, started at 5,000 ms."""
     return CacheNode(
         "a",
         "a2",
@@ -333,7 +333,7 @@ def test_planted_bug__found_by_the_simulation(bug: Any, monkeypatch: pytest.Monk
 
 
 def restart_while_readers_are_cut_off(seed: int) -> None:
-    """A home is killed and comes back at once; the others hear of it late, and have copies."""
+    """Crash and restart a home, while paused nodes still hold copies from its old process."""
     world = World(seed)
     world.memory_faults = 0
     world.run_until(world.now + 500)

@@ -23,7 +23,7 @@ from dss.core.mesi.node import CacheNode
 LEASE_MS = 3_000
 ONE, TWO = 1, 2
 FOUR = 4 * (limits.CACHE_LINE_OVERHEAD_BYTES + 10)
-"""Room for so many copies."""
+"""A capacity that holds four small copies."""
 SEEDS = 10
 BATCH = 10
 
@@ -31,7 +31,7 @@ BATCH = 10
 
 
 def node(capacity_bytes: int = 10_000, home: str = "a") -> CacheNode:
-    """`a`, linked to `b`."""
+    """Return node `a`, linked to node `b`. `home` is the home of every key."""
     made = CacheNode(
         "a",
         "a1",
@@ -47,12 +47,12 @@ def node(capacity_bytes: int = 10_000, home: str = "a") -> CacheNode:
 
 
 def write(made: CacheNode, key: str, now_ms: int) -> list[Any]:
-    """By a client of the home itself; what is left to do."""
+    """Write `key` through a local client, and return the node's effects."""
     return made.step([fx.Write(1, key, ms.PUT, b"v")], now_ms)
 
 
 def carry_out(made: CacheNode, effects: list[Any], now_ms: int) -> list[Any]:
-    """Main memory does what it is asked."""
+    """Complete the store operations in `effects`, and return the remaining effects."""
     done = []
     for effect in effects:
         if isinstance(effect, fx.ReadMemory):
@@ -65,7 +65,7 @@ def carry_out(made: CacheNode, effects: list[Any], now_ms: int) -> list[Any]:
 
 
 def with_copies(made: CacheNode, *keys: str) -> CacheNode:
-    """Client ONE has a copy of each."""
+    """Write each key and give client ONE a near copy of it."""
     for key in keys:
         carry_out(made, write(made, key, 0), 0)
     assert made.near.renew(ONE, 0, fresh=True) == limits.CACHE_NEAR_MS
@@ -135,7 +135,7 @@ def test_home_restarts__nothing_from_it_is_heard_until_its_copies_are_dropped() 
 
 
 def test_client_has_nothing_of_a_home_any_more__the_lease_from_there_may_end() -> None:
-    """Else it would lose all its other copies with that lease."""
+    """Otherwise the expiry of that lease would cost the client all its other copies."""
     made = with_copies(node(), "k")
     made.near._home_of = lambda key: "b" if key == "m" else "a"
     line = Line("m")
@@ -147,7 +147,7 @@ def test_client_has_nothing_of_a_home_any_more__the_lease_from_there_may_end() -
 
 @pytest.mark.parametrize("kept", [True, False])
 def test_no_room__the_copy_that_a_client_has_stays(kept: bool) -> None:
-    """Else its home would ask for its end no more."""
+    """After an eviction, the home would no longer invalidate the client's copy."""
     made = with_copies(node(capacity_bytes=FOUR), "k")
     line = made.agent.lookup("k", 0)
     assert line is not None
@@ -194,7 +194,7 @@ def value(data: bytes, content_type: str = "text/plain", **more: Any) -> dict[st
 
 
 def copies(clock: Clock, capacity_bytes: int = 100_000) -> NearCopies:
-    """With a lease of 300 ms."""
+    """Return an empty near cache with a lease of 300 ms."""
     made = NearCopies(capacity_bytes, clock)
     renewal = made.renewal()
     assert renewal.args == {"fresh": True}

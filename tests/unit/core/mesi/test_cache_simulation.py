@@ -1,4 +1,4 @@
-"""Seeded runs of the coherence protocol in a faulty world (cache_world.py says which faults)."""
+"""Seeded runs of the coherence protocol with the faults that cache_world.py injects."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_random_faults__coherent_at_every_step_and_linearizable(
 @pytest.mark.parametrize("first", slow_after(1, range(0, SEEDS, BATCH)))
 @pytest.mark.parametrize("stops", [0, 0.03])
 def test_rows_kept_in_the_cache__no_old_one_read_after_its_delete(first: int, stops: float) -> None:
-    """cache_loaders.py has the rules."""
+    """The checks are in cache_loaders.py."""
     loads = stored = refused = 0
     for seed in range(first, first + BATCH, 2):
         try:
@@ -51,8 +51,11 @@ def test_rows_kept_in_the_cache__no_old_one_read_after_its_delete(first: int, st
 
 @pytest.mark.parametrize("seed", [306, 376])
 def test_seed_that_finds_an_old_bug__linearizable(seed: int) -> None:
-    """306: a refused write's copy outlived its lease. 376: a home answered a restarted node's
-    request 1 with what it owed to request 1 of the process before."""
+    """Replay the seeds that found two bugs.
+
+    With seed 306, a copy outlived its lease after a refused write. With seed 376, a restarted node
+    accepted a response meant for the request with the same id in its previous process.
+    """
     world = simulate(seed)
     assert all(linearizable([op for op in world.history if op.key == k]) for k in world.keys)
 

@@ -1,4 +1,4 @@
-"""A cache node is gone without a word: another one serves its keys. Step by step and simulated."""
+"""A successor takes over the keys of a failed cache node, stepwise and simulated."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ BATCH = 20
 
 
 def write(home: CacheNode, now_ms: int) -> bool:
-    """Whether the home then reads its own copy without asking anybody."""
+    """Write the key at the home. Return True if the home can then read its own copy."""
     effects = home.step([fx.Write(now_ms, "k", PUT, b"v")], now_ms)
     (operation,) = [effect for effect in effects if isinstance(effect, fx.WriteMemory)]
     home.step([fx.MemoryWritten("k", operation.txn)], now_ms)
@@ -74,7 +74,7 @@ def test_node_does_not_vouch__main_memory_does() -> None:
 
 
 def test_tenure_has_ended__trusts_what_it_knows_only_after_main_memory_has_spoken() -> None:
-    """The node that served the keys meanwhile has restarted: it vouches, and has forgotten."""
+    """The successor has restarted and forgotten its takeover, so it confirms the check."""
     home = node("a", "b")
     home.step([said("b", ms.Vouched(1, "a1", 2_000))], 2_001)
     assert write(home, 2_002)
@@ -124,7 +124,7 @@ def test_home_is_gone__served_here_once_it_must_know_and_no_copy_is_left(
 
 
 def test_home_is_back_before_main_memory_answers__not_served_here() -> None:
-    """Others may still read copies from the process before."""
+    """Other nodes may still read copies from the home's previous process."""
     heir = node("b", "a", "c")
     claimed_ms, _ = take_over(heir, [50] * 9)
     heir.step([fx.LinkUp("a", "a2", True)], claimed_ms + 1)
@@ -188,7 +188,7 @@ def test_many_wait_for_who_takes_over__other_homes_are_asked_all_the_same(
 
 
 def silent_home(*, newer: bool) -> tuple[CacheNode, list[fx.Effect]]:
-    """A node whose read has waited for a lease, and what it has said since."""
+    """Return a node whose read has been pending for a lease, and its effects during the wait."""
     reader = node("c", "a", "b")
     reader.step([fx.LinkUp("a", "a1", newer)], 5_000)
     reader.step([fx.Read(1, "k")], 5_000)
@@ -199,7 +199,7 @@ def silent_home(*, newer: bool) -> tuple[CacheNode, list[fx.Effect]]:
 
 
 def test_home_is_silent__a_write_waits_for_who_takes_over() -> None:
-    """Sent to the home, its outcome would be unknown."""
+    """If the write were sent to the silent home, its outcome would be unknown."""
     reader, _ = silent_home(newer=True)
     assert sent(reader.step([fx.Write(2, "l", PUT, b"v")], 6_200), ms.GetExclusive) == []
     news = reader.step([said("b", ms.StandsIn(1, "a", "a1"))], 7_500)
@@ -219,7 +219,7 @@ def test_two_who_could__the_next_by_name_is_first() -> None:
 
 
 def simulate_failovers(seed: int, **kinds: Any) -> World:
-    """As the other simulated runs, but faults last long enough for a take-over."""
+    """Run a random simulation whose faults last long enough to cause takeovers."""
     stops = kinds.pop("stops", 0)
     world = World(seed, takes_over=True, **kinds)
     world.run_until(world.now + 500)
@@ -236,7 +236,7 @@ def simulate_failovers(seed: int, **kinds: Any) -> World:
 
 
 def home_keeps_one_reader(seed: int) -> World:
-    """A home and one other node are cut off from main memory and from the rest, and go on."""
+    """Run a simulation that partitions a home and one reader from the store and the others."""
     world = World(seed, takes_over=True)
     world.memory_faults, world.delay_max, world.capacity_bytes = 0, 3, 10_000
     world.run_until(world.now + 1_000)
@@ -358,7 +358,7 @@ def test_node_dies__its_keys_are_read_and_written_elsewhere_and_go_home_again(
 def test_node_begins_anew__its_open_claims_are_not_tried_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The new core would take the home for one that has agreed, and not wait."""
+    """The new core would mistake the result for a handover, and skip the safety wait."""
     monkeypatch.setattr(memory_work, "CLAIM_PAUSE_S", 0.01)
 
     async def main() -> None:
