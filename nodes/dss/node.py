@@ -396,7 +396,7 @@ class Node:
 
     def _build_cache_role(self, host: Host | None, links: Links, data_dir: DataDir) -> None:
         from dss.api import cache as cache_api
-        from dss.memory import AnotherMemory, follow_url, open_memory
+        from dss.memory import StoreChanged, open_memory, update_credentials
         from dss.services.cache import metrics
         from dss.services.cache.service import CacheService
 
@@ -409,8 +409,8 @@ class Node:
                 nonlocal url
                 new = parse_watched("MEMORY_URL", config.memory_url_file, text)
                 try:
-                    changed = follow_url(memory, url, new)
-                except AnotherMemory:
+                    changed = update_credentials(memory, url, new)
+                except StoreChanged:
                     self._fail("MEMORY_URL now names a different backing store: restart to use it")
                     return False
                 url = new

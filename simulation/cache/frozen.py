@@ -48,7 +48,7 @@ class Freezer:
         return len(self._frozen)
 
     def freeze(self, process: Process) -> int:
-        process.core.story.clear()
+        process.core.trace.clear()
         for count in Counters.__struct_fields__:
             setattr(process.core.agent.counters, count, 0)
         buffer = io.BytesIO()

@@ -15,20 +15,29 @@ import msgspec
 from dss.core.mesi import effects as fx
 from dss.core.mesi.messages import (
     AuditMessage,
-    Forgot,
+    HandoverAck,
+    Hello,
     LeaseGrant,
-    Noted,
+    OwnershipAck,
+    OwnershipCheck,
     Renew,
-    Serves,
-    Vouch,
-    Vouched,
+    Serving,
 )
 from dss.memory.ledger import Stamp
 from simulation.cache.memory import MainMemory, Rows
 
 DEAD: Final = -1
 """The snapshot id that stands for a node whose process has been killed."""
-AT_ONCE: Final = (Vouch, Vouched, Renew, LeaseGrant, Forgot, Serves, Noted, *get_args(AuditMessage))
+AT_ONCE: Final = (
+    OwnershipCheck,
+    OwnershipAck,
+    Renew,
+    LeaseGrant,
+    Hello,
+    Serving,
+    HandoverAck,
+    *get_args(AuditMessage),
+)
 
 
 class BeginsAnew(msgspec.Struct, frozen=True):
@@ -36,17 +45,17 @@ class BeginsAnew(msgspec.Struct, frozen=True):
 
 
 def beat(
-    memory: MainMemory, rows: Rows, stamp: Stamp, asked: fx.Beat
-) -> tuple[Rows, fx.Beaten, int]:
+    memory: MainMemory, rows: Rows, stamp: Stamp, asked: fx.Heartbeat
+) -> tuple[Rows, fx.HeartbeatResult, int]:
     """Apply a heartbeat. Return the new rows, the result event and the acknowledged version."""
     done = memory.apply(rows, stamp, fx.FenceMemory("", 0, asked.slot, asked.version))
     lost = type(done.answer) is fx.MemoryFailed
-    return done.rows, fx.Beaten(asked.asked_ms, lost), done.acknowledged
+    return done.rows, fx.HeartbeatResult(asked.sent_ms, lost), done.acknowledged
 
 
-def look(rows: Rows, asked: fx.Look, slot: int, boot: str) -> fx.Looked:
+def look(rows: Rows, asked: fx.ProbeSlot, slot: int, boot: str) -> fx.ProbeResult:
     """Return the result of a probe of `slot` by the process `boot`."""
     owner, sequence = next((row[2:] for row in rows[0] if row[0] == slot), ("", 0))
     number = sequence if owner == asked.home_boot else 0
     mine = sequence if owner == boot else 0
-    return fx.Looked(asked.home, asked.home_boot, slot, number, asked.asked_ms, mine)
+    return fx.ProbeResult(asked.home, asked.home_boot, slot, number, asked.sent_ms, mine)

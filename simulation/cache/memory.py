@@ -53,15 +53,15 @@ class MainMemory:
             done = self._done[asked] = self._carry_out(stamp, operation)
         return done
 
-    def claim(
-        self, rows: Rows, boot: str, slot: int, at_least: int, after: str = ""
+    def acquire_slots(
+        self, rows: Rows, boot: str, slot: int, at_least: int, predecessor: str = ""
     ) -> tuple[Rows, int]:
         """Acquire a slot. Return the new rows and its sequence, or 0 if `predecessor` lost it."""
-        asked = rows, boot, slot, at_least, after
+        asked = rows, boot, slot, at_least, predecessor
         claimed = self._claimed.get(asked)
         if claimed is None:
             self._put(rows)
-            numbers = tables.claim(self._database, boot, 1, (slot,), at_least, after)
+            numbers = tables.acquire_slots(self._database, boot, 1, (slot,), at_least, predecessor)
             assert numbers is not None
             claimed = self._claimed[asked] = self._rows(), numbers.get(slot, 0)
         return claimed
@@ -72,7 +72,7 @@ class MainMemory:
         found: Any
         if type(operation) is fx.ReadMemory:
             status, _, found = tables.read(database, stamp, key)
-            if status == batching.FORGOTTEN:
+            if status == batching.DATA_LOST:
                 status, _, found = tables.fence(database, stamp, key, 0)
         elif type(operation) is fx.FenceMemory:
             status, _, found = tables.fence(database, stamp, key, version)
@@ -84,9 +84,9 @@ class MainMemory:
             status, _, found = tables.write(database, stamp, key, stored)
         rows = self._rows()
         if status != batching.OK:
-            lost = status == batching.LOST
-            why = "another owner" if lost else "overtaken"
-            return Done(rows, fx.MemoryFailed(key, txn, False, why, lost))
+            lost = status == batching.NOT_OWNER
+            reason = "another owner" if lost else "overtaken"
+            return Done(rows, fx.MemoryFailed(key, txn, False, reason, lost))
         if type(operation) in (fx.ReadMemory, fx.FenceMemory):
             record = Record(*astuple(found)) if found else None
             return Done(rows, fx.MemoryRead(key, txn, record), version)

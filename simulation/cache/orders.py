@@ -36,8 +36,8 @@ from simulation.cache.rules import (
     judge,
 )
 from simulation.cache.things import (
-    Claimed,
-    Claiming,
+    AcquireReply,
+    AcquireRequest,
     Letter,
     Link,
     Reach,
@@ -126,7 +126,7 @@ class Scenario(NamedTuple):
     """The kinds of recovery that can happen at any time. Others wait for the liveness check."""
 
     @property
-    def takes_over(self) -> bool:
+    def takeover_enabled(self) -> bool:
         return self.chances.kills + self.chances.cuts > 0
 
 
@@ -138,12 +138,12 @@ class View(NamedTuple):
 
 
 _WITHOUT_STAMP: Final = (
-    fx.Answer,
+    fx.CacheResult,
     fx.Send,
-    fx.Claim,
-    fx.ClaimAfter,
-    fx.Look,
-    fx.AskBack,
+    fx.AcquireSlots,
+    fx.TakeOverSlots,
+    fx.ProbeSlot,
+    fx.InvalidateNearCopy,
     Copy,
 )
 _RETURNS: Final = (Start, Reach, Link)
@@ -226,7 +226,7 @@ class Orders:
             capacity_bytes=self.scenario.capacity_bytes,
             started_ms=now_ms,
             peers=[name for name in NAMES if name != NAMES[node]],
-            takes_over=self.scenario.takes_over,
+            takeover_enabled=self.scenario.takeover_enabled,
         )
         core.near.quiet_ms = 0
         return self.freezer.freeze(Process(core))
@@ -349,7 +349,7 @@ class Orders:
         if needs_claim and not at.claim:
             return self._client(world, client, at._replace(done=at.done + 1))
         asked = event(deed, 10 * client + at.done, world.past[0], at.claim)
-        if type(asked) is fx.GiveBack:
+        if type(asked) is fx.ReleaseLoadLease:
             world = self._client(world, client, Client(at.done + 1))
         else:
             world = self._client(world, client, at._replace(since=len(world.past) - 1))
@@ -385,13 +385,15 @@ class Orders:
             if thing.node < 0:
                 return world
             return self._feed(world, thing.node, done.answer, done.acknowledged)
-        if type(thing) is Claiming:
-            slot = HOME if thing.after else thing.node
+        if type(thing) is AcquireRequest:
+            slot = HOME if thing.predecessor else thing.node
             used = max([world.past[-1].version, *(row[3] for row in world.rows[0])])
             at_least = (used // PROCESS_APART + 1) * PROCESS_APART
             boot = _boot(thing.node, world.boots[thing.node])
-            rows, sequence = self.memory.claim(world.rows, boot, slot, at_least, thing.after)
-            claimed = Claimed(slot, sequence, thing.after)
+            rows, sequence = self.memory.acquire_slots(
+                world.rows, boot, slot, at_least, thing.predecessor
+            )
+            claimed = AcquireReply(slot, sequence, thing.predecessor)
             return self._feed(world._replace(rows=rows), thing.node, claimed)
         if type(thing) is Drop:
             return self._send(world._replace(near=Copy()), Dropped(thing.node, thing.number))
@@ -435,7 +437,7 @@ class Orders:
                 under_way.append(self._number(Work(-1, thing.stamp, thing.operation)))
             elif not (
                 (type(thing) is Letter and thing.target == node)
-                or (type(thing) is Claiming and thing.node == node)
+                or (type(thing) is AcquireRequest and thing.node == node)
                 or (type(thing) is Link and node in (thing.newer, thing.other))
             ):
                 under_way.append(number)
@@ -506,7 +508,7 @@ class Orders:
         self,
         world: World,
         node: int,
-        event: fx.Event | Claimed | Take | Dropped,
+        event: fx.Event | AcquireReply | Take | Dropped,
         acknowledged: int = 0,
     ) -> World:
         """Step a node with `event`, and apply its effects and immediate replies to the world."""
@@ -523,7 +525,7 @@ class Orders:
         self,
         world: World,
         node: int,
-        event: fx.Event | Claimed | Take | Dropped,
+        event: fx.Event | AcquireReply | Take | Dropped,
         acknowledged: int = 0,
     ) -> tuple[World, list[Heard]]:
         """Step a node with `event`. Return the new world and the events to deliver immediately."""
@@ -536,33 +538,33 @@ class Orders:
         sent = []
         at_once: list[Heard] = []
         for effect in effects:
-            if type(effect) is fx.Answer:
+            if type(effect) is fx.CacheResult:
                 world = self._answered(world, effect)
             elif type(effect) is fx.Send:
                 target = NAMES.index(effect.peer)
                 if self._is_cut(world, node, target):
                     continue
                 boot = _boot(node, world.boots[node])
-                if self.scenario.takes_over and type(effect.message) in AT_ONCE:
+                if self.scenario.takeover_enabled and type(effect.message) in AT_ONCE:
                     at_once.append((target, fx.Receive(NAMES[node], boot, effect.message), 0))
                 else:
                     sent.append(self._number(Letter(node, boot, target, effect.message)))
             elif type(effect) is Copy:
                 world = world._replace(near=effect)
-            elif type(effect) is fx.AskBack:
+            elif type(effect) is fx.InvalidateNearCopy:
                 sent.append(self._number(Drop(node, effect.number)))
-            elif type(effect) is fx.Claim:
-                sent.append(self._number(Claiming(node)))
-            elif type(effect) is fx.ClaimAfter:
-                sent.append(self._number(Claiming(node, effect.home_boot)))
+            elif type(effect) is fx.AcquireSlots:
+                sent.append(self._number(AcquireRequest(node)))
+            elif type(effect) is fx.TakeOverSlots:
+                sent.append(self._number(AcquireRequest(node, effect.home_boot)))
             elif type(effect) is BeginsAnew:
                 return self._restart(self._add(world, *sent), node), []
-            elif type(effect) is fx.Look:
+            elif type(effect) is fx.ProbeSlot:
                 if not self._is_severed(world, node):
                     boot = _boot(node, world.boots[node])
                     seen = look(world.rows, effect, NAMES.index(effect.home), boot)
                     at_once.append((node, seen, 0))
-            elif type(effect[1]) is fx.Beat:
+            elif type(effect[1]) is fx.Heartbeat:
                 if not self._is_severed(world, node):
                     rows, beaten, version = beat(self.memory, world.rows, *effect)
                     world = world._replace(rows=rows)
@@ -574,7 +576,7 @@ class Orders:
     def _step(
         self,
         number: int,
-        event: fx.Event | Claimed | Take | Dropped,
+        event: fx.Event | AcquireReply | Take | Dropped,
         acknowledged: int,
         now_ms: int,
     ) -> tuple[int, tuple[Any, ...]]:
@@ -582,15 +584,15 @@ class Orders:
         process = self.freezer.thaw(number)
         core, ledger = process.core, process.ledger
         if acknowledged:
-            slot = NAMES.index(core.me) if type(event) is fx.Beaten else SLOT
+            slot = NAMES.index(core.me) if type(event) is fx.HeartbeatResult else SLOT
             ledger.acknowledge(slot, acknowledged)
-        if isinstance(event, Claimed):
+        if isinstance(event, AcquireReply):
             numbers = {event.slot: event.sequence} if event.sequence else {}
-            ledger.claimed(core.boot, 1, numbers, stands_in=bool(event.after))
-            if event.after:
-                event = fx.ClaimedAfter(NAMES[HOME], event.after, numbers)
+            ledger.on_acquired(core.boot, 1, numbers, is_failover=bool(event.predecessor))
+            if event.predecessor:
+                event = fx.SlotsTakenOver(NAMES[HOME], event.predecessor, numbers)
             else:
-                event = fx.Claimed(numbers)
+                event = fx.SlotsAcquired(numbers)
         elif type(event) is fx.Leave:
             ledger.renounce()
         out: list[Any]
@@ -604,17 +606,17 @@ class Orders:
         for effect in out:
             if type(effect) in _WITHOUT_STAMP:
                 effects.append(effect)
-            elif type(effect) is fx.Beat:
+            elif type(effect) is fx.Heartbeat:
                 effects.append((ledger.stamp(effect.slot, effect.version), effect))
             else:
                 assert isinstance(effect, Operation), effect
                 effects.append((ledger.stamp(SLOT, getattr(effect, "version", 0)), effect))
         core.check_invariants()
-        if self.scenario.takes_over and core.directory.withdrawn:
+        if self.scenario.takeover_enabled and core.directory.withdrawn:
             effects.append(BeginsAnew())
         return self.freezer.freeze(process), tuple(effects)
 
-    def _answered(self, world: World, answer: fx.Answer) -> World:
+    def _answered(self, world: World, answer: fx.CacheResult) -> World:
         client, place = divmod(answer.ref, 10)
         at = world.clients[client]
         assert (at.done, at.since >= 0) == (place, True), f"answered twice: {answer}"
@@ -650,7 +652,7 @@ class Orders:
         return False
 
     def _may_arrive(self, world: World, thing: Thing) -> bool:
-        if isinstance(thing, Work | Claiming):
+        if isinstance(thing, Work | AcquireRequest):
             return not self._is_severed(world, thing.node)
         return type(thing) not in _RETURNS or type(thing) in self.scenario.returns
 

@@ -57,7 +57,7 @@ def event(deed: Deed, ref: int, first: Moment, claim: int) -> fx.Event:
     """
     kind = deed.kind
     if kind == "give back":
-        return fx.GiveBack(KEY, claim)
+        return fx.ReleaseLoadLease(KEY, claim)
     if kind == "get":
         return fx.Read(ref, KEY)
     if kind == "load":
@@ -75,7 +75,7 @@ def event(deed: Deed, ref: int, first: Moment, claim: int) -> fx.Event:
 
 
 def judge(
-    deed: Deed, answer: fx.Answer, past: Past, since: int, claim: int, *, may_fail: bool
+    deed: Deed, answer: fx.CacheResult, past: Past, since: int, claim: int, *, may_fail: bool
 ) -> Past:
     """Assert that a result is linearizable. Return the history, with any loss that it revealed.
 
@@ -115,7 +115,7 @@ def judge(
 
 
 def _judge_write(
-    deed: Deed, answer: fx.Answer, past: Past, since: int, claim: int, what: str
+    deed: Deed, answer: fx.CacheResult, past: Past, since: int, claim: int, what: str
 ) -> None:
     """Assert that the write took effect during the request, and that its condition held."""
     for place in range(since + 1, len(past)):

@@ -75,7 +75,7 @@ def search(
 def settle(orders: Orders, world: World) -> None:
     """Check liveness: without further faults, all clients finish and each node serves a read."""
     until_ms = world.now_ms + ENDS_WITHIN_MS
-    if orders.scenario.takes_over:
+    if orders.scenario.takeover_enabled:
         world = orders.come_back(world)
         for _ in range(TAKEN_OVER_WITHIN_MS // LEASE_MS * 3):
             world = orders.flow(world._replace(now_ms=world.now_ms + LEASE_MS // 3))

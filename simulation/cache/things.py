@@ -25,11 +25,11 @@ class Work(msgspec.Struct, frozen=True):
     operation: Operation
 
 
-class Claiming(msgspec.Struct, frozen=True):
+class AcquireRequest(msgspec.Struct, frozen=True):
     """A node's request to acquire its own slot, or to take over the home's slot."""
 
     node: int
-    after: str = ""
+    predecessor: str = ""
     """The boot id of the home's process to take over from, or "" for the node's own slot."""
 
 
@@ -43,12 +43,12 @@ class Link(msgspec.Struct, frozen=True):
     other: int
 
 
-class Claimed(msgspec.Struct, frozen=True):
+class AcquireReply(msgspec.Struct, frozen=True):
     """A hashable form of fx.SlotsAcquired or fx.SlotsTakenOver, so that steps can be memoized."""
 
     slot: int
     sequence: int
-    after: str
+    predecessor: str
 
 
 class Start(msgspec.Struct, frozen=True):
@@ -63,4 +63,4 @@ class Reach(msgspec.Struct, frozen=True):
     node: int
 
 
-Thing = Letter | Work | Claiming | Link | Drop | Dropped | Start | Reach
+Thing = Letter | Work | AcquireRequest | Link | Drop | Dropped | Start | Reach

@@ -13,16 +13,16 @@ from marks import slow_after
 
 from dss.core.mesi import agent, directory, takeover
 from dss.core.mesi.agent import Agent
-from dss.core.mesi.claims import Claims
 from dss.core.mesi.directory import Directory
 from dss.core.mesi.effects import FOREVER_MS, LinkUp, Send
-from dss.core.mesi.entries import Entry, Txn, Window
+from dss.core.mesi.entries import DedupWindow, Entry, Txn
 from dss.core.mesi.leases import Leases
-from dss.core.mesi.messages import Invalidate, Vouch, Vouched
-from dss.core.mesi.near import Near
+from dss.core.mesi.load_leases import LoadLeaseTable
+from dss.core.mesi.messages import Invalidate, OwnershipAck, OwnershipCheck
+from dss.core.mesi.near import NearTracker
+from dss.core.mesi.ownership import OwnershipLease
 from dss.core.mesi.states import Phase, State
-from dss.core.mesi.takeover import Home, TakeOvers
-from dss.core.mesi.tenure import Tenure
+from dss.core.mesi.takeover import TakeoverMonitor, WatchedHome
 from simulation.cache.orders import Scenario
 from simulation.cache.scenarios import LONG, QUICK
 from simulation.cache.search import search
@@ -48,7 +48,7 @@ def granted_before_main_memory_has_it(patch: pytest.MonkeyPatch) -> None:
 
 
 def invalidation_not_awaited(patch: pytest.MonkeyPatch) -> None:
-    ask = Directory._ask_peers
+    ask = Directory._send_and_await
 
     def careless(self: Directory, entry: Entry, txn: Txn, messages: Any, now_ms: int) -> None:
         if entry.phase is Phase.INVALIDATING:
@@ -57,11 +57,11 @@ def invalidation_not_awaited(patch: pytest.MonkeyPatch) -> None:
             messages = {}
         ask(self, entry, txn, messages, now_ms)
 
-    patch.setattr(Directory, "_ask_peers", careless)
+    patch.setattr(Directory, "_send_and_await", careless)
 
 
 def claim_survives_a_delete(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Claims, "written", lambda self, entry: None)
+    patch.setattr(LoadLeaseTable, "on_write", lambda self, entry: None)
 
 
 def invalidated_copy_stays(patch: pytest.MonkeyPatch) -> None:
@@ -75,7 +75,7 @@ def invalidated_copy_stays(patch: pytest.MonkeyPatch) -> None:
 
 
 def request_that_comes_twice_is_done_twice(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Window, "is_new", lambda self, request, floor: True)
+    patch.setattr(DedupWindow, "is_new", lambda self, request, floor: True)
 
 
 def lease_counts_from_the_answer(patch: pytest.MonkeyPatch) -> None:
@@ -87,7 +87,7 @@ def lease_counts_from_the_answer(patch: pytest.MonkeyPatch) -> None:
 
 def unknown_write_is_taken_for_undone(patch: pytest.MonkeyPatch) -> None:
     def careless(self: Directory, entry: Entry, txn: Txn, event: Any, *args: Any) -> None:
-        self._finish_undone(entry, txn, event, args[-1])
+        self._finish_not_applied(entry, txn, event, args[-1])
 
     patch.setitem(directory.TABLE, (Phase.WRITING, directory.MemoryFailed), careless)
 
@@ -103,59 +103,61 @@ def restarted_home_serves_at_once(patch: pytest.MonkeyPatch) -> None:
 
 
 def write_does_not_wait_for_clients(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Near, "keeps_back", lambda self, event, now_ms: False)
+    patch.setattr(NearTracker, "defer", lambda self, event, now_ms: False)
 
 
 def restarted_home_does_not_wait_for_clients(patch: pytest.MonkeyPatch) -> None:
-    keeps_back = Near.keeps_back
+    defer = NearTracker.defer
 
-    def careless(self: Near, event: Any, now_ms: int) -> bool:
-        return type(event) is not LinkUp and keeps_back(self, event, now_ms)
+    def careless(self: NearTracker, event: Any, now_ms: int) -> bool:
+        return type(event) is not LinkUp and defer(self, event, now_ms)
 
-    patch.setattr(Near, "keeps_back", careless)
+    patch.setattr(NearTracker, "defer", careless)
 
 
 def heir_does_not_wait(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(takeover, "there_ms", lambda lease_ms: 0)
+    patch.setattr(takeover, "with_margin_ms", lambda lease_ms: 0)
 
 
 def heir_does_not_wait_for_readers(patch: pytest.MonkeyPatch) -> None:
-    waits = TakeOvers._waits_until_ms
+    waits = TakeoverMonitor._safe_at_ms
 
-    def careless(self: TakeOvers, home: Home) -> int:
+    def careless(self: TakeoverMonitor, home: WatchedHome) -> int:
         home.readers.clear()
         return waits(self, home)
 
-    patch.setattr(TakeOvers, "_waits_until_ms", careless)
+    patch.setattr(TakeoverMonitor, "_safe_at_ms", careless)
 
 
 def heir_forgets_whom_it_replaces(patch: pytest.MonkeyPatch) -> None:
     """Make the successor forget its takeover when the home's next process connects."""
-    on_link_up = TakeOvers.on_link_up
+    on_link_up = TakeoverMonitor.on_link_up
 
-    def careless(self: TakeOvers, event: LinkUp, now_ms: int) -> None:
+    def careless(self: TakeoverMonitor, event: LinkUp, now_ms: int) -> None:
         self._begun.pop(event.peer, None)
         on_link_up(self, event, now_ms)
 
-    patch.setattr(TakeOvers, "on_link_up", careless)
+    patch.setattr(TakeoverMonitor, "on_link_up", careless)
 
 
 def home_trusts_for_ever(patch: pytest.MonkeyPatch) -> None:
-    count = Tenure._count
+    count = OwnershipLease._recompute
 
-    def careless(self: Tenure, now_ms: int) -> None:
+    def careless(self: OwnershipLease, now_ms: int) -> None:
         count(self, now_ms)
-        self._agent.on_tenure(FOREVER_MS, now_ms)
+        self._agent.on_ownership_lease(FOREVER_MS, now_ms)
 
-    patch.setattr(Tenure, "_count", careless)
-    patch.setattr(Tenure, "look", lambda self, now_ms: None)
+    patch.setattr(OwnershipLease, "_recompute", careless)
+    patch.setattr(OwnershipLease, "expire_if_due", lambda self, now_ms: None)
 
 
 def node_vouches_while_it_takes_over(patch: pytest.MonkeyPatch) -> None:
-    def careless(self: TakeOvers, peer: str, boot: str, message: Vouch, now_ms: int) -> None:
-        self._out.append(Send(peer, Vouched(self._epoch, boot, message.asked_ms)))
+    def careless(
+        self: TakeoverMonitor, peer: str, boot: str, message: OwnershipCheck, now_ms: int
+    ) -> None:
+        self._out.append(Send(peer, OwnershipAck(self._epoch, boot, message.sent_ms)))
 
-    patch.setattr(TakeOvers, "on_vouch", careless)
+    patch.setattr(TakeoverMonitor, "on_ownership_check", careless)
 
 
 @pytest.mark.slow

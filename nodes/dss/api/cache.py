@@ -69,7 +69,7 @@ from dss.api.problem import has_gone, read_body, read_json
 from dss.api.routes import Route
 from dss.base import limits
 from dss.base.errors import Invalid
-from dss.core.mesi.effects import Answer
+from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import ANY_VERSION, DELETE
 from dss.services.cache.service import CacheService
 from dss.services.cache.views import CacheStats, LineView
@@ -490,7 +490,7 @@ def _text_or_bytes(value: bytes) -> dict[str, str]:
         return {"value_base64": base64.b64encode(value).decode()}
 
 
-def _result(key: str, answer: Answer) -> dict[str, Any]:
+def _result(key: str, answer: CacheResult) -> dict[str, Any]:
     """With its value."""
     result = result_of(key, answer)
     if answer.status < 400:

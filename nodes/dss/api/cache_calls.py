@@ -26,7 +26,7 @@ from dss.api.cache_tags import (
 )
 from dss.base import limits
 from dss.base.errors import Indeterminate
-from dss.core.mesi.effects import Answer
+from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.lines import Line
 from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH
 from dss.services.cache.service import CacheService
@@ -34,10 +34,10 @@ from dss.services.cache.service import CacheService
 ROUNDS_MAX: Final = 8
 """Another one begins only when another forgotten value was written meanwhile."""
 
-Ask = Callable[[], asyncio.Future[Answer]]
+Ask = Callable[[], asyncio.Future[CacheResult]]
 
 
-Found = Answer | asyncio.Future[Answer]
+Found = CacheResult | asyncio.Future[CacheResult]
 """What `look` gives; only `read` and `read_all` make of it what users may see."""
 
 
@@ -47,18 +47,20 @@ def look(service: CacheService, key: str) -> Found:
     return service.read(key) if line is None else copy_of(service, line)
 
 
-def copy_of(service: CacheService, line: Line) -> Answer:
+def copy_of(service: CacheService, line: Line) -> CacheResult:
     """A line that has just been looked up, as the answer to a read."""
     left_ms = service.ttl_left_ms(line)
-    return Answer(0, 200, "", "", line.version, line.value, line.content_type, ttl_left_ms=left_ms)
+    return CacheResult(
+        0, 200, "", "", line.version, line.value, line.content_type, ttl_left_ms=left_ms
+    )
 
 
-async def read(service: CacheService, found: Found) -> Answer:
-    return await seen(service, found if isinstance(found, Answer) else await found)
+async def read(service: CacheService, found: Found) -> CacheResult:
+    return await seen(service, found if isinstance(found, CacheResult) else await found)
 
 
-async def read_all(service: CacheService, found: Sequence[Found]) -> list[Answer]:
-    answers = [one if isinstance(one, Answer) else await one for one in found]
+async def read_all(service: CacheService, found: Sequence[Found]) -> list[CacheResult]:
+    answers = [one if isinstance(one, CacheResult) else await one for one in found]
     return await seen_all(service, answers)
 
 
@@ -68,21 +70,21 @@ def put(
     if_match: Versions = None,
     if_none_match: Versions = None,
     claim: str = "",
-) -> asyncio.Future[Answer]:
+) -> asyncio.Future[CacheResult]:
     """Write a value, with the tags of its own and those of its claim. Raises Invalid."""
     write = partial(_store, service, item, if_match=if_match, if_none_match=if_none_match)
     if not item.tags and not claim:
         return write(item.content_type)
     number, generations = claim_of(claim) if claim else (0, {})
 
-    async def tagged() -> Answer:
+    async def tagged() -> CacheResult:
         taken = await take(service, item.tags)
         return await write(marked(item.content_type, taken | generations), claim=number)
 
     return asyncio.ensure_future(tagged())
 
 
-async def put_many(service: CacheService, items: Sequence[Put]) -> list[Answer]:
+async def put_many(service: CacheService, items: Sequence[Put]) -> list[CacheResult]:
     """Each is a matter of its own, but for a tag whose home does not answer: then none is written.
 
     Raises:
@@ -104,7 +106,7 @@ def _store(
     if_match: Versions = None,
     if_none_match: Versions = None,
     claim: int = 0,
-) -> asyncio.Future[Answer]:
+) -> asyncio.Future[CacheResult]:
     """One that is gone at once is a deletion, of whatever there is."""
     if item.ttl_ms == 0:
         write = partial(service.write, item.key, DELETE)
@@ -118,7 +120,7 @@ def _store(
 
 async def _store_if(
     service: CacheService, item: Put, write: Ask, if_match: Versions, if_none_match: Versions
-) -> Answer:
+) -> CacheResult:
     """What is forgotten has no version: no condition may find one."""
     if if_match is not None:
         await drop_forgotten(service, item.key)
@@ -130,11 +132,11 @@ async def _store_if(
             break
         answer = await write()
     if item.ttl_ms == 0 and (answer.status < 400 or answer.status == 404):
-        return Answer(answer.ref, 200, version=answer.version)
+        return CacheResult(answer.ref, 200, version=answer.version)
     return answer
 
 
-def count(service: CacheService, wanted: Increment) -> asyncio.Future[Answer]:
+def count(service: CacheService, wanted: Increment) -> asyncio.Future[CacheResult]:
     """Add to an integer. The sum is told also where it is gone at once."""
     gone = wanted.ttl_ms == 0
     # Such a one ends soon in any case; and not by the deletion if somebody has written since.
@@ -146,8 +148,8 @@ def count(service: CacheService, wanted: Increment) -> asyncio.Future[Answer]:
 
 
 async def _count(
-    service: CacheService, key: str, add: Ask, first: asyncio.Future[Answer], *, gone: bool
-) -> Answer:
+    service: CacheService, key: str, add: Ask, first: asyncio.Future[CacheResult], *, gone: bool
+) -> CacheResult:
     answer = await first
     for _ in range(ROUNDS_MAX):
         visible = await seen(service, answer)
@@ -158,20 +160,20 @@ async def _count(
         await drop_forgotten(service, key)
         answer = await add()
     if answer.code == "precondition_failed":  # the only condition is that the counter exists
-        return Answer(answer.ref, 404, "not_found", f"cache key {key!r}: no such key")
+        return CacheResult(answer.ref, 404, "not_found", f"cache key {key!r}: no such key")
     if gone and answer.status < 400:
         await service.write(key, DELETE, if_match=(answer.version,))
     return answer
 
 
-async def touch(service: CacheService, key: str, ttl_ms: int | None) -> Answer:
+async def touch(service: CacheService, key: str, ttl_ms: int | None) -> CacheResult:
     """Give a value another end; None: no end."""
     if ttl_ms == 0:
         return await service.write(key, DELETE)
     return await seen(service, await service.write(key, TOUCH, ttl_ms=ttl_ms or 0))
 
 
-async def claim(service: CacheService, wanted: ClaimValue) -> tuple[Answer, str]:
+async def claim(service: CacheService, wanted: ClaimValue) -> tuple[CacheResult, str]:
     """A read's answer; and the claim, as text, if the caller is the one to load the value."""
     key = wanted.key
     if wanted.tags and not service.knows_claims:
@@ -205,6 +207,6 @@ async def claim(service: CacheService, wanted: ClaimValue) -> tuple[Answer, str]
 
 def give_back(
     service: CacheService, key: str, claim: str, *, failed: bool = False
-) -> asyncio.Future[Answer]:
+) -> asyncio.Future[CacheResult]:
     """Release a claim: to the next waiter, or to nobody if its load `failed`. Raises Invalid."""
     return service.write(key, DELETE, claim=claim_of(claim)[0], failed=failed)

@@ -19,9 +19,9 @@ from dss.api.cache_shapes import Name, Results, failure, result_of
 from dss.api.cache_tags import FORGOTTEN, PREFIX, seen_all
 from dss.api.problem import check_utf8, wrong_field
 from dss.base import limits
-from dss.core.mesi.effects import Answer
+from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import DELETE
-from dss.memory.ports import Named, Names
+from dss.memory.ports import KeyPage, ListedKey
 from dss.services.cache.service import CacheService
 
 Prefix = Annotated[str, msgspec.Meta(max_length=limits.NAME_BYTES_MAX)]
@@ -80,14 +80,14 @@ async def list_keys(service: CacheService, wanted: ListKeys) -> Keys:
     return Keys(await _visible(service, page.names), page.after or None)
 
 
-def _values(page: Names) -> Names:
+def _values(page: KeyPage) -> KeyPage:
     """Without tags."""
-    return Names([name for name in page.names if not name.key.startswith(PREFIX)], page.after)
+    return KeyPage([name for name in page.names if not name.key.startswith(PREFIX)], page.after)
 
 
-async def _visible(service: CacheService, names: list[Named]) -> list[str]:
+async def _visible(service: CacheService, names: list[ListedKey]) -> list[str]:
     """The keys whose value has not been forgotten."""
-    found = [Answer(0, 200, content_type=name.content_type) for name in names]
+    found = [CacheResult(0, 200, content_type=name.content_type) for name in names]
     visible = []
     for name, answer in zip(names, await seen_all(service, found), strict=True):
         if answer.status < 400:
@@ -126,7 +126,7 @@ async def _invalidate_loads(service: CacheService, prefix: str) -> int:
             return deleted
 
 
-async def _delete(service: CacheService, page: Names) -> int:
+async def _delete(service: CacheService, page: KeyPage) -> int:
     visible = set(await _visible(service, page.names))  # what was forgotten goes without a word
     deleted = 0
     # All are asked for before the first is awaited: their homes work side by side.

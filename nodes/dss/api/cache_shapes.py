@@ -16,7 +16,7 @@ from dss.api.cache_keys import check_key
 from dss.api.problem import ErrorReply
 from dss.base import limits
 from dss.base.errors import DssError, Invalid, NotFound, TooLarge
-from dss.core.mesi.effects import Answer
+from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import ANY_VERSION, TAGS
 
 DEFAULT_TYPE: Final = "application/octet-stream"
@@ -109,7 +109,7 @@ class Results(msgspec.Struct):
     results: list[dict[str, Any]]
 
 
-def failure(answer: Answer) -> DssError:
+def failure(answer: CacheResult) -> DssError:
     """The error of a refused request; 412 and 404 name the version if there is one."""
     if answer.status == 404:
         return NotFound(answer.message)
@@ -188,7 +188,7 @@ def check_tags(tags: Sequence[str]) -> None:
             )
 
 
-def check_together(answers: Sequence[Answer]) -> None:
+def check_together(answers: Sequence[CacheResult]) -> None:
     """Raises TooLarge when a batch's values do not fit one answer."""
     if sum(len(answer.value) for answer in answers) > limits.STREAM_MESSAGE_BYTES_MAX:
         raise TooLarge(
@@ -198,7 +198,7 @@ def check_together(answers: Sequence[Answer]) -> None:
         )
 
 
-def result_of(key: str, answer: Answer) -> dict[str, Any]:
+def result_of(key: str, answer: CacheResult) -> dict[str, Any]:
     """One item of a batch's answer, without its value."""
     if answer.status >= 400:
         return {"ok": False, "key": key, "code": answer.code, "message": answer.message}

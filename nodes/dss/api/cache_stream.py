@@ -86,7 +86,7 @@ from dss.api.stream_calls import Handle, Op, StreamCalls
 from dss.base.clock import boottime_ms
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.core.machine import Result
-from dss.core.mesi.effects import FOREVER_MS, Answer
+from dss.core.mesi.effects import FOREVER_MS, CacheResult
 from dss.core.mesi.lines import Line
 from dss.core.mesi.messages import ANY_VERSION, DELETE, TAGS
 from dss.services.cache.service import CacheService
@@ -200,7 +200,7 @@ class CacheStream(StreamCalls):
             self.connection.respond(request_id, *_found(args, line, left))
             return False
         found = service.read(key) if line is None else copy_of(service, line)
-        if isinstance(found, Answer) and (visible := seen_here(service, found)) is not None:
+        if isinstance(found, CacheResult) and (visible := seen_here(service, found)) is not None:
             self.connection.respond(request_id, *_read(args, visible))
             return False
         answer = asyncio.ensure_future(read(service, found))
@@ -257,7 +257,9 @@ class CacheStream(StreamCalls):
             check_key(key)
         service = self._service
         found = [look(service, key) for key in args.keys]
-        here = [one for one in found if isinstance(one, Answer) and TAGS not in one.content_type]
+        here = [
+            one for one in found if isinstance(one, CacheResult) and TAGS not in one.content_type
+        ]
         if len(here) == len(found):
             self.connection.respond(request_id, *_values(args.keys, here))
             return False
@@ -270,7 +272,7 @@ class CacheStream(StreamCalls):
             check_put(item)
         answers = asyncio.ensure_future(put_many(self._service, items))
 
-        def render(written: list[Answer]) -> Result:
+        def render(written: list[CacheResult]) -> Result:
             results = [result_of(i.key, a) for i, a in zip(items, written, strict=True)]
             return 200, Results(results)
 
@@ -310,7 +312,7 @@ def _versions(condition: Condition) -> Versions:
     return (ANY_VERSION,) if condition == "*" else tuple(condition)
 
 
-def _found(args: GetArgs, found: Line | Answer, left_ms: int) -> Result:
+def _found(args: GetArgs, found: Line | CacheResult, left_ms: int) -> Result:
     if (args.if_match is not None or args.if_none_match is not None) and is_unchanged(
         args.key, found.version, _versions(args.if_match), _versions(args.if_none_match)
     ):
@@ -319,41 +321,41 @@ def _found(args: GetArgs, found: Line | Answer, left_ms: int) -> Result:
     return 200, CachedValue(found.value, found.version, kind, left_ms or None)
 
 
-def _read(args: GetArgs, answer: Answer) -> Result:
+def _read(args: GetArgs, answer: CacheResult) -> Result:
     return _found(args, _checked(answer), answer.ttl_left_ms)
 
 
-def _written(answer: Answer) -> Result:
+def _written(answer: CacheResult) -> Result:
     return _checked(answer).status, Version(answer.version)
 
 
-def _touched(answer: Answer) -> Result:
+def _touched(answer: CacheResult) -> Result:
     return 200, Version(_checked(answer).version)
 
 
-def _claimed(answer: Answer, claim: str) -> ClaimedValue:
+def _claimed(answer: CacheResult, claim: str) -> ClaimedValue:
     if answer.status == 404:
         return ClaimedValue(None, 0, "", None, claim)
     kind = _checked(answer).content_type or DEFAULT_TYPE
     return ClaimedValue(answer.value, answer.version, kind, answer.ttl_left_ms or None, claim)
 
 
-def _deleted(answer: Answer) -> Result:
+def _deleted(answer: CacheResult) -> Result:
     _checked(answer)
     return 204, None
 
 
-def _counted(answer: Answer) -> Result:
+def _counted(answer: CacheResult) -> Result:
     return 200, Counted(int(_checked(answer).value), answer.version)
 
 
-def _checked(answer: Answer) -> Answer:
+def _checked(answer: CacheResult) -> CacheResult:
     if answer.status >= 400:
         raise failure(answer)
     return answer
 
 
-def _values(keys: Sequence[str], answers: Sequence[Answer]) -> Result:
+def _values(keys: Sequence[str], answers: Sequence[CacheResult]) -> Result:
     check_together(answers)
     results: list[dict[str, Any]] = []
     for key, answer in zip(keys, answers, strict=True):

@@ -23,13 +23,13 @@ import msgspec
 from dss.api.cache_shapes import failure
 from dss.base import limits
 from dss.base.errors import Conflict, Invalid
-from dss.core.mesi.effects import Answer
+from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import ANY_VERSION, DELETE, PUT, TAGS
 from dss.services.cache.service import CacheService
 
 PREFIX: Final = "\0tag:"
 """How the keys of the tags' lines begin."""
-FORGOTTEN: Final = Answer(0, 404, "not_found", "no such key")
+FORGOTTEN: Final = CacheResult(0, 404, "not_found", "no such key")
 _encode = msgspec.msgpack.Encoder().encode
 
 Generations = dict[str, int]
@@ -72,7 +72,7 @@ def _unpack(text: str) -> Generations:
 # --- reading --------------------------------------------------------------------------------
 
 
-def seen_here(service: CacheService, found: Answer) -> Answer | None:
+def seen_here(service: CacheService, found: CacheResult) -> CacheResult | None:
     """What a user may see of a value: FORGOTTEN, or the value without its mark. None: a home has to
     be asked first."""
     content_type, generations = _mark_of(found.content_type)
@@ -85,26 +85,29 @@ def seen_here(service: CacheService, found: Answer) -> Answer | None:
     return msgspec.structs.replace(found, content_type=content_type)
 
 
-async def seen(service: CacheService, found: Answer) -> Answer:
+async def seen(service: CacheService, found: CacheResult) -> CacheResult:
     """The same of any answer; where a tag's home does not answer, its failure."""
     return found if TAGS not in found.content_type else (await seen_all(service, [found]))[0]
 
 
-async def seen_all(service: CacheService, found: Sequence[Answer]) -> list[Answer]:
+async def seen_all(service: CacheService, found: Sequence[CacheResult]) -> list[CacheResult]:
     """The same of many: each tag is asked for once, and not at all where this node has a copy."""
     marks = [_mark_of(answer.content_type) for answer in found]
-    now: dict[str, Answer | asyncio.Future[Answer]] = {}
+    now: dict[str, CacheResult | asyncio.Future[CacheResult]] = {}
     for tag in dict.fromkeys(tag for _, generations in marks for tag in generations):
         line = service.lookup(PREFIX + tag)
-        here = None if line is None else Answer(0, 200, version=line.version)
+        here = None if line is None else CacheResult(0, 200, version=line.version)
         now[tag] = here or service.read(PREFIX + tag)
-    lines = {tag: one if isinstance(one, Answer) else await one for tag, one in now.items()}
+    lines = {tag: one if isinstance(one, CacheResult) else await one for tag, one in now.items()}
     return [_judge(answer, *mark, lines) for answer, mark in zip(found, marks, strict=True)]
 
 
 def _judge(
-    found: Answer, content_type: str, generations: Generations, lines: Mapping[str, Answer]
-) -> Answer:
+    found: CacheResult,
+    content_type: str,
+    generations: Generations,
+    lines: Mapping[str, CacheResult],
+) -> CacheResult:
     for tag, generation in generations.items():
         line = lines[tag]
         if line.status >= 400 and line.status != 404:
@@ -121,7 +124,7 @@ def _mark_of(content_type: str) -> tuple[str, Generations]:
     return plain, _unpack(text)
 
 
-def _of_tag(failed: Answer, tag: str) -> Answer:
+def _of_tag(failed: CacheResult, tag: str) -> CacheResult:
     """Its message speaks of the tag, and not of the key that the tag's line has."""
     message = failed.message.replace(f"key {PREFIX + tag!r}", f"tag {tag!r}")
     return msgspec.structs.replace(failed, message=message)

@@ -21,10 +21,10 @@ from dss.memory.ports import Memory
 from dss.memory.redis import RedisMemory
 from dss.topology.memory_url import SqlitePlace, parse_memory_url
 
-__all__ = ["AnotherMemory", "Memory", "follow_url", "open_memory"]
+__all__ = ["Memory", "StoreChanged", "open_memory", "update_credentials"]
 
 
-class AnotherMemory(Exception):
+class StoreChanged(Exception):
     """The new MEMORY_URL names a different backing store, which requires a restart of the node."""
 
 
@@ -46,7 +46,7 @@ def open_memory(url: str, cluster_id: str) -> Memory:
     return RedisMemory(place, credentials, cluster_id)
 
 
-def follow_url(memory: Memory, old: str, new: str) -> bool:
+def update_credentials(memory: Memory, old: str, new: str) -> bool:
     """Use the credentials in URL `new` for future connections. Return True if they changed.
 
     Args:
@@ -57,7 +57,7 @@ def follow_url(memory: Memory, old: str, new: str) -> bool:
     """
     (before, known), (after, credentials) = parse_memory_url(old), parse_memory_url(new)
     if before != after:
-        raise AnotherMemory
+        raise StoreChanged
     if credentials == known:
         return False
     assert isinstance(memory, RedisMemory), "only redis URLs have credentials"

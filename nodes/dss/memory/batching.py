@@ -11,49 +11,49 @@ from typing import Any, Final
 
 from dss.base import limits
 from dss.memory.ledger import Ledger, Stamp
-from dss.memory.listing import Wanted
+from dss.memory.listing import KeyQuery
 from dss.memory.ports import (
-    MemoryLost,
+    KeyPage,
     MemoryUnavailable,
     MemoryUnknown,
-    Names,
     Owner,
+    OwnershipLost,
     Stored,
 )
 
 log = logging.getLogger("dss.cache")
 
-CLAIM: Final = "claim"
+ACQUIRE: Final = "acquire"
 READ: Final = "read"
 WRITE: Final = "write"
 DELETE: Final = "delete"
 FENCE: Final = "fence"
 KEYS: Final = "keys"
-LOOK: Final = "look"
-UNSTAMPED: Final = (CLAIM, KEYS, LOOK)
+OWNER: Final = "owner"
+UNSTAMPED: Final = (ACQUIRE, KEYS, OWNER)
 """The operations that do not require slot ownership, and so carry no Stamp."""
 
 WAITING_OPS_MAX: Final = 65_536
 """The limit on queued operations, which bounds RAM use when the backing store hangs. A healthy
 store never reaches it, because each operation belongs to an open transaction.
 """
-EXPIRED_KEPT_MS: Final = 1_000
+EXPIRED_RETENTION_MS: Final = 1_000
 DRIFT_PARTS: Final = 1_000
 """Clock rates are assumed to differ by less than one part in this many."""
-FORGOTTEN_QUIET_S: Final = 60.0
+LOSS_LOG_QUIET_S: Final = 60.0
 """Data loss is logged again only after this long without any detected loss."""
 
 OK: Final = 0
 STALE: Final = 1
 """The status of a write whose version was not above the slot's sequence. It had no effect."""
-LOST: Final = 2
-FORGOTTEN: Final = 3
+NOT_OWNER: Final = 2
+DATA_LOST: Final = 3
 """The status of a read that found the slot's record missing or rolled back. Reads cannot write, so
 the operation is retried as a fence, which restores the record.
 """
 
 
-def kept_ms(ttl_ms: int) -> int:
+def retention_ms(ttl_ms: int) -> int:
     """Return how long the backing store should keep a value that has `ttl_ms` left.
 
     The home expires a value by its own clock, so the store must not remove it earlier. The store is
@@ -63,7 +63,7 @@ def kept_ms(ttl_ms: int) -> int:
     Correctness does not depend on an expired value still being stored. A late write is rejected by
     the slot's sequence number, and a missing value is fetched from a node that has a copy.
     """
-    return max(ttl_ms, 0) * (DRIFT_PARTS + 1) // DRIFT_PARTS + EXPIRED_KEPT_MS
+    return max(ttl_ms, 0) * (DRIFT_PARTS + 1) // DRIFT_PARTS + EXPIRED_RETENTION_MS
 
 
 def unix_ms() -> int:
@@ -74,17 +74,17 @@ class Operation:
     """One queued or in-flight operation: its `kind`, its arguments, and its result's future."""
 
     __slots__ = (
-        "after",
         "future",
         "key",
         "kind",
         "owner",
+        "predecessor",
+        "query",
         "slot",
         "slots",
         "stamp",
         "stored",
         "version",
-        "wanted",
     )
 
     def __init__(
@@ -96,8 +96,8 @@ class Operation:
         stored: Stored | None = None,
         owner: tuple[str, int] = ("", 0),
         slots: tuple[int, ...] = (),
-        after: str = "",
-        wanted: Wanted | None = None,
+        predecessor: str = "",
+        query: KeyQuery | None = None,
     ) -> None:
         self.kind = kind
         self.slot = slot
@@ -107,8 +107,8 @@ class Operation:
         self.owner = owner
         """For ACQUIRE, the new owner's name and epoch."""
         self.slots = slots
-        self.after = after
-        self.wanted = wanted
+        self.predecessor = predecessor
+        self.query = query
         """For KEYS, the listing to perform."""
         self.stamp: Stamp | None = None
         """The stamp, which is set when the operation is sent. None for the UNSTAMPED kinds."""
@@ -122,15 +122,15 @@ class Operation:
         if not self.future.done():
             self.future.set_exception(error)
 
-    def abandon(self, why: str, *, begun: bool) -> None:
+    def abandon(self, reason: str, *, begun: bool) -> None:
         """Fail an operation that got no reply.
 
         If it was already sent (`begun`), a write or delete has an unknown outcome.
         """
         if begun and self.kind in (WRITE, DELETE):
-            self.fail(MemoryUnknown(why))
+            self.fail(MemoryUnknown(reason))
         else:
-            self.fail(MemoryUnavailable(why))
+            self.fail(MemoryUnavailable(reason))
 
 
 class OperationQueue:
@@ -141,11 +141,11 @@ class OperationQueue:
     """
 
     def __init__(self, wake: Callable[[], None]) -> None:
-        self.forgotten = 0
+        self.losses_detected = 0
         self._wake = wake
         self._waiting: deque[Operation] = deque()
         self._ledger = Ledger()
-        self._forgotten_at = -FORGOTTEN_QUIET_S
+        self._last_loss_at = -LOSS_LOG_QUIET_S
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -159,7 +159,7 @@ class OperationQueue:
                 operation.stamp = self._ledger.stamp(operation.slot, operation.version)
         return batch
 
-    def put_back(self, operations: Sequence[Operation]) -> None:
+    def requeue(self, operations: Sequence[Operation]) -> None:
         """Put operations that were not applied back at the front of the queue."""
         self._waiting.extendleft(reversed(operations))
 
@@ -170,45 +170,45 @@ class OperationQueue:
             renewed: True if the store had lost the slot's record, and this operation restored it.
         """
         if renewed:
-            self._note_forgotten()
+            self._record_loss()
         if status == OK:
             if operation.kind != READ:
                 self._ledger.acknowledge(operation.slot, operation.version)
             operation.succeed(result)
-        elif status == FORGOTTEN:
+        elif status == DATA_LOST:
             operation.kind = FENCE
-            self.put_back([operation])
+            self.requeue([operation])
         elif status == STALE:
-            why = f"a newer write overtook this one ({operation.key!r})"
-            operation.fail(MemoryUnavailable(why))
+            reason = f"a newer write overtook this one ({operation.key!r})"
+            operation.fail(MemoryUnavailable(reason))
         else:
-            operation.fail(MemoryLost("another process has become the home of these keys"))
+            operation.fail(OwnershipLost("another process has become the home of these keys"))
 
-    def finish_claim(self, operation: Operation, numbers: dict[int, int] | None) -> None:
+    def finish_acquire(self, operation: Operation, numbers: dict[int, int] | None) -> None:
         """Complete an ACQUIRE with each slot's sequence number, or with None if it was refused."""
         if numbers is None:
-            operation.fail(MemoryLost("another node owns these slots under a newer epoch"))
+            operation.fail(OwnershipLost("another node owns these slots under a newer epoch"))
             return
-        self._ledger.claimed(*operation.owner, numbers, stands_in=bool(operation.after))
+        self._ledger.on_acquired(*operation.owner, numbers, is_failover=bool(operation.predecessor))
         operation.succeed(numbers)
 
-    def abandon_all(self, why: str) -> None:
+    def abandon_all(self, reason: str) -> None:
         while self._waiting:
-            self._waiting.popleft().abandon(why, begun=False)
+            self._waiting.popleft().abandon(reason, begun=False)
 
-    def _note_forgotten(self) -> None:
+    def _record_loss(self) -> None:
         now = time.monotonic()
-        if now - self._forgotten_at >= FORGOTTEN_QUIET_S:
+        if now - self._last_loss_at >= LOSS_LOG_QUIET_S:
             log.warning(
-                "main memory has forgotten values (flushed, evicted, or an older copy): what it "
-                "lost counts as not cached, and the cache goes on"
+                "the backing store has lost data (flushed, evicted, or rolled back): the lost keys "
+                "are cache misses now. No action is needed"
             )
-        self._forgotten_at = now
-        self.forgotten += 1
+        self._last_loss_at = now
+        self.losses_detected += 1
 
     def _put(self, operation: Operation) -> asyncio.Future[Any]:
         if len(self._waiting) >= WAITING_OPS_MAX:
-            operation.fail(MemoryUnavailable("main memory is too slow: its queue is full"))
+            operation.fail(MemoryUnavailable("the backing store is too slow: its queue is full"))
         else:
             self._waiting.append(operation)
             self._wake()
@@ -216,10 +216,12 @@ class OperationQueue:
 
     # --- ports.Memory -----------------------------------------------------------------------
 
-    def claim(
-        self, owner: str, epoch: int, slots: Sequence[int], after: str = ""
+    def acquire_slots(
+        self, owner: str, epoch: int, slots: Sequence[int], predecessor: str = ""
     ) -> asyncio.Future[dict[int, int]]:
-        return self._put(Operation(CLAIM, owner=(owner, epoch), slots=tuple(slots), after=after))
+        return self._put(
+            Operation(ACQUIRE, owner=(owner, epoch), slots=tuple(slots), predecessor=predecessor)
+        )
 
     def renounce(self) -> None:
         self._ledger.renounce()
@@ -239,8 +241,8 @@ class OperationQueue:
     def fence(self, slot: int, key: str, version: int) -> asyncio.Future[Stored | None]:
         return self._put(Operation(FENCE, slot, key, version))
 
-    def look(self, slot: int) -> asyncio.Future[Owner]:
-        return self._put(Operation(LOOK, slot))
+    def slot_owner(self, slot: int) -> asyncio.Future[Owner]:
+        return self._put(Operation(OWNER, slot))
 
-    def keys(self, prefix: str, after: str, limit: int) -> asyncio.Future[Names]:
-        return self._put(Operation(KEYS, wanted=Wanted(prefix, after, limit)))
+    def keys(self, prefix: str, after: str, limit: int) -> asyncio.Future[KeyPage]:
+        return self._put(Operation(KEYS, query=KeyQuery(prefix, after, limit)))

@@ -25,7 +25,7 @@ from dss.memory.batching import Operation, OperationQueue
 
 SWEEP_EVERY_S: Final = 1.0
 STOP_TIMEOUT_S: Final = 5.0
-_READS: Final = (batching.READ, batching.KEYS, batching.LOOK)
+_READS: Final = (batching.READ, batching.KEYS, batching.OWNER)
 
 
 class EmbeddedMemory(OperationQueue):
@@ -82,7 +82,7 @@ class EmbeddedMemory(OperationQueue):
         await asyncio.get_running_loop().run_in_executor(None, thread.join, STOP_TIMEOUT_S)
         # The thread's last results wait in the loop's queue.
         await asyncio.sleep(0)
-        self.abandon_all("main memory has been closed")
+        self.abandon_all("the backing store has been closed")
         if self._watchdog is not None:
             self._watchdog.cancel()
 
@@ -93,7 +93,7 @@ class EmbeddedMemory(OperationQueue):
         return [
             *found,
             f"sqlite: max_mib is {self._bytes_max // limits.MIB}: when it is full, values are "
-            "evicted before their end, and count as not cached",
+            "evicted before they expire, and become cache misses",
         ]
 
     # --- on the loop ------------------------------------------------------------------------
@@ -109,16 +109,16 @@ class EmbeddedMemory(OperationQueue):
         if self._in_flight is not None or not len(self) or self._loop is None:
             return
         batch = self._in_flight = self.take()
-        self._watchdog = self._loop.call_later(self._timeout_ms / 1000, self._given_up, batch)
+        self._watchdog = self._loop.call_later(self._timeout_ms / 1000, self._on_timeout, batch)
         self._batches.put(batch)
 
-    def _given_up(self, batch: list[Operation]) -> None:
+    def _on_timeout(self, batch: list[Operation]) -> None:
         """Fail a batch that has timed out, so that callers do not hang on a stalled disk.
 
         The batch still counts as in flight, so that no later operation overtakes it.
         """
         for operation in batch:
-            operation.abandon("main memory (sqlite) has not answered in time", begun=True)
+            operation.abandon("backing store (sqlite): timed out", begun=True)
 
     def _done(self, batch: list[Operation], outcomes: list[Any], error: str, begun: bool) -> None:
         if self._watchdog is not None:
@@ -130,9 +130,9 @@ class EmbeddedMemory(OperationQueue):
                 operation.abandon(error, begun=begun)
         else:
             for operation, outcome in zip(batch, outcomes, strict=True):
-                if operation.kind == batching.CLAIM:
-                    self.finish_claim(operation, outcome)
-                elif operation.kind in (batching.KEYS, batching.LOOK):
+                if operation.kind == batching.ACQUIRE:
+                    self.finish_acquire(operation, outcome)
+                elif operation.kind in (batching.KEYS, batching.OWNER):
                     operation.succeed(outcome)
                 else:
                     self.finish(operation, *outcome)
@@ -177,12 +177,12 @@ class EmbeddedMemory(OperationQueue):
             outcomes = [tables.apply(database, operation) for operation in batch]
             if self._bytes_max and not reading:
                 written = (op.key for op in batch if op.kind == batching.WRITE)
-                tables.make_room(database, written, self._bytes_max)
+                tables.evict_oldest(database, written, self._bytes_max)
             committing = True
             database.execute("COMMIT")
         except (sqlite3.Error, OSError, ConfigProblem) as error:
             begun = not self._roll_back() or committing
-            return [], f"main memory (sqlite, {self.path}): {error}", begun
+            return [], f"backing store (sqlite, {self.path}): {error}", begun
         return outcomes, "", False
 
     def _roll_back(self) -> bool:
@@ -210,7 +210,7 @@ class EmbeddedMemory(OperationQueue):
         """Continue to evict if the file is still over its limit, as after max_mib was lowered."""
         if self._bytes_max and tables.excess_bytes(database, self._bytes_max):
             database.execute("BEGIN IMMEDIATE")
-            tables.make_room(database, (), self._bytes_max)
+            tables.evict_oldest(database, (), self._bytes_max)
             database.execute("COMMIT")
 
     def _open(self) -> sqlite3.Connection:

@@ -52,7 +52,7 @@ from typing import Final
 
 import msgspec
 
-STANDS_IN: Final = -1
+NO_RENEWAL: Final = -1
 
 
 class Stamp(msgspec.Struct, frozen=True, gc=False):
@@ -61,11 +61,11 @@ class Stamp(msgspec.Struct, frozen=True, gc=False):
     slot: int
     owner: str
     epoch: int
-    claimed: int
+    acquired: int
     """The slot's sequence when this process acquired it, or NO_RENEWAL if it must not renew it."""
     acknowledged: int
     """The newest version that the backing store has acknowledged to this process."""
-    given: int
+    sent: int
     """The newest version that this process sent before this operation."""
 
 
@@ -75,35 +75,35 @@ class Ledger:
     def __init__(self) -> None:
         self._owner = ""
         self._epoch = 0
-        self._claimed: dict[int, int] = {}
+        self._acquired: dict[int, int] = {}
         self._acknowledged: dict[int, int] = {}
-        self._given: dict[int, int] = {}
+        self._sent: dict[int, int] = {}
 
-    def claimed(
-        self, owner: str, epoch: int, numbers: dict[int, int], *, stands_in: bool = False
+    def on_acquired(
+        self, owner: str, epoch: int, numbers: dict[int, int], *, is_failover: bool = False
     ) -> None:
         """Record that `owner` has acquired the slots in `numbers`, with these sequence numbers."""
         self._owner, self._epoch = owner, epoch
-        self._claimed.update(dict.fromkeys(numbers, STANDS_IN) if stands_in else numbers)
+        self._acquired.update(dict.fromkeys(numbers, NO_RENEWAL) if is_failover else numbers)
         self._acknowledged.update(numbers)
-        self._given.update(numbers)
+        self._sent.update(numbers)
 
     def renounce(self) -> None:
         """Stop renewing lost slots, because a successor may take them over."""
-        self._claimed = dict.fromkeys(self._claimed, STANDS_IN)
+        self._acquired = dict.fromkeys(self._acquired, NO_RENEWAL)
 
     def stamp(self, slot: int, version: int = 0) -> Stamp:
         """Return the Stamp for an operation that is being sent, and record `version` as used."""
-        given = self._given[slot]
-        if version > given:
-            self._given[slot] = version
+        sent = self._sent[slot]
+        if version > sent:
+            self._sent[slot] = version
         return Stamp(
             slot,
             self._owner,
             self._epoch,
-            self._claimed[slot],
+            self._acquired[slot],
             self._acknowledged[slot],
-            given,
+            sent,
         )
 
     def acknowledge(self, slot: int, version: int) -> None:

@@ -40,7 +40,7 @@ class MemoryUnknown(Unavailable):
     code = "memory_unknown"
 
 
-class MemoryLost(Unavailable):
+class OwnershipLost(Unavailable):
     """Another process owns the slot, so this process must stop serving it."""
 
     code = "memory_lost"
@@ -55,7 +55,7 @@ class Stored(msgspec.Struct, frozen=True, gc=False):
     expires_unix_ms: int
 
 
-class Named(msgspec.Struct, frozen=True, gc=False):
+class ListedKey(msgspec.Struct, frozen=True, gc=False):
     """One entry of a key listing: a key that has a value, and the value's content type."""
 
     key: str
@@ -69,10 +69,10 @@ class Owner(msgspec.Struct, frozen=True, gc=False):
     sequence: int
 
 
-class Names(msgspec.Struct, frozen=True, gc=False):
+class KeyPage(msgspec.Struct, frozen=True, gc=False):
     """One page of a key listing. `after` is the cursor for the next page, or "" on the last."""
 
-    names: list[Named]
+    names: list[ListedKey]
     after: str
 
 
@@ -81,7 +81,7 @@ class Memory(Protocol):
 
     kind: str
     """`redis` or `sqlite`, for status pages."""
-    forgotten: int
+    losses_detected: int
     """How many times a slot's record was found missing or rolled back, and was restored."""
 
     async def start(self) -> None:
@@ -90,8 +90,8 @@ class Memory(Protocol):
     async def stop(self) -> None:
         """Finish or fail the pending operations within a bounded time, and disconnect."""
 
-    def claim(
-        self, owner: str, epoch: int, slots: Sequence[int], after: str = ""
+    def acquire_slots(
+        self, owner: str, epoch: int, slots: Sequence[int], predecessor: str = ""
     ) -> Future[dict[int, int]]:
         """Make `owner` the owner of `slots`, which reads, writes and fences require.
 
@@ -138,11 +138,11 @@ class Memory(Protocol):
         """
         ...
 
-    def look(self, slot: int) -> Future[Owner]:
+    def slot_owner(self, slot: int) -> Future[Owner]:
         """Return the owner of any slot, including another node's. Raises MemoryUnavailable."""
         ...
 
-    def keys(self, prefix: str, after: str, limit: int) -> Future[Names]:
+    def keys(self, prefix: str, after: str, limit: int) -> Future[KeyPage]:
         """Return the next page of keys that start with `prefix`, across all slots.
 
         The work per page is bounded, so a page may have fewer than `limit` keys, or none, without

@@ -32,23 +32,23 @@ from dss.base.clock import boottime_ms
 from dss.base.errors import DssError, Invalid
 from dss.core.ring.ring import SLOTS
 from dss.memory import batching, listing
-from dss.memory.batching import Operation, OperationQueue, kept_ms, unix_ms
-from dss.memory.listing import LOOKED_AT_MAX, Found
-from dss.memory.ports import MemoryFull, MemoryUnavailable, Names, Owner, Stored
+from dss.memory.batching import Operation, OperationQueue, retention_ms, unix_ms
+from dss.memory.listing import SCANNED_KEYS_MAX, ScannedLine
+from dss.memory.ports import KeyPage, MemoryFull, MemoryUnavailable, Owner, Stored
 from dss.memory.redis_scripts import SCRIPTS, without_flags
 from dss.memory.redis_server import RedisServer
-from dss.memory.redis_settings import ASKED, warnings_of
+from dss.memory.redis_settings import CHECKED_SETTINGS, warnings_of
 from dss.topology.memory_url import Credentials, RedisPlace
 
-RECONNECT_PAUSE_MS: Final = 200
+RECONNECT_BACKOFF_MS: Final = 200
 """The delay before reconnecting. While Redis is down, queued operations fail at this interval."""
-NOT_AFTER: Final = -2
+WRONG_OWNER: Final = -2
 """The acquire script's reply if the slot is not owned by the expected predecessor."""
 IDLE_S: Final = 0.1
 """A connection that was idle for longer than this is checked with PING before use. Redis may have
 restarted, and a write sent on a dead connection has an unknown outcome.
 """
-CLOCK_KEPT_S: Final = 60.0
+CLOCK_RESYNC_S: Final = 60.0
 """How often the offset to the server's clock is refreshed, in case either clock was adjusted."""
 
 
@@ -74,14 +74,14 @@ class RedisMemory(OperationQueue):
     ) -> None:
         super().__init__(self._signal)
         self._server = RedisServer(place, credentials, timeout_ms / 1000)
-        self.where = self._server.name
+        self.address = self._server.name
         self._prefix = f"dss:{{{cluster_id}}}:"
         self._timeout_s = timeout_ms / 1000
         self._connection: Connection | None = None
         self._shas: dict[str, str] = {}
         self._warnings: list[str] = []
         self._used_at = 0.0
-        self._clock_asked_at = 0.0
+        self._clock_read_at = 0.0
         self._boot_unix_ms = 0
         """The Unix time on the server's clock at which this machine's CLOCK_BOOTTIME was zero."""
         self._work = asyncio.Event()
@@ -95,7 +95,7 @@ class RedisMemory(OperationQueue):
             self._pump.cancel()
             await asyncio.gather(self._pump, return_exceptions=True)
         self._server.close()
-        self.abandon_all("main memory has been closed")
+        self.abandon_all("the backing store has been closed")
         with suppress(RedisError):  # closing TLS waits for the server, which may not respond
             await self._disconnect(nowait=False)
 
@@ -117,12 +117,12 @@ class RedisMemory(OperationQueue):
             await self._work.wait()
             self._work.clear()
             while len(self):
-                why = await self._serve(self.take())
-                if why:
-                    self.abandon_all(why)
-                    await asyncio.sleep(RECONNECT_PAUSE_MS / 1000)
+                reason = await self._execute(self.take())
+                if reason:
+                    self.abandon_all(reason)
+                    await asyncio.sleep(RECONNECT_BACKOFF_MS / 1000)
 
-    async def _serve(self, batch: list[Operation]) -> str:
+    async def _execute(self, batch: list[Operation]) -> str:
         """Send a batch and complete its operations. Return the connection error, or "" if none."""
         begun = False
         try:
@@ -132,21 +132,21 @@ class RedisMemory(OperationQueue):
                 packed = connection.pack_commands(commands)
                 begun = True
                 await connection.send_packed_command(packed, check_health=False)
-                refusals = [await self._settle(connection, operation) for operation in batch]
+                refusals = [await self._read_replies(connection, operation) for operation in batch]
                 self._used_at = time.monotonic()
                 if any(isinstance(error, NoScriptError) for error in refusals):  # SCRIPT FLUSH
                     await self._load_scripts(connection)
         except (RedisError, OSError, TimeoutError) as error:
             await self._disconnect()
-            why = f"main memory (redis at {self.where}): {str(error) or 'no answer in time'}"
+            reason = f"backing store (redis at {self.address}): {str(error) or 'timed out'}"
             for operation in batch:
-                operation.abandon(why, begun=begun)
-            return why
+                operation.abandon(reason, begun=begun)
+            return reason
         except asyncio.CancelledError:
             for operation in batch:
-                operation.abandon("main memory is being closed", begun=begun)
+                operation.abandon("the backing store is being closed", begun=begun)
             raise
-        self.put_back(
+        self.requeue(
             [
                 operation
                 for operation, error in zip(batch, refusals, strict=True)
@@ -163,8 +163,8 @@ class RedisMemory(OperationQueue):
         if connection is not None:
             try:
                 if time.monotonic() - self._used_at > IDLE_S:
-                    await _ask(connection, "PING")
-                if time.monotonic() - self._clock_asked_at > CLOCK_KEPT_S:
+                    await _call(connection, "PING")
+                if time.monotonic() - self._clock_read_at > CLOCK_RESYNC_S:
                     await self._read_clock(connection)
             except (RedisError, OSError):
                 await self._disconnect()
@@ -178,23 +178,23 @@ class RedisMemory(OperationQueue):
         if not await self._read_clock(connection):
             self._warnings.append(
                 "redis: TIME is not allowed: where the clocks of cache nodes differ, values with a "
-                "TTL may end early or late once a node has restarted"
+                "TTL may expire early or late once a node has restarted"
             )
         return connection
 
     async def _load_scripts(self, connection: Connection) -> None:
         for kind, script in SCRIPTS.items():
             try:
-                self._shas[kind] = await _ask(connection, "SCRIPT", "LOAD", script)
+                self._shas[kind] = await _call(connection, "SCRIPT", "LOAD", script)
             except ResponseError:
                 plain = without_flags(script)
-                self._shas[kind] = await _ask(connection, "SCRIPT", "LOAD", plain)
+                self._shas[kind] = await _call(connection, "SCRIPT", "LOAD", plain)
 
     async def _check_settings(self, connection: Connection) -> None:
         settings = {}
-        for name in ASKED:
+        for name in CHECKED_SETTINGS:
             try:
-                reply = await _ask(connection, "CONFIG", "GET", name)
+                reply = await _call(connection, "CONFIG", "GET", name)
             except ResponseError:
                 continue
             if len(reply) == 2:
@@ -206,14 +206,14 @@ class RedisMemory(OperationQueue):
 
         If the TIME command is not allowed, use this machine's clock and return False.
         """
-        self._clock_asked_at = time.monotonic()
-        asked_ms = boottime_ms()
+        self._clock_read_at = time.monotonic()
+        sent_ms = boottime_ms()
         try:
-            seconds, micros = await _ask(connection, "TIME")
+            seconds, micros = await _call(connection, "TIME")
         except ResponseError:
             self._boot_unix_ms = unix_ms() - boottime_ms()
             return False
-        self._boot_unix_ms = int(seconds) * 1000 + int(micros) // 1000 - asked_ms
+        self._boot_unix_ms = int(seconds) * 1000 + int(micros) // 1000 - sent_ms
         return True
 
     async def _disconnect(self, *, nowait: bool = True) -> None:
@@ -223,24 +223,24 @@ class RedisMemory(OperationQueue):
 
     def _commands(self, operation: Operation) -> list[tuple[Any, ...]]:
         kind, sha = operation.kind, self._shas.get(operation.kind, "")
-        if kind == batching.CLAIM:
+        if kind == batching.ACQUIRE:
             at_least = time.time_ns() // 1_000  # ledger.py explains why versions never repeat
-            after = operation.after
+            owner_args = (*operation.owner, at_least, operation.predecessor)
             return [
-                ("EVALSHA", sha, 1, f"{self._prefix}slot:{slot}", *operation.owner, at_least, after)
+                ("EVALSHA", sha, 1, f"{self._prefix}slot:{slot}", *owner_args)
                 for slot in operation.slots
             ]
-        if operation.wanted is not None:
-            wanted = operation.wanted
-            escaped = _GLOB.sub(r"\\\g<0>", wanted.prefix)
+        if operation.query is not None:
+            query = operation.query
+            escaped = _GLOB.sub(r"\\\g<0>", query.prefix)
             pattern = f"{self._prefix}line:{escaped}*"
-            cursor, count = wanted.after or "0", wanted.limit
+            cursor, count = query.after or "0", query.limit
             slots = f"{self._prefix}slot:"
             return [
-                ("EVALSHA", sha, 1, f"{slots}0", slots, cursor, pattern, count, LOOKED_AT_MAX,
+                ("EVALSHA", sha, 1, f"{slots}0", slots, cursor, pattern, count, SCANNED_KEYS_MAX,
                  SLOTS)
             ]  # fmt: skip
-        if kind == batching.LOOK:
+        if kind == batching.OWNER:
             return [("HMGET", f"{self._prefix}slot:{operation.slot}", "owner", "sequence")]
         stamp, stored = operation.stamp, operation.stored
         assert stamp is not None
@@ -253,19 +253,21 @@ class RedisMemory(OperationQueue):
             f"{self._prefix}line:{operation.key}",
             stamp.owner,
             stamp.epoch,
-            stamp.claimed,
+            stamp.acquired,
             stamp.acknowledged,
-            stamp.given,
+            stamp.sent,
             operation.version,
             now_ms,
         )
         if stored is not None:
             expiry = stored.expires_unix_ms
-            kept = kept_ms(expiry - now_ms) if expiry else 0
+            kept = retention_ms(expiry - now_ms) if expiry else 0
             command += (stored.value, stored.content_type, expiry, kept)
         return [command]
 
-    async def _settle(self, connection: Connection, operation: Operation) -> ResponseError | None:
+    async def _read_replies(
+        self, connection: Connection, operation: Operation
+    ) -> ResponseError | None:
         """Read an operation's replies and complete it. Return the error from Redis, if any.
 
         After a NoScriptError the operation stays incomplete, so that the caller can retry it.
@@ -279,13 +281,13 @@ class RedisMemory(OperationQueue):
                 refusal = refusal or error
         if refusal is not None:
             self._refuse(operation, refusal)
-        elif operation.kind == batching.CLAIM:
+        elif operation.kind == batching.ACQUIRE:
             numbers = dict(zip(operation.slots, replies, strict=True))
-            mine = {slot: number for slot, number in numbers.items() if number != NOT_AFTER}
-            self.finish_claim(operation, None if -1 in replies else mine)
+            acquired = {slot: number for slot, number in numbers.items() if number != WRONG_OWNER}
+            self.finish_acquire(operation, None if -1 in replies else acquired)
         elif operation.kind == batching.KEYS:
-            operation.succeed(self._names(*replies[0]))
-        elif operation.kind == batching.LOOK:
+            operation.succeed(self._key_page(*replies[0]))
+        elif operation.kind == batching.OWNER:
             owner, sequence = replies[0]
             operation.succeed(Owner((owner or b"").decode(), int(sequence or 0)))
         else:
@@ -295,11 +297,13 @@ class RedisMemory(OperationQueue):
             self.finish(operation, status, bool(renewed), _stored(result) if line else bool(result))
         return refusal
 
-    def _names(self, cursor: bytes, lines: list[Any], slots: list[Any]) -> Names:
+    def _key_page(self, cursor: bytes, lines: list[Any], slots: list[Any]) -> KeyPage:
         floors = {n: int(floor or 0) for n, (sequence, floor) in enumerate(slots) if sequence}
         start = len(f"{self._prefix}line:".encode())
         found = (
-            Found(key[start:].decode(), int(version), int(expiry or 0), (kind or b"").decode())
+            ScannedLine(
+                key[start:].decode(), int(version), int(expiry or 0), (kind or b"").decode()
+            )
             for key, version, expiry, kind in lines
             if version
         )
@@ -307,38 +311,38 @@ class RedisMemory(OperationQueue):
         return listing.page(found, floors, self.unix_ms(), after)
 
     def _refuse(self, operation: Operation, error: ResponseError) -> None:
-        why = f"main memory (redis at {self.where}): {error}"
+        reason = f"backing store (redis at {self.address}): {error}"
         if isinstance(error, NoScriptError):
             return
         # Redis 6 reports OOM from inside the script, but only before the script's first write.
         is_full = isinstance(error, OutOfMemoryError) or "-OOM " in str(error)
         if operation.kind == batching.KEYS:
-            operation.fail(_no_names(error, why))
+            operation.fail(_listing_error(error, reason))
         elif "user_script" in str(error) and not is_full:
             # The script failed partway, and Redis does not roll back its earlier writes.
-            operation.abandon(why, begun=True)
+            operation.abandon(reason, begun=True)
         elif is_full:
             operation.fail(
                 MemoryFull(
-                    f"main memory (redis at {self.where}) is full: raise its maxmemory, give "
+                    f"backing store (redis at {self.address}) is full: raise its maxmemory, give "
                     "values a TTL, or let it evict (maxmemory-policy)"
                 )
             )
         else:
-            operation.fail(MemoryUnavailable(why))
+            operation.fail(MemoryUnavailable(reason))
 
 
-def _no_names(error: ResponseError, why: str) -> DssError:
+def _listing_error(error: ResponseError, reason: str) -> DssError:
     """Convert a Redis error during a key listing into the error to report to the client."""
     text = str(error)
     if "invalid cursor" in text:
-        return Invalid("after: expected `next` of the page before", field="after")
+        return Invalid("after: expected the `next` value of the previous page", field="after")
     if "can't run this command" in text or "no permissions" in text:
-        return MemoryUnavailable(f"{why}. To list keys, its user needs the command +scan")
-    return MemoryUnavailable(why)
+        return MemoryUnavailable(f"{reason}. To list keys, the Redis user needs the command +scan")
+    return MemoryUnavailable(reason)
 
 
-async def _ask(connection: Connection, *command: Any) -> Any:
+async def _call(connection: Connection, *command: Any) -> Any:
     await connection.send_command(*command)
     return await connection.read_response()
 

@@ -25,11 +25,11 @@ from typing import Final
 
 from dss.memory import batching
 
-_ALWAYS: Final = "#!lua flags=allow-oom\n"
-_WITH_ROOM: Final = "#!lua\n"
-_READING: Final = "#!lua flags=no-writes\n"
+_ALLOW_OOM: Final = "#!lua flags=allow-oom\n"
+_DENY_OOM: Final = "#!lua\n"
+_NO_WRITES: Final = "#!lua flags=no-writes\n"
 
-_CLAIM: Final = """
+_ACQUIRE: Final = """
 local owner, epoch, sequence = unpack(redis.call('HMGET', KEYS[1], 'owner', 'epoch', 'sequence'))
 if ARGV[4] ~= '' and owner ~= ARGV[4] and owner ~= ARGV[1] then return -2 end
 if epoch and tonumber(epoch) > tonumber(ARGV[2]) then return -1 end
@@ -104,12 +104,12 @@ return {cursor, lines, slots}
 """
 
 SCRIPTS: Final = {
-    batching.CLAIM: _ALWAYS + _CLAIM,
-    batching.READ: _READING + _CHECK + "  return {3}\nend\n" + _LINE,
-    batching.WRITE: _WITH_ROOM + _CHECK_AND_RENEW + _REFUSE_STALE + _WRITE,
-    batching.DELETE: _ALWAYS + _CHECK_AND_RENEW + _REFUSE_STALE + _DELETE,
-    batching.FENCE: _ALWAYS + _CHECK_AND_RENEW + _FENCE + _LINE,
-    batching.KEYS: _READING + _KEYS,
+    batching.ACQUIRE: _ALLOW_OOM + _ACQUIRE,
+    batching.READ: _NO_WRITES + _CHECK + "  return {3}\nend\n" + _LINE,
+    batching.WRITE: _DENY_OOM + _CHECK_AND_RENEW + _REFUSE_STALE + _WRITE,
+    batching.DELETE: _ALLOW_OOM + _CHECK_AND_RENEW + _REFUSE_STALE + _DELETE,
+    batching.FENCE: _ALLOW_OOM + _CHECK_AND_RENEW + _FENCE + _LINE,
+    batching.KEYS: _NO_WRITES + _KEYS,
 }
 
 

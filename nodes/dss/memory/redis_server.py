@@ -68,22 +68,22 @@ class RedisServer:
 
         That Sentinel is tried first the next time.
         """
-        why = ""
+        reason = ""
         for sentinel in list(self._sentinels):
             try:
                 async with asyncio.timeout(self._timeout_s / (len(self._sentinels) + 1)):
-                    found = await self._ask_sentinel(*sentinel)
+                    found = await self._query_sentinel(*sentinel)
             except (RedisError, OSError, TimeoutError) as error:
-                why = f"{sentinel[0]}:{sentinel[1]}: {error or 'no answer in time'}"
+                reason = f"{sentinel[0]}:{sentinel[1]}: {error or 'timed out'}"
                 continue
             if found is not None:
                 self._sentinels.remove(sentinel)
                 self._sentinels.insert(0, sentinel)
                 return found[0].decode(), int(found[1])
-            why = f"{sentinel[0]}:{sentinel[1]} knows no {self._place.service!r}"
-        raise RedisError(f"no Sentinel says where the master is; the last one, {why}")
+            reason = f"{sentinel[0]}:{sentinel[1]} does not monitor {self._place.service!r}"
+        raise RedisError(f"no Sentinel returned the master's address; last attempt: {reason}")
 
-    async def _ask_sentinel(self, host: str, port: int) -> list[bytes] | None:
+    async def _query_sentinel(self, host: str, port: int) -> list[bytes] | None:
         """Query one Sentinel for the master, with the Redis password and then without one."""
         try:
             connection = await self._open(host, port, 0, self.credentials)

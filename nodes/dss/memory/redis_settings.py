@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-ASKED: Final = (
+CHECKED_SETTINGS: Final = (
     "appendonly",
     "appendfsync",
     "no-appendfsync-on-rewrite",
@@ -32,11 +32,11 @@ def warnings_of(settings: Mapping[str, str]) -> list[str]:
             length = "about a second" if fsync == "everysec" else "half a minute"
             found.append(
                 f"redis: appendfsync is {fsync}, not always: "
-                f"acknowledged writes of {length} may be lost in a power loss"
+                f"{length} of acknowledged writes may be lost in a power loss"
             )
         elif settings.get("no-appendfsync-on-rewrite", "no") != "no":
             found.append(
-                "redis: no-appendfsync-on-rewrite is yes: acknowledged writes of half a minute may "
+                "redis: no-appendfsync-on-rewrite is yes: half a minute of acknowledged writes may "
                 "be lost in a power loss while the append-only file is rewritten"
             )
     policy = settings.get("maxmemory-policy", "noeviction")
@@ -44,9 +44,9 @@ def warnings_of(settings: Mapping[str, str]) -> list[str]:
         which = "values with a TTL" if policy.startswith("volatile") else "values"
         found.append(
             f"redis: maxmemory-policy is {policy}: when it is full, {which} are evicted before "
-            "their end, and count as not cached"
+            "they expire, and become cache misses"
         )
-    unknown = [name for name in ASKED if name not in settings]
+    unknown = [name for name in CHECKED_SETTINGS if name not in settings]
     if unknown:
         found.append(f"redis: CONFIG is not allowed: {', '.join(unknown)} could not be checked")
     return found

@@ -12,10 +12,10 @@ from typing import Final
 
 from dss.base.errors import ConfigProblem
 
-OLDEST: Final = (3, 24, 0)
+MIN_VERSION: Final = (3, 24, 0)
 """The oldest supported SQLite version, which is the first with `ON CONFLICT DO UPDATE`."""
-_RESET_BUG_ENDS: Final = (3, 51, 3)
-_RESET_BUG_MENDED: Final[dict[tuple[int, ...], int]] = {(3, 44): 6, (3, 50): 7}
+_RESET_BUG_FIXED_IN: Final = (3, 51, 3)
+_RESET_BUG_BACKPORTS: Final[dict[tuple[int, ...], int]] = {(3, 44): 6, (3, 50): 7}
 """Maps each older release series with a backported fix to its first fixed patch version."""
 
 _AS_RELEASED: Final = re.compile(r"\b[0-9a-f]{40,64}$")
@@ -24,11 +24,11 @@ _AS_RELEASED: Final = re.compile(r"\b[0-9a-f]{40,64}$")
 
 def require() -> None:
     """Raise ConfigProblem if Python's SQLite is too old."""
-    if sqlite3.sqlite_version_info < OLDEST:
+    if sqlite3.sqlite_version_info < MIN_VERSION:
         raise ConfigProblem(
-            f"the cache's main memory needs SQLite {_text(OLDEST)} or newer, and this Python has"
-            f" {sqlite3.sqlite_version}: use a Python with a newer one, or Redis. Example:"
-            " MEMORY_URL=redis://redis:6379/0"
+            f"the cache's backing store needs SQLite {_text(MIN_VERSION)} or newer, and this"
+            f" Python has {sqlite3.sqlite_version}: use a Python with a newer one, or Redis."
+            " Example: MEMORY_URL=redis://redis:6379/0"
         )
 
 
@@ -38,8 +38,8 @@ def warnings() -> list[str]:
         return []
     return [
         f"SQLite {sqlite3.sqlite_version} can, very rarely, damage a database that several"
-        " processes write, as cache nodes do (its WAL-reset bug, mended in"
-        f" {_text(_RESET_BUG_ENDS)}): use a Python with a newer one, or Redis"
+        " processes write, as cache nodes do (its WAL-reset bug, fixed in"
+        f" {_text(_RESET_BUG_FIXED_IN)}): use a Python with a newer one, or Redis"
     ]
 
 
@@ -49,10 +49,10 @@ def has_reset_bug(version: tuple[int, ...], source_id: str) -> bool:
     Linux distributions backport fixes without changing the version number. The source hash of such
     a build ends in "alt1" or similar, and whether it has the fix is unknown.
     """
-    if version >= _RESET_BUG_ENDS or _AS_RELEASED.search(source_id) is None:
+    if version >= _RESET_BUG_FIXED_IN or _AS_RELEASED.search(source_id) is None:
         return False
-    mended = _RESET_BUG_MENDED.get(version[:2])
-    return mended is None or version[2] < mended
+    fixed_patch = _RESET_BUG_BACKPORTS.get(version[:2])
+    return fixed_patch is None or version[2] < fixed_patch
 
 
 @functools.cache

@@ -19,9 +19,9 @@ from dss.base import limits
 from dss.base.errors import ConfigProblem
 from dss.memory import batching, listing
 from dss.memory.batching import Operation
-from dss.memory.ledger import STANDS_IN, Stamp
-from dss.memory.listing import Found, Wanted
-from dss.memory.ports import Names, Owner, Stored
+from dss.memory.ledger import NO_RENEWAL, Stamp
+from dss.memory.listing import KeyQuery, ScannedLine
+from dss.memory.ports import KeyPage, Owner, Stored
 
 SCHEMA_VERSION: Final = 1
 SWEEP_ROWS_MAX: Final = 2 * limits.MEMORY_BATCH_OPS_MAX
@@ -56,7 +56,9 @@ def prepare(database: sqlite3.Connection, cluster_id: str) -> None:
     """
     version = database.execute("PRAGMA user_version").fetchone()[0]
     if version not in (0, SCHEMA_VERSION):
-        raise ConfigProblem(f"its schema is {version}, this version knows {SCHEMA_VERSION}")
+        raise ConfigProblem(
+            f"its schema version is {version}, but this release supports {SCHEMA_VERSION}"
+        )
     if version == 0:
         database.executescript(f"{_SCHEMA}; PRAGMA user_version={SCHEMA_VERSION};")
     database.execute(_FLOORS)
@@ -68,16 +70,18 @@ def prepare(database: sqlite3.Connection, cluster_id: str) -> None:
 
 def apply(
     database: sqlite3.Connection, operation: Operation
-) -> Outcome | dict[int, int] | Names | Owner | None:
+) -> Outcome | dict[int, int] | KeyPage | Owner | None:
     """Execute one operation. ACQUIRE returns the slots' sequence numbers, or None if refused."""
-    if operation.kind == batching.CLAIM:
+    if operation.kind == batching.ACQUIRE:
         now_us = time.time_ns() // 1_000
-        return claim(database, *operation.owner, operation.slots, now_us, operation.after)
+        return acquire_slots(
+            database, *operation.owner, operation.slots, now_us, operation.predecessor
+        )
     if operation.kind == batching.KEYS:
-        assert operation.wanted is not None
-        return keys(database, operation.wanted, batching.unix_ms())
-    if operation.kind == batching.LOOK:
-        return look(database, operation.slot)
+        assert operation.query is not None
+        return keys(database, operation.query, batching.unix_ms())
+    if operation.kind == batching.OWNER:
+        return slot_owner(database, operation.slot)
     assert operation.stamp is not None
     if operation.kind == batching.READ:
         return read(database, operation.stamp, operation.key)
@@ -89,13 +93,13 @@ def apply(
     return write(database, operation.stamp, operation.key, operation.stored)
 
 
-def claim(
+def acquire_slots(
     database: sqlite3.Connection,
     owner: str,
     epoch: int,
     slots: tuple[int, ...],
     at_least: int,
-    after: str = "",
+    predecessor: str = "",
 ) -> dict[int, int] | None:
     """Make `owner` the owner of `slots`, and return their new sequence numbers.
 
@@ -108,7 +112,7 @@ def claim(
         row = database.execute(
             "SELECT epoch, sequence, owner FROM slots WHERE slot=?", (slot,)
         ).fetchone()
-        if after and (row is None or row[2] not in (after, owner)):
+        if predecessor and (row is None or row[2] not in (predecessor, owner)):
             continue
         if row is None:
             _set_floor(database, slot, at_least)
@@ -119,7 +123,7 @@ def claim(
     return numbers
 
 
-def look(database: sqlite3.Connection, slot: int) -> Owner:
+def slot_owner(database: sqlite3.Connection, slot: int) -> Owner:
     row = database.execute("SELECT owner, sequence FROM slots WHERE slot=?", (slot,)).fetchone()
     return Owner(*row) if row else Owner("", 0)
 
@@ -164,22 +168,22 @@ def delete(database: sqlite3.Connection, stamp: Stamp, key: str, version: int) -
     return batching.OK, renewed, existed
 
 
-def keys(database: sqlite3.Connection, wanted: Wanted, now_unix_ms: int) -> Names:
+def keys(database: sqlite3.Connection, query: KeyQuery, now_unix_ms: int) -> KeyPage:
     """Return one page of keys in index order. The cursor is the last key of the previous page."""
-    next_to_last = wanted.after + "\0" if wanted.after else ""
+    after_cursor = query.after + "\0" if query.after else ""
     rows = database.execute(
         "SELECT key, version, length(value), expires_unix_ms, content_type FROM lines"
         " WHERE key >= ? ORDER BY key",
-        (max(wanted.prefix, next_to_last),),
+        (max(query.prefix, after_cursor),),
     )
-    found: list[Found] = []
+    found: list[ScannedLine] = []
     size, after = 0, ""
     for key, version, length, expires_unix_ms, content_type in rows:
-        if not key.startswith(wanted.prefix):
+        if not key.startswith(query.prefix):
             break
-        found.append(Found(key, version, expires_unix_ms, content_type))
+        found.append(ScannedLine(key, version, expires_unix_ms, content_type))
         size += length
-        if len(found) == wanted.limit or size > listing.BYTES_MAX:
+        if len(found) == query.limit or size > listing.BYTES_MAX:
             after = key
             break
     floors = database.execute(
@@ -190,7 +194,7 @@ def keys(database: sqlite3.Connection, wanted: Wanted, now_unix_ms: int) -> Name
 
 def sweep(database: sqlite3.Connection, now_unix_ms: int) -> bool:
     """Delete a bounded number of expired values. Return True if more may remain."""
-    before = (now_unix_ms - batching.EXPIRED_KEPT_MS,)
+    before = (now_unix_ms - batching.EXPIRED_RETENTION_MS,)
     some = "FROM lines WHERE expires_unix_ms > 0 AND expires_unix_ms < ?"
     if database.execute(f"SELECT 1 {some} LIMIT 1", before).fetchone() is None:
         return False  # nothing to do, so avoid taking the write lock
@@ -201,7 +205,7 @@ def sweep(database: sqlite3.Connection, now_unix_ms: int) -> bool:
     return removed == SWEEP_ROWS_MAX
 
 
-def make_room(database: sqlite3.Connection, written: Iterable[str], bytes_max: int) -> None:
+def evict_oldest(database: sqlite3.Connection, written: Iterable[str], bytes_max: int) -> None:
     """Evict the least recently written values until the used pages fit in `bytes_max`.
 
     The work is bounded, so check `excess_bytes` to see whether more remains. Slots and floors are
@@ -250,16 +254,16 @@ def _check(database: sqlite3.Connection, stamp: Stamp) -> tuple[int, int, int]:
         " WHERE slot=?",
         (stamp.slot,),
     ).fetchone()
-    forgotten = batching.LOST if stamp.claimed == STANDS_IN else batching.FORGOTTEN
+    lost_status = batching.NOT_OWNER if stamp.acquired == NO_RENEWAL else batching.DATA_LOST
     if row is None:
-        return forgotten, 0, 0
+        return lost_status, 0, 0
     owner, epoch, sequence, floor = row
     if owner == stamp.owner:
-        status = batching.OK if sequence >= stamp.acknowledged else forgotten
-    elif epoch > stamp.epoch or sequence >= stamp.claimed:
-        status = batching.LOST
+        status = batching.OK if sequence >= stamp.acknowledged else lost_status
+    elif epoch > stamp.epoch or sequence >= stamp.acquired:
+        status = batching.NOT_OWNER
     else:
-        status = forgotten
+        status = lost_status
     return status, sequence, floor or 0
 
 
@@ -269,11 +273,11 @@ def _check_and_renew(database: sqlite3.Connection, stamp: Stamp) -> tuple[int, b
     Return (OK or NOT_OWNER, whether the record was renewed, sequence, floor).
     """
     status, sequence, floor = _check(database, stamp)
-    if status != batching.FORGOTTEN:
+    if status != batching.DATA_LOST:
         return status, False, sequence, floor
-    _set_slot(database, stamp.slot, stamp.epoch, stamp.owner, stamp.given)
-    _set_floor(database, stamp.slot, stamp.given)
-    return batching.OK, True, stamp.given, stamp.given
+    _set_slot(database, stamp.slot, stamp.epoch, stamp.owner, stamp.sent)
+    _set_floor(database, stamp.slot, stamp.sent)
+    return batching.OK, True, stamp.sent, stamp.sent
 
 
 def _set_slot(

@@ -15,7 +15,7 @@ from waiting import run
 from dss.core.mesi.messages import PUT
 from dss.core.ring.ring import slot_of
 from dss.memory import open_memory
-from dss.memory.ports import Memory, MemoryLost, Stored
+from dss.memory.ports import Memory, OwnershipLost, Stored
 
 
 @pytest.fixture(params=["sqlite", "redis"])
@@ -39,7 +39,7 @@ def run_with_tampering(url: str, scenario: Scenario) -> None:
         memory = open_memory(url, "test")
         await memory.start()
         try:
-            await memory.claim("me", 1, [0, 1])
+            await memory.acquire_slots("me", 1, [0, 1])
             with tampered(url) as outside:
                 await scenario(memory, outside)
         finally:
@@ -50,22 +50,22 @@ def run_with_tampering(url: str, scenario: Scenario) -> None:
 
 def test_flushed__empty_and_writable_at_once(url: str) -> None:
     async def scenario(memory: Memory, outside: RedisKeys | SqliteRows) -> None:
-        begin = (await memory.claim("me", 1, [0, 1]))[0]
+        begin = (await memory.acquire_slots("me", 1, [0, 1]))[0]
         await memory.write(0, "k", stored(begin + 1, b"v"))
         outside.flush()
         assert await memory.read(0, "k") is None
         assert await memory.write(0, "k", stored(begin + 2, b"w")) is False
         assert await memory.read(0, "k") == stored(begin + 2, b"w")
-        assert memory.forgotten == 1
+        assert memory.losses_detected == 1
         assert await memory.delete(1, "other", begin + 1_000) is False
-        assert memory.forgotten == 2
+        assert memory.losses_detected == 2
 
     run_with_tampering(url, scenario)
 
 
 def test_bookkeeping_of_a_slot_evicted__its_values_are_missing_and_others_stay(url: str) -> None:
     async def scenario(memory: Memory, outside: RedisKeys | SqliteRows) -> None:
-        numbers = await memory.claim("me", 1, [0, 1])
+        numbers = await memory.acquire_slots("me", 1, [0, 1])
         for slot in (0, 1):
             await memory.write(slot, f"k{slot}", stored(numbers[slot] + 1, b"v"))
         outside.forget_slot(0)
@@ -79,7 +79,7 @@ def test_bookkeeping_of_a_slot_evicted__its_values_are_missing_and_others_stay(u
 
 def test_older_copy__what_it_lacks_is_missing_and_never_the_value_before(url: str) -> None:
     async def scenario(memory: Memory, outside: RedisKeys | SqliteRows) -> None:
-        begin = (await memory.claim("me", 1, [0, 1]))[0]
+        begin = (await memory.acquire_slots("me", 1, [0, 1]))[0]
         await memory.write(0, "k", stored(begin + 1, b"old"))
         copy = outside.copy()
         assert await memory.read(0, "k") == stored(begin + 1, b"old")
@@ -88,23 +88,23 @@ def test_older_copy__what_it_lacks_is_missing_and_never_the_value_before(url: st
         await memory.write(0, "k", stored(begin + 2, b"new"))
         outside.restore(copy)
         assert await memory.read(0, "k") is None
-        assert memory.forgotten == 1
+        assert memory.losses_detected == 1
 
     run_with_tampering(url, scenario)
 
 
 def test_copy_from_before_this_process__taken_back_not_left(url: str) -> None:
     async def scenario(memory: Memory, outside: RedisKeys | SqliteRows) -> None:
-        begin = (await memory.claim("me", 1, [0]))[0]
+        begin = (await memory.acquire_slots("me", 1, [0]))[0]
         await memory.write(0, "k", stored(begin + 1, b"v"))
         copy = outside.copy()
         after = open_memory(url, "test")
         await after.start()
-        begin = (await after.claim("my next process", 1, [0]))[0]
+        begin = (await after.acquire_slots("my next process", 1, [0]))[0]
         outside.restore(copy)
         assert await after.read(0, "k") is None
         assert await after.write(0, "k", stored(begin + 1, b"w")) is False
-        assert after.forgotten == 1
+        assert after.losses_detected == 1
         await after.stop()
 
     run_with_tampering(url, scenario)
@@ -114,11 +114,14 @@ def test_slot_forgotten_under_a_stand_in__not_taken_back(url: str) -> None:
     """The home may have returned and acquired the slot before the record was lost."""
 
     async def scenario(home: Memory, outside: RedisKeys | SqliteRows) -> None:
-        begin = (await home.claim("home/1", 1, [0, 1]))[0]
+        begin = (await home.acquire_slots("home/1", 1, [0, 1]))[0]
         home.renounce()
         stand_in = open_memory(url, "test")
         await stand_in.start()
-        assert sorted(await stand_in.claim("other/1", 1, [0, 1], after="home/1")) == [0, 1]
+        assert sorted(await stand_in.acquire_slots("other/1", 1, [0, 1], predecessor="home/1")) == [
+            0,
+            1,
+        ]
         outside.flush()
         for lost in (
             stand_in.read(0, "k"),
@@ -126,9 +129,9 @@ def test_slot_forgotten_under_a_stand_in__not_taken_back(url: str) -> None:
             home.read(0, "k"),
             home.fence(1, "l", begin * 2),
         ):
-            with pytest.raises(MemoryLost):
+            with pytest.raises(OwnershipLost):
                 await lost
-        assert await stand_in.claim("other/1", 1, [0, 1], after="home/1") == {}
+        assert await stand_in.acquire_slots("other/1", 1, [0, 1], predecessor="home/1") == {}
         await stand_in.stop()
 
     run_with_tampering(url, scenario)
@@ -140,7 +143,7 @@ def test_flushed_while_no_home_runs__versions_go_on_rising(url: str) -> None:
         for owner in ("first", "second"):
             memory = open_memory(url, "test")
             await memory.start()
-            begun.append((await memory.claim(owner, 1, [0]))[0])
+            begun.append((await memory.acquire_slots(owner, 1, [0]))[0])
             for n in range(1, 101):
                 await memory.write(0, "k", stored(begun[-1] + n, b"v"))
             await memory.stop()
@@ -179,13 +182,13 @@ def test_flushed_under_two_nodes__empty_and_going_on_with_one_line_in_the_log(
             assert answer.status in (200, 201)
             assert answer.version > before[key]
             assert (await one.read(key)).value == b"w"
-        assert one.memory.forgotten + two.memory.forgotten >= 2
+        assert one.memory.losses_detected + two.memory.losses_detected >= 2
         for name in list(made.nodes):
             await made.stop(name)
 
     with caplog.at_level(logging.WARNING, "dss.cache"):
         asyncio.run(main())
-    lines = [r.message for r in caplog.records if "forgotten" in r.message]
+    lines = [r.message for r in caplog.records if "has lost data" in r.message]
     assert len(lines) == 2, "one for each node"
 
 
@@ -202,7 +205,7 @@ def test_slot_forgotten_before_a_planned_stop__the_stand_in_serves_it_all_the_sa
         with tampered(url) as outside:
             outside.forget_slot(slot_of(key))
         await home.hand_over()
-        assert home.core.handover.heir == other.node_id
+        assert home.core.handover.successor == other.node_id
         assert (await other.write(key, PUT, b"v")).status == 201
         for name in list(made.nodes):
             await made.stop(name)

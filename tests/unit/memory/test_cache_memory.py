@@ -14,8 +14,8 @@ from memory_servers import VALKEY, redis_server, run_with_memory, tampered
 
 from dss.base.errors import ConfigProblem
 from dss.core.ring.ring import SLOTS, slot_of
-from dss.memory import AnotherMemory, follow_url, listing, open_memory, sqlite_library
-from dss.memory.ports import Memory, MemoryLost, MemoryUnavailable, Stored
+from dss.memory import StoreChanged, listing, open_memory, sqlite_library, update_credentials
+from dss.memory.ports import Memory, MemoryUnavailable, OwnershipLost, Stored
 from dss.memory.redis import RedisMemory
 from dss.topology.memory_url import RedisPlace, parse_memory_url
 
@@ -38,7 +38,7 @@ def stored(version: int, value: bytes = b"x") -> Stored:
 
 def test_write_read_delete__kept_over_a_reopen(url: str) -> None:
     async def first(memory: Memory) -> None:
-        begin = (await memory.claim("one", 1, [3, 4]))[3]
+        begin = (await memory.acquire_slots("one", 1, [3, 4]))[3]
         assert await memory.read(3, "k") is None
         assert await memory.write(3, "k", stored(begin + 1, b"\x00\xff")) is False
         assert await memory.write(3, "k", stored(begin + 2, b"")) is True
@@ -48,11 +48,11 @@ def test_write_read_delete__kept_over_a_reopen(url: str) -> None:
         written.append(begin)
 
     async def second(memory: Memory) -> None:
-        assert (await memory.claim("two", 1, [3]))[3] > written[0] + 5
+        assert (await memory.acquire_slots("two", 1, [3]))[3] > written[0] + 5
         assert await memory.read(3, "k") == stored(written[0] + 2, b"")
         assert await memory.read(3, "/ü") is None
         assert memory.warnings() == (sqlite_library.warnings() if memory.kind == "sqlite" else [])
-        assert memory.forgotten == 0
+        assert memory.losses_detected == 0
 
     written: list[int] = []
     run_with_memory(url, first, second)
@@ -60,7 +60,7 @@ def test_write_read_delete__kept_over_a_reopen(url: str) -> None:
 
 def test_batch_in_one_iteration__all_answered_in_order(url: str) -> None:
     async def scenario(memory: Memory) -> None:
-        begin = max((await memory.claim("me", 1, list(range(8)))).values())
+        begin = max((await memory.acquire_slots("me", 1, list(range(8)))).values())
         writes = [memory.write(n % 8, f"k{n}", stored(begin + 1 + n // 8)) for n in range(1_200)]
         assert await asyncio.gather(*writes) == [False] * 1_200
         reads = await asyncio.gather(*(memory.read(n % 8, f"k{n}") for n in range(1_200)))
@@ -72,25 +72,25 @@ def test_batch_in_one_iteration__all_answered_in_order(url: str) -> None:
 @pytest.mark.parametrize("epoch", [1, 2])
 def test_another_process_claims__the_first_is_refused_for_good(url: str, epoch: int) -> None:
     async def scenario(old: Memory) -> None:
-        begin = (await old.claim("old", 1, [0]))[0]
+        begin = (await old.acquire_slots("old", 1, [0]))[0]
         await old.write(0, "k", stored(begin + 1))
         new = open_memory(url, "test")
         await new.start()
-        after = (await new.claim("new", epoch, [0]))[0]
+        after = (await new.acquire_slots("new", epoch, [0]))[0]
         for late in (
             old.write(0, "k", stored(begin + 2)),
             old.delete(0, "k", begin + 3),
             old.fence(0, "k", begin + 4),
             old.read(0, "k"),
         ):
-            with pytest.raises(MemoryLost):
+            with pytest.raises(OwnershipLost):
                 await late
         if epoch == 2:
-            with pytest.raises(MemoryLost):
-                await old.claim("old", 1, [0])
+            with pytest.raises(OwnershipLost):
+                await old.acquire_slots("old", 1, [0])
         assert await new.read(0, "k") == stored(begin + 1)
         assert await new.write(0, "k", stored(after + 1)) is True
-        assert (old.forgotten, new.forgotten) == (0, 0)
+        assert (old.losses_detected, new.losses_detected) == (0, 0)
         await new.stop()
 
     run_with_memory(url, scenario)
@@ -98,28 +98,30 @@ def test_another_process_claims__the_first_is_refused_for_good(url: str, epoch: 
 
 def test_stand_in__claims_only_what_is_still_the_stopped_process_s(url: str) -> None:
     async def scenario(old: Memory) -> None:
-        begin = await old.claim("home/1", 1, [0, 1, 2])
+        begin = await old.acquire_slots("home/1", 1, [0, 1, 2])
         await old.write(0, "k", stored(begin[0] + 1, b"old"))
         stand_in, back = open_memory(url, "test"), open_memory(url, "test")
         await stand_in.start()
         await back.start()
-        own = await stand_in.claim("other/1", 1, [9])
-        await back.claim("home/2", 1, [2])
-        meanwhile = await stand_in.claim("other/1", 1, [0, 1, 2, 3], after="home/1")
+        own = await stand_in.acquire_slots("other/1", 1, [9])
+        await back.acquire_slots("home/2", 1, [2])
+        meanwhile = await stand_in.acquire_slots("other/1", 1, [0, 1, 2, 3], predecessor="home/1")
         assert sorted(meanwhile) == [0, 1], "2 is another process's, 3 has never been anybody's"
         assert meanwhile[0] > begin[0] + 1
-        again = await stand_in.claim("other/1", 1, [0, 1, 2, 3], after="home/1")
+        again = await stand_in.acquire_slots("other/1", 1, [0, 1, 2, 3], predecessor="home/1")
         assert sorted(again) == [0, 1], "the answer may have been lost"
         assert again[0] > meanwhile[0]
         meanwhile = again
         assert await stand_in.read(0, "k") == stored(begin[0] + 1, b"old")
         await stand_in.write(0, "k", stored(meanwhile[0] + 1, b"new"))
-        with pytest.raises(MemoryLost):
+        with pytest.raises(OwnershipLost):
             await old.read(0, "k")
-        after = await back.claim("home/2", 1, [0, 1, 2])
+        after = await back.acquire_slots("home/2", 1, [0, 1, 2])
         assert after[0] > meanwhile[0] + 1
-        assert await stand_in.claim("other/1", 1, [0, 1, 2], after="home/1") == {}, "too late"
-        with pytest.raises(MemoryLost):
+        assert await stand_in.acquire_slots("other/1", 1, [0, 1, 2], predecessor="home/1") == {}, (
+            "too late"
+        )
+        with pytest.raises(OwnershipLost):
             await stand_in.write(0, "k", stored(meanwhile[0] + 2, b"late"))
         assert await back.read(0, "k") == stored(meanwhile[0] + 1, b"new")
         assert await stand_in.write(9, "own", stored(own[9] + 1)) is False, "its own go on"
@@ -131,7 +133,7 @@ def test_stand_in__claims_only_what_is_still_the_stopped_process_s(url: str) -> 
 
 def test_fence__reads_and_stops_older_writes_only(url: str) -> None:
     async def scenario(memory: Memory) -> None:
-        begin = (await memory.claim("me", 1, [0]))[0]
+        begin = (await memory.acquire_slots("me", 1, [0]))[0]
         await memory.write(0, "k", stored(begin + 1, b"old"))
         assert await memory.fence(0, "k", begin + 5) == stored(begin + 1, b"old")
         assert await memory.fence(0, "other", begin + 4) is None
@@ -145,7 +147,7 @@ def test_fence__reads_and_stops_older_writes_only(url: str) -> None:
 
 def test_value_past_its_end__counts_as_missing_for_a_write(url: str) -> None:
     async def scenario(memory: Memory) -> None:
-        begin = (await memory.claim("me", 1, [0]))[0]
+        begin = (await memory.acquire_slots("me", 1, [0]))[0]
         ended = Stored(b"x", begin + 1, "text/plain", int(time.time() * 1000) - 100)
         await memory.write(0, "k", ended)
         assert await memory.write(0, "k", stored(begin + 2)) is False
@@ -162,10 +164,10 @@ def test_sqlite_of_another_cluster__refused(tmp_path: Path) -> None:
             await memory.start()
             try:
                 if cluster == "one":
-                    await memory.claim("me", 1, [0])
+                    await memory.acquire_slots("me", 1, [0])
                 else:
                     with pytest.raises(MemoryUnavailable, match="belongs to cluster 'one'"):
-                        await memory.claim("me", 1, [0])
+                        await memory.acquire_slots("me", 1, [0])
             finally:
                 await memory.stop()
 
@@ -178,7 +180,7 @@ def test_sqlite_locked_by_another_process__write_did_not_happen(tmp_path: Path) 
     async def main() -> None:
         memory = open_memory(f"sqlite://{path}", "test")
         await memory.start()
-        begin = (await memory.claim("me", 1, [0]))[0]
+        begin = (await memory.acquire_slots("me", 1, [0]))[0]
         blocker = sqlite3.connect(path, isolation_level=None)
         blocker.execute("BEGIN IMMEDIATE")
         write = memory.write(0, "k", stored(begin + 1))
@@ -211,10 +213,10 @@ def test_new_password__used_at_the_next_connection(tmp_path: Path) -> None:
             old = f"redis://:first@127.0.0.1:{port}/0"
             memory = open_memory(old, "test")
             await memory.start()
-            await memory.claim("me", 1, [0])
+            await memory.acquire_slots("me", 1, [0])
         new = f"redis://:sec%2Fond@127.0.0.1:{port}"
-        assert follow_url(memory, old, new)
-        assert not follow_url(memory, new, new)
+        assert update_credentials(memory, old, new)
+        assert not update_credentials(memory, new, new)
         with redis_server(tmp_path, "--requirepass", "sec/ond", port=port):
             for _ in range(100):
                 try:
@@ -251,7 +253,7 @@ def test_name_that_takes_longer_than_a_batch__its_answer_serves_the_next(
             failures = []
             for _ in range(100):
                 try:
-                    await memory.claim("me", 1, [0])
+                    await memory.acquire_slots("me", 1, [0])
                     break
                 except MemoryUnavailable as error:
                     failures.append(error.message)
@@ -261,7 +263,7 @@ def test_name_that_takes_longer_than_a_batch__its_answer_serves_the_next(
         assert set(asked) == {"demo-redis.ns.svc"}
         assert 2 <= len(asked) < len(failures), "several batches share one lookup"
         assert any("name resolution" in message for message in failures)
-        assert any("no answer in time" in message for message in failures)
+        assert any("timed out" in message for message in failures)
 
     asyncio.run(main())
 
@@ -277,8 +279,8 @@ def test_name_that_takes_longer_than_a_batch__its_answer_serves_the_next(
     ],
 )
 def test_url_of_another_place__not_followed(old: str, new: str) -> None:
-    with pytest.raises(AnotherMemory):
-        follow_url(open_memory(old, "test"), old, new)
+    with pytest.raises(StoreChanged):
+        update_credentials(open_memory(old, "test"), old, new)
 
 
 @pytest.mark.parametrize(
@@ -286,7 +288,7 @@ def test_url_of_another_place__not_followed(old: str, new: str) -> None:
     [("redis://:p@a", "redis://:p@a:6379/0"), ("sqlite:///a", "sqlite:///a")],
 )
 def test_same_place_and_credentials__no_change(old: str, new: str) -> None:
-    assert not follow_url(open_memory(old, "test"), old, new)
+    assert not update_credentials(open_memory(old, "test"), old, new)
 
 
 async def all_keys(memory: Memory, prefix: str, limit: int) -> list[str]:
@@ -303,7 +305,7 @@ async def all_keys(memory: Memory, prefix: str, limit: int) -> list[str]:
 def test_keys__every_one_with_the_prefix_and_no_other(url: str) -> None:
     async def scenario(memory: Memory) -> None:
         assert await all_keys(memory, "", 10) == []
-        numbers = await memory.claim("me", 1, list(range(SLOTS)))
+        numbers = await memory.acquire_slots("me", 1, list(range(SLOTS)))
         odd = [
             "a*",
             "a*b",
@@ -349,7 +351,7 @@ def test_keys__every_one_with_the_prefix_and_no_other(url: str) -> None:
 
 def test_keys__without_those_that_ended_or_were_forgotten(url: str) -> None:
     async def scenario(memory: Memory) -> None:
-        numbers = await memory.claim("me", 1, list(range(SLOTS)))
+        numbers = await memory.acquire_slots("me", 1, list(range(SLOTS)))
         now = memory.unix_ms()
         for key, ends in (("ended", now - 1), ("lives", now + 60_000), ("stays", 0), ("lost", 0)):
             slot = slot_of(key)
@@ -372,7 +374,7 @@ def test_sqlite_keys__a_page_ends_when_it_has_read_through_enough(
     monkeypatch.setattr(listing, "BYTES_MAX", 1_000)
 
     async def scenario(memory: Memory) -> None:
-        numbers = await memory.claim("me", 1, list(range(SLOTS)))
+        numbers = await memory.acquire_slots("me", 1, list(range(SLOTS)))
         for n in range(5):
             slot = slot_of(f"k{n}")
             await memory.write(slot, f"k{n}", stored(numbers[slot] + 1, b"x" * 600))

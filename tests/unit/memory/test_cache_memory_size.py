@@ -33,7 +33,7 @@ def test_full__the_oldest_writes_go_and_the_slot_stays(
     tmp_path: Path, size: int, at_once: int
 ) -> None:
     async def scenario(memory: Memory) -> None:
-        first = version = (await memory.claim("me", 1, [0]))[0]
+        first = version = (await memory.acquire_slots("me", 1, [0]))[0]
 
         def write(key: str, value: bytes) -> asyncio.Future[bool]:
             nonlocal version
@@ -51,7 +51,7 @@ def test_full__the_oldest_writes_go_and_the_slot_stays(
         assert 2 * MIB < sum(kept) * size < 4 * MIB
         with pytest.raises(MemoryUnavailable, match="overtook"):
             await memory.write(0, "k0", Stored(b"late", first + 2, "", 0))
-        assert memory.forgotten == 0
+        assert memory.losses_detected == 0
         assert "max_mib is 4" in memory.warnings()[-1]
 
     run_with_memory(f"sqlite://{tmp_path}/m.db?max_mib=4", scenario)
@@ -65,13 +65,13 @@ def test_size_for_a_larger_file__it_is_reached_without_a_write(
     monkeypatch.setattr("dss.memory.embedded.SWEEP_EVERY_S", 0.01)
 
     async def fill(memory: Memory) -> None:
-        first = (await memory.claim("me", 1, [0]))[0]
+        first = (await memory.acquire_slots("me", 1, [0]))[0]
         for n in range(1, 9):
             await memory.write(0, f"k{n}", Stored(bytes(MIB), first + n, "", 0))
         assert await memory.read(0, "k1"), "without a size nothing goes"
 
     async def shrink(memory: Memory) -> None:
-        await memory.claim("me", 1, [0])
+        await memory.acquire_slots("me", 1, [0])
         with closing(sqlite3.connect(tmp_path / "m.db")) as database:
             await until(lambda: not tables.excess_bytes(database, 4 * MIB))
         assert [n for n in range(1, 9) if await memory.read(0, f"k{n}")] == [6, 7, 8]

@@ -23,7 +23,7 @@ from dss.memory import open_memory, redis_scripts
 from dss.memory import redis as redis_memory
 from dss.memory.ports import Memory, MemoryFull, MemoryUnavailable, MemoryUnknown, Stored
 from dss.memory.redis_server import RedisServer
-from dss.memory.redis_settings import ASKED, warnings_of
+from dss.memory.redis_settings import CHECKED_SETTINGS, warnings_of
 from dss.topology.memory_url import parse_memory_url
 
 
@@ -40,7 +40,7 @@ def run_with_claimed_slot(
         memory = open_memory(f"redis://{user}127.0.0.1:{port}/0", "test")
         await memory.start()
         try:
-            await scenario(memory, (await memory.claim("me", 1, [0]))[0])
+            await scenario(memory, (await memory.acquire_slots("me", 1, [0]))[0])
         finally:
             await memory.stop()
 
@@ -66,7 +66,7 @@ def test_scripts_flushed__nobody_notices(tmp_path: Path) -> None:
             client.script_flush()
             assert await memory.delete(0, "k", begin + 31) is True
             client.script_flush()
-            assert (await memory.claim("me", 1, list(range(100))))[0] > begin + 31
+            assert (await memory.acquire_slots("me", 1, list(range(100))))[0] > begin + 31
 
         run_with_claimed_slot(port, scenario)
 
@@ -87,7 +87,7 @@ def test_failover_by_replicaof__new_primary_found_by_its_name(
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
         memory = open_memory(f"redis://redis.example:{port}/0", "test")
         await memory.start()
-        begin = (await memory.claim("me", 1, [0]))[0]
+        begin = (await memory.acquire_slots("me", 1, [0]))[0]
         await memory.write(0, "k", stored(begin + 1))
         with redis.Redis("127.0.0.1", port) as old, redis.Redis("127.0.0.2", port) as new:
             new.replicaof("127.0.0.1", port)
@@ -160,7 +160,7 @@ def test_full__writes_say_so_and_all_else_goes_on(tmp_path: Path) -> None:
             assert (caught.value.code, caught.value.status) == ("memory_full", 503)
             assert await memory.read(0, "k") == stored(begin + 1)
             assert await memory.fence(0, "k", begin + 2) == stored(begin + 1)
-            assert (await memory.claim("me", 1, [0, 1]))[0] > begin + 2
+            assert (await memory.acquire_slots("me", 1, [0, 1]))[0] > begin + 2
             assert await memory.delete(0, "k", begin + 1_000_000_000) is True
             client.config_set("maxmemory", 0)
             assert await memory.write(0, "k", stored(begin + 1_000_000_001)) is False
@@ -173,7 +173,7 @@ def test_restarted_while_nobody_used_it__the_first_write_works(tmp_path: Path) -
         with redis_server(tmp_path) as port:
             memory = open_memory(f"redis://127.0.0.1:{port}/0", "test")
             await memory.start()
-            begin = (await memory.claim("me", 1, [0]))[0]
+            begin = (await memory.acquire_slots("me", 1, [0]))[0]
             await memory.write(0, "k", stored(begin + 1))
         await asyncio.sleep(2 * redis_memory.IDLE_S)
         with redis_server(tmp_path, port=port):
@@ -183,7 +183,7 @@ def test_restarted_while_nobody_used_it__the_first_write_works(tmp_path: Path) -
             await memory.write(0, "k", stored(begin + 3))
         with redis_server(tmp_path, port=port):
             assert await memory.read(0, "k") == stored(begin + 2)
-            assert memory.forgotten == 0
+            assert memory.losses_detected == 0
         await memory.stop()
 
     asyncio.run(main())
@@ -213,7 +213,7 @@ def test_wrong_password__unavailable_and_password_not_shown(tmp_path: Path) -> N
         memory = open_memory(f"redis://:wr0ng-secret@127.0.0.1:{port}/0", "test")
         await memory.start()
         with pytest.raises(MemoryUnavailable) as caught:
-            await memory.claim("me", 1, [0])
+            await memory.acquire_slots("me", 1, [0])
         await memory.stop()
         assert "wr0ng-secret" not in str(caught.value)
 
@@ -288,7 +288,7 @@ def test_evicting__a_miss_and_never_an_error_or_an_older_value(tmp_path: Path, p
         client.config_set("maxmemory", client.info("memory")["used_memory"] + 3_000_000)
 
         async def scenario(memory: Memory, begin: int) -> None:
-            numbers = await memory.claim("me", 1, list(range(64)))
+            numbers = await memory.acquire_slots("me", 1, list(range(64)))
             newest: dict[str, Stored] = {}
             missing = 0
             for round_ in range(20):
@@ -362,7 +362,7 @@ def test_settings_that_lose_something__said_and_no_others(
 
 def test_settings_that_cannot_be_read__named() -> None:
     (line,) = warnings_of({})
-    assert all(name in line for name in ASKED)
+    assert all(name in line for name in CHECKED_SETTINGS)
 
 
 def test_settings_of_a_running_server__asked_for(tmp_path: Path) -> None:
@@ -403,7 +403,7 @@ def test_user_with_the_commands_of_the_manual__serves_and_without_scan_lists_not
 
 def test_keys_after_what_no_page_has_said__invalid(tmp_path: Path) -> None:
     async def scenario(memory: Memory, begin: int) -> None:
-        with pytest.raises(Invalid, match="`next` of the page before"):
+        with pytest.raises(Invalid, match="`next` value of the previous page"):
             await memory.keys("", "k17", 10)
 
     with redis_server(tmp_path) as port:
@@ -417,7 +417,7 @@ def test_keys_among_many_others__bounded_work_and_none_lost(tmp_path: Path) -> N
                 pipeline.set(f"another's:{n}", "")
             pipeline.execute()
         slot = slot_of("k")
-        begin = (await memory.claim("me", 1, [slot]))[slot]
+        begin = (await memory.acquire_slots("me", 1, [slot]))[slot]
         await memory.write(slot, "k", stored(begin + 1))
         found, after, pages = [], "", 0
         while after or not pages:

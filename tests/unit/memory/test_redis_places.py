@@ -16,7 +16,7 @@ from memory_servers import redis_server, run_with_memory, sentinel
 from redis.asyncio import SSLConnection
 from waiting import until
 
-from dss.memory import AnotherMemory, follow_url, open_memory
+from dss.memory import StoreChanged, open_memory, update_credentials
 from dss.memory.ports import Memory, MemoryUnavailable, Stored
 from dss.topology.memory_url import Credentials, RedisPlace, parse_memory_url
 
@@ -31,9 +31,9 @@ async def claimed(memory: Memory) -> int:
     """Acquire slot 0 and return its sequence. Retry timeouts, which a busy machine can cause."""
     for _ in range(50):
         try:
-            return (await memory.claim("me", 1, [0]))[0]
+            return (await memory.acquire_slots("me", 1, [0]))[0]
         except MemoryUnavailable as error:
-            if "no answer in time" not in error.message:
+            if "timed out" not in error.message:
                 raise
     raise AssertionError("no answer at all")
 
@@ -136,7 +136,7 @@ def test_sentinel__the_master_is_found_before_and_after_a_failover(tmp_path: Pat
         )
 
         async def unknown(memory: Memory) -> None:
-            with pytest.raises(MemoryUnavailable, match="knows no 'other'"):
+            with pytest.raises(MemoryUnavailable, match="does not monitor 'other'"):
                 await claimed(memory)
 
         run_with_memory(f"redis+sentinel://127.0.0.1:{port}/other", unknown)
@@ -193,6 +193,6 @@ def test_another_option_or_name__is_another_place() -> None:
     old = "rediss+sentinel://:p@a/main"
     memory = open_memory(old, "test")
     for new in ("rediss+sentinel://:p@a/other", "redis+sentinel://:p@a/main"):
-        with pytest.raises(AnotherMemory):
-            follow_url(memory, old, new)
-    assert follow_url(memory, old, "rediss+sentinel://:new@a/main")
+        with pytest.raises(StoreChanged):
+            update_credentials(memory, old, new)
+    assert update_credentials(memory, old, "rediss+sentinel://:new@a/main")

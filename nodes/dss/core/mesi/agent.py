@@ -33,11 +33,11 @@ from sys import intern
 from typing import Any, Final
 
 from dss.base import limits
-from dss.core.mesi.combining import Asking
-from dss.core.mesi.conditions import unknown_to_older
+from dss.core.mesi.combining import RequestBatch
+from dss.core.mesi.conditions import unsupported_by_legacy
 from dss.core.mesi.effects import (
     FOREVER_MS,
-    Answer,
+    CacheResult,
     Effect,
     LinkDown,
     LinkUp,
@@ -47,8 +47,9 @@ from dss.core.mesi.effects import (
     Write,
 )
 from dss.core.mesi.eviction import Link, Sieve
-from dss.core.mesi.leases import Leases, here_ms
-from dss.core.mesi.lines import NO_LEASE, Counters, Lease, Line, Parked, Pending
+from dss.core.mesi.failure_detector import FailureDetector
+from dss.core.mesi.leases import Leases, less_margin_ms
+from dss.core.mesi.lines import NO_LEASE, Counters, Lease, Line, ParkedRequest, PendingRequest
 from dss.core.mesi.messages import (
     PUT,
     CacheMessage,
@@ -67,7 +68,6 @@ from dss.core.mesi.messages import (
     Request,
 )
 from dss.core.mesi.routes import Routes
-from dss.core.mesi.silence import Silence
 from dss.core.mesi.states import STABLE_MAX, IllegalTransition, State
 
 Handler = Callable[["Agent", Line, Any, int], None]
@@ -76,8 +76,8 @@ Handler = Callable[["Agent", Line, Any, int], None]
 def _table() -> dict[tuple[State, type], Handler]:
     """Build the transition table, which maps (line state, event type) to a handler."""
     return {
-        (State.I, Read): Agent._ask_shared,
-        (State.I, Write): Agent._ask_exclusive,
+        (State.I, Read): Agent._request_shared,
+        (State.I, Write): Agent._request_exclusive,
         (State.I, Invalidate): Agent._invalidated,
         (State.I, Downgrade): Agent._downgraded,
         **{
@@ -85,7 +85,7 @@ def _table() -> dict[tuple[State, type], Handler]:
             for state in (State.S, State.E, State.M)
             for event, handler in (
                 (Read, Agent._hit),
-                (Write, Agent._ask_exclusive),
+                (Write, Agent._request_exclusive),
                 (Invalidate, Agent._invalidated),
                 (Downgrade, Agent._downgraded),
             )
@@ -107,14 +107,16 @@ def _table() -> dict[tuple[State, type], Handler]:
 
 RENEWALS_OPEN_MAX: Final = 8
 RETRY_AFTER_MS: Final = 200
-CLAIM_ENDED: Final = "the claim has ended, and nothing was stored: load the value again"
+LOAD_LEASE_ENDED: Final = (
+    "the claim is no longer valid, so nothing was stored: load the value again"
+)
 BUSY_KEY: Final = (
     "too many requests wait for this key, which are served one by one: send fewer at once, or "
     "spread them over several keys"
 )
-WAITED_BEHIND: Final = (
-    "it waited too long behind earlier requests for this key, and nothing was done: its home is "
-    "slow or away (dss status), or there are too many of them at once. Repeat it"
+QUEUE_TIMEOUT: Final = (
+    "the request timed out behind earlier requests for this key and was not executed: the key's "
+    "home node is slow or down (see dss status), or the key is overloaded. Retry the request"
 )
 
 
@@ -141,9 +143,9 @@ class Agent:
         lease_ms: int,
         capacity_bytes: int,
         epoch: int,
-        story: deque[str],
-        strangers_until_ms: int = 0,
-        heirs_ms: int = 0,
+        trace: deque[str],
+        discovery_until_ms: int = 0,
+        failover_wait_ms: int = 0,
     ) -> None:
         self.me = me
         self.boot = boot
@@ -151,22 +153,22 @@ class Agent:
         self.counters = Counters()
         self._home_of = home_of
         self.lease_ms = lease_ms
-        self._heirs_ms = heirs_ms
-        self._silence = Silence(lease_ms)
+        self._failover_wait_ms = failover_wait_ms
+        self._detector = FailureDetector(lease_ms)
         self._lines: dict[str, Line] = {}
         self._sieve = Sieve(capacity_bytes)
-        self.kept: Container[str] = ()
+        self.pinned: Container[str] = ()
         """The keys that must not be evicted, because clients hold them in near caches."""
-        self.routes = Routes(me, boot, strangers_until_ms)
-        self._parked: dict[str, Parked] = {}
+        self.routes = Routes(me, boot, discovery_until_ms)
+        self._parked: dict[str, ParkedRequest] = {}
         """The requests that wait for a node to serve their key, by key, in deadline order."""
-        self._keeps_copies = True
-        self._parks = True
-        self._leases = Leases(me, lease_ms, self.counters, story)
-        self._pending: dict[int, Pending] = {}
+        self._caching_enabled = True
+        self._parking_enabled = True
+        self._leases = Leases(me, lease_ms, self.counters, trace)
+        self._pending: dict[int, PendingRequest] = {}
         self._renewals: dict[int, tuple[str, int]] = {}
         self._next_request = 1
-        self._story = story
+        self._trace = trace
         self._out: list[Effect] = []
 
     # --- queries and controls for the driver ------------------------------------------------
@@ -190,7 +192,7 @@ class Agent:
         line = self._lines.get(key)
         if line is None:
             return State.I, 0, 0
-        if 0 < line.state <= STABLE_MAX and self._is_dead(line, now_ms):
+        if 0 < line.state <= STABLE_MAX and self._is_expired(line, now_ms):
             return State.I, 0, 0
         left = max(0, line.lease.end_ms - now_ms) if line.state <= STABLE_MAX else 0
         return line.state, line.version, left
@@ -219,10 +221,10 @@ class Agent:
         self._lines.clear()
         self._pending.clear()
         self._parked.clear()
-        self._silence.clear()
+        self._detector.clear()
         self._leases.by_home.clear()
 
-    def end_own_copies(self) -> None:
+    def expire_own_copies(self) -> None:
         """Expire the copies of this node's own keys, because another process now serves them."""
         self._leases.end(self.me)
 
@@ -233,23 +235,23 @@ class Agent:
     def peek(self, key: str, now_ms: int) -> Line | None:
         """Return the key's line if it is readable, without counting a hit or marking it used."""
         line = self._lines.get(key)
-        if line is None or not 0 < line.state <= STABLE_MAX or self._is_dead(line, now_ms):
+        if line is None or not 0 < line.state <= STABLE_MAX or self._is_expired(line, now_ms):
             return None
         return line
 
-    def readable(self, key: str, now_ms: int) -> int:
+    def readable_txn(self, key: str, now_ms: int) -> int:
         """Return the id of the transaction that granted the key's copy, or 0 if unreadable."""
         line = self.peek(key, now_ms)
         return 0 if line is None else line.txn
 
-    def on_tenure(self, until_ms: int, now_ms: int) -> None:
+    def on_ownership_lease(self, until_ms: int, now_ms: int) -> None:
         """Keep the copies of this node's own keys readable until its ownership lease expires."""
         self._leases.own_until_ms = until_ms
         self._leases.extend(self.me, now_ms, now_ms)
 
-    def stop_keeping(self) -> None:
+    def stop_caching(self) -> None:
         """Expire all copies and keep no new ones, because this node is shutting down."""
-        self._keeps_copies = False
+        self._caching_enabled = False
         for home in list(self._leases.by_home):
             self._leases.end(home)
 
@@ -259,7 +261,7 @@ class Agent:
         When the node list changes, the new homes start only after this core has closed, so a parked
         request would wait in vain.
         """
-        self._parks = False
+        self._parking_enabled = False
         for key in list(self._parked):
             self._unpark(key, now_ms)
 
@@ -274,19 +276,19 @@ class Agent:
         line = self._lines.get(op.key)
         if line is None:
             line = self._lines[op.key] = Line(op.key)
-        elif 0 < line.state <= STABLE_MAX and self._is_dead(line, now_ms):
+        elif 0 < line.state <= STABLE_MAX and self._is_expired(line, now_ms):
             self._drop(line, State.I)
-        self._begin(line, Asking(op, now_ms), now_ms)
+        self._begin(line, RequestBatch(op, now_ms), now_ms)
 
     def on_message(self, event: Receive, now_ms: int) -> None:
         """Handle a Grant, Refuse, Invalidate, Downgrade or LeaseGrant. Drop it if it is stale."""
         message: Any = event.message
         if message.epoch != self.epoch or message.home_boot != self.routes.boots.get(event.peer):
             return
-        was_silent = event.peer in self._silence
-        self._silence.heard(event.peer, now_ms)
-        if was_silent:
-            self._have_news(event.peer, now_ms)
+        was_suspected = event.peer in self._detector
+        self._detector.on_message(event.peer, now_ms)
+        if was_suspected:
+            self._retry_parked(event.peer, now_ms)
         if type(message) is LeaseGrant:
             if message.boot == self.boot:
                 self._renewed(event.peer, message, now_ms)
@@ -294,8 +296,8 @@ class Agent:
         line = self._lines.get(message.key)
         if type(message) in (Grant, Refuse):
             # Request ids restart in each process, so ignore responses meant for an earlier process.
-            mine = message.boot == self.boot
-            pending = self._pending.get(message.request) if mine else None
+            is_current_boot = message.boot == self.boot
+            pending = self._pending.get(message.request) if is_current_boot else None
             if pending is None or line is None or line.pending is not pending:
                 self._decline(event.peer, message, line)
                 return
@@ -303,7 +305,7 @@ class Agent:
             line = Line(message.key)  # a temporary line in state I, used only to reply
             self._handle(line, message, now_ms)
             return
-        if 0 < line.state <= STABLE_MAX and self._is_dead(line, now_ms):
+        if 0 < line.state <= STABLE_MAX and self._is_expired(line, now_ms):
             self._drop(line, State.I)
         self._handle(line, message, now_ms)
 
@@ -316,43 +318,43 @@ class Agent:
             self._leases.end(event.peer)
             self._fail_pending(event.peer, f"{event.peer} restarted", now_ms)
         self.routes.on_link_up(event)
-        self._silence.met(event.peer)
-        self._have_news(event.peer, now_ms)
+        self._detector.on_link_up(event.peer)
+        self._retry_parked(event.peer, now_ms)
 
     def on_link_down(self, event: LinkDown, now_ms: int) -> None:
         """Fail or reroute the requests pending at the peer. Copies last until their lease ends."""
-        if not self.routes.is_older(event.peer):
-            self.routes.expect_heir(event.peer, now_ms + self._heirs_ms)
+        if not self.routes.is_legacy(event.peer):
+            self.routes.expect_failover(event.peer, now_ms + self._failover_wait_ms)
         self._fail_pending(event.peer, f"no link to {event.peer}", now_ms)
 
-    def on_lease_of(self, home: str, lease_ms: int) -> None:
+    def on_lease_length(self, home: str, lease_ms: int) -> None:
         """Record the home's lease length. The home stops invalidating a copy after that time."""
-        self._leases.on_length_of(home, lease_ms)
+        self._leases.set_length(home, lease_ms)
 
     def on_leaving(self, home: str) -> None:
         """Expire the copies from a home that is shutting down, and keep no new ones from it."""
         self.routes.on_leaving(home)
         self._leases.end(home)
 
-    def on_gone(self, home: str, home_boot: str) -> None:
+    def on_home_failed(self, home: str, home_boot: str) -> None:
         """Expire the copies granted by a failed process of `home`, and keep no new ones."""
         if self.routes.boots.get(home) == home_boot:
             self.on_leaving(home)
 
-    def on_stands_in(self, home: str, home_boot: str, node: str, now_ms: int) -> bool:
+    def on_failover(self, home: str, home_boot: str, node: str, now_ms: int) -> bool:
         """Route the keys of `home` to `node`, which has replaced the process `home_boot`.
 
         Return False if the announcement is stale and was ignored.
         """
-        if not self.routes.on_stands_in(home, home_boot, node):
+        if not self.routes.on_failover(home, home_boot, node):
             return False
-        self._have_news(home, now_ms)
+        self._retry_parked(home, now_ms)
         return True
 
-    def on_serves(self, home: str, now_ms: int) -> None:
+    def on_serving(self, home: str, now_ms: int) -> None:
         """Route the keys of `home` back to that home, and retry the requests parked for it."""
-        self.routes.on_serves(home)
-        self._have_news(home, now_ms)
+        self.routes.on_serving(home)
+        self._retry_parked(home, now_ms)
 
     def on_tick(self, now_ms: int) -> None:
         """Renew leases that are in use, probe silent homes, and time out overdue requests."""
@@ -360,20 +362,20 @@ class Agent:
             lease = self._leases.at(home, now_ms)
             if lease.lines and lease.renew_at_ms <= now_ms and lease.end_ms < FOREVER_MS:
                 self._renew(home, lease, now_ms)
-        for node in self._silence.due(now_ms):
-            if not self._silence.is_asked(node):
+        for node in self._detector.due(now_ms):
+            if not self._detector.is_probed(node):
                 self._probe(node, now_ms)
                 continue
-            if not self.routes.is_older(node):
-                self.routes.expect_heir(node, now_ms + self._heirs_ms)
-            for pending in self._silence.give_up(node):
-                self._close(self._lines[pending.key])
-                self._resume(self._lines[pending.key], pending.asking, now_ms)
+            if not self.routes.is_legacy(node):
+                self.routes.expect_failover(node, now_ms + self._failover_wait_ms)
+            for pending in self._detector.suspect(node):
+                self._close_request(self._lines[pending.key])
+                self._resume(self._lines[pending.key], pending.batch, now_ms)
         while self._pending:
             pending = next(iter(self._pending.values()))
             if pending.deadline_ms > now_ms:
                 break
-            self._fail(pending, f"{pending.node} has not answered in time", now_ms)
+            self._fail(pending, f"the request to {pending.node} timed out", now_ms)
         while self._parked:
             key, parked = next(iter(self._parked.items()))
             if parked.until_ms > now_ms:
@@ -382,7 +384,7 @@ class Agent:
 
     def next_deadline_ms(self) -> int:
         """Return the next time at which `on_tick` has work to do."""
-        due = self._silence.due_ms()
+        due = self._detector.due_ms()
         for lease in self._leases.by_home.values():
             if lease.lines and lease.end_ms < FOREVER_MS:
                 due = min(due, lease.renew_at_ms)
@@ -411,20 +413,20 @@ class Agent:
                 f"{self.me}'s copy of {line.key!r}",
                 line.state.name,
                 type(event).__name__,
-                self._story,
+                self._trace,
             )
         handler(self, line, event, now_ms)
 
-    def _begin(self, line: Line, asking: Asking, now_ms: int) -> None:
-        TABLE[(line.state, type(asking.op))](self, line, asking, now_ms)
+    def _begin(self, line: Line, batch: RequestBatch, now_ms: int) -> None:
+        TABLE[(line.state, type(batch.op))](self, line, batch, now_ms)
 
-    def _hit(self, line: Line, asking: Asking, now_ms: int) -> None:
+    def _hit(self, line: Line, batch: RequestBatch, now_ms: int) -> None:
         line.visited = True
-        self.counters.hits += len(asking.refs)
+        self.counters.hits += len(batch.refs)
         left = line.ttl_left_ms(now_ms)
-        for ref in asking.refs:
+        for ref in batch.refs:
             self._out.append(
-                Answer(
+                CacheResult(
                     ref,
                     200,
                     "",
@@ -436,34 +438,34 @@ class Agent:
                 )
             )
 
-    def _ask_shared(self, line: Line, asking: Asking, now_ms: int) -> None:
+    def _request_shared(self, line: Line, batch: RequestBatch, now_ms: int) -> None:
         """Send a read miss to the home: I -> I_S."""
-        self.counters.misses += len(asking.refs)
-        asking.since_ms = now_ms
-        self._ask(line, State.I_S, asking, now_ms)
+        self.counters.misses += len(batch.refs)
+        batch.since_ms = now_ms
+        self._send_request(line, State.I_S, batch, now_ms)
 
-    def _ask_exclusive(self, line: Line, asking: Asking, now_ms: int) -> None:
+    def _request_exclusive(self, line: Line, batch: RequestBatch, now_ms: int) -> None:
         """Send a write to the home: I -> I_M, or S, E, M -> S_M."""
-        self.counters.writes += len(asking.refs)
-        asking.since_ms = now_ms
-        line.before = line.state
-        self._ask(line, State.I_M if line.state is State.I else State.S_M, asking, now_ms)
+        self.counters.writes += len(batch.refs)
+        batch.since_ms = now_ms
+        line.previous_state = line.state
+        self._send_request(line, State.I_M if line.state is State.I else State.S_M, batch, now_ms)
 
-    def _wait(self, line: Line, asking: Asking, now_ms: int) -> None:
-        op, waiting = asking.op, line.waiting
+    def _wait(self, line: Line, batch: RequestBatch, now_ms: int) -> None:
+        op, waiting = batch.op, line.waiting
         if waiting is None:
             waiting = line.waiting = deque()
-        joins = waiting and (type(op) is Read or not self._home_is_older(line.key))
-        if joins and waiting[-1].join(op, now_ms):
+        joins = waiting and (type(op) is Read or not self._home_is_legacy(line.key))
+        if joins and waiting[-1].try_add(op, now_ms):
             return
         if len(waiting) < limits.CACHE_LINE_QUEUE_MAX:
-            waiting.append(asking)
+            waiting.append(batch)
         else:
-            self._refuse_busy(line, asking, BUSY_KEY)
+            self._refuse_busy(line, batch, BUSY_KEY)
 
     def _granted(self, line: Line, grant: Grant, now_ms: int) -> None:
         """Complete the pending request: I_S, I_M, S_M -> S, E, M, or I if no copy may be kept."""
-        pending = self._close(line)
+        pending = self._close_request(line)
         keep = grant.state != State.I and self._may_keep(pending, grant, now_ms)
         if line.state is State.S_M:
             self._drop(line, State.I)
@@ -475,9 +477,9 @@ class Agent:
                 pending.node, GrantAck(line.key, self.epoch, grant.home_boot, grant.txn, keep)
             )
         left = grant.ttl_left_ms and max(1, pending.sent_ms + grant.ttl_left_ms - now_ms)
-        self._out += pending.asking.answers(grant, left)
+        self._out += pending.batch.results(grant, left)
         self._drain(line, now_ms)
-        self._make_room(now_ms)
+        self._evict_to_fit(now_ms)
 
     def _refused(self, line: Line, refuse: Refuse, now_ms: int) -> None:
         """Fail the pending request, or resend it if the home asks for a retry.
@@ -485,23 +487,23 @@ class Agent:
         The line moves to I. After a 412 or 422 the value is unchanged, so a line in S_M returns to
         its previous state instead.
         """
-        pending = self._close(line)
-        waited_ms = now_ms - pending.asking.since_ms
-        if refuse.ask_again and self._parks and waited_ms < limits.CACHE_HAND_OVER_MS:
-            self._ask_again(line, pending, now_ms)
+        pending = self._close_request(line)
+        waited_ms = now_ms - pending.batch.since_ms
+        if refuse.should_retry and self._parking_enabled and waited_ms < limits.CACHE_HAND_OVER_MS:
+            self._redirect(line, pending, now_ms)
             return
         if line.state is State.S_M:
-            if refuse.status in (412, 422) and not self._is_dead(line, now_ms):
-                line.state = line.before
+            if refuse.status in (412, 422) and not self._is_expired(line, now_ms):
+                line.state = line.previous_state
             else:
                 self._drop(line, State.I)
         line.state = line.state if line.state <= STABLE_MAX else State.I
-        if refuse.status == 422 and len(pending.asking.refs) > 1:
-            line.waiting = deque((*pending.asking.apart(now_ms), *(line.waiting or ())))
+        if refuse.status == 422 and len(pending.batch.refs) > 1:
+            line.waiting = deque((*pending.batch.split(now_ms), *(line.waiting or ())))
             self._drain(line, now_ms)
             return
         self._refuse(
-            pending.asking.refs,
+            pending.batch.refs,
             refuse.status,
             refuse.code,
             refuse.message,
@@ -530,7 +532,7 @@ class Agent:
         version, value, kind = 0, b"", ""
         if line.state in (State.S, State.E, State.M, State.S_M) and line.txn < message.txn:
             if line.state is State.S_M:
-                line.before = State.S
+                line.previous_state = State.S
             else:
                 line.state = State.S
             version, value, kind = line.version, line.value, line.content_type
@@ -544,32 +546,36 @@ class Agent:
 
     # --- requests ---------------------------------------------------------------------------
 
-    def _ask(self, line: Line, state: State, asking: Asking, now_ms: int) -> None:
+    def _send_request(self, line: Line, state: State, batch: RequestBatch, now_ms: int) -> None:
         """Send the batch to the node that serves the key, or else park or refuse the batch."""
-        op, refs = asking.op, asking.refs
+        op, refs = batch.op, batch.refs
         if len(self._pending) + len(self._parked) >= limits.CACHE_PENDING_MAX:
-            self._refuse(refs, 429, "overloaded", "too many cache requests are open here")
+            self._refuse(refs, 429, "overloaded", "this node has too many pending cache requests")
             self._forget_if_idle(line)
             return
         home = self._home_of(line.key)
         node = self.routes.node_of(home)
-        why = ""
+        reason = ""
         if not self.routes.reachable.get(node):
-            why = f"its home {home} is not reachable"
-        elif node in self._silence and (type(op) is Read or self._may_wait(home, now_ms)):
-            self._probe_silent(node, now_ms)
-            why = f"its home {node} is silent"
-        if why and self._may_wait(home, now_ms):
+            reason = f"its home {home} is not reachable"
+        elif node in self._detector and (type(op) is Read or self._may_park(home, now_ms)):
+            self._probe_if_due(node, now_ms)
+            reason = f"its home {node} is not responding"
+        if reason and self._may_park(home, now_ms):
             line.state = state
-            self._without_copy(line)
-            self._park(line, asking, now_ms)
+            self._drop_retained_copy(line)
+            self._park(line, batch, now_ms)
             return
-        if why:
-            why = f"cache key {line.key!r}: {why}"
-            self._refuse(refs, 503, "home_unavailable", why, retry_after_ms=RETRY_AFTER_MS)
+        if reason:
+            reason = f"cache key {line.key!r}: {reason}"
+            self._refuse(refs, 503, "home_unavailable", reason, retry_after_ms=RETRY_AFTER_MS)
             self._forget_if_idle(line)
             return
-        if type(op) is Write and self.routes.is_older(node) and self._refuse_older(op, refs):
+        if (
+            type(op) is Write
+            and self.routes.is_legacy(node)
+            and self._refuse_if_unsupported(op, refs)
+        ):
             self._forget_if_idle(line)
             return
         request = self._next_request
@@ -588,7 +594,7 @@ class Agent:
                 op.if_match,
                 op.if_none_match,
                 op.delta,
-                op.keep_end,
+                op.keep_ttl,
                 op.claim,
                 len(refs),
             )
@@ -596,139 +602,139 @@ class Agent:
             message = GetShared(*common)
         lease = self._leases.at(node, now_ms)
         held = lease if now_ms < lease.end_ms else None
-        pending = Pending(line.key, node, message, asking, now_ms, held)
+        pending = PendingRequest(line.key, node, message, batch, now_ms, held)
         line.state = state
         line.pending = pending
         self._pending[request] = pending
         if node != self.me and type(message) is GetShared:
-            self._silence.waits(pending)
+            self._detector.add_read(pending)
         self._send(node, message)
 
-    def _ask_again(self, line: Line, pending: Pending, now_ms: int) -> None:
+    def _redirect(self, line: Line, pending: PendingRequest, now_ms: int) -> None:
         """Resend a request that had no effect, or park it until another node serves the key."""
-        line.state = self._without_copy(line)
+        line.state = self._drop_retained_copy(line)
         if self.routes.on_refused(self._home_of(line.key), pending.node):
-            self._resume(line, pending.asking, now_ms)
+            self._resume(line, pending.batch, now_ms)
         else:
-            self._park(line, pending.asking, now_ms)
+            self._park(line, pending.batch, now_ms)
 
-    def _may_wait(self, home: str, now_ms: int) -> bool:
+    def _may_park(self, home: str, now_ms: int) -> bool:
         """Return True if a node may soon serve the home's keys and the request can be parked.
 
         Parked requests may use only half of the pending limit, so that one failed home cannot
         starve the requests for other homes.
         """
-        room = len(self._parked) < limits.CACHE_PENDING_MAX // 2
-        return self._parks and room and self.routes.may_come(home, now_ms)
+        has_capacity = len(self._parked) < limits.CACHE_PENDING_MAX // 2
+        return self._parking_enabled and has_capacity and self.routes.is_expected(home, now_ms)
 
-    def _park(self, line: Line, asking: Asking, now_ms: int) -> None:
+    def _park(self, line: Line, batch: RequestBatch, now_ms: int) -> None:
         until_ms = now_ms + limits.CACHE_HAND_OVER_MS
-        self._parked[line.key] = Parked(asking, self._home_of(line.key), until_ms)
+        self._parked[line.key] = ParkedRequest(batch, self._home_of(line.key), until_ms)
 
     def _unpark(self, key: str, now_ms: int) -> None:
-        self._resume(self._lines[key], self._parked.pop(key).asking, now_ms)
+        self._resume(self._lines[key], self._parked.pop(key).batch, now_ms)
 
-    def _resume(self, line: Line, asking: Asking, now_ms: int) -> None:
-        state = self._without_copy(line)
+    def _resume(self, line: Line, batch: RequestBatch, now_ms: int) -> None:
+        state = self._drop_retained_copy(line)
         line.state = State.I
-        if now_ms - asking.since_ms < limits.CACHE_REQUEST_MS + self._heirs_ms:
-            self._ask(line, state, asking, now_ms)
+        if now_ms - batch.since_ms < limits.CACHE_REQUEST_MS + self._failover_wait_ms:
+            self._send_request(line, state, batch, now_ms)
         else:  # rerouted for too long, for example because the link is flapping
-            why = f"cache key {line.key!r}: its home {self._home_of(line.key)} has not answered"
-            self._refuse(asking.refs, 503, "home_unavailable", why, retry_after_ms=RETRY_AFTER_MS)
+            reason = f"cache key {line.key!r}: its home {self._home_of(line.key)} did not respond"
+            self._refuse(batch.refs, 503, "home_unavailable", reason, retry_after_ms=RETRY_AFTER_MS)
         self._drain(line, now_ms)
 
-    def _have_news(self, home: str, now_ms: int) -> None:
+    def _retry_parked(self, home: str, now_ms: int) -> None:
         """Retry the requests that are parked for `home`, after its route has changed."""
         for key in [key for key, parked in self._parked.items() if parked.home == home]:
             self._unpark(key, now_ms)
 
-    def _close(self, line: Line) -> Pending:
+    def _close_request(self, line: Line) -> PendingRequest:
         pending = line.pending
         assert pending is not None, (line.key, line.state)
         del self._pending[pending.message.request]
-        self._silence.waits_no_more(pending)
+        self._detector.remove_read(pending)
         line.pending = None
         return pending
 
-    def _fail(self, pending: Pending, why: str, now_ms: int) -> None:
+    def _fail(self, pending: PendingRequest, reason: str, now_ms: int) -> None:
         """Stop waiting for a response. Fail a read with 503, and a write with 504.
 
         A write's outcome is unknown, because the home may still execute it.
         """
         line = self._lines[pending.key]
-        self._close(line)
+        self._close_request(line)
         if line.state is State.S_M:
             self._drop(line, State.I)
         line.state = State.I
         if type(pending.message) is GetExclusive:
             self._refuse(
-                pending.asking.refs,
+                pending.batch.refs,
                 504,
                 "indeterminate",
-                f"cache key {pending.key!r}: {why}; the write may or may not have happened",
+                f"cache key {pending.key!r}: {reason}; the write may or may not have happened",
             )
         else:
             self._refuse(
-                pending.asking.refs,
+                pending.batch.refs,
                 503,
                 "home_unavailable",
-                f"cache key {pending.key!r}: {why}",
+                f"cache key {pending.key!r}: {reason}",
                 retry_after_ms=RETRY_AFTER_MS,
             )
         self._drain(line, now_ms)
 
-    def _fail_pending(self, node: str, why: str, now_ms: int) -> None:
+    def _fail_pending(self, node: str, reason: str, now_ms: int) -> None:
         # Mark the node unreachable first, so that operations queued behind these are not sent.
         self.routes.on_lost(node)
         for pending in [p for p in self._pending.values() if p.node == node]:
             other = self.routes.node_of(self._home_of(pending.key))
-            moved = other != node or self.routes.may_come(node, now_ms)
+            moved = other != node or self.routes.is_expected(node, now_ms)
             if moved and type(pending.message) is GetShared:
                 line = self._lines[pending.key]
-                self._close(line)
-                self._resume(line, pending.asking, now_ms)
+                self._close_request(line)
+                self._resume(line, pending.batch, now_ms)
             else:
-                self._fail(pending, why, now_ms)
+                self._fail(pending, reason, now_ms)
 
     def _probe(self, home: str, now_ms: int) -> None:
-        self._silence.asked(home, now_ms)
+        self._detector.on_probe_sent(home, now_ms)
         self._renew(home, self._leases.at(home, now_ms), now_ms)
 
-    def _probe_silent(self, node: str, now_ms: int) -> None:
-        if self._silence.may_ask(node, now_ms):
+    def _probe_if_due(self, node: str, now_ms: int) -> None:
+        if self._detector.may_probe(node, now_ms):
             self._probe(node, now_ms)
 
-    def _home_is_older(self, key: str) -> bool:
-        return self.routes.is_older(self.routes.node_of(self._home_of(key)))
+    def _home_is_legacy(self, key: str) -> bool:
+        return self.routes.is_legacy(self.routes.node_of(self._home_of(key)))
 
-    def _refuse_older(self, op: Write, refs: list[int]) -> bool:
+    def _refuse_if_unsupported(self, op: Write, refs: list[int]) -> bool:
         """Refuse a write that a legacy home would misinterpret. Return True if it was refused."""
-        what = unknown_to_older(op)
+        feature = unsupported_by_legacy(op)
         key = f"cache key {op.key!r}"
         if len(refs) > 1:  # combined before a legacy process became the home
-            why = "its home has changed, and nothing was done"
-            self._refuse(refs, 503, "home_unavailable", f"{key}: {why}", retry_after_ms=1)
+            reason = "its home node changed, so nothing was written: retry the request"
+            self._refuse(refs, 503, "home_unavailable", f"{key}: {reason}", retry_after_ms=1)
         elif op.claim:
-            self._refuse(refs, 412, "claim_ended", f"{key}: {CLAIM_ENDED}")
-        elif what:
-            why = f"a cache node of an older release does not know {what}"
-            text = f"{key}: {why}: nothing was done; upgrade all nodes first"
+            self._refuse(refs, 412, "claim_ended", f"{key}: {LOAD_LEASE_ENDED}")
+        elif feature:
+            reason = f"a cache node of an older release does not support {feature}"
+            text = f"{key}: {reason}: nothing was done; upgrade all nodes first"
             self._refuse(refs, 409, "feature_level", text)
-        return bool(len(refs) > 1 or op.claim or what)
+        return bool(len(refs) > 1 or op.claim or feature)
 
-    def _refuse_busy(self, line: Line, asking: Asking, cause: str) -> None:
-        why = f"cache key {line.key!r}: {cause}"
-        self._refuse(asking.refs, 429, "overloaded", why, retry_after_ms=RETRY_AFTER_MS)
+    def _refuse_busy(self, line: Line, batch: RequestBatch, cause: str) -> None:
+        reason = f"cache key {line.key!r}: {cause}"
+        self._refuse(batch.refs, 429, "overloaded", reason, retry_after_ms=RETRY_AFTER_MS)
 
     def _drain(self, line: Line, now_ms: int) -> None:
         """Process the line's queued operations, until one of them has to wait for the home."""
         while line.waiting and line.state <= STABLE_MAX:
-            asking = line.waiting.popleft()
-            if asking.since_ms + limits.CACHE_REQUEST_MS <= now_ms:
-                self._refuse_busy(line, asking, WAITED_BEHIND)
+            batch = line.waiting.popleft()
+            if batch.since_ms + limits.CACHE_REQUEST_MS <= now_ms:
+                self._refuse_busy(line, batch, QUEUE_TIMEOUT)
             else:
-                self._begin(line, asking, now_ms)
+                self._begin(line, batch, now_ms)
         line.waiting = line.waiting or None
         self._forget_if_idle(line)
 
@@ -754,7 +760,7 @@ class Agent:
     ) -> None:
         for ref in refs:
             self._out.append(
-                Answer(ref, status, code, message, version, retry_after_ms=retry_after_ms)
+                CacheResult(ref, status, code, message, version, retry_after_ms=retry_after_ms)
             )
 
     def emit(self, effect: Effect) -> None:
@@ -765,13 +771,13 @@ class Agent:
 
     # --- leases -----------------------------------------------------------------------------
 
-    def _is_dead(self, line: Line, now_ms: int) -> bool:
+    def _is_expired(self, line: Line, now_ms: int) -> bool:
         return now_ms >= line.lease.end_ms or now_ms >= line.expires_ms
 
-    def _may_keep(self, pending: Pending, grant: Grant, now_ms: int) -> bool:
+    def _may_keep(self, pending: PendingRequest, grant: Grant, now_ms: int) -> bool:
         if pending.voided_by > grant.txn:
             return False
-        if not self._keeps_copies or self.routes.has_left(pending.node):
+        if not self._caching_enabled or self.routes.has_left(pending.node):
             return False
         lease = self._leases.extend(pending.node, pending.sent_ms, now_ms)
         unbroken = lease is pending.lease  # held without a gap since the request was sent
@@ -803,7 +809,7 @@ class Agent:
 
     # --- lines ------------------------------------------------------------------------------
 
-    def _install(self, line: Line, grant: Grant, pending: Pending, now_ms: int) -> None:
+    def _install(self, line: Line, grant: Grant, pending: PendingRequest, now_ms: int) -> None:
         message = pending.message
         written = type(message) is GetExclusive and message.op == PUT
         line.state = State(grant.state)
@@ -814,12 +820,16 @@ class Agent:
         line.version = grant.version
         line.txn = grant.txn
         line.loading_until_ms = 0
-        left_ms = grant.ttl_left_ms if pending.node == self.me else here_ms(grant.ttl_left_ms)
+        left_ms = (
+            grant.ttl_left_ms if pending.node == self.me else less_margin_ms(grant.ttl_left_ms)
+        )
         line.expires_ms = pending.sent_ms + left_ms if grant.ttl_left_ms else FOREVER_MS
         line.lease = self._leases.by_home[pending.node]
         line.lease.lines += 1
-        texts = len(line.value) + len(line.content_type) + 2 * len(line.key)  # one is at its home
-        self._sieve.add(line, texts + limits.CACHE_LINE_OVERHEAD_BYTES)
+        payload_bytes = (
+            len(line.value) + len(line.content_type) + 2 * len(line.key)
+        )  # one is at its home
+        self._sieve.add(line, payload_bytes + limits.CACHE_LINE_OVERHEAD_BYTES)
 
     def _drop(self, line: Line, state: State) -> None:
         """Discard the line's value and move the line to `state`."""
@@ -830,7 +840,7 @@ class Agent:
         line.version = 0
         line.state = state
 
-    def _without_copy(self, line: Line) -> State:
+    def _drop_retained_copy(self, line: Line) -> State:
         """Drop the old copy that a line in S_M retains, and return the line's resulting state."""
         if line.state is State.S_M:
             self._drop(line, State.I_M)
@@ -840,22 +850,22 @@ class Agent:
         if line.state is State.I and line.pending is None and not line.waiting:
             self._lines.pop(line.key, None)
 
-    def _make_room(self, now_ms: int) -> None:
+    def _evict_to_fit(self, now_ms: int) -> None:
         while True:
-            victim = self._sieve.victim(self._may_go)
+            victim = self._sieve.victim(self._is_evictable)
             if victim is None:
                 return
             assert type(victim) is Line
             home, txn = self._home_of(victim.key), victim.txn
-            alive = not self._is_dead(victim, now_ms)
+            alive = not self._is_expired(victim, now_ms)
             self._drop(victim, State.I)
             self._forget_if_idle(victim)
             self.counters.evictions += 1
             if alive and self.routes.reachable.get(home):
                 self._send(home, Evict(victim.key, self.epoch, self.routes.boots[home], txn))
 
-    def _may_go(self, link: Link) -> bool:
-        return type(link) is Line and 0 < link.state <= STABLE_MAX and link.key not in self.kept
+    def _is_evictable(self, link: Link) -> bool:
+        return type(link) is Line and 0 < link.state <= STABLE_MAX and link.key not in self.pinned
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the lines, eviction queue and requests are inconsistent."""
@@ -864,8 +874,8 @@ class Agent:
             has_data = line.state in (State.S, State.E, State.M, State.S_M)
             held += line.size
             assert has_data == (line.size > 0), (line.key, line.state, line.size)
-            asks = line.pending is not None or line.key in self._parked
-            assert asks == (line.state > STABLE_MAX), (line.key, line.state)
+            is_requesting = line.pending is not None or line.key in self._parked
+            assert is_requesting == (line.state > STABLE_MAX), (line.key, line.state)
             assert line.state is not State.I or line.waiting, line.key
             assert line.state in (State.I_S, State.I_M) or line.key not in self._parked, line.key
             if line.pending is not None:

@@ -18,7 +18,7 @@ from typing import Final
 from dss.core.mesi.agent import Agent
 from dss.core.mesi.directory import Directory
 from dss.core.mesi.effects import Effect, Send
-from dss.core.mesi.messages import Copies, CopiesUnknown, Invalidate
+from dss.core.mesi.messages import AuditReply, AuditRequest, Invalidate
 
 AUDIT_MS: Final = 10_000
 COPIES_MAX: Final = 100
@@ -59,28 +59,28 @@ class Audit:
         found = list(islice(agent.keys(), self._next, self._next + COPIES_MAX))
         self._next = self._next + COPIES_MAX if len(found) == COPIES_MAX else 0
         for key in found:
-            txn = agent.readable(key, now_ms)
+            txn = agent.readable_txn(key, now_ms)
             home = self._home_of(key)
-            if txn and agent.routes.reachable.get(home) and not agent.routes.is_older(home):
+            if txn and agent.routes.reachable.get(home) and not agent.routes.is_legacy(home):
                 by_home.setdefault(home, []).append((key, txn))
         for home, copies in by_home.items():
             boot = agent.routes.boots[home]
-            self._out.append(Send(home, Copies(agent.epoch, boot, tuple(copies))))
+            self._out.append(Send(home, AuditRequest(agent.epoch, boot, tuple(copies))))
 
-    def on_copies(self, peer: str, message: Copies) -> None:
+    def on_copies(self, peer: str, message: AuditRequest) -> None:
         """Reply to `peer` with the sampled copies that this home's directory does not list."""
         own = self._own
         if message.home_boot != own.boot or own.withdrawn:
             return
         unknown = tuple(copy for copy in message.copies if not own.knows_copy(peer, *copy))
         if unknown:
-            self._out.append(Send(peer, CopiesUnknown(own.epoch, own.boot, unknown)))
+            self._out.append(Send(peer, AuditReply(own.epoch, own.boot, unknown)))
 
-    def on_unknown(self, peer: str, message: CopiesUnknown, now_ms: int) -> list[Invalidate]:
+    def on_unknown(self, peer: str, message: AuditReply, now_ms: int) -> list[Invalidate]:
         """Count the reported copies that are still readable, and return an Invalidate for each."""
         agent, boot = self._agent, message.home_boot
         if boot != agent.routes.boots.get(peer):
             return []
-        faults = [copy for copy in message.copies if agent.readable(copy[0], now_ms) == copy[1]]
+        faults = [copy for copy in message.copies if agent.readable_txn(copy[0], now_ms) == copy[1]]
         agent.counters.unknown += len(faults)
         return [Invalidate(key, agent.epoch, boot, txn + 1) for key, txn in faults]

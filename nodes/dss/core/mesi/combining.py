@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from dss.base import limits
 from dss.core.mesi.conditions import INTEGER_MAX
-from dss.core.mesi.effects import Answer, Read, Write
+from dss.core.mesi.effects import CacheResult, Read, Write
 from dss.core.mesi.messages import ANY_VERSION, INCR, PUT, Grant
 
 
-class Asking:
+class RequestBatch:
     """One or more client operations on a key, which the home executes as one request, `op`."""
 
     __slots__ = ("deltas", "op", "refs", "since_ms")
@@ -32,15 +32,15 @@ class Asking:
         self.since_ms = since_ms
         """The time at which the last operation was queued or, later, the batch left the queue."""
 
-    def join(self, op: Read | Write, now_ms: int) -> bool:
+    def try_add(self, op: Read | Write, now_ms: int) -> bool:
         """Append `op` to the batch. Return False if the batch is full or `op` cannot be merged."""
         if len(self.refs) >= limits.CACHE_COMBINED_MAX:
             return False
         if type(op) is Write:
-            joined = _joined(self.op, op)
-            if joined is None:
+            combined = _combine(self.op, op)
+            if combined is None:
                 return False
-            self.op = joined
+            self.op = combined
             if op.op == INCR:
                 self.deltas.append(op.delta)
         elif type(self.op) is not Read:
@@ -49,52 +49,56 @@ class Asking:
         self.since_ms = now_ms
         return True
 
-    def answers(self, grant: Grant, ttl_left_ms: int) -> list[Answer]:
+    def results(self, grant: Grant, ttl_left_ms: int) -> list[CacheResult]:
         """Derive the result of each operation in the batch from the home's single Grant."""
         version, value, kind = grant.version, grant.value, grant.content_type
         refs, reads = self.refs, type(self.op) is Read
         status = 200 if version or reads else 204
-        answers = []
-        for place in range(len(refs) - 1, -1, -1):
-            if not place and grant.created:
+        results = []
+        for index in range(len(refs) - 1, -1, -1):
+            if not index and grant.created:
                 status = 201
-            answers.append(
-                Answer(refs[place], status, "", "", version, value, kind, 0, ttl_left_ms)
+            results.append(
+                CacheResult(refs[index], status, "", "", version, value, kind, 0, ttl_left_ms)
             )
-            if place and not reads:
+            if index and not reads:
                 version -= 1
                 if self.deltas:
-                    value = b"%d" % (int(value) - self.deltas[place])
-        answers.reverse()
-        return answers
+                    value = b"%d" % (int(value) - self.deltas[index])
+        results.reverse()
+        return results
 
-    def apart(self, now_ms: int) -> list[Asking]:
+    def split(self, now_ms: int) -> list[RequestBatch]:
         """Split a batch of increments that was refused, because some of them may succeed alone."""
         op = self.op
         assert type(op) is Write, op
         return [
-            Asking(replace(op, ref=ref, delta=delta), now_ms)
+            RequestBatch(replace(op, ref=ref, delta=delta), now_ms)
             for ref, delta in zip(self.refs, self.deltas, strict=True)
         ]
 
 
-def _joined(before: Read | Write, op: Write) -> Write | None:
+def _combine(before: Read | Write, op: Write) -> Write | None:
     """Return one write with the effect of `before` followed by `op`, or None if there is none."""
-    if type(before) is not Write or before.op != op.op or not (_is_plain(before) and _is_plain(op)):
+    if (
+        type(before) is not Write
+        or before.op != op.op
+        or not (_is_combinable(before) and _is_combinable(op))
+    ):
         return None
     if op.op == PUT:
         return op
     delta = before.delta + op.delta
     fits = (before.delta < 0) == (op.delta < 0) and abs(delta) <= INTEGER_MAX
-    alike = (before.ttl_ms, before.keep_end, before.if_match) == (
+    alike = (before.ttl_ms, before.keep_ttl, before.if_match) == (
         op.ttl_ms,
-        op.keep_end,
+        op.keep_ttl,
         op.if_match,
     )
     return replace(op, delta=delta) if op.op == INCR and fits and alike else None
 
 
-def _is_plain(op: Write) -> bool:
+def _is_combinable(op: Write) -> bool:
     """Return True if the write has no condition that an earlier write of its kind could change."""
     needs_counter = op.op == INCR and op.if_match == (ANY_VERSION,)
     return (op.if_match is None or needs_counter) and op.if_none_match is None and not op.claim

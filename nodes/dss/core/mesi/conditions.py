@@ -12,11 +12,13 @@ INTEGER_MAX: Final = 2**63 - 1
 
 def conditions_hold(message: GetExclusive, version: int) -> bool:
     """Evaluate If-Match and If-None-Match as in RFC 9110 §13.2.2. Version 0 is a missing key."""
-    wanted, unwanted = message.if_match, message.if_none_match
-    if wanted is not None and not (version and (ANY_VERSION in wanted or version in wanted)):
+    if_match, if_none_match = message.if_match, message.if_none_match
+    if if_match is not None and not (version and (ANY_VERSION in if_match or version in if_match)):
         return False
     return not (
-        unwanted is not None and version and (ANY_VERSION in unwanted or version in unwanted)
+        if_none_match is not None
+        and version
+        and (ANY_VERSION in if_none_match or version in if_none_match)
     )
 
 
@@ -25,7 +27,7 @@ def condition_text(version: int) -> str:
     return f"the condition does not hold: {state}"
 
 
-def why_no_sum(record: Record | None, delta: int) -> str:
+def increment_error(record: Record | None, delta: int) -> str:
     """Return the reason that `delta` cannot be added to the value, or "" if it can."""
     if record is None:
         return ""
@@ -46,8 +48,8 @@ def counter_type(stored_type: str) -> str:
     return (plain if is_json else "text/plain; charset=utf-8") + mark + tags
 
 
-def unknown_to_older(op: Write) -> str:
+def unsupported_by_legacy(op: Write) -> str:
     """Name the feature of `op` that a home below feature level 3 lacks, or return "" if none."""
     if op.op == TOUCH:
-        return "how to give a value another end"
-    return "counters that keep their end" if op.keep_end else ""
+        return "setting a new TTL (touch)"
+    return "increments that keep the counter's TTL" if op.keep_ttl else ""

@@ -50,12 +50,10 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from dss.base import limits
-from dss.core.mesi.agent import BUSY_KEY, CLAIM_ENDED, RETRY_AFTER_MS
-from dss.core.mesi.claims import Claims
-from dss.core.mesi.conditions import condition_text, conditions_hold, counter_type, why_no_sum
+from dss.core.mesi.agent import BUSY_KEY, LOAD_LEASE_ENDED, RETRY_AFTER_MS
+from dss.core.mesi.conditions import condition_text, conditions_hold, counter_type, increment_error
 from dss.core.mesi.effects import (
     FOREVER_MS,
-    Claimed,
     DeleteMemory,
     Effect,
     FenceMemory,
@@ -66,10 +64,12 @@ from dss.core.mesi.effects import (
     ReadMemory,
     Receive,
     Send,
+    SlotsAcquired,
     WriteMemory,
 )
-from dss.core.mesi.entries import Entry, Txn, Window
+from dss.core.mesi.entries import DedupWindow, Entry, Txn
 from dss.core.mesi.leases import PeerLeases
+from dss.core.mesi.load_leases import LoadLeaseTable
 from dss.core.mesi.messages import (
     DELETE,
     INCR,
@@ -77,11 +77,11 @@ from dss.core.mesi.messages import (
     TOUCH,
     CacheMessage,
     Downgrade,
-    EndClaim,
+    EndLoadLease,
     Evict,
     FetchReply,
-    GetClaim,
     GetExclusive,
+    GetLoadLease,
     GetShared,
     Grant,
     GrantAck,
@@ -101,7 +101,7 @@ Handler = Callable[["Directory", Entry, Txn, Any, str, int], None]
 def _table() -> dict[tuple[Phase, type], Handler]:
     """Build the transition table, which maps (transaction phase, event type) to a handler."""
     return {
-        (Phase.READING, MemoryRead): Directory._have_record,
+        (Phase.READING, MemoryRead): Directory._record_read,
         (Phase.READING, MemoryFailed): Directory._read_failed,
         (Phase.FETCHING, FetchReply): Directory._fetched,
         (Phase.INVALIDATING, InvalidateAck): Directory._acked,
@@ -115,13 +115,13 @@ def _table() -> dict[tuple[Phase, type], Handler]:
     }
 
 
-ANSWERS: Final[dict[type, type]] = {
+EXPECTED_REPLY: Final[dict[type, type]] = {
     Downgrade: FetchReply,
     Invalidate: InvalidateAck,
     Grant: GrantAck,
 }
 RESOLVE_RETRY_MS: Final = 100
-LOOKED_AT: Final = 4
+SWEEP_ENTRIES: Final = 4
 """The number of entries checked for removal each time an entry is added. At this rate, at most half
 of all entries are obsolete.
 """
@@ -151,8 +151,8 @@ class Directory:
         lease_ms: int,
         started_ms: int,
         epoch: int,
-        story: deque[str],
-        windows: dict[str, Window] | None = None,
+        trace: deque[str],
+        windows: dict[str, DedupWindow] | None = None,
     ) -> None:
         self.me = me
         self.boot = boot
@@ -173,22 +173,22 @@ class Directory:
         self._started_ms = started_ms
         self.serving_from_ms = started_ms + self._leases.length_ms
         self._entries: dict[str, Entry] = {}
-        self._to_look_at: list[str] = []
-        self.windows: dict[str, Window] = {} if windows is None else windows
+        self._sweep_keys: list[str] = []
+        self.windows: dict[str, DedupWindow] = {} if windows is None else windows
         self._leaving: dict[str, None] = {}
         """The peers that are shutting down, which must not be granted copies."""
         self._sequences: dict[int, int] = {}
         self._timed: dict[int, Entry] = {}
         """The transactions that wait for peers or for a retry timer, by transaction id."""
         self._wake_ms = FOREVER_MS
-        self.claimed = False
+        self.slots_acquired = False
         self._draining: Entry | None = None
         self._next_txn = 1
-        self._sure_txn = 0
+        self._first_trusted_txn = 0
         """Transactions with a lower id may have read stale data (see `distrust_entries`)."""
-        self.story = story
+        self.trace = trace
         self._out: list[Effect] = []
-        self.claims = Claims(
+        self.load_leases = LoadLeaseTable(
             epoch,
             boot,
             next_number=lambda key: self._next_version(slot_of(key)),
@@ -199,14 +199,14 @@ class Directory:
 
     # --- queries for the driver -------------------------------------------------------------
 
-    def why_not_serving(self, now_ms: int) -> str:
+    def unavailable_reason(self, now_ms: int) -> str:
         """Return a readable reason why this home cannot serve requests, or "" if it can."""
         if self.withdrawn:
             return self.withdrawn
         if now_ms < self.serving_from_ms:
             left = self.serving_from_ms - now_ms
-            return f"copies granted before the restart may live for {left} ms more"
-        return "" if self.claimed else "main memory has not been reached yet"
+            return f"waiting {left} ms for the copies granted before the restart to expire"
+        return "" if self.slots_acquired else "the backing store has not been reached yet"
 
     def view(self, key: str, now_ms: int) -> tuple[State, str | None, list[str], Phase]:
         """Return the home's view of a key: (state, exclusive owner, sharers, phase)."""
@@ -235,40 +235,40 @@ class Directory:
 
     # --- events -----------------------------------------------------------------------------
 
-    def on_claimed(self, event: Claimed) -> None:
-        self.claimed = True
+    def on_slots_acquired(self, event: SlotsAcquired) -> None:
+        self.slots_acquired = True
         self._sequences.update(event.sequences)
 
     def on_link_up(self, event: LinkUp) -> None:
         """Handle a new link. If the peer has restarted, forget the copies of its old process."""
         window = self.windows.get(event.peer)
         if window is None or window.boot != event.boot:
-            self.windows[event.peer] = Window(event.boot)
+            self.windows[event.peer] = DedupWindow(event.boot)
             self._leaving.pop(event.peer, None)
-            self.copies_gone(event.peer)
+            self.on_copies_dropped(event.peer)
 
     def on_leaving(self, peer: str) -> None:
         """Stop granting copies to a peer that is shutting down, and forget the ones it had."""
         self._leaving[peer] = None
-        self.copies_gone(peer)
+        self.on_copies_dropped(peer)
 
     def leave(self) -> None:
         """Switch to uncached mode permanently, because a successor is about to serve these keys."""
         self.left = self.uncached = True
-        self.claims.close()
+        self.load_leases.close()
 
-    def trust(self, sure: bool) -> None:
+    def set_trusted(self, trusted: bool) -> None:
         """Enable caching while this home holds its ownership lease, and disable it otherwise."""
-        self.uncached = self.left or not sure
+        self.uncached = self.left or not trusted
 
-    def doubt(self) -> None:
+    def distrust_entries(self) -> None:
         """Stop relying on anything read so far, and revoke all load leases.
 
         Another node may have written these keys, and the backing store may have lost the record of
         that takeover. Earlier reads must therefore not decide a write or become a copy.
         """
-        self._sure_txn = self._next_txn
-        self.claims.end_all()
+        self._first_trusted_txn = self._next_txn
+        self.load_leases.revoke_all()
 
     def knows_copy(self, peer: str, key: str, txn: int) -> bool:
         """Return True if the directory lists the copy that transaction `txn` granted to `peer`."""
@@ -279,19 +279,19 @@ class Directory:
     def has_slots(self) -> bool:
         return bool(self._sequences)
 
-    def beat(self) -> tuple[int, int]:
+    def next_heartbeat(self) -> tuple[int, int]:
         """Return the slot and the newly allocated version for the next heartbeat."""
         slot = min(self._sequences)
         return slot, self._next_version(slot)
 
-    def withdraw(self, why: str, now_ms: int) -> None:
+    def withdraw(self, reason: str, now_ms: int) -> None:
         """Stop serving permanently, because another process is or will be these keys' home."""
         if not self.withdrawn:
-            self.withdrawn = f"withdrawn from main memory: {why}"
-            self.story.append(f"{now_ms}: {self.withdrawn}")
-            self.claims.close()
+            self.withdrawn = f"withdrawn as the home of its keys: {reason}"
+            self.trace.append(f"{now_ms}: {self.withdrawn}")
+            self.load_leases.close()
 
-    def copies_gone(self, peer: str) -> None:
+    def on_copies_dropped(self, peer: str) -> None:
         """Record that `peer` can no longer read any copy granted by this directory."""
         self._leases.end(peer)
         self._wake_ms = 0  # let transactions that wait for this peer proceed
@@ -310,9 +310,9 @@ class Directory:
         if window is None or window.boot != event.boot:
             return
         kind = type(message)
-        if kind in (GetShared, GetExclusive, GetClaim):
-            if kind is GetClaim:
-                window = self.claims.window(event.peer, event.boot)
+        if kind in (GetShared, GetExclusive, GetLoadLease):
+            if kind is GetLoadLease:
+                window = self.load_leases.window(event.peer, event.boot)
             self._on_request(event.peer, window, message, now_ms)
             return
         if message.epoch != self.epoch or message.home_boot != self.boot:
@@ -329,8 +329,8 @@ class Directory:
         entry = self._entries.get(message.key)
         if entry is None:
             return
-        if kind is EndClaim:
-            self.claims.given_back(entry, message.claim, now_ms, failed=message.failed)
+        if kind is EndLoadLease:
+            self.load_leases.release(entry, message.claim, now_ms, failed=message.failed)
             return
         if kind is Evict:
             if entry.sharers.get(event.peer, (0, 0))[0] == message.txn:
@@ -340,9 +340,9 @@ class Directory:
         txn = entry.txn
         if txn is None or txn.id != message.txn:
             return
-        asked = txn.waiting.get(event.peer)
+        sent = txn.waiting.get(event.peer)
         # A duplicate reply to an earlier phase of this transaction.
-        if asked is None or ANSWERS[type(asked)] is not kind:
+        if sent is None or EXPECTED_REPLY[type(sent)] is not kind:
             return
         self._handle(entry, txn, message, event.peer, now_ms)
 
@@ -353,23 +353,23 @@ class Directory:
         if entry is None or txn is None or txn.id != event.txn:
             return
         if type(event) is MemoryFailed and event.lost and not self.uncached:
-            self.withdraw(event.why, now_ms)
+            self.withdraw(event.reason, now_ms)
         self._handle(entry, txn, event, self.me, now_ms)
 
     def on_tick(self, now_ms: int) -> None:
         """Stop waiting for peers whose lease has expired, and retransmit to the others."""
-        self.claims.on_tick(now_ms)
+        self.load_leases.on_tick(now_ms)
         if now_ms < self._wake_ms:
             return
         for txn_id, entry in list(self._timed.items()):
             txn = entry.txn
             if txn is None or txn.id != txn_id or now_ms < self._due_ms(txn):
                 continue
-            for peer in [p for p in txn.waiting if not self._leases.lives(p, now_ms)]:
+            for peer in [p for p in txn.waiting if not self._leases.is_valid(p, now_ms)]:
                 if txn.waiting.pop(peer, None) is not None:
                     self._remove_sharer(entry, peer)
             if txn.waiting or entry.phase is Phase.RESOLVING:
-                self._repeat(entry, txn, now_ms)
+                self._retransmit(entry, txn, now_ms)
             else:
                 self._advance(entry, txn, now_ms)
         self._wake_ms = FOREVER_MS
@@ -379,27 +379,27 @@ class Directory:
 
     def next_deadline_ms(self) -> int:
         """Return the next time at which `on_tick` may have work. It can be early but never late."""
-        return min(self._wake_ms, self.claims.next_deadline_ms())
+        return min(self._wake_ms, self.load_leases.next_deadline_ms())
 
     # --- requests ---------------------------------------------------------------------------
 
-    def _on_request(self, peer: str, window: Window, message: Request, now_ms: int) -> None:
+    def _on_request(self, peer: str, window: DedupWindow, message: Request, now_ms: int) -> None:
         if not window.is_new(message.request, message.floor):
             return
-        why = self.why_not_serving(now_ms)
+        reason = self.unavailable_reason(now_ms)
         if message.epoch != self.epoch or message.home_boot != self.boot:
-            why = f"{self.me} has restarted"
+            reason = f"{self.me} has restarted"
         elif not self._owns(message.key):
-            why = f"{self.me} does not serve it"
-        if why:
-            self._turn_away(peer, window.boot, message, why, now_ms)
+            reason = f"{self.me} does not serve this key"
+        if reason:
+            self._refuse_unavailable(peer, window.boot, message, reason, now_ms)
             return
         # Extend even while uncached: the ownership lease may be back when the Grant is sent.
         if not self.left:
             self._leases.extend(peer, now_ms)
         entry = self._entries.get(message.key)
         if entry is None:
-            self._forget_some(now_ms)
+            self._sweep_entries(now_ms)
             entry = self._entries[message.key] = Entry(message.key)
         if entry.txn is None:
             self._begin(entry, peer, window.boot, message, now_ms)
@@ -429,9 +429,9 @@ class Directory:
                 self._read(entry, txn)
             else:
                 self._fetch(entry, txn, source, now_ms)
-        elif type(message) is GetClaim:
-            if self._is_sure_of(entry):
-                self._claim(entry, txn, now_ms)
+        elif type(message) is GetLoadLease:
+            if self._is_trusted(entry):
+                self._request_load_lease(entry, txn, now_ms)
             else:
                 self._read(entry, txn)
         elif self._needs_record(entry, message):
@@ -443,10 +443,10 @@ class Directory:
         assert type(message) is GetExclusive, message
         if message.op in (INCR, TOUCH):
             return True
-        return (_has_conditions(message) or message.op == DELETE) and not self._is_sure_of(entry)
+        return (_has_conditions(message) or message.op == DELETE) and not self._is_trusted(entry)
 
-    def _is_sure_of(self, entry: Entry) -> bool:
-        return entry.known and entry.learnt_txn >= self._sure_txn
+    def _is_trusted(self, entry: Entry) -> bool:
+        return entry.known and entry.known_txn >= self._first_trusted_txn
 
     def _source(self, entry: Entry) -> str | None:
         """Return the node to fetch the value from, or None to read it from the backing store.
@@ -467,32 +467,40 @@ class Directory:
                 entry, txn, 412, "precondition_failed", condition_text(version), now_ms
             )
             return
-        claim = entry.claim
-        if message.claim and not (claim and claim.since <= message.claim <= claim.number):
-            self._finish_refused(entry, txn, 412, "claim_ended", CLAIM_ENDED, now_ms)
+        lease = entry.load_lease
+        if message.claim and not (lease and lease.first_number <= message.claim <= lease.number):
+            self._finish_refused(entry, txn, 412, "claim_ended", LOAD_LEASE_ENDED, now_ms)
             return
         if message.op == TOUCH and txn.record is None:
             self._finish_refused(entry, txn, 404, "not_found", "no such key", now_ms)
             return
         if message.op == INCR:
-            why = why_no_sum(txn.record, message.delta)
-            if why:
-                self._finish_refused(entry, txn, 422, "invalid", why, now_ms)
+            reason = increment_error(txn.record, message.delta)
+            if reason:
+                self._finish_refused(entry, txn, 422, "invalid", reason, now_ms)
                 return
-        self.claims.written(entry)
+        self.load_leases.on_write(entry)
         entry.phase = Phase.INVALIDATING
         order = Invalidate(entry.key, self.epoch, self.boot, txn.id)
         others = {p: order for p in entry.sharers if p != txn.peer}
-        self._ask_peers(entry, txn, dict(others), now_ms)
+        self._send_and_await(entry, txn, dict(others), now_ms)
 
     def _write(self, entry: Entry, txn: Txn, now_ms: int) -> None:
         """Send the write to the backing store once no copy is readable: INVALIDATING -> WRITING."""
         message = txn.message
         assert type(message) is GetExclusive, message
-        if txn.id < self._sure_txn and _rests_on_a_check(message):
-            code, why = "home_unavailable", f"{self.me} was cut off, and has not written it"
+        if txn.id < self._first_trusted_txn and _depends_on_old_state(message):
+            code, reason = "home_unavailable", f"{self.me} was cut off, so nothing was written"
             self._refuse(
-                txn.peer, txn.boot, message, txn.id, 503, code, why, RETRY_AFTER_MS, ask_again=True
+                txn.peer,
+                txn.boot,
+                message,
+                txn.id,
+                503,
+                code,
+                reason,
+                RETRY_AFTER_MS,
+                should_retry=True,
             )
             self._finish(entry, now_ms)
             return
@@ -508,7 +516,7 @@ class Directory:
             old = txn.record
             value = b"%d" % (int(old.value if old else b"0") + message.delta)
             kind = counter_type(old.content_type if old else "")
-            if old and (message.keep_end or not message.ttl_ms):
+            if old and (message.keep_ttl or not message.ttl_ms):
                 expires_ms = old.expires_ms
         elif message.op == TOUCH:
             assert txn.record is not None, entry.key
@@ -519,7 +527,7 @@ class Directory:
     def _fetch(self, entry: Entry, txn: Txn, source: str, now_ms: int) -> None:
         entry.phase = Phase.FETCHING
         order = Downgrade(entry.key, self.epoch, self.boot, txn.id)
-        self._ask_peers(entry, txn, {source: order}, now_ms)
+        self._send_and_await(entry, txn, {source: order}, now_ms)
 
     def _read(self, entry: Entry, txn: Txn) -> None:
         entry.phase = Phase.READING
@@ -544,17 +552,17 @@ class Directory:
                 f"{self.me}'s directory of {entry.key!r}",
                 entry.phase.name,
                 type(event).__name__,
-                self.story,
+                self.trace,
             )
         handler(self, entry, txn, event, peer, now_ms)
 
-    def _have_record(
+    def _record_read(
         self, entry: Entry, txn: Txn, event: MemoryRead, peer: str, now_ms: int
     ) -> None:
         """Continue with the record that was read, or fetch a lost value from a sharer."""
         version = event.record.version if event.record is not None else 0
         if entry.sharers and version != entry.version:
-            self.story.append(f"{now_ms}: {entry.key!r} txn {txn.id}: main memory has forgotten")
+            self.trace.append(f"{now_ms}: {entry.key!r} txn {txn.id}: the store lost the value")
             self._fetch(entry, txn, next(iter(entry.sharers)), now_ms)
             return
         self._learn(entry, event.record)
@@ -562,32 +570,32 @@ class Directory:
             self._expire(entry, txn)
             return
         txn.record = event.record
-        self._go_on(entry, txn, now_ms)
+        self._serve(entry, txn, now_ms)
 
-    def _go_on(self, entry: Entry, txn: Txn, now_ms: int) -> None:
+    def _serve(self, entry: Entry, txn: Txn, now_ms: int) -> None:
         if type(txn.message) is GetShared:
             self._grant_read(entry, txn, now_ms)
-        elif type(txn.message) is GetClaim:
-            self._claim(entry, txn, now_ms)
+        elif type(txn.message) is GetLoadLease:
+            self._request_load_lease(entry, txn, now_ms)
         else:
             self._check_and_write(entry, txn, now_ms)
 
     def _read_failed(
         self, entry: Entry, txn: Txn, event: MemoryFailed, peer: str, now_ms: int
     ) -> None:
-        self._finish_undone(entry, txn, event, now_ms)
+        self._finish_not_applied(entry, txn, event, now_ms)
 
-    def _claim(self, entry: Entry, txn: Txn, now_ms: int) -> None:
+    def _request_load_lease(self, entry: Entry, txn: Txn, now_ms: int) -> None:
         """Pass a load lease request on if the requester saw the current version of the key.
 
         Otherwise the value has changed, and the requester is told to read it again.
         """
         message = txn.message
-        assert type(message) is GetClaim, message
+        assert type(message) is GetLoadLease, message
         if message.version == entry.version:
-            self.claims.ask(entry, txn.peer, txn.boot, message, now_ms)
+            self.load_leases.acquire(entry, txn.peer, txn.boot, message, now_ms)
         else:
-            self.claims.reply(txn.peer, txn.boot, message, look_again=True)
+            self.load_leases.reply(txn.peer, txn.boot, message, reread=True)
         self._finish(entry, now_ms)
 
     def _expired(
@@ -597,7 +605,7 @@ class Directory:
         entry.state = State.I
         self._learn(entry, None)
         txn.record = None
-        self._go_on(entry, txn, now_ms)
+        self._serve(entry, txn, now_ms)
 
     def _written(
         self, entry: Entry, txn: Txn, event: MemoryWritten, peer: str, now_ms: int
@@ -628,11 +636,11 @@ class Directory:
         value, the client's own request had no effect and gets a 503.
         """
         if not event.unknown:
-            self._finish_undone(entry, txn, event, now_ms)
+            self._finish_not_applied(entry, txn, event, now_ms)
             return
-        why = f"{event.why}; the write may or may not have happened"
+        reason = f"{event.reason}; the write may or may not have happened"
         expiring_read = entry.phase is Phase.EXPIRING
-        self.story.append(f"{now_ms}: {entry.key!r} txn {txn.id}: outcome unknown: {event.why}")
+        self.trace.append(f"{now_ms}: {entry.key!r} txn {txn.id}: outcome unknown: {event.reason}")
         if expiring_read:
             self._refuse(
                 txn.peer,
@@ -641,21 +649,21 @@ class Directory:
                 txn.id,
                 503,
                 event.code,
-                event.why,
+                event.reason,
                 RETRY_AFTER_MS,
             )
         else:
-            self._refuse(txn.peer, txn.boot, txn.message, txn.id, 504, "indeterminate", why)
+            self._refuse(txn.peer, txn.boot, txn.message, txn.id, 504, "indeterminate", reason)
         entry.known = False
         entry.sharers.clear()
         entry.state = State.I
         entry.phase = Phase.RESOLVING
-        self._repeat(entry, txn, now_ms)
+        self._retransmit(entry, txn, now_ms)
 
     def _resolved(self, entry: Entry, txn: Txn, event: MemoryRead, peer: str, now_ms: int) -> None:
         """Close the transaction, now that the fence has settled the write: RESOLVING -> IDLE."""
         self._learn(entry, event.record)
-        self.story.append(f"{now_ms}: {entry.key!r} txn {txn.id}: resolved, {entry.version}")
+        self.trace.append(f"{now_ms}: {entry.key!r} txn {txn.id}: resolved, {entry.version}")
         self._finish(entry, now_ms)
 
     def _resolve_failed(
@@ -701,7 +709,7 @@ class Directory:
             self._write(entry, txn, now_ms)
         elif entry.phase is Phase.FETCHING:
             if txn.record is not None and entry.expires_ms > now_ms:
-                self._go_on(entry, txn, now_ms)
+                self._serve(entry, txn, now_ms)
             elif txn.record is not None:
                 self._expire(entry, txn)
             else:
@@ -725,7 +733,12 @@ class Directory:
     def _grant(
         self, entry: Entry, txn: Txn, state: State, record: Record | None, now_ms: int
     ) -> None:
-        if self.withdrawn or self.uncached or txn.peer in self._leaving or txn.id < self._sure_txn:
+        if (
+            self.withdrawn
+            or self.uncached
+            or txn.peer in self._leaving
+            or txn.id < self._first_trusted_txn
+        ):
             self._send_grant(entry, txn, State.I, record, now_ms)
             self._finish(entry, now_ms)
             return
@@ -733,7 +746,7 @@ class Directory:
         entry.state = state
         entry.sharers[txn.peer] = (txn.id, self._leases.of(txn.peer).number)
         grant = self._grant_message(entry, txn, state, record, now_ms)
-        self._ask_peers(entry, txn, {txn.peer: grant}, now_ms)
+        self._send_and_await(entry, txn, {txn.peer: grant}, now_ms)
 
     def _send_grant(
         self, entry: Entry, txn: Txn, state: State, record: Record | None, now_ms: int
@@ -769,14 +782,14 @@ class Directory:
         txn: Txn,
         status: int,
         code: str,
-        why: str,
+        reason: str,
         now_ms: int,
         retry_after_ms: int = 0,
     ) -> None:
-        self._refuse(txn.peer, txn.boot, txn.message, txn.id, status, code, why, retry_after_ms)
+        self._refuse(txn.peer, txn.boot, txn.message, txn.id, status, code, reason, retry_after_ms)
         self._finish(entry, now_ms)
 
-    def _finish_undone(self, entry: Entry, txn: Txn, event: MemoryFailed, now_ms: int) -> None:
+    def _finish_not_applied(self, entry: Entry, txn: Txn, event: MemoryFailed, now_ms: int) -> None:
         """Refuse a request that the backing store did not apply.
 
         If an uncached directory has lost the slot, the requester is told to retry at the new owner.
@@ -785,7 +798,7 @@ class Directory:
         code = "home_unavailable" if moved else event.code
         peer, boot, message = txn.peer, txn.boot, txn.message
         self._refuse(
-            peer, boot, message, txn.id, 503, code, event.why, RETRY_AFTER_MS, ask_again=moved
+            peer, boot, message, txn.id, 503, code, event.reason, RETRY_AFTER_MS, should_retry=moved
         )
         self._finish(entry, now_ms)
 
@@ -803,9 +816,9 @@ class Directory:
             until_ms, peer, boot, message = entry.queue.popleft()
             if self.windows[peer].boot != boot:
                 continue  # the requester has restarted, so no response is expected
-            why = self.why_not_serving(now_ms)
-            if why:
-                self._turn_away(peer, boot, message, why, now_ms)
+            reason = self.unavailable_reason(now_ms)
+            if reason:
+                self._refuse_unavailable(peer, boot, message, reason, now_ms)
             elif until_ms <= now_ms:
                 self._refuse(peer, boot, message, 0, 429, "overloaded", BUSY_KEY, RETRY_AFTER_MS)
             else:
@@ -814,7 +827,9 @@ class Directory:
         entry.queue = entry.queue or None
         self._forget_if_idle(entry)
 
-    def _turn_away(self, peer: str, boot: str, message: Request, why: str, now_ms: int) -> None:
+    def _refuse_unavailable(
+        self, peer: str, boot: str, message: Request, reason: str, now_ms: int
+    ) -> None:
         """Refuse a request with 503, and ask for a retry if some node will soon serve the key."""
         soon = not self._owns(message.key)
         if not self.withdrawn:
@@ -822,7 +837,7 @@ class Directory:
             soon = soon or now_ms < self._started_ms + limits.CACHE_HAND_OVER_MS
             soon = soon or abs(now_ms - self.serving_from_ms) < limits.CACHE_HAND_OVER_MS
         code = "home_unavailable"
-        self._refuse(peer, boot, message, 0, 503, code, why, RETRY_AFTER_MS, ask_again=soon)
+        self._refuse(peer, boot, message, 0, 503, code, reason, RETRY_AFTER_MS, should_retry=soon)
 
     def _refuse(
         self,
@@ -832,14 +847,14 @@ class Directory:
         txn: int,
         status: int,
         code: str,
-        why: str,
+        reason: str,
         retry_after_ms: int = 0,
         *,
-        ask_again: bool = False,
+        should_retry: bool = False,
     ) -> None:
-        if type(message) is GetClaim:
-            self.claims.reply(
-                peer, boot, message, look_again=ask_again, pause_ms=retry_after_ms, why=why
+        if type(message) is GetLoadLease:
+            self.load_leases.reply(
+                peer, boot, message, reread=should_retry, backoff_ms=retry_after_ms, reason=reason
             )
             return
         entry = self._entries.get(message.key)
@@ -853,17 +868,17 @@ class Directory:
                 message.request,
                 status,
                 code,
-                f"cache key {message.key!r}: {why}",
+                f"cache key {message.key!r}: {reason}",
                 entry.version if entry is not None and entry.known else 0,
                 retry_after_ms,
                 boot,
-                ask_again,
+                should_retry,
             ),
         )
 
     # --- bookkeeping ------------------------------------------------------------------------
 
-    def _ask_peers(
+    def _send_and_await(
         self, entry: Entry, txn: Txn, messages: dict[str, CacheMessage], now_ms: int
     ) -> None:
         """Send each peer its message and wait for all replies. With no peers, advance at once."""
@@ -880,7 +895,7 @@ class Directory:
         self._timed[txn.id] = entry
         self._wake_ms = min(self._wake_ms, self._due_ms(txn))
 
-    def _repeat(self, entry: Entry, txn: Txn, now_ms: int) -> None:
+    def _retransmit(self, entry: Entry, txn: Txn, now_ms: int) -> None:
         if entry.phase is Phase.RESOLVING:
             txn.retry_ms = FOREVER_MS  # set again if this fence fails
             slot = self.slot_of(entry.key)
@@ -905,7 +920,7 @@ class Directory:
     def _learn(self, entry: Entry, record: Record | None) -> None:
         assert entry.txn is not None, entry.key
         entry.known = True
-        entry.learnt_txn = entry.txn.id
+        entry.known_txn = entry.txn.id
         entry.version = record.version if record is not None else 0
         entry.expires_ms = record.expires_ms if record and record.expires_ms else FOREVER_MS
 
@@ -920,26 +935,28 @@ class Directory:
         if not entry.sharers:
             entry.state = State.I
 
-    def _forget_some(self, now_ms: int) -> None:
+    def _sweep_entries(self, now_ms: int) -> None:
         """Check the next few entries, and remove those that no node holds a copy of any more.
 
         The sweep is needed because the home is not notified when a copy's TTL or lease expires, or
         when its process dies.
         """
-        keys = self._to_look_at or list(self._entries)
-        self._to_look_at = keys
-        for key in keys[-LOOKED_AT:]:
+        keys = self._sweep_keys or list(self._entries)
+        self._sweep_keys = keys
+        for key in keys[-SWEEP_ENTRIES:]:
             entry = self._entries.get(key)
             if entry is None or entry.txn is not None:
                 continue
-            over = entry.expires_ms <= now_ms
-            for peer in [p for p in entry.sharers if over or not self._is_live(entry, p, now_ms)]:
+            expired = entry.expires_ms <= now_ms
+            for peer in [
+                p for p in entry.sharers if expired or not self._is_live(entry, p, now_ms)
+            ]:
                 self._remove_sharer(entry, peer)
             self._forget_if_idle(entry)
-        del keys[-LOOKED_AT:]
+        del keys[-SWEEP_ENTRIES:]
 
     def _forget_if_idle(self, entry: Entry) -> None:
-        if entry.txn is None and not entry.sharers and not entry.queue and entry.claim is None:
+        if entry.txn is None and not entry.sharers and not entry.queue and entry.load_lease is None:
             self._entries.pop(entry.key, None)
 
     def _send(self, peer: str, message: CacheMessage) -> None:
@@ -947,7 +964,7 @@ class Directory:
 
     def check_invariants(self) -> None:
         """Raise AssertionError if a directory entry is inconsistent."""
-        self.claims.check_invariants()
+        self.load_leases.check_invariants()
         opened = sum(entry.txn is not None for entry in self._entries.values())
         assert opened == self.open_transactions, (opened, self.open_transactions)
         for entry in self._entries.values():
@@ -961,14 +978,14 @@ class Directory:
 
 def _is_loading(entry: Entry) -> bool:
     message = entry.txn.message if entry.txn is not None else None
-    return entry.claim is not None or (type(message) is GetExclusive and message.claim > 0)
+    return entry.load_lease is not None or (type(message) is GetExclusive and message.claim > 0)
 
 
 def _has_conditions(message: GetExclusive) -> bool:
     return message.if_match is not None or message.if_none_match is not None
 
 
-def _rests_on_a_check(message: GetExclusive) -> bool:
+def _depends_on_old_state(message: GetExclusive) -> bool:
     """Return True if the write depends on the key's earlier state, which could be stale."""
     return message.op in (INCR, TOUCH) or bool(message.claim) or _has_conditions(message)
 

@@ -29,7 +29,7 @@ class LinkUp(msgspec.Struct, frozen=True, gc=False):
 
     peer: str
     boot: str
-    hands_over: bool = False
+    supports_failover: bool = False
     """True if both nodes have feature level 3, which adds failover, load leases and TOUCH."""
 
 
@@ -60,7 +60,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     if_match: tuple[int, ...] | None = None
     if_none_match: tuple[int, ...] | None = None
     delta: int = 0
-    keep_end: bool = False
+    keep_ttl: bool = False
     claim: int = 0
 
 
@@ -80,7 +80,7 @@ class ReadOrLoad(msgspec.Struct, frozen=True, gc=False):
     stale_ms: int = 0
 
 
-class GiveBack(msgspec.Struct, frozen=True, gc=False):
+class ReleaseLoadLease(msgspec.Struct, frozen=True, gc=False):
     """A client releases its load lease. `failed` is True if its load produced no value to store."""
 
     key: str
@@ -88,7 +88,7 @@ class GiveBack(msgspec.Struct, frozen=True, gc=False):
     failed: bool = False
 
 
-class Claimed(msgspec.Struct, frozen=True, gc=False):
+class SlotsAcquired(msgspec.Struct, frozen=True, gc=False):
     """The backing store has recorded this process as the owner of its slots.
 
     `sequences` maps each slot to a number above every version ever used in that slot.
@@ -101,7 +101,7 @@ class Leave(msgspec.Struct, frozen=True, gc=False):
     """This node starts a graceful shutdown and should hand its keys over to a successor."""
 
 
-class ClaimedAfter(msgspec.Struct, frozen=True, gc=False):
+class SlotsTakenOver(msgspec.Struct, frozen=True, gc=False):
     """The result of TakeOverSlots.
 
     `sequences` maps each slot that was taken over to a number above every version used in it.
@@ -112,21 +112,21 @@ class ClaimedAfter(msgspec.Struct, frozen=True, gc=False):
     sequences: dict[int, int]
 
 
-class ClaimAfterFailed(msgspec.Struct, frozen=True, gc=False):
+class SlotTakeoverFailed(msgspec.Struct, frozen=True, gc=False):
     """TakeOverSlots failed or timed out. The backing store may have applied it nevertheless."""
 
     home: str
     home_boot: str
 
 
-class Beaten(msgspec.Struct, frozen=True, gc=False):
+class HeartbeatResult(msgspec.Struct, frozen=True, gc=False):
     """The result of a Heartbeat. `lost` is True if another process now owns the slot."""
 
-    asked_ms: int
+    sent_ms: int
     lost: bool = False
 
 
-class Looked(msgspec.Struct, frozen=True, gc=False):
+class ProbeResult(msgspec.Struct, frozen=True, gc=False):
     """The result of a ProbeSlot.
 
     `sequence` is the sequence number of the home's first slot if process `home_boot` still owns
@@ -137,7 +137,7 @@ class Looked(msgspec.Struct, frozen=True, gc=False):
     home_boot: str
     slot: int
     sequence: int
-    asked_ms: int = 0
+    sent_ms: int = 0
     own_sequence: int = 0
     """The slot's sequence number if the probing process owns the slot, and 0 otherwise."""
 
@@ -169,7 +169,7 @@ class MemoryFailed(msgspec.Struct, frozen=True, gc=False):
     key: str
     txn: int
     unknown: bool
-    why: str
+    reason: str
     lost: bool = False
     code: str = "memory_unavailable"
 
@@ -182,13 +182,13 @@ Event = (
     | Read
     | Write
     | ReadOrLoad
-    | GiveBack
-    | Claimed
+    | ReleaseLoadLease
+    | SlotsAcquired
     | Leave
-    | ClaimedAfter
-    | ClaimAfterFailed
-    | Beaten
-    | Looked
+    | SlotsTakenOver
+    | SlotTakeoverFailed
+    | HeartbeatResult
+    | ProbeResult
     | MemoryRead
     | MemoryWritten
     | MemoryFailed
@@ -237,18 +237,18 @@ class FenceMemory(msgspec.Struct, frozen=True, gc=False):
     version: int
 
 
-class Claim(msgspec.Struct, frozen=True, gc=False):
+class AcquireSlots(msgspec.Struct, frozen=True, gc=False):
     """Acquire this node's slots in the backing store. The driver retries until it succeeds."""
 
 
-class ClaimAfter(msgspec.Struct, frozen=True, gc=False):
+class TakeOverSlots(msgspec.Struct, frozen=True, gc=False):
     """Acquire the slots of `home` that its process `home_boot` still owns in the backing store."""
 
     home: str
     home_boot: str
 
 
-class Beat(msgspec.Struct, frozen=True, gc=False):
+class Heartbeat(msgspec.Struct, frozen=True, gc=False):
     """Show that this home is alive by raising the slot's sequence number to `version`.
 
     The write succeeds only if this process still owns the slot. The driver responds with a
@@ -257,10 +257,10 @@ class Beat(msgspec.Struct, frozen=True, gc=False):
 
     slot: int
     version: int
-    asked_ms: int
+    sent_ms: int
 
 
-class Look(msgspec.Struct, frozen=True, gc=False):
+class ProbeSlot(msgspec.Struct, frozen=True, gc=False):
     """Read the owner and sequence number of the first slot of `home`, to check its heartbeat.
 
     The driver responds with a ProbeResult, unless the backing store is unavailable.
@@ -268,10 +268,10 @@ class Look(msgspec.Struct, frozen=True, gc=False):
 
     home: str
     home_boot: str
-    asked_ms: int
+    sent_ms: int
 
 
-class Answer(msgspec.Struct, frozen=True, gc=False):
+class CacheResult(msgspec.Struct, frozen=True, gc=False):
     """The result of the client request numbered `ref`.
 
     `status` is an HTTP status: 200 (read or written), 201 (created), 204 (deleted), or one of the
@@ -294,7 +294,7 @@ class Answer(msgspec.Struct, frozen=True, gc=False):
     """
 
 
-class AskBack(msgspec.Struct, frozen=True, gc=False):
+class InvalidateNearCopy(msgspec.Struct, frozen=True, gc=False):
     """Tell a client to drop `key` from its near cache, or all keys if `key` is None.
 
     The client acknowledges by sending `number` back.
@@ -311,12 +311,12 @@ Effect = (
     | WriteMemory
     | DeleteMemory
     | FenceMemory
-    | Claim
-    | ClaimAfter
-    | Beat
-    | Look
-    | Answer
-    | AskBack
+    | AcquireSlots
+    | TakeOverSlots
+    | Heartbeat
+    | ProbeSlot
+    | CacheResult
+    | InvalidateNearCopy
 )
 
 FOREVER_MS: Final = 1 << 62

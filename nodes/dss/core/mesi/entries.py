@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import deque
 
 from dss.core.mesi.effects import FOREVER_MS
-from dss.core.mesi.messages import CacheMessage, GetClaim, Record, Request
+from dss.core.mesi.messages import CacheMessage, GetLoadLease, Record, Request
 from dss.core.mesi.states import Phase, State
 
 
-class Window:
+class DedupWindow:
     """The request ids seen from one process of a peer, used to drop duplicate requests."""
 
     __slots__ = ("boot", "floor", "seen")
@@ -68,7 +68,9 @@ class Waiter:
 
     __slots__ = ("boot", "end_ms", "entry", "message", "peer")
 
-    def __init__(self, entry: Entry, peer: str, boot: str, message: GetClaim, end_ms: int) -> None:
+    def __init__(
+        self, entry: Entry, peer: str, boot: str, message: GetLoadLease, end_ms: int
+    ) -> None:
         self.entry = entry
         self.peer = peer
         self.boot = boot
@@ -76,17 +78,17 @@ class Waiter:
         self.end_ms = end_ms
 
 
-class Claim:
+class LoadLease:
     """One client's right to load a key's value and store it. `number` is the lease's token."""
 
-    __slots__ = ("end_ms", "entry", "number", "overdue", "since", "waiters")
+    __slots__ = ("end_ms", "entry", "first_number", "number", "overdue", "waiters")
 
     def __init__(
-        self, entry: Entry, number: int, end_ms: int, waiters: dict[Waiter, None], since: int
+        self, entry: Entry, number: int, end_ms: int, waiters: dict[Waiter, None], first_number: int
     ) -> None:
         self.entry = entry
         self.number = number
-        self.since = since
+        self.first_number = first_number
         """The oldest token that can still store a value. It is below `number` if earlier leases
         timed out without being released.
         """
@@ -103,11 +105,11 @@ class Entry:
     """
 
     __slots__ = (
-        "claim",
         "expires_ms",
         "key",
         "known",
-        "learnt_txn",
+        "known_txn",
+        "load_lease",
         "phase",
         "queue",
         "sharers",
@@ -123,12 +125,12 @@ class Entry:
         self.sharers: dict[str, tuple[int, int]] = {}
         """Maps each sharer to (id of the granting transaction, its lease's number at that time)."""
         self.known = False
-        self.learnt_txn = 0
+        self.known_txn = 0
         """The id of the transaction that last read or wrote `version` and `expires_ms`."""
         self.version = 0
         self.expires_ms = FOREVER_MS
         self.txn: Txn | None = None
-        self.claim: Claim | None = None
+        self.load_lease: LoadLease | None = None
         self.queue: deque[tuple[int, str, str, Request]] | None = None
         """The waiting requests as (deadline, peer, boot id, request). None if empty, to save RAM.
         """

@@ -27,23 +27,23 @@ class Leases:
         counters, trace: the agent's counters and trace, which record expired leases.
     """
 
-    def __init__(self, me: str, lease_ms: int, counters: Counters, story: deque[str]) -> None:
+    def __init__(self, me: str, lease_ms: int, counters: Counters, trace: deque[str]) -> None:
         self.by_home: dict[str, Lease] = {}
         self._me = me
-        self._lease_ms = here_ms(lease_ms)
+        self._lease_ms = less_margin_ms(lease_ms)
         self.own_until_ms = FOREVER_MS
         """The expiry of this node's ownership lease, which covers the copies of its own keys."""
         self._lengths_ms: dict[str, int] = {}
         """The lease length for each home that has announced one, capped at this node's own."""
         self._counters = counters
-        self._story = story
+        self._trace = trace
 
     def length_ms(self, home: str) -> int:
         return self._lengths_ms.get(home, self._lease_ms)
 
-    def on_length_of(self, home: str, lease_ms: int) -> None:
+    def set_length(self, home: str, lease_ms: int) -> None:
         """Record the home's lease length. The home stops invalidating a copy after that time."""
-        self._lengths_ms[home] = min(self._lease_ms, here_ms(lease_ms))
+        self._lengths_ms[home] = min(self._lease_ms, less_margin_ms(lease_ms))
 
     def at(self, home: str, now_ms: int) -> Lease:
         """Return the current lease from `home`, replacing it with a new one if it has expired."""
@@ -51,7 +51,7 @@ class Leases:
         if lease is None or now_ms >= lease.end_ms > 0:
             if lease is not None and lease.lines:
                 self._counters.lapsed += lease.lines
-                self._story.append(f"{now_ms}: lease from {home} lapsed, {lease.lines} lines")
+                self._trace.append(f"{now_ms}: lease from {home} expired, {lease.lines} lines")
             lease = self.by_home[home] = Lease()
         return lease
 
@@ -94,7 +94,7 @@ class PeerLeases:
     """
 
     def __init__(self, me: str, lease_ms: int) -> None:
-        self.length_ms = there_ms(lease_ms)
+        self.length_ms = with_margin_ms(lease_ms)
         self._me = me
         self._by_peer: dict[str, PeerLease] = {}
 
@@ -116,7 +116,7 @@ class PeerLeases:
         lease.number += 1
         lease.end_ms = 0
 
-    def lives(self, peer: str, now_ms: int) -> bool:
+    def is_valid(self, peer: str, now_ms: int) -> bool:
         return peer == self._me or now_ms < self.of(peer).end_ms
 
     def until_ms(self) -> int:
@@ -126,11 +126,11 @@ class PeerLeases:
         )
 
 
-def here_ms(length_ms: int) -> int:
+def less_margin_ms(length_ms: int) -> int:
     """Return how long the holder may rely on a lease or TTL: its length minus the drift margin."""
     return length_ms * (1_000_000 - DRIFT_PPM) // 1_000_000 - 1
 
 
-def there_ms(lease_ms: int) -> int:
+def with_margin_ms(lease_ms: int) -> int:
     """Return how long other nodes must wait for a lease to expire: its length plus the margin."""
     return (lease_ms * (1_000_000 + DRIFT_PPM) + 999_999) // 1_000_000 + CLOCK_GRAIN_MS

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from dss.core.mesi.combining import Asking
+from dss.core.mesi.combining import RequestBatch
 from dss.core.mesi.effects import FOREVER_MS
 from dss.core.mesi.eviction import Link
 from dss.core.mesi.messages import Request
@@ -25,22 +25,22 @@ class Lease:
         self.renew_at_ms = 0
 
 
-class Parked:
+class ParkedRequest:
     """A request that is held here until some node serves its key. It has had no effect yet."""
 
-    __slots__ = ("asking", "home", "until_ms")
+    __slots__ = ("batch", "home", "until_ms")
 
-    def __init__(self, asking: Asking, home: str, until_ms: int) -> None:
-        self.asking = asking
+    def __init__(self, batch: RequestBatch, home: str, until_ms: int) -> None:
+        self.batch = batch
         self.home = home
         self.until_ms = until_ms
 
 
-class Pending:
+class PendingRequest:
     """A line's request that has been sent to the home or its successor and awaits the response."""
 
     __slots__ = (
-        "asking",
+        "batch",
         "deadline_ms",
         "key",
         "lease",
@@ -55,14 +55,14 @@ class Pending:
         key: str,
         node: str,
         message: Request,
-        asking: Asking,
+        batch: RequestBatch,
         sent_ms: int,
         lease: Lease | None,
     ) -> None:
         self.key = key
         self.node = node
         self.message = message
-        self.asking = asking
+        self.batch = batch
         self.sent_ms = sent_ms
         self.deadline_ms = sent_ms + message.wait_ms
         self.lease = lease
@@ -73,13 +73,13 @@ class Line(Link):
     """This node's state for one key. The value is valid only in states S, E, M and S_M."""
 
     __slots__ = (
-        "before",
         "content_type",
         "expires_ms",
         "key",
         "lease",
         "loading_until_ms",
         "pending",
+        "previous_state",
         "state",
         "txn",
         "value",
@@ -91,7 +91,7 @@ class Line(Link):
         super().__init__()
         self.key = key
         self.state = State.I
-        self.before = State.I
+        self.previous_state = State.I
         self.value = b""
         self.content_type = ""
         self.version = 0
@@ -100,8 +100,8 @@ class Line(Link):
         self.lease: Lease = NO_LEASE
         self.loading_until_ms = 0
         """Until this time, reads assume that another client is refreshing the expiring value."""
-        self.pending: Pending | None = None
-        self.waiting: deque[Asking] | None = None
+        self.pending: PendingRequest | None = None
+        self.waiting: deque[RequestBatch] | None = None
         """The queued operations. None if empty, because a deque is larger than a small copy."""
 
     def ttl_left_ms(self, now_ms: int) -> int:

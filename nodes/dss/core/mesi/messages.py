@@ -88,7 +88,7 @@ class GetExclusive(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False
     if_match: tuple[int, ...] | None = None
     if_none_match: tuple[int, ...] | None = None
     delta: int = 0
-    keep_end: bool = False
+    keep_ttl: bool = False
     claim: int = 0
     count: int = 1
 
@@ -183,7 +183,7 @@ class Refuse(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
     version: int = 0
     retry_after_ms: int = 0
     boot: str = ""
-    ask_again: bool = False
+    should_retry: bool = False
     """True if the request had no effect and the agent should resend it, because another node now
     serves the key or this node soon will.
     """
@@ -229,7 +229,7 @@ class Leaving(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     home_boot: str
 
 
-class Noted(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
+class HandoverAck(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
     """Tells a home that is shutting down that the sender no longer reads any copy granted by it.
 
     With `moved`, the sender also routes the home's keys to the successor from now on.
@@ -240,7 +240,7 @@ class Noted(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
     moved: bool
 
 
-class TakeOver(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
+class HandoverRequest(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
     """Requests that the receiver serve the sender's keys while the sender is down.
 
     A home sends it during a graceful shutdown, once no copy that it granted is readable.
@@ -250,7 +250,7 @@ class TakeOver(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
     home_boot: str
 
 
-class StandsIn(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
+class FailoverStarted(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
     """Announces that the sender now serves the keys of `home`, replacing process `home_boot`."""
 
     epoch: int
@@ -258,14 +258,14 @@ class StandsIn(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
     home_boot: str
 
 
-class Serves(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
+class Serving(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
     """Announces that the sender is ready to serve its own keys."""
 
     epoch: int
     home_boot: str
 
 
-class Forgot(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
+class Hello(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
     """The first message on a new link.
 
     It confirms that the sender no longer reads copies granted by the receiver's earlier processes.
@@ -281,7 +281,7 @@ class Forgot(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
 # --- takeover (ownership.py, takeover.py): only to nodes of feature level 3 ----------------
 
 
-class Vouch(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
+class OwnershipCheck(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
     """A home's request that the receiver confirm it has not started to take over the home's keys.
 
     `sent_ms` is the time on the home's clock. The reply echoes it.
@@ -289,18 +289,18 @@ class Vouch(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
 
     epoch: int
     home_boot: str
-    asked_ms: int
+    sent_ms: int
 
 
-class Vouched(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
+class OwnershipAck(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
     """The reply to OwnershipCheck: the sender has not started to take over the home's keys."""
 
     epoch: int
     home_boot: str
-    asked_ms: int
+    sent_ms: int
 
 
-class Gone(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False):
+class HomeFailed(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False):
     """Announces a takeover. Receivers must drop the copies granted by process `home_boot`."""
 
     epoch: int
@@ -308,7 +308,7 @@ class Gone(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False):
     home_boot: str
 
 
-class GoneNoted(msgspec.Struct, frozen=True, array_like=True, tag=29, gc=False):
+class HomeFailedAck(msgspec.Struct, frozen=True, array_like=True, tag=29, gc=False):
     """The reply to HomeFailed: the sender no longer reads copies granted by the failed process."""
 
     epoch: int
@@ -319,7 +319,7 @@ class GoneNoted(msgspec.Struct, frozen=True, array_like=True, tag=29, gc=False):
 # --- audit (audit.py): only to nodes of feature level 3 ----------------------------------------
 
 
-class Copies(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
+class AuditRequest(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
     """Sends a home a sample of the copies that the sender holds, as (key, transaction id) pairs."""
 
     epoch: int
@@ -327,7 +327,7 @@ class Copies(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
     copies: tuple[tuple[str, int], ...]
 
 
-class CopiesUnknown(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
+class AuditReply(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
     """The reply to AuditRequest: the sampled copies that are missing from the home's directory."""
 
     epoch: int
@@ -338,7 +338,7 @@ class CopiesUnknown(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=Fal
 # --- load leases (load_leases.py, load_requests.py): only to nodes of feature level 3 ------
 
 
-class GetClaim(msgspec.Struct, frozen=True, array_like=True, tag=30, gc=False):
+class GetLoadLease(msgspec.Struct, frozen=True, array_like=True, tag=30, gc=False):
     """A request for the key's load lease, on condition that the key's version is still `version`.
 
     The first six fields are those of GetShared, but the request ids come from a separate sequence.
@@ -361,7 +361,7 @@ class GetClaim(msgspec.Struct, frozen=True, array_like=True, tag=30, gc=False):
     park_ms: int
 
 
-class ClaimReply(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=False):
+class LoadLeaseReply(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=False):
     """The home's response to GetLoadLease.
 
     If `claim` is above 0, the lease is granted and `claim` is its token. If `reread` is set, the
@@ -375,12 +375,12 @@ class ClaimReply(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=False)
     request: int
     boot: str
     claim: int = 0
-    look_again: bool = False
-    pause_ms: int = 0
-    why: str = ""
+    reread: bool = False
+    backoff_ms: int = 0
+    reason: str = ""
 
 
-class EndClaim(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
+class EndLoadLease(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
     """Releases the load lease whose token is `claim`.
 
     `failed` is True if the load produced no value. Older homes ignore that field.
@@ -393,11 +393,13 @@ class EndClaim(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
     failed: bool = False
 
 
-Request = GetShared | GetExclusive | GetClaim
+Request = GetShared | GetExclusive | GetLoadLease
 ToHome = GetShared | GetExclusive | InvalidateAck | FetchReply | GrantAck | Evict | Renew
 ToAgent = Grant | Refuse | Invalidate | Downgrade | LeaseGrant
-ClaimMessage = GetClaim | ClaimReply | EndClaim
-HandOverMessage = Leaving | Noted | TakeOver | StandsIn | Serves | Forgot
-TenureMessage = Vouch | Vouched | Gone | GoneNoted
-AuditMessage = Copies | CopiesUnknown
-CacheMessage = ToHome | ToAgent | HandOverMessage | TenureMessage | AuditMessage | ClaimMessage
+LoadLeaseMessage = GetLoadLease | LoadLeaseReply | EndLoadLease
+HandoverMessage = Leaving | HandoverAck | HandoverRequest | FailoverStarted | Serving | Hello
+TakeoverMessage = OwnershipCheck | OwnershipAck | HomeFailed | HomeFailedAck
+AuditMessage = AuditRequest | AuditReply
+CacheMessage = (
+    ToHome | ToAgent | HandoverMessage | TakeoverMessage | AuditMessage | LoadLeaseMessage
+)

@@ -31,17 +31,17 @@ from dss.base import limits
 from dss.core.mesi.agent import Agent
 from dss.core.mesi.effects import (
     FOREVER_MS,
-    AskBack,
     Event,
+    InvalidateNearCopy,
     Leave,
     LinkDown,
     LinkUp,
     Receive,
     Write,
 )
-from dss.core.mesi.leases import there_ms
+from dss.core.mesi.leases import with_margin_ms
 from dss.core.mesi.lines import Lease, Line
-from dss.core.mesi.messages import Gone, Invalidate, Leaving
+from dss.core.mesi.messages import HomeFailed, Invalidate, Leaving
 
 Scope = tuple[str, str]
 """The copies that an invalidation covers: ("key", key), ("home", node id) or ALL."""
@@ -49,14 +49,14 @@ ALL: Final[Scope] = ("all", "")
 LINE_BYTES: Final = 350
 COPY_BYTES: Final = 100
 """The measured memory cost of tracking one client's copy. LINE_BYTES is the cost per key."""
-SWEPT: Final = 1_000
+SWEEP_COPIES_MAX: Final = 1_000
 """The maximum number of copies of expired clients that are cleaned up in one step."""
 
 
 class NearClient:
     """The state of one client's near cache, for the duration of one uninterrupted lease."""
 
-    __slots__ = ("counts", "end_ms", "homes", "keys", "owes", "ref", "until_ms")
+    __slots__ = ("counts", "end_ms", "homes", "keys", "ref", "unacked", "until_ms")
 
     def __init__(self, ref: int) -> None:
         self.ref = ref
@@ -69,7 +69,7 @@ class NearClient:
         """This node's copy lease from each home whose keys the client holds."""
         self.counts: dict[str, int] = {}
         """The number of keys that the client holds from each home."""
-        self.owes: dict[int, str | None] = {}
+        self.unacked: dict[int, str | None] = {}
         """The unacknowledged invalidations: number -> key, or None for all keys."""
 
 
@@ -83,23 +83,25 @@ class NearLine:
         self.clients: dict[NearClient, None] = {}
 
 
-class Wait:
+class Barrier:
     """Holds events back until clients have dropped the copies that the events would make stale."""
 
-    __slots__ = ("asked", "events", "until_ms")
+    __slots__ = ("events", "invalidations", "until_ms")
 
-    def __init__(self, asked: list[tuple[NearClient, int]]) -> None:
+    def __init__(self, invalidations: list[tuple[NearClient, int]]) -> None:
         self.events: list[Event] = []
-        self.asked = asked
-        self.until_ms = max(client.end_ms for client, _ in asked)
+        self.invalidations = invalidations
+        self.until_ms = max(client.end_ms for client, _ in invalidations)
         """The expiry of the last of these clients' leases, which are not renewed before they ack.
         """
 
     def is_over(self, now_ms: int) -> bool:
-        return now_ms >= self.until_ms or not any(n in client.owes for client, n in self.asked)
+        return now_ms >= self.until_ms or not any(
+            n in client.unacked for client, n in self.invalidations
+        )
 
 
-class Near:
+class NearTracker:
     """Grants, tracks and invalidates the near copies of one node's clients.
 
     Args:
@@ -116,7 +118,7 @@ class Near:
         self.lines: dict[str, NearLine] = {}
         self.held_bytes = 0
         """The total size of the lines that are pinned for clients."""
-        self.kept = 0
+        self.copy_count = 0
         """The total number of copies held by all clients."""
         self.quiet_ms = limits.CACHE_NEAR_COOLDOWN_MS
         self._agent = agent
@@ -126,11 +128,11 @@ class Near:
         self._tracking_bytes_max = capacity_bytes // 3
         self._ended: list[NearClient] = []
         """The clients whose lease has ended, and whose copies have not been cleaned up yet."""
-        self._waits: dict[Scope, Wait] = {}
+        self._barriers: dict[Scope, Barrier] = {}
         self._quiet: dict[str, int] = {}
         """Maps a recently invalidated key to the time until which it is granted to no client."""
         self._next_number = 1
-        self._out: list[AskBack] = []
+        self._out: list[InvalidateNearCopy] = []
 
     # --- requests from clients --------------------------------------------------------------
 
@@ -150,16 +152,16 @@ class Near:
             client = NearClient(ref)
         for key in gone:
             self._drop(client, key)
-        if client.owes:
+        if client.unacked:
             return 0
         ends = (lease.end_ms for lease in client.homes.values())
         until_ms = min((now_ms + self._lease_ms, *ends))
         if until_ms < now_ms + self._lease_ms // 2:
-            self._ask_back(client, None)
+            self._invalidate(client, None)
             return 0
         length_ms = until_ms - now_ms
         client.until_ms = until_ms
-        client.end_ms = now_ms + there_ms(length_ms)
+        client.end_ms = now_ms + with_margin_ms(length_ms)
         self.clients.pop(ref, None)
         self.clients[ref] = client
         self.busy = True
@@ -170,13 +172,13 @@ class Near:
         it.
         """
         client = self.clients.get(ref)
-        if client is None or client.owes or now_ms >= client.until_ms:
+        if client is None or client.unacked or now_ms >= client.until_ms:
             return False
         key = line.key
         if line.lease.end_ms < client.until_ms or now_ms < self._quiet.get(key, 0):
             return False
         home = self._home_of(key)
-        if any(scope in self._waits for scope in (("key", key), ("home", home), ALL)):
+        if any(scope in self._barriers for scope in (("key", key), ("home", home), ALL)):
             return False
         if key not in client.keys:
             if not self._add(client, line):
@@ -188,9 +190,9 @@ class Near:
     def dropped(self, ref: int, number: int) -> None:
         """Handle a client's acknowledgement of the invalidation numbered `number`."""
         client = self.clients.get(ref)
-        if client is None or number not in client.owes:
+        if client is None or number not in client.unacked:
             return
-        key = client.owes.pop(number)
+        key = client.unacked.pop(number)
         if key is None:
             self._end(client)
         else:
@@ -198,7 +200,7 @@ class Near:
 
     # --- called from CacheNode.step ---------------------------------------------------------
 
-    def before(self, events: Sequence[Event], now_ms: int) -> Sequence[Event]:
+    def release_deferred(self, events: Sequence[Event], now_ms: int) -> Sequence[Event]:
         """Expire client leases. Return the deferred events that are now ready, then `events`."""
         while self.clients:
             client = next(iter(self.clients.values()))
@@ -207,38 +209,38 @@ class Near:
             self._end(client)
         self._sweep()
         released: list[Event] = []
-        for scope, wait in list(self._waits.items()):
-            if wait.is_over(now_ms):
-                self._agent.counters.near_silent += now_ms >= wait.until_ms
-                del self._waits[scope]
-                released += wait.events
-        self.busy = bool(self.clients or self._ended or self._waits)
+        for scope, barrier in list(self._barriers.items()):
+            if barrier.is_over(now_ms):
+                self._agent.counters.near_silent += now_ms >= barrier.until_ms
+                del self._barriers[scope]
+                released += barrier.events
+        self.busy = bool(self.clients or self._ended or self._barriers)
         return [*released, *events] if released else events
 
-    def keeps_back(self, event: Any, now_ms: int) -> bool:
+    def defer(self, event: Any, now_ms: int) -> bool:
         """Defer `event` and return True if clients must drop copies before it is processed."""
         kind = type(event)
         if kind is Write:
-            return self._waits_for(("key", event.key), event, now_ms)
+            return self._defer_until_dropped(("key", event.key), event, now_ms)
         if kind is Leave:
-            return self._waits_for(ALL, event, now_ms)
+            return self._defer_until_dropped(ALL, event, now_ms)
         if kind not in (Receive, LinkUp, LinkDown):
             return False
         home = ("home", event.peer)
-        if home in self._waits:  # preserve the order of all events from one peer
-            self._waits[home].events.append(event)
+        if home in self._barriers:  # preserve the order of all events from one peer
+            self._barriers[home].events.append(event)
             return True
         if kind is LinkUp:
             boot = self._agent.routes.boots.get(event.peer)
-            return boot != event.boot and self._waits_for(home, event, now_ms)
+            return boot != event.boot and self._defer_until_dropped(home, event, now_ms)
         if kind is Receive:
             message = event.message
             if type(message) is Invalidate:
-                return self._waits_for(("key", message.key), event, now_ms)
+                return self._defer_until_dropped(("key", message.key), event, now_ms)
             if type(message) is Leaving:
-                return self._waits_for(home, event, now_ms)
-            if type(message) is Gone:
-                return self._waits_for(("home", message.home), event, now_ms)
+                return self._defer_until_dropped(home, event, now_ms)
+            if type(message) is HomeFailed:
+                return self._defer_until_dropped(("home", message.home), event, now_ms)
         return False
 
     def next_deadline_ms(self) -> int:
@@ -249,35 +251,35 @@ class Near:
         for client in self.clients.values():
             due = client.end_ms
             break
-        for wait in self._waits.values():
-            due = min(due, wait.until_ms)
+        for barrier in self._barriers.values():
+            due = min(due, barrier.until_ms)
         return due
 
-    def take_effects(self) -> list[AskBack]:
+    def take_effects(self) -> list[InvalidateNearCopy]:
         effects, self._out = self._out, []
         return effects
 
     @property
-    def has_news(self) -> bool:
+    def needs_step(self) -> bool:
         """True if there are invalidations to send, or deferred events that may now be released."""
-        return bool(self._out or self._waits)
+        return bool(self._out or self._barriers)
 
     # --- invalidation -----------------------------------------------------------------------
 
-    def _waits_for(self, scope: Scope, event: Event, now_ms: int) -> bool:
+    def _defer_until_dropped(self, scope: Scope, event: Event, now_ms: int) -> bool:
         """Invalidate the near copies in `scope` and defer `event`. Return False if none exist."""
-        wait = self._waits.get(scope)
-        if wait is None:
+        barrier = self._barriers.get(scope)
+        if barrier is None:
             kind, name = scope
             key = name if kind == "key" else None
             holders = [client for client in self._holders(kind, name) if client.end_ms > now_ms]
             if not holders:
                 return False
             if key is not None:
-                self._keep_quiet(key, now_ms)
-            asked = [(client, self._ask_back(client, key)) for client in holders]
-            wait = self._waits[scope] = Wait(asked)
-        wait.events.append(event)
+                self._start_quiet_period(key, now_ms)
+            invalidations = [(client, self._invalidate(client, key)) for client in holders]
+            barrier = self._barriers[scope] = Barrier(invalidations)
+        barrier.events.append(event)
         return True
 
     def _holders(self, kind: str, name: str) -> Iterable[NearClient]:
@@ -286,18 +288,18 @@ class Near:
             return () if line is None else line.clients
         return [client for client in self.clients.values() if kind == "all" or name in client.homes]
 
-    def _ask_back(self, client: NearClient, key: str | None) -> int:
+    def _invalidate(self, client: NearClient, key: str | None) -> int:
         """Tell a client to drop one key, or all keys if `key` is None. Return the ack number.
 
         Events that affect a whole home are rare, so they drop everything rather than list keys.
         """
         number = self._next_number
         self._next_number += 1
-        client.owes[number] = key
-        self._out.append(AskBack(client.ref, number, key))
+        client.unacked[number] = key
+        self._out.append(InvalidateNearCopy(client.ref, number, key))
         return number
 
-    def _keep_quiet(self, key: str, now_ms: int) -> None:
+    def _start_quiet_period(self, key: str, now_ms: int) -> None:
         """Grant `key` to no client for a while, because it is likely to be written again soon."""
         quiet = self._quiet
         quiet.pop(key, None)
@@ -315,7 +317,7 @@ class Near:
         key = line.key
         known = self.lines.get(key)
         lines = len(self.lines) + (known is None)
-        if lines * LINE_BYTES + (self.kept + 1) * COPY_BYTES > self._tracking_bytes_max:
+        if lines * LINE_BYTES + (self.copy_count + 1) * COPY_BYTES > self._tracking_bytes_max:
             return False
         if known is None:
             if self.held_bytes + line.size > self._bytes_max:
@@ -324,19 +326,19 @@ class Near:
             self.held_bytes += line.size
         known.clients[client] = None
         client.keys[key] = None
-        self.kept += 1
+        self.copy_count += 1
         return True
 
     def _end(self, client: NearClient) -> None:
         """End the client's lease, and queue its copies for cleanup."""
         del self.clients[client.ref]
         client.until_ms = client.end_ms = 0
-        client.owes.clear()
+        client.unacked.clear()
         self._ended.append(client)
 
     def _sweep(self) -> None:
         """Clean up a bounded number of copies of clients whose lease has ended."""
-        left = SWEPT
+        left = SWEEP_COPIES_MAX
         while self._ended and left > 0:
             client = self._ended[-1]
             while client.keys and left > 0:
@@ -350,7 +352,7 @@ class Near:
         if key not in client.keys:
             return
         del client.keys[key]
-        self.kept -= 1
+        self.copy_count -= 1
         if client.end_ms:
             home = self._home_of(key)
             client.counts[home] -= 1
@@ -366,6 +368,6 @@ class Near:
         """Raise AssertionError if the per-client and per-line records are inconsistent."""
         clients = [*self.clients.values(), *self._ended]
         held = sum(len(client.keys) for client in clients)
-        assert held == self.kept == sum(len(line.clients) for line in self.lines.values())
+        assert held == self.copy_count == sum(len(line.clients) for line in self.lines.values())
         assert self.held_bytes == sum(line.size for line in self.lines.values())
-        assert self.busy or not (clients or self._waits)
+        assert self.busy or not (clients or self._barriers)

@@ -18,38 +18,38 @@ class Routes:
         discovery_until_ms: until this time, requests wait for homes that have not connected yet.
     """
 
-    def __init__(self, me: str, boot: str, strangers_until_ms: int) -> None:
+    def __init__(self, me: str, boot: str, discovery_until_ms: int) -> None:
         self.boots: dict[str, str] = {me: boot}
         self.reachable: dict[str, bool] = {me: True}
-        self._strangers_until_ms = strangers_until_ms
-        self._newer: dict[str, None] = {me: None}
+        self._discovery_until_ms = discovery_until_ms
+        self._level_3_nodes: dict[str, None] = {me: None}
         """Nodes whose feature level is at least 3."""
-        self._stand_ins: dict[str, str] = {}
+        self._successors: dict[str, str] = {}
         """Maps a home that is down to its successor."""
         self._serving: dict[str, str] = {}
         """Maps a home to the boot id of its last process that announced Serving."""
-        self._heirs_until_ms: dict[str, int] = {}
+        self._failover_until_ms: dict[str, int] = {}
         self._left: dict[str, str] = {}
         """Maps a home to the boot id of its process that left or failed. Its copies are not kept.
         """
 
     def node_of(self, home: str) -> str:
         """Return the node to which requests for the keys of `home` should be sent."""
-        return self._stand_ins.get(home, home)
+        return self._successors.get(home, home)
 
-    def may_come(self, home: str, now_ms: int) -> bool:
+    def is_expected(self, home: str, now_ms: int) -> bool:
         """Return True if an unreachable home is expected to connect or to be replaced soon."""
         if home in self.reachable:
-            return now_ms < self._heirs_until_ms.get(home, 0)
-        return now_ms < self._strangers_until_ms
+            return now_ms < self._failover_until_ms.get(home, 0)
+        return now_ms < self._discovery_until_ms
 
-    def expect_heir(self, home: str, until_ms: int) -> None:
+    def expect_failover(self, home: str, until_ms: int) -> None:
         """Note that `home` may have failed, and that a successor may replace it by `until_ms`."""
-        self._heirs_until_ms[home] = until_ms
+        self._failover_until_ms[home] = until_ms
 
-    def is_older(self, node: str) -> bool:
+    def is_legacy(self, node: str) -> bool:
         """Return True if `node` is below feature level 3: no load leases, TOUCH or `keep_ttl`."""
-        return node not in self._newer
+        return node not in self._level_3_nodes
 
     def has_left(self, home: str) -> bool:
         return self._left.get(home) == self.boots.get(home, "")
@@ -57,36 +57,36 @@ class Routes:
     def on_link_up(self, event: LinkUp) -> None:
         self.boots[event.peer] = event.boot
         self.reachable[event.peer] = True
-        if event.hands_over:
-            self._newer[event.peer] = None
+        if event.supports_failover:
+            self._level_3_nodes[event.peer] = None
         else:
-            self._newer.pop(event.peer, None)
+            self._level_3_nodes.pop(event.peer, None)
 
     def on_lost(self, node: str) -> None:
         """Mark `node` unreachable, and forget that it was the successor of any home."""
         self.reachable[node] = False
-        self._stand_ins = {home: at for home, at in self._stand_ins.items() if at != node}
+        self._successors = {home: at for home, at in self._successors.items() if at != node}
 
     def on_leaving(self, home: str) -> None:
         self._left[home] = self.boots[home]
 
-    def may_stand_in(self, home: str, home_boot: str) -> bool:
+    def may_fail_over(self, home: str, home_boot: str) -> bool:
         """Return True unless a process of `home` other than `home_boot` is known to be serving."""
         boot = self.boots.get(home, "")
         return boot == home_boot or self._serving.get(home) != boot
 
-    def on_stands_in(self, home: str, home_boot: str, node: str) -> bool:
+    def on_failover(self, home: str, home_boot: str, node: str) -> bool:
         """Route the keys of `home` to `node`. Return False if the announcement is stale."""
-        if not self.may_stand_in(home, home_boot):
+        if not self.may_fail_over(home, home_boot):
             return False
-        self._stand_ins[home] = node
+        self._successors[home] = node
         return True
 
-    def on_serves(self, home: str) -> None:
+    def on_serving(self, home: str) -> None:
         if self.has_left(home):
             return  # stale: this process sent Serving before it left
         self._serving[home] = self.boots[home]
-        self._stand_ins.pop(home, None)
+        self._successors.pop(home, None)
 
     def on_refused(self, home: str, node: str) -> bool:
         """Handle a refusal by `node` to serve a key of `home`.
@@ -94,6 +94,6 @@ class Routes:
         Return True if the key now routes to a different node, so that a retry can be sent.
         """
         back = self.reachable.get(home) and not self.has_left(home)
-        if back and node != home and self._stand_ins.get(home) == node:
-            del self._stand_ins[home]
+        if back and node != home and self._successors.get(home) == node:
+            del self._successors[home]
         return self.node_of(home) != node

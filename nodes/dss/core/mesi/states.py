@@ -64,6 +64,6 @@ class IllegalTransition(AssertionError):
     filtered out before the table lookup.
     """
 
-    def __init__(self, where: str, state: str, event: str, story: Sequence[str]) -> None:
-        lines = "\n  ".join(story)
-        super().__init__(f"{where}: {event} in state {state}. Story, oldest first:\n  {lines}")
+    def __init__(self, where: str, state: str, event: str, trace: Sequence[str]) -> None:
+        lines = "\n  ".join(trace)
+        super().__init__(f"{where}: {event} in state {state}. Trace, oldest first:\n  {lines}")

@@ -37,36 +37,36 @@ from typing import Final
 
 from dss.core.mesi.effects import (
     FOREVER_MS,
-    ClaimAfter,
-    ClaimedAfter,
     Effect,
     LinkUp,
-    Look,
-    Looked,
+    ProbeResult,
+    ProbeSlot,
     Send,
+    SlotsTakenOver,
+    TakeOverSlots,
 )
-from dss.core.mesi.leases import there_ms
-from dss.core.mesi.messages import Gone, GoneNoted, Vouch, Vouched
+from dss.core.mesi.leases import with_margin_ms
+from dss.core.mesi.messages import HomeFailed, HomeFailedAck, OwnershipAck, OwnershipCheck
 
-EXPECTED_LEASES: Final = 4
+FAILOVER_WAIT_LEASES: Final = 4
 """How long requests wait for a successor to take over, as a multiple of the lease length."""
 
 
-class Home:
+class WatchedHome:
     """What this node knows about the liveness of one peer's process, and about its takeover."""
 
     __slots__ = (
+        "acquired_ms",
         "boot",
-        "claimed",
         "due_ms",
-        "from_ms",
         "lease_ms",
-        "looked_ms",
+        "probed_ms",
         "readers",
         "sequence",
         "sequences",
-        "silent",
         "since_ms",
+        "suspected",
+        "taking_over",
     )
 
     def __init__(self, boot: str, now_ms: int, lease_ms: int) -> None:
@@ -74,15 +74,15 @@ class Home:
         self.lease_ms = lease_ms
         self.due_ms = now_ms + lease_ms
         """The time of the next probe, or FOREVER_MS if this home no longer needs to be watched."""
-        self.silent = False
+        self.suspected = False
         self.sequence = 0
         self.since_ms = 0
         """The time at which a probe first returned the current `sequence`."""
-        self.looked_ms = 0
+        self.probed_ms = 0
         """The time at which the last probe result arrived."""
-        self.claimed = False
+        self.taking_over = False
         """True once this node has started to take over. It then confirms no OwnershipCheck."""
-        self.from_ms = 0
+        self.acquired_ms = 0
         """The time at which this node acquired the home's slots, which starts the safety wait."""
         self.sequences: dict[int, int] = {}
         """The acquired slots and their sequence numbers. Empty except during the safety wait."""
@@ -93,10 +93,10 @@ class Home:
     @property
     def is_watched(self) -> bool:
         """True if probes are still useful: before a takeover starts, and during its safety wait."""
-        return not self.claimed or bool(self.sequences)
+        return not self.taking_over or bool(self.sequences)
 
 
-class TakeOvers:
+class TakeoverMonitor:
     """Watches the other homes, and takes over the keys of one that has failed.
 
     Args:
@@ -112,7 +112,7 @@ class TakeOvers:
         self._epoch = epoch
         self._peers = tuple(peers)
         self._lease_ms = lease_ms
-        self._homes: dict[str, Home] = {}
+        self._homes: dict[str, WatchedHome] = {}
         self._linked: dict[str, None] = {}
         self._slots: dict[str, int] = {}
         """The first slot of each home that is being taken over, which receives its heartbeats."""
@@ -138,77 +138,79 @@ class TakeOvers:
 
     # --- events -----------------------------------------------------------------------------
 
-    def on_claimed_after(self, event: ClaimedAfter, now_ms: int) -> bool:
+    def on_slots_taken_over(self, event: SlotsTakenOver, now_ms: int) -> bool:
         """Start the safety wait once the slots are acquired. Return False if it was not started."""
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot:
             return False  # the home has restarted and will acquire its slots again
-        if not event.sequences and not home.from_ms:
+        if not event.sequences and not home.acquired_ms:
             del self._begun[event.home]
-            home.claimed = False  # another process owns the slots
+            home.taking_over = False  # another process owns the slots
             return False
         if self._slots[event.home] not in event.sequences:
             return False  # the store lost the first slot, so the home may own it again
-        home.from_ms, home.sequences = now_ms, event.sequences
-        home.due_ms = self._waits_until_ms(home)
+        home.acquired_ms, home.sequences = now_ms, event.sequences
+        home.due_ms = self._safe_at_ms(home)
         # Announce the failure only now. Peers treat the home as failed until it restarts, which
         # would be wrong if it had kept its slots.
         for peer in self._linked:
             if peer != event.home:
-                self._out.append(Send(peer, Gone(self._epoch, event.home, home.boot)))
+                self._out.append(Send(peer, HomeFailed(self._epoch, event.home, home.boot)))
         return True
 
     def on_link_up(self, event: LinkUp, now_ms: int) -> None:
-        if not event.hands_over:
+        if not event.supports_failover:
             self._homes.pop(event.peer, None)
             self._linked.pop(event.peer, None)
             return
         self._linked[event.peer] = None
         home = self._homes.get(event.peer)
         if home is None or home.boot != event.boot:
-            home = self._homes[event.peer] = Home(event.boot, now_ms, self._lease_ms)
-        if not home.claimed:
-            self._heard(home, now_ms)
+            home = self._homes[event.peer] = WatchedHome(event.boot, now_ms, self._lease_ms)
+        if not home.taking_over:
+            self._mark_alive(home, now_ms)
 
     def on_link_down(self, peer: str, now_ms: int) -> None:
         self._linked.pop(peer, None)
         home = self._homes.get(peer)
-        if home is not None and not home.claimed:
-            home.silent, home.due_ms = True, now_ms
+        if home is not None and not home.taking_over:
+            home.suspected, home.due_ms = True, now_ms
 
-    def on_lease_of(self, peer: str, lease_ms: int) -> None:
+    def on_lease_length(self, peer: str, lease_ms: int) -> None:
         """Record the lease length that `peer` uses for its copy leases and its ownership lease."""
         home = self._homes.get(peer)
         if home is not None:
             home.lease_ms = lease_ms
 
-    def on_vouch(self, peer: str, boot: str, message: Vouch, now_ms: int) -> None:
+    def on_ownership_check(
+        self, peer: str, boot: str, message: OwnershipCheck, now_ms: int
+    ) -> None:
         home = self._homes.get(peer)
-        if home is None or home.boot != boot or home.claimed:
+        if home is None or home.boot != boot or home.taking_over:
             return
-        self._heard(home, now_ms)
-        self._out.append(Send(peer, Vouched(self._epoch, boot, message.asked_ms)))
+        self._mark_alive(home, now_ms)
+        self._out.append(Send(peer, OwnershipAck(self._epoch, boot, message.sent_ms)))
 
-    def on_looked(self, event: Looked, now_ms: int) -> None:
+    def on_probe_result(self, event: ProbeResult, now_ms: int) -> None:
         """Start a takeover if the suspected home's heartbeat has stalled for long enough."""
         home = self._homes.get(event.home)
-        if home is None or home.boot != event.home_boot or home.claimed or not home.silent:
+        if home is None or home.boot != event.home_boot or home.taking_over or not home.suspected:
             return
-        paused = now_ms - home.looked_ms >= 2 * self._lease_ms // 3
-        home.looked_ms = now_ms
+        paused = now_ms - home.probed_ms >= 2 * self._lease_ms // 3
+        home.probed_ms = now_ms
         if not event.sequence:
             home.due_ms = FOREVER_MS  # another process already owns the slot
         elif paused or event.sequence != home.sequence:
             # After a gap in the probes, restart the timer: the home may have lost the store too.
             home.sequence, home.since_ms = event.sequence, now_ms
-        elif now_ms - home.since_ms >= self._patience_ms(event.home):
-            home.claimed = True
+        elif now_ms - home.since_ms >= self._stall_timeout_ms(event.home):
+            home.taking_over = True
             self._begun[event.home] = event.home_boot
             self._slots[event.home] = event.slot
             home.readers = {peer: None for peer in self._peers if peer != event.home}
-            self._out.append(ClaimAfter(event.home, event.home_boot))
+            self._out.append(TakeOverSlots(event.home, event.home_boot))
 
-    def on_last_look(self, event: Looked, now_ms: int) -> dict[int, int] | None:
+    def on_final_probe(self, event: ProbeResult, now_ms: int) -> dict[int, int] | None:
         """Return the slots to serve if this probe ends the safety wait, and None otherwise.
 
         If this node no longer owns the first slot, the result is empty. It must still announce the
@@ -218,14 +220,14 @@ class TakeOvers:
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot or not home.sequences:
             return None
-        if event.asked_ms < self._waits_until_ms(home):
+        if event.sent_ms < self._safe_at_ms(home):
             return None
         if event.own_sequence not in (0, home.sequences[event.slot]):
             # An attempt that had timed out was applied late. The home may have sent a heartbeat
             # before it, so the wait starts again.
             home.sequences = home.sequences | {event.slot: event.own_sequence}
-            home.from_ms = now_ms
-            home.due_ms = self._waits_until_ms(home)
+            home.acquired_ms = now_ms
+            home.due_ms = self._safe_at_ms(home)
             return None
         sequences, home.sequences = home.sequences, {}
         return sequences if event.own_sequence else {}
@@ -234,37 +236,37 @@ class TakeOvers:
         """Stop probing, because this node is shutting down."""
         self._stopped = True
 
-    def on_gone_noted(self, peer: str, message: GoneNoted) -> None:
+    def on_home_failed_ack(self, peer: str, message: HomeFailedAck) -> None:
         """Record that `peer` dropped its copies from the failed home. The wait may get shorter."""
         home = self._homes.get(message.home)
         if home is None or home.boot != message.home_boot or not home.sequences:
             return
         home.readers.pop(peer, None)
-        home.due_ms = self._waits_until_ms(home)
+        home.due_ms = self._safe_at_ms(home)
 
     def on_tick(self, now_ms: int) -> None:
         for name, home in self._homes.items():
             if now_ms < home.due_ms or not home.is_watched or self._stopped:
                 continue
-            home.silent, home.due_ms = True, now_ms + max(1, self._lease_ms // 3)
-            self._out.append(Look(name, home.boot, now_ms))
+            home.suspected, home.due_ms = True, now_ms + max(1, self._lease_ms // 3)
+            self._out.append(ProbeSlot(name, home.boot, now_ms))
 
     # --- steps ------------------------------------------------------------------------------
 
-    def _heard(self, home: Home, now_ms: int) -> None:
+    def _mark_alive(self, home: WatchedHome, now_ms: int) -> None:
         """Stop suspecting `home`, until one lease passes without an OwnershipCheck from it."""
-        home.silent, home.sequence = False, 0
+        home.suspected, home.sequence = False, 0
         home.due_ms = now_ms + max(home.lease_ms, self._lease_ms)
 
-    def _waits_until_ms(self, home: Home) -> int:
+    def _safe_at_ms(self, home: WatchedHome) -> int:
         leases = 2 if home.readers else 1
-        return home.from_ms + leases * there_ms(home.lease_ms)
+        return home.acquired_ms + leases * with_margin_ms(home.lease_ms)
 
-    def _patience_ms(self, home: str) -> int:
+    def _stall_timeout_ms(self, home: str) -> int:
         """Return how long the home's heartbeat must stall before this node takes over.
 
         The first candidate waits for two missed heartbeats, and each later one a lease longer.
         """
         others = [peer for peer in (self._me, *self._linked) if peer != home]
-        turn = sorted(others, key=lambda peer: (peer < home, peer)).index(self._me)
-        return 2 * self._lease_ms // 3 + turn * self._lease_ms
+        rank = sorted(others, key=lambda peer: (peer < home, peer)).index(self._me)
+        return 2 * self._lease_ms // 3 + rank * self._lease_ms

@@ -16,32 +16,32 @@ from typing import Any, Final
 from dss.base import limits
 from dss.base.errors import DssError
 from dss.core.mesi.effects import (
-    Beat,
-    Beaten,
-    Claim,
-    ClaimAfter,
-    ClaimAfterFailed,
-    Claimed,
-    ClaimedAfter,
+    AcquireSlots,
     DeleteMemory,
     Event,
     FenceMemory,
-    Look,
-    Looked,
+    Heartbeat,
+    HeartbeatResult,
     MemoryFailed,
     MemoryRead,
     MemoryWritten,
+    ProbeResult,
+    ProbeSlot,
     ReadMemory,
+    SlotsAcquired,
+    SlotsTakenOver,
+    SlotTakeoverFailed,
+    TakeOverSlots,
     WriteMemory,
 )
 from dss.core.mesi.messages import Record
 from dss.core.ring.ring import SLOTS, Ring
 from dss.memory.ports import (
     Memory,
-    MemoryLost,
     MemoryUnavailable,
     MemoryUnknown,
     Owner,
+    OwnershipLost,
     Stored,
 )
 
@@ -102,17 +102,17 @@ class MemoryWork:
     def carry_out(self, effect: Any, now_ms: int) -> None:
         """Begin one effect of the core for main memory."""
         kind = type(effect)
-        if kind is Claim:
+        if kind is AcquireSlots:
             self._claiming = asyncio.create_task(self._claim(), name="cache-claim")
             return
-        if kind is ClaimAfter:
+        if kind is TakeOverSlots:
             self._claim_after(effect)
             return
-        if kind is Beat:
+        if kind is Heartbeat:
             beat = self._memory.fence(effect.slot, "", effect.version)
             beat.add_done_callback(partial(self._beaten, effect))
             return
-        if kind is Look:
+        if kind is ProbeSlot:
             self._look(effect)
             return
         memory, key, slot = self._memory, effect.key, effect.slot
@@ -139,7 +139,7 @@ class MemoryWork:
         mine = self._slots_of(self._node_id)
         while True:
             try:
-                sequences = await self._memory.claim(self._owner, self._epoch, mine)
+                sequences = await self._memory.acquire_slots(self._owner, self._epoch, mine)
             except DssError as error:
                 if self.problem != error.message:
                     log.warning("not serving as home yet: %s", error.message)
@@ -147,7 +147,7 @@ class MemoryWork:
                 await asyncio.sleep(CLAIM_PAUSE_S)
                 continue
             self.problem = ""
-            self._put(Claimed(sequences))
+            self._put(SlotsAcquired(sequences))
             for warning in self._memory.warnings():
                 log.warning("%s", warning)
             return
@@ -170,7 +170,7 @@ class MemoryWork:
     def _slots_of(self, home: str) -> list[int]:
         return [slot for slot in range(SLOTS) if self._ring.owner(slot) == home]
 
-    def _claim_after(self, effect: ClaimAfter) -> None:
+    def _claim_after(self, effect: TakeOverSlots) -> None:
         """Stand in for a home that leaves."""
         home, boot = effect.home, effect.home_boot
 
@@ -183,18 +183,18 @@ class MemoryWork:
                 if why != self._not_standing_in:
                     log.info("%s", why)
                 self._not_standing_in = why
-                if not isinstance(error, MemoryLost):
-                    failed = ClaimAfterFailed(home, boot)
+                if not isinstance(error, OwnershipLost):
+                    failed = SlotTakeoverFailed(home, boot)
                     again = asyncio.get_running_loop().call_later
                     again(CLAIM_PAUSE_S, lambda: self._put(failed))  # unless retired by then
             else:
                 self._not_standing_in = ""
                 claimed = future.result()
                 log.info("%s is away: this node serves %d of its slots", home, len(claimed))
-                self._put(ClaimedAfter(home, boot, claimed))
+                self._put(SlotsTakenOver(home, boot, claimed))
 
         slots, after = self._slots_of(home), _owner(home, boot)
-        claim = self._memory.claim(self._owner, self._epoch, slots, after)
+        claim = self._memory.acquire_slots(self._owner, self._epoch, slots, after)
         claim.add_done_callback(done)
 
     async def owner(self) -> str:
@@ -202,25 +202,25 @@ class MemoryWork:
         this very process."""
         while True:
             try:
-                owner = await self._memory.look(self._slots_of(self._node_id)[0])
+                owner = await self._memory.slot_owner(self._slots_of(self._node_id)[0])
             except DssError:
                 await asyncio.sleep(CLAIM_PAUSE_S)
                 continue
             return "" if owner.name == self._owner else owner.name.partition("/")[0]
 
-    def _beaten(self, effect: Beat, future: asyncio.Future[Stored | None]) -> None:
+    def _beaten(self, effect: Heartbeat, future: asyncio.Future[Stored | None]) -> None:
         if future.cancelled():
             return
-        lost = isinstance(future.exception(), MemoryLost)
+        lost = isinstance(future.exception(), OwnershipLost)
         if lost or future.exception() is None:
-            self._put(Beaten(effect.asked_ms, lost))
+            self._put(HeartbeatResult(effect.sent_ms, lost))
 
-    def _look(self, effect: Look) -> None:
+    def _look(self, effect: ProbeSlot) -> None:
         """Whether another home still beats, or its first slot is this process's."""
         home, boot = effect.home, effect.home_boot
         slots = self._slots_of(home)
         if not slots:
-            self._put(Looked(home, boot, 0, 0))
+            self._put(ProbeResult(home, boot, 0, 0))
             return
 
         def done(future: asyncio.Future[Owner]) -> None:
@@ -229,9 +229,9 @@ class MemoryWork:
             owner = future.result()
             sequence = owner.sequence if owner.name == _owner(home, boot) else 0
             mine = owner.sequence if owner.name == self._owner else 0
-            self._put(Looked(home, boot, slots[0], sequence, effect.asked_ms, mine))
+            self._put(ProbeResult(home, boot, slots[0], sequence, effect.sent_ms, mine))
 
-        self._memory.look(slots[0]).add_done_callback(done)
+        self._memory.slot_owner(slots[0]).add_done_callback(done)
 
     def _have_read(
         self, effect: ReadMemory | FenceMemory, future: asyncio.Future[Stored | None]
@@ -265,7 +265,7 @@ class MemoryWork:
 
     def _memory_failed(self, key: str, txn: int, error: BaseException) -> None:
         why = error.message if isinstance(error, DssError) else str(error)
-        lost = isinstance(error, MemoryLost)
+        lost = isinstance(error, OwnershipLost)
         unknown = isinstance(error, MemoryUnknown) or not isinstance(error, DssError)
         code = error.code if isinstance(error, MemoryUnavailable) else MemoryUnavailable.code
         self._put(MemoryFailed(key, txn, unknown, why, lost, code))

@@ -32,7 +32,7 @@ def register(registry: Registry, service: CacheService) -> None:
     registry.counter_callback(
         "dss_cache_memory_regressed_total",
         "Slots (of 1,024) that main memory had forgotten: what it lost there is not cached.",
-        lambda: memory.forgotten,
+        lambda: memory.losses_detected,
     )
     registry.gauge("dss_cache_lines", "Copies on this node.", lambda: service.core.agent.line_count)
     registry.gauge("dss_cache_bytes", "Bytes of all copies.", lambda: service.core.agent.held_bytes)
@@ -50,5 +50,5 @@ def register(registry: Registry, service: CacheService) -> None:
     registry.gauge(
         "dss_cache_stands_in",
         "Nodes that are away, whose keys this node serves.",
-        lambda: len(service.core.handover.stands_in_for),
+        lambda: len(service.core.handover.replaced_homes),
     )

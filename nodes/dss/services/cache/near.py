@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from dss.core.mesi.effects import AskBack
+from dss.core.mesi.effects import InvalidateNearCopy
 from dss.core.mesi.lines import Line
-from dss.core.mesi.near import Near
+from dss.core.mesi.near import NearTracker
 
 Tell = Callable[[int, str | None], None]
 """tell(number, key): drop that key, or all without one; then say that number."""
@@ -28,7 +28,7 @@ class NearStreams:
 
     def __init__(
         self,
-        near: Near,
+        near: NearTracker,
         may_keep: Callable[[], bool],
         step: Callable[[], None],
         clock_ms: Callable[[], int],
@@ -40,7 +40,7 @@ class NearStreams:
         self._streams: dict[int, Tell] = {}
         self._next = 1
 
-    def use(self, near: Near) -> None:
+    def use(self, near: NearTracker) -> None:
         """Another core's, once no client has a copy any more."""
         self._near = near
 
@@ -73,10 +73,10 @@ class NearStreams:
         self._look()
 
     def _look(self) -> None:
-        if self._near.has_news:
+        if self._near.needs_step:
             self._step()
 
-    def tell(self, effect: AskBack) -> None:
+    def tell(self, effect: InvalidateNearCopy) -> None:
         tell = self._streams.get(effect.client)
         if tell is not None:
             tell(effect.number, effect.key)

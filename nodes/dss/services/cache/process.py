@@ -22,15 +22,15 @@ from dss.base.clock import boottime_ms
 from dss.base.levels import CACHE_HAND_OVER_LEVEL
 from dss.core.mesi.effects import (
     FOREVER_MS,
-    Answer,
-    AskBack,
+    CacheResult,
     Effect,
     Event,
-    GiveBack,
+    InvalidateNearCopy,
     Leave,
     LinkDown,
     LinkUp,
     Receive,
+    ReleaseLoadLease,
     Send,
     Tick,
 )
@@ -51,12 +51,12 @@ CAST: Final = "cache"
 NEAR_ENDS_S: Final = 1.1 * limits.CACHE_NEAR_MS / 1000
 """Clients read no near copy any more that was not renewed for so long."""
 _OF_PEERS: Final = (LinkUp, LinkDown, Receive)
-SHUT_DOWN: Final = Answer(0, 503, "unavailable", "the node is stopping", retry_after_ms=500)
-CUT_SHORT: Final = Answer(
+SHUT_DOWN: Final = CacheResult(0, 503, "unavailable", "the node is stopping", retry_after_ms=500)
+CUT_SHORT: Final = CacheResult(
     0, 504, "indeterminate", "the node ended meanwhile; a write may or may not have happened"
 )
 """For what was under way."""
-BEGINS_ANEW: Final = Answer(0, 503, "unavailable", "the node begins anew", retry_after_ms=500)
+BEGINS_ANEW: Final = CacheResult(0, 503, "unavailable", "the node begins anew", retry_after_ms=500)
 
 _encode = msgspec.msgpack.Encoder().encode
 _messages: msgspec.msgpack.Decoder[list[CacheMessage]] = msgspec.msgpack.Decoder(list[CacheMessage])
@@ -109,7 +109,7 @@ class CacheProcess:
         )
         self._inbox: list[Event] = []
         self._scheduled = False
-        self._answers: dict[int, asyncio.Future[Answer]] = {}
+        self._answers: dict[int, asyncio.Future[CacheResult]] = {}
         self._next_ref = 1
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = FOREVER_MS
@@ -137,7 +137,7 @@ class CacheProcess:
             capacity_bytes=self.capacity_bytes,
             started_ms=self._clock_ms(),
             peers=[node_id for node_id in self._peers if node_id != self.node_id],
-            takes_over=self._level >= CACHE_HAND_OVER_LEVEL,
+            takeover_enabled=self._level >= CACHE_HAND_OVER_LEVEL,
         )
         self._agent = self.core.agent
         self._memory_work = MemoryWork(
@@ -168,10 +168,10 @@ class CacheProcess:
         """Keep this home's slots in main memory, during its tenure: nobody else has them then."""
         while True:
             await asyncio.sleep(TEND_EVERY_S)
-            stays = self.core.handover.stage is Stage.STAYS and not self._failed
-            now_ms, tenure = self._clock_ms(), self.core.tenure
+            stays = self.core.handover.stage is Stage.SERVING and not self._failed
+            now_ms, tenure = self._clock_ms(), self.core.ownership
             sure = tenure is not None and now_ms < tenure.until_ms
-            if stays and sure and not self.core.directory.why_not_serving(now_ms):
+            if stays and sure and not self.core.directory.unavailable_reason(now_ms):
                 await self._memory_work.tend_slots()
 
     async def _begin(self) -> None:
@@ -181,7 +181,7 @@ class CacheProcess:
             problem = self._agreement.problem()
             if problem:
                 self._inbox = [event for event in self._inbox if isinstance(event, _OF_PEERS)]
-                self._answer_all(Answer(0, 503, "unavailable", problem, retry_after_ms=1_000))
+                self._answer_all(CacheResult(0, 503, "unavailable", problem, retry_after_ms=1_000))
             await asyncio.sleep(LOOK_S)
         self._agreement.begun = True
         self._schedule()
@@ -195,22 +195,22 @@ class CacheProcess:
         if self._stopped or self._failed or not self._agreement.begun:
             return
         handover = self.core.handover
-        if not self.core.directory.why_not_serving(self._clock_ms()):
+        if not self.core.directory.unavailable_reason(self._clock_ms()):
             await self._memory_work.renew_slots()
         self._inbox.append(Leave())
         self._cycle()
-        if not self.core.directory.claimed:
+        if not self.core.directory.slots_acquired:
             await self._memory_work.stop()  # it would take the slots from a stand-in
-        if handover.stage is not Stage.OVER:
+        if handover.stage is not Stage.DONE:
             self.memory.renounce()
         until = self._loop.time() + limits.CACHE_HAND_OVER_MS / 1000 + LOOK_S
         # Bounded, and once in a process's life.
-        while handover.stage is not Stage.OVER and self._loop.time() < until:
+        while handover.stage is not Stage.DONE and self._loop.time() < until:
             if self._failed:
                 break
             await asyncio.sleep(LOOK_S)
-        if handover.heir:
-            log.info("%s serves this node's keys until it is back", handover.heir)
+        if handover.successor:
+            log.info("%s serves this node's keys until it is back", handover.successor)
         else:
             log.info("nobody serves this node's keys until it is back")
             await self._close()
@@ -308,7 +308,7 @@ class CacheProcess:
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
 
-    def _answer_all(self, answer: Answer) -> None:
+    def _answer_all(self, answer: CacheResult) -> None:
         for future in self._answers.values():
             if not future.done():
                 future.set_result(answer)
@@ -321,9 +321,9 @@ class CacheProcess:
 
     # --- events in --------------------------------------------------------------------------
 
-    def _open(self) -> tuple[int, asyncio.Future[Answer]]:
+    def _open(self) -> tuple[int, asyncio.Future[CacheResult]]:
         """A request's number and its answer; 0: it is refused, and must not be put in."""
-        future: asyncio.Future[Answer] = self._loop.create_future()
+        future: asyncio.Future[CacheResult] = self._loop.create_future()
         if self._stopped or self._failed or self._refuses:
             future.set_result(BEGINS_ANEW if self._refuses else SHUT_DOWN)
             return 0, future
@@ -388,7 +388,7 @@ class CacheProcess:
             self._fail(error)
             return
         self._arm(now_ms)
-        stays = self.core.handover.stage is Stage.STAYS
+        stays = self.core.handover.stage is Stage.SERVING
         if self.core.directory.withdrawn and stays and self._coming_back is None:
             self._coming_back = self._loop.create_task(self._come_back(), name="cache-come-back")
 
@@ -396,15 +396,15 @@ class CacheProcess:
         outboxes: dict[str, list[CacheMessage]] = {}
         answers = self._answers
         for effect in effects:
-            if isinstance(effect, Answer):
+            if isinstance(effect, CacheResult):
                 future = answers.pop(effect.ref, None)
                 if future is not None and not future.done():
                     future.set_result(effect)
                 elif effect.claim:  # its client has gone
-                    self._put(GiveBack(effect.key, effect.claim))
+                    self._put(ReleaseLoadLease(effect.key, effect.claim))
             elif isinstance(effect, Send):
                 outboxes.setdefault(effect.peer, []).append(effect.message)
-            elif isinstance(effect, AskBack):
+            elif isinstance(effect, InvalidateNearCopy):
                 self.near.tell(effect)
             else:
                 self._memory_work.carry_out(effect, now_ms)

@@ -18,16 +18,16 @@ from dss.base import limits
 from dss.base.errors import DssError, Unavailable
 from dss.core.mesi.effects import (
     FOREVER_MS,
-    Answer,
-    GiveBack,
+    CacheResult,
     Read,
     ReadOrLoad,
+    ReleaseLoadLease,
     Write,
 )
 from dss.core.mesi.lines import Line
 from dss.core.mesi.messages import DELETE
 from dss.core.mesi.states import Phase
-from dss.memory.ports import Named, Names
+from dss.memory.ports import KeyPage, ListedKey
 from dss.services.cache.process import CacheProcess
 from dss.services.cache.views import CacheStats, HomeView, LineView
 from dss.transport.ports import Peer
@@ -55,7 +55,7 @@ class CacheService(CacheProcess):
         """None: ready; else why not."""
         if not self._agreement.begun:
             return self._agreement.problem() or "waiting for the other cache nodes"
-        why = self._failed or self.core.directory.why_not_serving(self._clock_ms())
+        why = self._failed or self.core.directory.unavailable_reason(self._clock_ms())
         if why and self._memory_work.problem:
             return f"{why}: {self._memory_work.problem}"
         return why or None
@@ -81,7 +81,7 @@ class CacheService(CacheProcess):
         """Of a line that `lookup` has just found; 0: its value has no end."""
         return line.ttl_left_ms(self._clock_ms())
 
-    def read(self, key: str) -> asyncio.Future[Answer]:
+    def read(self, key: str) -> asyncio.Future[CacheResult]:
         """Read through the key's home. Errors are in the answer's status."""
         ref, future = self._open()
         if ref:
@@ -90,8 +90,8 @@ class CacheService(CacheProcess):
 
     def claim(
         self, key: str, *, load_ms: int, wait_ms: int, stale_ms: int = 0
-    ) -> asyncio.Future[Answer]:
-        """Read, or be the one in the whole cluster who loads: then `Answer.claim` is above 0.
+    ) -> asyncio.Future[CacheResult]:
+        """Read, or be the one in the whole cluster who loads: then `CacheResult.claim` is above 0.
 
         Args:
             load_ms: the claim ends after this.
@@ -103,9 +103,9 @@ class CacheService(CacheProcess):
         if line is not None and (
             line.expires_ms - now_ms > stale_ms or now_ms < line.loading_until_ms
         ):
-            found: asyncio.Future[Answer] = self._loop.create_future()
+            found: asyncio.Future[CacheResult] = self._loop.create_future()
             left_ms = line.ttl_left_ms(now_ms)
-            answer = Answer(
+            answer = CacheResult(
                 0,
                 200,
                 version=line.version,
@@ -134,7 +134,7 @@ class CacheService(CacheProcess):
         keep_end: bool = False,
         claim: int = 0,
         failed: bool = False,
-    ) -> asyncio.Future[Answer]:
+    ) -> asyncio.Future[CacheResult]:
         """Put, delete, add or touch (`op` of core/mesi/messages); `status` tells errors.
 
         Args:
@@ -144,9 +144,9 @@ class CacheService(CacheProcess):
             failed: the claim is given back because its load produced no value to store.
         """
         if claim and op == DELETE:
-            self._put(GiveBack(key, claim, failed))
-            given_back: asyncio.Future[Answer] = self._loop.create_future()
-            given_back.set_result(Answer(0, 204))
+            self._put(ReleaseLoadLease(key, claim, failed))
+            given_back: asyncio.Future[CacheResult] = self._loop.create_future()
+            given_back.set_result(CacheResult(0, 204))
             return given_back
         ref, future = self._open()
         write = Write(
@@ -192,7 +192,7 @@ class CacheService(CacheProcess):
             node=self.node_id,
         )
 
-    async def copies(self, prefix: str, after: str) -> Names:
+    async def copies(self, prefix: str, after: str) -> KeyPage:
         """The next keys that nodes have copies of, in order: main memory may have lost them.
 
         A node that another one stands in for is not asked, nor one of an older release.
@@ -213,9 +213,9 @@ class CacheService(CacheProcess):
             found |= msgspec.msgpack.decode(answer, type=dict[str, str])
         keys = sorted(found)[: limits.BATCH_ITEMS_MAX]
         last = keys[-1] if len(keys) == limits.BATCH_ITEMS_MAX else ""
-        return Names([Named(key, found[key]) for key in keys], last)
+        return KeyPage([ListedKey(key, found[key]) for key in keys], last)
 
-    async def loads(self, prefix: str, after: str) -> Names:
+    async def loads(self, prefix: str, after: str) -> KeyPage:
         """Return the next keys that are being loaded, in order. Raises as `copies`."""
         return await self.copies(prefix, _LOADS + after)
 
@@ -240,7 +240,7 @@ class CacheService(CacheProcess):
             open_requests=agent.pending_count,
             memory=self.memory.kind,
             warnings=self.memory.warnings(),
-            stands_in_for=self.core.handover.stands_in_for,
+            stands_in_for=self.core.handover.replaced_homes,
             homes=sorted(self._peers),
         )
 
@@ -255,7 +255,7 @@ class CacheService(CacheProcess):
         keys: Iterable[str] = self._agent.keys()
         if after.startswith(_LOADS):
             after = after.removeprefix(_LOADS)
-            directories = (self.core.directory, *self.core.handover.stand_ins.values())
+            directories = (self.core.directory, *self.core.handover.failover_homes.values())
             keys = (key for directory in directories for key in directory.loading_keys())
         now_ms = self._clock_ms()
         wanted = (key for key in keys if key > after and key.startswith(prefix))

@@ -21,7 +21,7 @@ from dss.base.errors import Conflict, Invalid, Unavailable
 from dss.client import Client, connect, sync
 from dss.client.cache import single_flight
 from dss.client.transport import stream
-from dss.core.mesi.claims import Claims
+from dss.core.mesi.load_leases import LoadLeaseTable
 
 
 @dataclass
@@ -87,8 +87,8 @@ def test_more_callers_than_a_stream_takes__the_value_gets_through(
 @pytest.fixture
 def claim_requests(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """Count the requests for a load lease that reach a key's home."""
-    spy = create_autospec(Claims.ask, side_effect=Claims.ask)
-    monkeypatch.setattr(Claims, "ask", spy)
+    spy = create_autospec(LoadLeaseTable.acquire, side_effect=LoadLeaseTable.acquire)
+    monkeypatch.setattr(LoadLeaseTable, "acquire", spy)
     return spy
 
 

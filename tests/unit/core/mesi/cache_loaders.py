@@ -63,7 +63,7 @@ class Loaders:
         # like `create: false` in the API
         if_match = (ANY_VERSION,) if self.counts // 16 % 2 else None
 
-        def done(answer: fx.Answer) -> None:
+        def done(answer: fx.CacheResult) -> None:
             assert answer.status in (200, 201, 412, 429, 503, 504), answer
             assert answer.status != 412 or (if_match and (not newest or self.world.forgetful))
             self.unknown -= answer.status != 504
@@ -89,7 +89,7 @@ class Loaders:
         self.row += 1
         row = self.row
 
-        def done(answer: fx.Answer) -> None:
+        def done(answer: fx.CacheResult) -> None:
             assert answer.status in (204, 404, 429, 503, 504), answer
             if answer.status in (204, 404):
                 self.oldest = max(self.oldest, row)
@@ -105,7 +105,7 @@ class Loaders:
             fits = int(value) >= oldest or (ROW, value) in self.world.brought_back
             assert fits, f"row {value!r} read after {oldest} was acknowledged"
 
-        def done(answer: fx.Answer) -> None:
+        def done(answer: fx.CacheResult) -> None:
             assert answer.status in (200, 404, 429, 503), answer
             if answer.status == 200:
                 read(answer.value)
@@ -130,7 +130,9 @@ class Loaders:
             return  # the client has disappeared
 
         def give_back() -> None:
-            self.anybody(lambda node: node.feed(fx.GiveBack(ROW, claim, failed=fate < 0.15)))
+            self.anybody(
+                lambda node: node.feed(fx.ReleaseLoadLease(ROW, claim, failed=fate < 0.15))
+            )
 
         def load() -> None:
             value = b"%d" % self.row
@@ -148,7 +150,7 @@ class Loaders:
             action(self.world.random.choice(nodes))
 
     def store(self, node: SimNode, claim: int, value: bytes) -> None:
-        def done(answer: fx.Answer) -> None:
+        def done(answer: fx.CacheResult) -> None:
             assert answer.status in (200, 201, 412, 429, 503, 504), answer
             if answer.status in (200, 201):
                 assert claim not in self.stored, f"{claim} stored twice"

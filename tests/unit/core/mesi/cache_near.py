@@ -199,7 +199,7 @@ class NearReader:
         came = partial(self.copies.finish_read, key, number, asked_s, body)
         self.travel(1, lambda: self.wakes(came))
 
-    def told(self, effect: fx.AskBack) -> None:
+    def told(self, effect: fx.InvalidateNearCopy) -> None:
         def arrived() -> None:
             core = self.node.core
             assert core is not None
@@ -214,7 +214,7 @@ class NearReader:
 
 
 def simulate_near_caches(
-    seed: int, faults: float = 0.006, stops: float = 0.0, *, takes_over: bool = False
+    seed: int, faults: float = 0.006, stops: float = 0.0, *, takeover_enabled: bool = False
 ) -> World:
     """Run a read-heavy simulation with near caches, let it settle, and return the world.
 
@@ -225,7 +225,7 @@ def simulate_near_caches(
     """
     from cache_world import World
 
-    world = World(seed, near=True, takes_over=takes_over)
+    world = World(seed, near=True, takeover_enabled=takeover_enabled)
     chance = world.random.random
     world.run_until(world.now + 500)
     for _ in range(1_000):

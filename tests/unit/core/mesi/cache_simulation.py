@@ -56,7 +56,7 @@ def settle(world: World) -> None:
     nodes = world.nodes.values()
     unread = {(node.name, key): "not answered" for node in nodes for key in world.keys}
 
-    def done(name: str, key: str, answer: fx.Answer) -> None:
+    def done(name: str, key: str, answer: fx.CacheResult) -> None:
         if answer.status in (200, 404):
             del unread[name, key]
         else:

@@ -43,10 +43,10 @@ from dss.core.mesi.messages import (
     INCR,
     PUT,
     AuditMessage,
-    ClaimMessage,
-    HandOverMessage,
+    HandoverMessage,
+    LoadLeaseMessage,
     Record,
-    TenureMessage,
+    TakeoverMessage,
 )
 from dss.core.mesi.node import CacheNode
 from dss.core.mesi.states import State
@@ -56,7 +56,7 @@ from dss.memory.ports import Stored
 
 LEASE_MS = 400
 INFINITY = 1 << 60
-_LATER = (HandOverMessage, TenureMessage, AuditMessage, ClaimMessage)
+_LATER = (HandoverMessage, TakeoverMessage, AuditMessage, LoadLeaseMessage)
 LEVEL_3 = frozenset(kind for kinds in _LATER for kind in get_args(kinds))
 
 
@@ -108,7 +108,7 @@ class SimMemory:
         key, txn, database = effect.key, effect.txn, self.database
         if isinstance(effect, fx.ReadMemory):
             status, _, found = tables.read(database, stamp, key)
-            if status == batching.FORGOTTEN:
+            if status == batching.DATA_LOST:
                 status, _, found = tables.fence(database, stamp, key, 0)
         elif isinstance(effect, fx.FenceMemory):
             status, _, found = tables.fence(database, stamp, key, effect.version)
@@ -118,7 +118,7 @@ class SimMemory:
             stored = Stored(effect.value, effect.version, effect.content_type, effect.expires_ms)
             status, _, found = tables.write(database, stamp, key, stored)
         if status != batching.OK:
-            lost = status == batching.LOST
+            lost = status == batching.NOT_OWNER
             return fx.MemoryFailed(key, txn, False, "another owner" if lost else "overtaken", lost)
         if ledger is not None and not isinstance(effect, fx.ReadMemory):
             ledger.acknowledge(effect.slot, effect.version)
@@ -130,10 +130,10 @@ class SimMemory:
         return fx.MemoryWritten(key, txn, found)
 
     def claim_after(
-        self, owner: str, effect: fx.ClaimAfter, asked: int, world: World
+        self, owner: str, effect: fx.TakeOverSlots, asked: int, world: World
     ) -> dict[int, int]:
         slots, after = world.slots_of(effect.home), effect.home_boot
-        numbers = tables.claim(self.database, owner, 1, slots, asked * 1_000, after)
+        numbers = tables.acquire_slots(self.database, owner, 1, slots, asked * 1_000, after)
         assert numbers is not None
         for slot in numbers:
             world.nobody_knows(slot)
@@ -179,11 +179,11 @@ class SimNode:
         self.memory_free_at = 0
         self.core: CacheNode | None = None
         self.answers: dict[int, Operation] = {}
-        self.asked: dict[int, Callable[[fx.Answer], None]] = {}
+        self.asked: dict[int, Callable[[fx.CacheResult], None]] = {}
         """The result callbacks of the pending requests that are not in the history, by `ref`."""
         self.ledger = Ledger()
         self.timer = 0
-        self.hands_over = True
+        self.supports_failover = True
         self.drains = False
         self.leaves = False
         self.met: dict[str, str] = {}
@@ -205,7 +205,7 @@ class SimNode:
         self.boots += 1
         self.drains = self.leaves = False
         self.met = {}
-        self.hands_over = not world.older or world.random.random() >= world.older
+        self.supports_failover = not world.older or world.random.random() >= world.older
         self.core = CacheNode(
             self.name,
             self.boot,
@@ -215,7 +215,7 @@ class SimNode:
             capacity_bytes=world.capacity_bytes,
             started_ms=self.clock(),
             peers=[name for name in world.names if name != self.name],
-            takes_over=world.takes_over and self.hands_over,
+            takeover_enabled=world.takeover_enabled and self.supports_failover,
         )
         self.core.near.quiet_ms = 20
         if self.core.audit is not None:
@@ -223,26 +223,26 @@ class SimNode:
             self.core.audit.due_ms = 0
         self.memory_free_at = world.now
         self.ledger = Ledger()
-        if not self.hands_over:
-            self.claim()  # a legacy node acquires at once, and serves after a lease
+        if not self.supports_failover:
+            self.acquire_slots()  # a legacy node acquires at once, and serves after a lease
         for other in world.nodes.values():
             if other is not self and other.core is not None:
                 world.cut.discard(frozenset((self.name, other.name)))
                 self.meet(other)
 
-    def claim(self) -> None:
+    def acquire_slots(self) -> None:
         slots = self.world.slots_of(self.name)
         for slot in slots:
             self.world.nobody_knows(slot)
         self.world.taken.difference_update(slots)
         now = self.world.now
-        numbers = tables.claim(self.world.memory.database, self.boot, 1, slots, now * 1_000)
+        numbers = tables.acquire_slots(self.world.memory.database, self.boot, 1, slots, now * 1_000)
         assert numbers is not None
-        self.ledger.claimed(self.boot, 1, numbers)
-        self.feed(fx.Claimed(numbers))
+        self.ledger.on_acquired(self.boot, 1, numbers)
+        self.feed(fx.SlotsAcquired(numbers))
 
     def meet(self, other: SimNode) -> None:
-        both = self.hands_over and other.hands_over
+        both = self.supports_failover and other.supports_failover
         other.feed(fx.LinkUp(self.name, self.boot, both))
         self.feed(fx.LinkUp(other.name, other.boot, both))
 
@@ -251,7 +251,7 @@ class SimNode:
         world, boots = self.world, self.boots
         assert self.core is not None
         self.leaves = True
-        if not self.core.directory.why_not_serving(self.clock()):
+        if not self.core.directory.unavailable_reason(self.clock()):
             self.renew_slots()
         self.ledger.renounce()
         self.feed(fx.Leave())
@@ -260,7 +260,7 @@ class SimNode:
         def look() -> None:
             if self.boots != boots or self.core is None:
                 return
-            self.drains = self.core.handover.stage is Stage.OVER
+            self.drains = self.core.handover.stage is Stage.DONE
             if self.drains and (not self.answers or world.now > patience):
                 self.crash(last_words=world.delay_max + 2)
                 world.after(away, self.start)
@@ -300,7 +300,7 @@ class SimNode:
     def takes_requests(self) -> bool:
         return self.core is not None and not self.drains and self.world.now >= self.paused_until
 
-    def ask(self, event: Callable[[int], Any], done: Callable[[fx.Answer], None]) -> None:
+    def ask(self, event: Callable[[int], Any], done: Callable[[fx.CacheResult], None]) -> None:
         """Send a request outside the history. `event` builds it from a `ref`; `done` gets the
         result.
         """
@@ -334,7 +334,7 @@ class SimNode:
         clock = self.clock()
         for effect in self.core.step(events, clock):
             self.carry_out(effect)
-        if world.takes_over and self.core.directory.withdrawn:
+        if world.takeover_enabled and self.core.directory.withdrawn:
             self.crash()
             self.start()
             return
@@ -352,26 +352,28 @@ class SimNode:
         world = self.world
         if isinstance(effect, fx.Send):
             world.send(self, effect)
-        elif isinstance(effect, fx.Answer):
+        elif isinstance(effect, fx.CacheResult):
             operation = self.answers.pop(effect.ref, None)
             if effect.ref in self.asked:
                 self.asked.pop(effect.ref)(effect)
             elif operation is not None:
                 world.answered(operation, effect)
-        elif isinstance(effect, fx.AskBack):
+        elif isinstance(effect, fx.InvalidateNearCopy):
             world.near_refs[effect.client].told(effect)
-        elif isinstance(effect, fx.Claim):
+        elif isinstance(effect, fx.AcquireSlots):
             boots = self.boots
             wait = world.random.randint(0, 10)
-            world.after(wait, lambda: self.claim() if self.boots == boots and self.core else None)
-        elif isinstance(effect, fx.ClaimAfter):
+            world.after(
+                wait, lambda: self.acquire_slots() if self.boots == boots and self.core else None
+            )
+        elif isinstance(effect, fx.TakeOverSlots):
             self.claim_after(effect)
-        elif isinstance(effect, fx.Beat | fx.Look):
+        elif isinstance(effect, fx.Heartbeat | fx.ProbeSlot):
             self.look_or_beat(effect)
         else:
             self.memory_effect(effect)
 
-    def look_or_beat(self, effect: fx.Beat | fx.Look) -> None:
+    def look_or_beat(self, effect: fx.Heartbeat | fx.ProbeSlot) -> None:
         """Execute a probe or heartbeat. The store may apply it and then lose the reply."""
         world, boots, ledger = self.world, self.boots, self.ledger
         self.memory_free_at = max(self.memory_free_at, world.now) + world.random.randint(0, 5)
@@ -380,20 +382,20 @@ class SimNode:
             if self.is_severed():
                 return
             event: fx.Event
-            if isinstance(effect, fx.Beat):
+            if isinstance(effect, fx.Heartbeat):
                 stamp = ledger.stamp(effect.slot, effect.version)
                 status, *_ = tables.fence(world.memory.database, stamp, "", effect.version)
                 if status == batching.OK and self.boots == boots:
                     world.unnoticed.pop(effect.slot, None)
                     ledger.acknowledge(effect.slot, effect.version)
-                event = fx.Beaten(effect.asked_ms, status != batching.OK)
+                event = fx.HeartbeatResult(effect.sent_ms, status != batching.OK)
             else:
                 slot = min(world.slots_of(effect.home), default=-1)
                 row = world.memory.row(slot)
                 number = row[1] if row and row[0] == effect.home_boot else 0
                 mine = row[1] if row and row[0] == self.boot else 0
-                event = fx.Looked(
-                    effect.home, effect.home_boot, slot, number, effect.asked_ms, mine
+                event = fx.ProbeResult(
+                    effect.home, effect.home_boot, slot, number, effect.sent_ms, mine
                 )
             if world.random.random() >= world.memory_faults:
                 wait = world.random.randint(0, 5)
@@ -405,7 +407,7 @@ class SimNode:
         """Return True if this node is cut off from the backing store."""
         return self.world.now < self.severed_until
 
-    def claim_after(self, effect: fx.ClaimAfter) -> None:
+    def claim_after(self, effect: fx.TakeOverSlots) -> None:
         world, boots, ledger = self.world, self.boots, self.ledger
         self.memory_free_at = max(self.memory_free_at, world.now) + world.random.randint(0, 5)
         late = world.memory_faults > 0 and world.random.random() < 0.3
@@ -418,12 +420,12 @@ class SimNode:
                 return
             numbers = world.memory.claim_after(owner, effect, asked, world)
             if not late and self.boots == boots and self.core is not None:
-                ledger.claimed(owner, 1, numbers, stands_in=True)
-                self.feed(fx.ClaimedAfter(effect.home, effect.home_boot, numbers))
+                ledger.on_acquired(owner, 1, numbers, is_failover=True)
+                self.feed(fx.SlotsTakenOver(effect.home, effect.home_boot, numbers))
 
         def given_up() -> None:
             if self.boots == boots:
-                self.feed(fx.ClaimAfterFailed(effect.home, effect.home_boot))
+                self.feed(fx.SlotTakeoverFailed(effect.home, effect.home_boot))
 
         if late:
             world.at(asked + world.random.randint(0, 2_000), sent)
@@ -484,13 +486,13 @@ class World:
         mixed_leases: bool = False,
         loads: bool = False,
         near: bool = False,
-        takes_over: bool = False,
+        takeover_enabled: bool = False,
         audit_ms: int = 50,
     ) -> None:
         self.random = random.Random(seed)
         self.older = older
         self.audit_ms = audit_ms
-        self.takes_over = takes_over
+        self.takeover_enabled = takeover_enabled
         self.now = 1_000
         self._heap: list[tuple[int, int, Callable[[], None]]] = []
         self._count = 0
@@ -571,7 +573,7 @@ class World:
         boot, target_boots = source.boot, target.boots
         message = effect.message
         if type(message) in LEVEL_3 and source.met[target.name] == target.boot:
-            assert target.hands_over, f"{target.name} does not know {message}"
+            assert target.supports_failover, f"{target.name} does not know {message}"
         for copy in range(2 if self.random.random() < self.duplicates else 1):
             when = self.now + self.random.randint(0, self.delay_max) + copy
             if not self.reorder and copy == 0:
@@ -644,7 +646,7 @@ class World:
         node.answers[number] = operation
         node.feed(event)
 
-    def answered(self, operation: Operation, answer: fx.Answer) -> None:
+    def answered(self, operation: Operation, answer: fx.CacheResult) -> None:
         fitting = {"get": (200,), "delete": (204,), "create": (201,)}.get(
             operation.kind, (200, 201)
         )
@@ -669,7 +671,7 @@ class World:
         """Inject one random fault: a crash, a broken link, a store partition or a pause."""
         node = self.random.choice(list(self.nodes.values()))
         pick = self.random.random()
-        longer = 5 if self.takes_over else 1
+        longer = 5 if self.takeover_enabled else 1
         if pick < 0.3 and node.core is not None:
             node.crash()
             self.after(longer * self.random.randint(1, 800), node.start)
@@ -677,7 +679,7 @@ class World:
             other = self.random.choice(list(self.nodes.values()))
             if other is not node:
                 self.cut_link(node, other, longer * self.random.randint(1, 1_000))
-        elif pick < 0.8 and self.takes_over:
+        elif pick < 0.8 and self.takeover_enabled:
             node.severed_until = self.now + self.random.randint(1, 4_000)
         else:
             node.paused_until = self.now + longer * self.random.randint(1, 700)
@@ -685,7 +687,7 @@ class World:
     def stop_one(self) -> None:
         """Gracefully shut down a random node, if it is running."""
         node = self.random.choice(list(self.nodes.values()))
-        if node.core is not None and node.core.handover.stage is Stage.STAYS:
+        if node.core is not None and node.core.handover.stage is Stage.SERVING:
             node.leave(self.random.choice([1, 100, 1_000, 3_000]))
 
     # --- data loss in the backing store -----------------------------------------------------
@@ -773,7 +775,7 @@ class World:
         """Return True if a successor currently serves `key` in place of its home."""
         home, owner = self.home_of(key), self.memory.owner(self.slot_of(key))
         core = self.nodes[owner].core if owner else None
-        return owner != home and core is not None and home in core.handover.stands_in_for
+        return owner != home and core is not None and home in core.handover.replaced_homes
 
 
 def linearizable(operations: list[Operation]) -> bool:

@@ -19,9 +19,9 @@ def node(name: str, *peers: str) -> CacheNode:
         capacity_bytes=10_000,
         started_ms=0,
         peers=peers,
-        takes_over=True,
+        takeover_enabled=True,
     )
-    made.step([fx.Claimed({0: 41} if name == "a" else {})], 2_000)
+    made.step([fx.SlotsAcquired({0: 41} if name == "a" else {})], 2_000)
     made.step([fx.LinkUp(peer, f"{peer}1", True) for peer in peers], 2_000)
     return made
 
@@ -43,9 +43,9 @@ def take_over(heir: CacheNode, numbers: list[int]) -> tuple[int, list[fx.Effect]
     now_ms = 5_000
     heir.step([fx.LinkDown("a")], now_ms)
     for number in numbers:
-        while fx.Look("a", "a1", now_ms) not in heir.step([fx.Tick()], now_ms):
+        while fx.ProbeSlot("a", "a1", now_ms) not in heir.step([fx.Tick()], now_ms):
             now_ms += 10
-        claims = heir.step([fx.Looked("a", "a1", 0, number)], now_ms)
-        if fx.ClaimAfter("a", "a1") in claims:
+        claims = heir.step([fx.ProbeResult("a", "a1", 0, number)], now_ms)
+        if fx.TakeOverSlots("a", "a1") in claims:
             return now_ms, claims
     return 0, []

@@ -10,7 +10,7 @@ from cache_simulation import judge, settle
 from cache_world import World
 from marks import slow_after
 
-from dss.core.mesi.tenure import Tenure
+from dss.core.mesi.ownership import OwnershipLease
 
 SEEDS = seeds(200)
 BATCH = 20
@@ -18,7 +18,7 @@ BATCH = 20
 
 def simulate_all_faults(seed: int) -> Counter[str]:
     """Run and check one seed. Return counts of the notable events that it covered."""
-    world = World(seed, loads=True, near=True, takes_over=True, audit_ms=400)
+    world = World(seed, loads=True, near=True, takeover_enabled=True, audit_ms=400)
     chance, choice = world.random.random, world.random.choice
     nodes = list(world.nodes.values())
     forgets, stops = choice([0.005, 0.02]), choice([0, 0, 0.01])
@@ -70,7 +70,7 @@ def test_link_breaks_and_heals_during_two_pauses__it_is_up_afterwards(seed: int)
 def test_planted_bug__a_replaced_home_that_goes_on_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Tenure, "on_replaced", Tenure._beat)
+    monkeypatch.setattr(OwnershipLease, "on_replaced", OwnershipLease._send_heartbeat)
 
     def search() -> None:
         # seed 37 finds it today; the rest allow for changes to the code

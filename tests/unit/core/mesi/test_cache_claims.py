@@ -14,10 +14,10 @@ from waiting import until
 
 from dss.base import limits
 from dss.core.mesi import effects as fx
-from dss.core.mesi.claims import Claims
-from dss.core.mesi.effects import Answer
-from dss.core.mesi.entries import Claim, Entry
-from dss.core.mesi.messages import DELETE, INCR, PUT, ClaimReply, GetClaim
+from dss.core.mesi.effects import CacheResult
+from dss.core.mesi.entries import Entry, LoadLease
+from dss.core.mesi.load_leases import LoadLeaseTable
+from dss.core.mesi.messages import DELETE, INCR, PUT, GetLoadLease, LoadLeaseReply
 from dss.core.mesi.node import CacheNode
 from dss.services.cache.service import CacheService
 
@@ -31,13 +31,13 @@ async def claim(
     wait_ms: int = MINUTE_MS,
     stale_ms: int = 0,
     load_ms: int = MINUTE_MS,
-) -> Answer:
+) -> CacheResult:
     return await service.claim(key, load_ms=load_ms, wait_ms=wait_ms, stale_ms=stale_ms)
 
 
 def waiting(made: Cluster) -> int:
     """Return the number of clients that wait for a load lease, across all homes."""
-    return sum(node.service.core.directory.claims.waiting for node in made.nodes.values())
+    return sum(node.service.core.directory.load_leases.waiting for node in made.nodes.values())
 
 
 @pytest.mark.parametrize("home", ["cache-1", "cache-2"])
@@ -179,7 +179,7 @@ def test_loader_is_late_and_nobody_else_wants_the_value__stored_unless_the_key_w
         async with cluster(tmp_path) as made:
             one, two = (node.service for node in made.nodes.values())
             key = made.key_at("cache-2")
-            claims = made.nodes["cache-2"].service.core.directory.claims
+            claims = made.nodes["cache-2"].service.core.directory.load_leases
             number = (await claim(one, key, load_ms=100)).claim
             await until(lambda: bool(claims._overdue))
             if deleted:
@@ -192,9 +192,9 @@ def test_loader_is_late_and_nobody_else_wants_the_value__stored_unless_the_key_w
 
 
 def test_node_of_a_waiter_is_lost__the_claim_goes_to_nobody_there() -> None:
-    given: list[ClaimReply] = []
+    given: list[LoadLeaseReply] = []
     numbers = iter(range(1, 9))
-    claims = Claims(
+    claims = LoadLeaseTable(
         1,
         "a1",
         next_number=lambda key: next(numbers),
@@ -204,10 +204,10 @@ def test_node_of_a_waiter_is_lost__the_claim_goes_to_nobody_there() -> None:
     )
     entry = Entry("k")
     for request, peer in enumerate(("b", "c", "d"), 1):
-        message = GetClaim("k", 1, "a1", request, 1, 5_000, 0, MINUTE_MS, 5_000)
-        claims.ask(entry, peer, f"{peer}1", message, 0)
-    claims.gone("c")
-    claims.given_back(entry, 1, 0)
+        message = GetLoadLease("k", 1, "a1", request, 1, 5_000, 0, MINUTE_MS, 5_000)
+        claims.acquire(entry, peer, f"{peer}1", message, 0)
+    claims.on_link_down("c")
+    claims.release(entry, 1, 0)
     claims.check_invariants()
     assert [(reply.request, reply.claim) for reply in given] == [(1, 1), (3, 2)]
 
@@ -280,7 +280,7 @@ def test_home_restarts__its_claims_have_ended_and_whoever_waited_gets_a_later_on
             await made.stop("cache-1")
             await made.start("cache-1")
             await made.ready()
-            await until(lambda: not two.core.handover.stands_in_for)
+            await until(lambda: not two.core.handover.replaced_homes)
             late = await two.write(key, PUT, b"old", claim=second.claim)
             assert (late.status, late.code) == (412, "claim_ended")
             assert (await claim(two, key)).claim > second.claim
@@ -324,7 +324,7 @@ def test_too_many_claims_or_waiters__refused_and_the_read_still_answered(
             await until(lambda: waiting(made) == 1)
             answer = await claim(two, key)
             assert (answer.status, answer.claim) == (404, 0)
-            assert "too many wait" in answer.message
+            assert "too many clients are waiting" in answer.message
             await two.write(key, DELETE, claim=first.claim)
             assert (await waits).claim
 
@@ -352,23 +352,23 @@ def test_stand_in_that_serves_a_home_again__has_no_claim_from_the_first_time() -
         capacity_bytes=1_000,
         started_ms=0,
     )
-    node.step([fx.Claimed({0: 1}), fx.LinkUp("a", "a1", True)], 5_000)
+    node.step([fx.SlotsAcquired({0: 1}), fx.LinkUp("a", "a1", True)], 5_000)
 
-    def claim_at(now_ms: int) -> Answer:
+    def claim_at(now_ms: int) -> CacheResult:
         (read,) = node.step([fx.ReadOrLoad(now_ms, "k", MINUTE_MS, 0)], now_ms)
         assert isinstance(read, fx.ReadMemory)
         (read,) = node.step([fx.MemoryRead("k", read.txn, None)], now_ms)
         assert isinstance(read, fx.ReadMemory)
         (answer,) = node.step([fx.MemoryRead("k", read.txn, None)], now_ms)
-        assert isinstance(answer, Answer)
+        assert isinstance(answer, CacheResult)
         return answer
 
-    node.step([fx.ClaimedAfter("a", "a1", {0: 100})], 5_001)
+    node.step([fx.SlotsTakenOver("a", "a1", {0: 100})], 5_001)
     first = claim_at(5_002)
     assert first.claim == 101
-    node.step([fx.LinkUp("a", "a2", True), fx.ClaimedAfter("a", "a2", {0: 200})], 5_003)
+    node.step([fx.LinkUp("a", "a2", True), fx.SlotsTakenOver("a", "a2", {0: 200})], 5_003)
     (answer,) = node.step([fx.Write(1, "k", PUT, b"old", claim=first.claim)], 5_004)
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, CacheResult)
     assert (answer.status, answer.code) == (412, "claim_ended")
     assert claim_at(5_005).claim == 201
 
@@ -383,7 +383,7 @@ def test_node_of_a_waiter_comes_back_with_an_older_release__is_sent_nothing_of_c
         capacity_bytes=1_000,
         started_ms=0,
     )
-    home.step([fx.Claimed({0: 1}), fx.LinkUp("b", "b1", True)], 5_000)
+    home.step([fx.SlotsAcquired({0: 1}), fx.LinkUp("b", "b1", True)], 5_000)
 
     def replies(*events: fx.Event) -> list[fx.Effect]:
         effects = home.step(events, 5_001)
@@ -392,12 +392,12 @@ def test_node_of_a_waiter_comes_back_with_an_older_release__is_sent_nothing_of_c
         return effects
 
     first, second = (
-        fx.Receive("b", "b1", GetClaim("k", 1, "a1", request, 1, 5_000, 0, MINUTE_MS, 5_000))
+        fx.Receive("b", "b1", GetLoadLease("k", 1, "a1", request, 1, 5_000, 0, MINUTE_MS, 5_000))
         for request in (1, 2)
     )
     (given,) = replies(first)
     assert isinstance(given, fx.Send)
-    assert isinstance(given.message, ClaimReply)
+    assert isinstance(given.message, LoadLeaseReply)
     assert given.message.claim
     assert replies(second) == []
     (write,) = replies(fx.LinkUp("b", "b2", False), fx.Write(1, "k", PUT, b"v"))
@@ -405,39 +405,39 @@ def test_node_of_a_waiter_comes_back_with_an_older_release__is_sent_nothing_of_c
 
 
 def delete_ends_no_claim(patch: pytest.MonkeyPatch) -> None:
-    written = Claims.written
+    written = LoadLeaseTable.on_write
 
-    def careless(self: Claims, entry: Entry) -> None:
+    def careless(self: LoadLeaseTable, entry: Entry) -> None:
         if entry.txn is None or getattr(entry.txn.message, "op", None) != DELETE:
             written(self, entry)
 
-    patch.setattr(Claims, "written", careless)
+    patch.setattr(LoadLeaseTable, "on_write", careless)
 
 
 def whoever_asks_gets_the_claim(patch: pytest.MonkeyPatch) -> None:
-    ask = Claims.ask
+    ask = LoadLeaseTable.acquire
 
-    def careless(self: Claims, entry: Entry, *args: Any) -> None:
-        if entry.claim is None:
+    def careless(self: LoadLeaseTable, entry: Entry, *args: Any) -> None:
+        if entry.load_lease is None:
             ask(self, entry, *args)
         else:
-            self.reply(*args[:3], claim=entry.claim.number)
+            self.reply(*args[:3], claim=entry.load_lease.number)
 
-    patch.setattr(Claims, "ask", careless)
+    patch.setattr(LoadLeaseTable, "acquire", careless)
 
 
 def claim_that_is_over_can_still_store(patch: pytest.MonkeyPatch) -> None:
-    end = Claims._end
+    end = LoadLeaseTable._end
 
-    def careless(self: Claims, claim: Claim) -> None:
+    def careless(self: LoadLeaseTable, claim: LoadLease) -> None:
         end(self, claim)
         self._next_number = lambda key: claim.number
 
-    patch.setattr(Claims, "_end", careless)
+    patch.setattr(LoadLeaseTable, "_end", careless)
 
 
 def who_waits_hears_nothing_of_a_write(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Claims, "_look_again", lambda self, claim, waiter: None)
+    patch.setattr(LoadLeaseTable, "_wake_to_reread", lambda self, claim, waiter: None)
 
 
 @pytest.mark.parametrize(

@@ -16,10 +16,10 @@ from dss.base import limits
 from dss.core.mesi import effects as fx
 from dss.core.mesi import messages as ms
 from dss.core.mesi.agent import Agent
-from dss.core.mesi.combining import Asking
+from dss.core.mesi.combining import RequestBatch
 from dss.core.mesi.conditions import INTEGER_MAX
 from dss.core.mesi.directory import Directory
-from dss.core.mesi.effects import Answer
+from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT
 from dss.core.mesi.states import State
 
@@ -33,7 +33,7 @@ def waiting_agent(level_3: bool = True) -> Agent:
         lease_ms=1_000,
         capacity_bytes=10_000,
         epoch=1,
-        story=deque(),
+        trace=deque(),
     )
     agent.on_link_up(fx.LinkUp("a", "a1", level_3), 0)
     agent.on_operation(fx.Write(1, "k", PUT, b"first"), 100)
@@ -54,7 +54,7 @@ def writes(effects: list[fx.Effect]) -> list[ms.GetExclusive]:
 
 
 def answers(effects: list[fx.Effect]) -> list[tuple[int, int, int, bytes]]:
-    return [(e.ref, e.status, e.version, e.value) for e in effects if isinstance(e, Answer)]
+    return [(e.ref, e.status, e.version, e.value) for e in effects if isinstance(e, CacheResult)]
 
 
 def test_waiting_puts__only_the_last_value_is_kept_and_each_has_its_version() -> None:
@@ -95,7 +95,7 @@ def test_waiting_additions__each_hears_its_own_sum() -> None:
         fx.Write(3, "k", INCR, delta=-1),
         fx.Write(3, "k", INCR, delta=INTEGER_MAX),
         fx.Write(3, "k", INCR, delta=1, ttl_ms=5_000),
-        fx.Write(3, "k", INCR, delta=1, keep_end=True),
+        fx.Write(3, "k", INCR, delta=1, keep_ttl=True),
         fx.Write(3, "k", INCR, delta=1, if_match=(ANY_VERSION,)),
         fx.Write(3, "k", INCR, delta=1, claim=5),
         fx.Read(3, "k"),
@@ -174,31 +174,31 @@ def test_too_many_that_cannot_join__refused_and_told_what_to_do(
     for ref in (2, 3, 4):
         agent.on_operation(fx.Write(ref, "k", PUT, b"x", if_match=(1,)), 101)
     (refusal,) = agent.take_effects()
-    assert isinstance(refusal, Answer)
+    assert isinstance(refusal, CacheResult)
     assert (refusal.ref, refusal.status) == (4, 429)
     assert "spread them over several keys" in refusal.message
 
 
 def all_hear_the_last_sum(patch: pytest.MonkeyPatch) -> None:
-    answers = Asking.answers
+    answers = RequestBatch.results
 
-    def careless(self: Asking, grant: ms.Grant, ttl_left_ms: int) -> list[Answer]:
+    def careless(self: RequestBatch, grant: ms.Grant, ttl_left_ms: int) -> list[CacheResult]:
         return [replace(answer, value=grant.value) for answer in answers(self, grant, ttl_left_ms)]
 
-    patch.setattr(Asking, "answers", careless)
+    patch.setattr(RequestBatch, "results", careless)
 
 
 def one_sum_is_left_out(patch: pytest.MonkeyPatch) -> None:
-    join = Asking.join
+    join = RequestBatch.try_add
 
-    def careless(self: Asking, op: Any, now_ms: int) -> bool:
+    def careless(self: RequestBatch, op: Any, now_ms: int) -> bool:
         before = self.op
         joined = join(self, op, now_ms)
         if joined and isinstance(before, fx.Write) and len(self.refs) > 2:
             self.op = before
         return joined
 
-    patch.setattr(Asking, "join", careless)
+    patch.setattr(RequestBatch, "try_add", careless)
 
 
 def versions_are_used_twice(patch: pytest.MonkeyPatch) -> None:

@@ -30,7 +30,7 @@ def agent(**changes: int) -> Agent:
         lease_ms=LEASE_MS,
         capacity_bytes=changes.get("capacity_bytes", 10_000),
         epoch=1,
-        story=deque(),
+        trace=deque(),
     )
     made.on_link_up(fx.LinkUp("a", "a1"), 0)
     return made
@@ -71,8 +71,8 @@ def test_tables__every_state_answers_invalidate_and_every_open_phase_an_answer()
 
 def test_impossible_event__raises_with_the_story() -> None:
     node = home_node()
-    node.step([fx.Claimed({0: 0})], 0)
-    node.story.append("something notable")
+    node.step([fx.SlotsAcquired({0: 0})], 0)
+    node.trace.append("something notable")
     (effect,) = node.step([fx.Read(1, "k")], 5_000)
     assert isinstance(effect, fx.ReadMemory)
     with pytest.raises(IllegalTransition, match="MemoryWritten in state READING") as caught:
@@ -114,7 +114,7 @@ def test_grant_after_the_lease__answers_but_is_not_kept() -> None:
     made.take_effects()
     made.on_message(grant(1, 5, State.E), 1_500)
     effects = made.take_effects()
-    assert [e.ref for e in effects if isinstance(e, fx.Answer)] == [1]
+    assert [e.ref for e in effects if isinstance(e, fx.CacheResult)] == [1]
     messages = [e.message for e in effects if isinstance(e, fx.Send)]
     assert messages[0] == ms.GrantAck("k", 1, "a1", 5, kept=False)
     assert isinstance(messages[1], ms.GetShared), "the later read must ask anew"
@@ -174,13 +174,13 @@ def test_answer_to_an_earlier_process__not_taken_for_an_equal_request_id() -> No
 
 def test_requester_restarts__its_queued_requests_are_dropped_at_the_home() -> None:
     home = home_node()
-    home.step([fx.Claimed({0: 0}), fx.LinkUp("b", "b0")], 0)
+    home.step([fx.SlotsAcquired({0: 0}), fx.LinkUp("b", "b0")], 0)
     (read,) = home.step([fx.Read(1, "k")], 5_000)
     assert isinstance(read, fx.ReadMemory)
     late = ms.GetExclusive("k", 1, "a1", 1, 1, 5_000, ms.PUT, b"lost with its sender")
     assert home.step([fx.Receive("b", "b0", late), fx.LinkUp("b", "b1")], 5_001) == []
     (answer,) = home.step([fx.MemoryRead("k", read.txn, None)], 5_002)
-    assert isinstance(answer, fx.Answer), "and no write was begun"
+    assert isinstance(answer, fx.CacheResult), "and no write was begun"
 
 
 def test_home_restarts__its_copies_are_dead_at_once() -> None:
@@ -190,7 +190,7 @@ def test_home_restarts__its_copies_are_dead_at_once() -> None:
     made.on_operation(fx.Write(2, "k", ms.PUT, b"w"), 120)
     made.take_effects()
     made.on_link_up(fx.LinkUp("a", "a2"), 130)
-    (answer,) = [e for e in made.take_effects() if isinstance(e, fx.Answer)]
+    (answer,) = [e for e in made.take_effects() if isinstance(e, fx.CacheResult)]
     assert (answer.ref, answer.status) == (2, 504)
     assert made.state_of("k", 130)[0] is State.I
 
@@ -204,13 +204,13 @@ def test_home_unreachable__503_at_once_and_reads_go_on_within_the_lease() -> Non
     assert made.lookup("k", 500) is not None
     made.on_operation(fx.Write(2, "k", ms.PUT, b"w"), 500)
     (answer,) = made.take_effects()
-    assert isinstance(answer, fx.Answer)
+    assert isinstance(answer, fx.CacheResult)
     assert (answer.status, answer.code) == (503, "home_unavailable")
     assert made.lookup("k", 510) is not None
 
 
 def answers(effects: list[fx.Effect]) -> list[tuple[int, int]]:
-    return [(e.ref, e.status) for e in effects if isinstance(e, fx.Answer)]
+    return [(e.ref, e.status) for e in effects if isinstance(e, fx.CacheResult)]
 
 
 def test_home_silent_for_a_lease__reads_fail_then_and_at_once_until_it_is_heard() -> None:
@@ -273,16 +273,16 @@ def test_paused_while_a_read_waits__asks_first_and_does_not_blame_the_home() -> 
 
 def test_write_of_unknown_outcome__504_and_no_read_until_resolved() -> None:
     node = home_node()
-    node.step([fx.Claimed({0: 41})], 0)
+    node.step([fx.SlotsAcquired({0: 41})], 0)
     (write,) = node.step([fx.Write(1, "k", ms.PUT, b"w")], 5_000)
     assert isinstance(write, fx.WriteMemory)
     assert write.version == 42
     failed = fx.MemoryFailed("k", write.txn, True, "timed out")
     fence, answer = node.step([failed, fx.Read(2, "k")], 5_001)
-    if isinstance(fence, fx.Answer):
+    if isinstance(fence, fx.CacheResult):
         fence, answer = answer, fence
     assert fence == fx.FenceMemory("k", write.txn, 0, 42)
-    assert isinstance(answer, fx.Answer)
+    assert isinstance(answer, fx.CacheResult)
     assert (answer.ref, answer.status, answer.code) == (1, 504, "indeterminate")
     assert node.directory.view("k", 5_001)[3] is Phase.RESOLVING
     assert node.step([fx.MemoryFailed("k", write.txn, False, "away")], 5_100) == []
@@ -291,13 +291,13 @@ def test_write_of_unknown_outcome__504_and_no_read_until_resolved() -> None:
     (read,) = node.step([fx.MemoryRead("k", write.txn, ms.Record(b"old", 40))], 5_300)
     assert isinstance(read, fx.ReadMemory)
     (value,) = node.step([fx.MemoryRead("k", read.txn, ms.Record(b"old", 40))], 5_301)
-    assert isinstance(value, fx.Answer)
+    assert isinstance(value, fx.CacheResult)
     assert (value.ref, value.value, value.version) == (2, b"old", 40)
 
 
 def test_value_that_ended_while_it_was_written__no_copy_without_an_end() -> None:
     node = home_node()
-    node.step([fx.Claimed({0: 41}), fx.LinkUp("b", "b1")], 0)
+    node.step([fx.SlotsAcquired({0: 41}), fx.LinkUp("b", "b1")], 0)
     put = ms.GetExclusive("k", 1, "a1", 1, 1, 5_000, ms.PUT, b"w", "", 100)
     (write,) = node.step([fx.Receive("b", "b1", put)], 5_000)
     assert isinstance(write, fx.WriteMemory)
@@ -308,29 +308,29 @@ def test_value_that_ended_while_it_was_written__no_copy_without_an_end() -> None
 
 
 @pytest.mark.parametrize(
-    ("value", "delta", "why"),
+    ("value", "delta", "reason"),
     [
         (b"abc", 1, "its value is not a 64-bit integer"),
         (b"9223372036854775807", 1, "the sum of 9223372036854775807 and 1 does not fit"),
         (b"9223372036854775807", 0, ""),
     ],
 )
-def test_sum_that_cannot_be__says_which_of_the_two(value: bytes, delta: int, why: str) -> None:
+def test_sum_that_cannot_be__says_which_of_the_two(value: bytes, delta: int, reason: str) -> None:
     node = home_node()
-    node.step([fx.Claimed({0: 41})], 0)
+    node.step([fx.SlotsAcquired({0: 41})], 0)
     (read,) = node.step([fx.Write(1, "k", ms.INCR, delta=delta)], 5_000)
     assert isinstance(read, fx.ReadMemory)
     (effect,) = node.step([fx.MemoryRead("k", read.txn, ms.Record(value, 40))], 5_001)
-    if why:
-        assert isinstance(effect, fx.Answer)
-        assert (effect.status, why in effect.message) == (422, True)
+    if reason:
+        assert isinstance(effect, fx.CacheResult)
+        assert (effect.status, reason in effect.message) == (422, True)
     else:
         assert isinstance(effect, fx.WriteMemory)
 
 
 def test_waited_too_long_for_a_busy_key__overloaded() -> None:
     node = home_node()
-    node.step([fx.Claimed({0: 41}), fx.LinkUp("b", "b1")], 0)
+    node.step([fx.SlotsAcquired({0: 41}), fx.LinkUp("b", "b1")], 0)
     (write,) = node.step([fx.Write(1, "k", ms.PUT, b"v")], 5_000)
     assert isinstance(write, fx.WriteMemory)
     late = ms.GetExclusive("k", 1, "a1", 1, 1, 100, ms.PUT, b"w")
@@ -343,7 +343,7 @@ def test_waited_too_long_for_a_busy_key__overloaded() -> None:
 
 def test_another_process_is_the_home__no_copy_of_this_one_is_read_any_more() -> None:
     node = home_node()
-    node.step([fx.Claimed({0: 41}), fx.LinkUp("b", "b1")], 0)
+    node.step([fx.SlotsAcquired({0: 41}), fx.LinkUp("b", "b1")], 0)
     (write,) = node.step([fx.Write(1, "k", ms.PUT, b"v")], 5_000)
     assert isinstance(write, fx.WriteMemory)
     node.step([fx.MemoryWritten("k", write.txn)], 5_001)
@@ -351,12 +351,12 @@ def test_another_process_is_the_home__no_copy_of_this_one_is_read_any_more() -> 
     (read,) = node.step([fx.Read(2, "other")], 5_003)
     assert isinstance(read, fx.ReadMemory)
     (answer,) = node.step([fx.MemoryFailed("other", read.txn, False, "replaced", True)], 5_004)
-    assert isinstance(answer, fx.Answer)
+    assert isinstance(answer, fx.CacheResult)
     assert answer.status == 503
     assert node.agent.lookup("k", 5_005) is None
     assert node.step([fx.Receive("b", "b1", ms.Renew(1, "a1", 9))], 5_006) == []
     (refused,) = node.step([fx.Read(3, "k")], 5_007)
-    assert isinstance(refused, fx.Answer)
+    assert isinstance(refused, fx.CacheResult)
     assert "withdrawn" in refused.message
 
 
@@ -392,7 +392,7 @@ def test_eviction__tells_the_home_and_keeps_within_capacity() -> None:
 @pytest.mark.parametrize("size", [10, 1_000])
 def test_copies_and_their_entries__take_about_the_memory_that_is_counted(size: int) -> None:
     node = home_node(capacity_bytes=100_000_000)
-    node.step([fx.Claimed({0: 0})], 0)
+    node.step([fx.SlotsAcquired({0: 0})], 0)
     with traced_allocations() as allocated:
         for n in range(4_000):
             kind = b"text/plain".decode()  # a distinct string object, as in a real request
@@ -408,7 +408,7 @@ def test_copies_and_their_entries__take_about_the_memory_that_is_counted(size: i
 
 def test_copies_that_ended_by_themselves__their_home_forgets_the_keys() -> None:
     node = home_node(capacity_bytes=10 * ONE_COPY)
-    node.step([fx.Claimed({0: 0})], 0)
+    node.step([fx.SlotsAcquired({0: 0})], 0)
     for n in range(2_000):
         write = fx.Write(n, f"key-{n}", ms.PUT, b"v", ttl_ms=100)
         (effect,) = node.step([write], 5_000 + n)

@@ -22,7 +22,7 @@ WRITE = partial(fx.Write, key="a")
 @pytest.fixture
 def pair() -> tuple[SimNode, SimNode]:
     """Return the home of key `a` and its successor, in a world without faults."""
-    worlds = (World(seed, takes_over=True) for seed in count())
+    worlds = (World(seed, takeover_enabled=True) for seed in count())
     world = next(one for one in worlds if len(one.names) == 2 and one.delay_max == 3)
     world.memory_faults = 0
     world.run_until(world.now + 1_000)
@@ -30,8 +30,8 @@ def pair() -> tuple[SimNode, SimNode]:
     return home, heir
 
 
-def ask(at: SimNode, event: Callable[[int], fx.Event]) -> fx.Answer:
-    answers: list[fx.Answer] = []
+def ask(at: SimNode, event: Callable[[int], fx.Event]) -> fx.CacheResult:
+    answers: list[fx.CacheResult] = []
     at.ask(event, answers.append)
     while not answers:
         at.world.run_until(at.world.now + 10)
@@ -84,9 +84,9 @@ def test_addition_has_read_before_the_delete__not_written(pair: tuple[SimNode, S
 
 def test_value_comes_from_the_tenure_before__answered_but_not_kept() -> None:
     home = node("a", "b")
-    home.step([said("b", ms.Vouched(1, "a1", 2_000))], 2_001)
+    home.step([said("b", ms.OwnershipAck(1, "a1", 2_000))], 2_001)
     home.step([said("b", ms.GetShared("k", 1, "a1", 1, 1, 5_000))], 2_002)
-    home.step([fx.Beaten(4_000)], 4_001)
+    home.step([fx.HeartbeatResult(4_000)], 4_001)
     (grant,) = sent(home.step([fx.MemoryRead("k", 1, ms.Record(b"v", 40))], 4_002), ms.Grant)
     assert (grant.value, grant.state) == (b"v", 0)
 
@@ -94,14 +94,14 @@ def test_value_comes_from_the_tenure_before__answered_but_not_kept() -> None:
 def test_last_look_is_lost_or_finds_a_late_claim__the_heir_waits_and_looks_again() -> None:
     heir = node("b", "a")
     take_over(heir, [50] * 9)
-    heir.step([fx.ClaimedAfter("a", "a1", {0: 60})], 6_000)
+    heir.step([fx.SlotsTakenOver("a", "a1", {0: 60})], 6_000)
     for now_ms in (7_003, 7_336):
-        assert fx.Look("a", "a1", now_ms) in heir.step([fx.Tick()], now_ms)
-    heir.step([fx.Looked("a", "a1", 0, 0, 7_336, own_sequence=55)], 7_400)
-    assert heir.handover.stands_in_for == []
-    assert fx.Look("a", "a1", 8_403) in heir.step([fx.Tick()], 8_403)
-    heir.step([fx.Looked("a", "a1", 0, 0, 8_403, own_sequence=55)], 8_404)
-    assert heir.handover.stands_in_for == ["a"]
+        assert fx.ProbeSlot("a", "a1", now_ms) in heir.step([fx.Tick()], now_ms)
+    heir.step([fx.ProbeResult("a", "a1", 0, 0, 7_336, own_sequence=55)], 7_400)
+    assert heir.handover.replaced_homes == []
+    assert fx.ProbeSlot("a", "a1", 8_403) in heir.step([fx.Tick()], 8_403)
+    heir.step([fx.ProbeResult("a", "a1", 0, 0, 8_403, own_sequence=55)], 8_404)
+    assert heir.handover.replaced_homes == ["a"]
 
 
 def evict(world: World, keys: str) -> None:
@@ -120,7 +120,7 @@ def seed_with_two_slots(nodes: int) -> int:
         together = world.home_of("a") == world.home_of("b")
         return together and len(world.names) == nodes and world.delay_max == 3
 
-    return next(seed for seed in count() if fits(World(seed, takes_over=True)))
+    return next(seed for seed in count() if fits(World(seed, takeover_enabled=True)))
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
@@ -130,12 +130,12 @@ def test_slots_are_evicted_after_the_claim__no_old_copy_is_read(
     nodes: int, evicted: str, after_ms: int
 ) -> None:
     """The takeover is applied late, when the home has an ownership lease and copies again."""
-    world = World(seed_with_two_slots(nodes), takes_over=True)
+    world = World(seed_with_two_slots(nodes), takeover_enabled=True)
     world.memory_faults = 0
     world.run_until(world.now + 1_000)
     home = world.nodes[world.home_of("a")]
     heir = world.nodes[min(world.names, key=lambda name: (name <= home.name, name))]
-    claims: list[fx.ClaimAfter] = []
+    claims: list[fx.TakeOverSlots] = []
     with pytest.MonkeyPatch.context() as slow:
         slow.setattr(heir, "claim_after", claims.append)
         world.cut_link(home, heir, 20 * LEASE_MS)

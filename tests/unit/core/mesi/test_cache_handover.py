@@ -12,9 +12,9 @@ from dss.core.mesi import effects as fx
 from dss.core.mesi import messages as ms
 from dss.core.mesi.agent import Agent
 from dss.core.mesi.directory import Directory
-from dss.core.mesi.handover import HandOver, Stage
+from dss.core.mesi.failover_home import FailoverHome
+from dss.core.mesi.handover import Handover, Stage
 from dss.core.mesi.node import CacheNode
-from dss.core.mesi.standin import StandIn
 from dss.memory import tables
 
 LEASE_MS = 1_000
@@ -31,7 +31,7 @@ def node(name: str, home: str = "a") -> CacheNode:
         capacity_bytes=10_000,
         started_ms=0,
     )
-    made.step([fx.Claimed({0: 41} if name == home else {})], 2_000)
+    made.step([fx.SlotsAcquired({0: 41} if name == home else {})], 2_000)
     return made
 
 
@@ -49,8 +49,8 @@ def next_process(*peers: str, lease_ms: int = LEASE_MS) -> CacheNode:
     )
 
 
-def meet(made: CacheNode, *others: str, hands_over: bool = True) -> None:
-    made.step([fx.LinkUp(other, f"{other}1", hands_over) for other in others], 2_000)
+def meet(made: CacheNode, *others: str, supports_failover: bool = True) -> None:
+    made.step([fx.LinkUp(other, f"{other}1", supports_failover) for other in others], 2_000)
 
 
 def sent(effects: list[fx.Effect]) -> list[tuple[str, Any]]:
@@ -74,53 +74,53 @@ def test_home_leaves__asks_for_a_stand_in_once_no_copy_is_left() -> None:
 
     leaving = ms.Leaving(1, "a1")
     assert sent(home.step([fx.Leave()], 5_100)) == [("b", leaving), ("c", leaving)]
-    assert home.step([said("b", ms.Noted(1, "a1", moved=False))], 5_101) == []
-    assert home.handover.stage is Stage.CLEARING, "c may read its copy yet"
-    asked = home.step([said("c", ms.Noted(1, "a1", moved=False))], 5_102)
-    assert sent(asked) == [("b", ms.TakeOver(1, "a1"))]
-    home.step([said("b", ms.StandsIn(1, "a", "a1"))], 5_103)
-    assert home.handover.stage is Stage.MOVING, "c may still ask here"
-    home.step([said("c", ms.Noted(1, "a1", moved=True))], 5_104)
-    assert (home.handover.stage, home.handover.heir) == (Stage.OVER, "b")
+    assert home.step([said("b", ms.HandoverAck(1, "a1", moved=False))], 5_101) == []
+    assert home.handover.stage is Stage.DRAINING, "c may read its copy yet"
+    asked = home.step([said("c", ms.HandoverAck(1, "a1", moved=False))], 5_102)
+    assert sent(asked) == [("b", ms.HandoverRequest(1, "a1"))]
+    home.step([said("b", ms.FailoverStarted(1, "a", "a1"))], 5_103)
+    assert home.handover.stage is Stage.REDIRECTING, "c may still ask here"
+    home.step([said("c", ms.HandoverAck(1, "a1", moved=True))], 5_104)
+    assert (home.handover.stage, home.handover.successor) == (Stage.DONE, "b")
 
 
 def test_node_has_moved_before_the_heir_says_that_it_serves__not_waited_for() -> None:
     home = node("a")
     meet(home, "b", "c")
     home.step([fx.Leave(), fx.Tick()], 5_000)
-    home.step([said("c", ms.Noted(1, "a1", moved=True))], 5_001)
-    assert home.handover.stage is Stage.ASKED
-    home.step([said("b", ms.StandsIn(1, "a", "a1"))], 5_002)
-    assert (home.handover.stage, home.handover.heir) == (Stage.OVER, "b")
+    home.step([said("c", ms.HandoverAck(1, "a1", moved=True))], 5_001)
+    assert home.handover.stage is Stage.REQUESTED
+    home.step([said("b", ms.FailoverStarted(1, "a", "a1"))], 5_002)
+    assert (home.handover.stage, home.handover.successor) == (Stage.DONE, "b")
 
 
 def test_sharer_that_does_not_answer__waited_for_until_its_lease_has_ended() -> None:
     home = node("a")
     meet(home, "b", "c")
     home.step([said("c", ms.Renew(1, "a1", 1))], 5_000)
-    home.step([fx.Leave(), said("b", ms.Noted(1, "a1", moved=False))], 5_100)
+    home.step([fx.Leave(), said("b", ms.HandoverAck(1, "a1", moved=False))], 5_100)
     home.step([said("c", ms.Renew(1, "a1", 2)), fx.LinkDown("c")], 5_500)
     assert home.step([fx.Tick()], 5_900) == []
     assert 5_900 < home.next_deadline_ms() < 6_100
-    assert sent(home.step([fx.Tick()], 6_010)) == [("b", ms.TakeOver(1, "a1"))]
+    assert sent(home.step([fx.Tick()], 6_010)) == [("b", ms.HandoverRequest(1, "a1"))]
 
 
 @pytest.mark.parametrize("others", [[], ["b"], ["b", "c"]])
 def test_no_node_or_one_of_an_older_release_is_there__stops_as_ever(others: list[str]) -> None:
     home = node("a")
-    meet(home, *others[:1], hands_over=False)
+    meet(home, *others[:1], supports_failover=False)
     meet(home, *others[1:])
     assert home.step([fx.Leave()], 5_000) == []
-    assert home.handover.stage is Stage.OVER
+    assert home.handover.stage is Stage.DONE
     assert not home.directory.uncached
 
 
 def test_claim_for_a_stand_in_fails__repeated_until_the_home_is_back() -> None:
     heir = node("b")
     meet(heir, "a", "c")
-    again = [fx.ClaimAfter("a", "a1")]
-    assert heir.step([said("a", ms.TakeOver(1, "a1"))], 5_000) == again
-    failed = fx.ClaimAfterFailed("a", "a1")
+    again = [fx.TakeOverSlots("a", "a1")]
+    assert heir.step([said("a", ms.HandoverRequest(1, "a1"))], 5_000) == again
+    failed = fx.SlotTakeoverFailed("a", "a1")
     assert heir.step([failed], 5_500) == again
     heir.step([fx.LinkDown("a")], 5_600)
     assert heir.step([failed], 6_000) == again
@@ -133,7 +133,7 @@ def test_all_stop_at_once__nobody_waits() -> None:
     meet(home, "b")
     home.step([said("b", ms.Renew(1, "a1", 1)), fx.Leave()], 5_000)
     home.step([said("b", ms.Leaving(1, "b1"))], 5_001)
-    assert (home.handover.stage, home.handover.heir) == (Stage.OVER, "")
+    assert (home.handover.stage, home.handover.successor) == (Stage.DONE, "")
 
 
 def test_nobody_stands_in_in_time__the_home_serves_until_it_ends() -> None:
@@ -142,7 +142,7 @@ def test_nobody_stands_in_in_time__the_home_serves_until_it_ends() -> None:
     home.step([fx.Leave(), fx.Tick()], 5_000)
     assert home.next_deadline_ms() == 7_000
     home.step([fx.Tick()], 7_000)
-    assert home.handover.stage is Stage.OVER
+    assert home.handover.stage is Stage.DONE
     (read,) = home.step([fx.Read(1, "k")], 7_001)
     (answer,) = home.step([fx.MemoryRead("k", read.txn, ms.Record(b"v", 40))], 7_002)
     assert (answer.status, answer.value) == (200, b"v")
@@ -156,7 +156,7 @@ def test_home_waits_for_a_long_lease__asked_again_only_if_it_may_serve_soon() ->
     for number, now_ms in enumerate((5_100, 9_000, 14_000), 1):
         read = ms.GetShared("k", 1, "a2", number, 1, 5_000)
         ((_, refusal),) = sent(home.step([said("b", read)], now_ms))
-        told.append(refusal.ask_again)
+        told.append(refusal.should_retry)
     assert told == [True, False, True]
 
 
@@ -181,9 +181,9 @@ def test_home_has_handed_over__who_asked_it_asks_the_stand_in_and_no_client_sees
         for m in (read, write)
     ]
     assert asker.step([said("a", refusals[0])], 5_001) == [], "it waits for news"
-    told = sent(asker.step([said("b", ms.StandsIn(1, "a", "a1"))], 5_002))
+    told = sent(asker.step([said("b", ms.FailoverStarted(1, "a", "a1"))], 5_002))
     assert {(peer, type(message)) for peer, message in told} == {
-        ("a", ms.Noted),
+        ("a", ms.HandoverAck),
         ("b", ms.GetShared),
     }
     ((peer, message),) = sent(asker.step([said("a", refusals[1])], 5_003))
@@ -194,7 +194,7 @@ def test_home_has_handed_over__who_asked_it_asks_the_stand_in_and_no_client_sees
 def test_stand_in_lacks_one_slot__the_others_are_still_asked_for_there() -> None:
     asker = node("c")
     meet(asker, "a", "b")
-    asker.step([said("a", ms.Leaving(1, "a1")), said("b", ms.StandsIn(1, "a", "a1"))], 5_000)
+    asker.step([said("a", ms.Leaving(1, "a1")), said("b", ms.FailoverStarted(1, "a", "a1"))], 5_000)
     ((peer, read),) = sent(asker.step([fx.Read(1, "k")], 5_001))
     assert peer == "b"
     refusal = ms.Refuse(
@@ -220,48 +220,50 @@ def test_news_never_comes__503_after_a_bounded_time() -> None:
 def test_home_is_back__its_stand_in_answers_what_it_has_begun_and_ends() -> None:
     stand_in = node("b")
     meet(stand_in, "a", "c")
-    assert stand_in.step([said("a", ms.TakeOver(1, "a1"))], 5_000) == [fx.ClaimAfter("a", "a1")]
-    told = stand_in.step([fx.ClaimedAfter("a", "a1", {0: 50})], 5_001)
-    assert ("c", ms.StandsIn(1, "a", "a1")) in sent(told)
-    assert stand_in.handover.stands_in_for == ["a"]
+    assert stand_in.step([said("a", ms.HandoverRequest(1, "a1"))], 5_000) == [
+        fx.TakeOverSlots("a", "a1")
+    ]
+    told = stand_in.step([fx.SlotsTakenOver("a", "a1", {0: 50})], 5_001)
+    assert ("c", ms.FailoverStarted(1, "a", "a1")) in sent(told)
+    assert stand_in.handover.replaced_homes == ["a"]
     ask = ms.GetShared("k", 1, "b1", 1, 1, 5_000)
     (read,) = stand_in.step([said("c", ask)], 5_002)
-    back = [fx.LinkUp("a", "a2", True), fx.Receive("a", "a2", ms.Serves(1, "a2"))]
+    back = [fx.LinkUp("a", "a2", True), fx.Receive("a", "a2", ms.Serving(1, "a2"))]
     stand_in.step(back, 5_003)
-    assert stand_in.handover.stands_in_for == []
+    assert stand_in.handover.replaced_homes == []
     ((peer, refusal),) = sent(
         stand_in.step([fx.MemoryFailed("k", read.txn, False, "another owner", True)], 5_004)
     )
-    assert (peer, refusal.status, refusal.ask_again) == ("c", 503, True)
+    assert (peer, refusal.status, refusal.should_retry) == ("c", 503, True)
     assert not stand_in.directory.withdrawn
-    assert stand_in.handover.stand_ins == {}
+    assert stand_in.handover.failover_homes == {}
 
 
 def test_claim_is_answered_after_the_home_is_back__nobody_stands_in() -> None:
     late = node("b")
     meet(late, "a", "c")
-    late.step([said("a", ms.TakeOver(1, "a1"))], 5_000)
-    back = [fx.LinkUp("a", "a2", True), fx.Receive("a", "a2", ms.Serves(1, "a2"))]
+    late.step([said("a", ms.HandoverRequest(1, "a1"))], 5_000)
+    back = [fx.LinkUp("a", "a2", True), fx.Receive("a", "a2", ms.Serving(1, "a2"))]
     late.step(back, 5_001)
-    assert late.step([fx.ClaimedAfter("a", "a1", {0: 50})], 5_002) == []
-    assert late.handover.stands_in_for == []
+    assert late.step([fx.SlotsTakenOver("a", "a1", {0: 50})], 5_002) == []
+    assert late.handover.replaced_homes == []
 
 
 def test_every_node_has_forgotten_the_process_before__the_home_begins_at_once() -> None:
     home = next_process("b", "c")
     meet(home, "b", "c")
-    assert home.step([said("b", ms.Forgot(1, "a1", LEASE_MS))], 5_010) == [], "of the one before"
-    assert home.step([said("b", ms.Forgot(1, "a2", LEASE_MS))], 5_011) == []
-    assert home.step([said("c", ms.Forgot(1, "a2", LEASE_MS))], 5_012) == [fx.Claim()]
-    served = home.step([fx.Claimed({0: 60})], 5_020)
-    assert sent(served) == [("b", ms.Serves(1, "a2")), ("c", ms.Serves(1, "a2"))]
+    assert home.step([said("b", ms.Hello(1, "a1", LEASE_MS))], 5_010) == [], "of the one before"
+    assert home.step([said("b", ms.Hello(1, "a2", LEASE_MS))], 5_011) == []
+    assert home.step([said("c", ms.Hello(1, "a2", LEASE_MS))], 5_012) == [fx.AcquireSlots()]
+    served = home.step([fx.SlotsAcquired({0: 60})], 5_020)
+    assert sent(served) == [("b", ms.Serving(1, "a2")), ("c", ms.Serving(1, "a2"))]
 
 
 def test_home_stops_again_before_it_serves__claims_nothing() -> None:
     home = next_process("b")
     meet(home, "b")
     home.step([fx.Leave()], 5_010)
-    assert home.step([said("b", ms.Forgot(1, "a2", LEASE_MS)), fx.Tick()], 7_000) == []
+    assert home.step([said("b", ms.Hello(1, "a2", LEASE_MS)), fx.Tick()], 7_000) == []
     assert home.next_deadline_ms() == fx.FOREVER_MS
 
 
@@ -291,23 +293,23 @@ def nobody_waits_for_copies(patch: pytest.MonkeyPatch) -> None:
 
 
 def claims_whatever_it_finds(patch: pytest.MonkeyPatch) -> None:
-    claim = tables.claim
-    patch.setattr(tables, "claim", lambda *args: claim(*args[:5]))
+    claim = tables.acquire_slots
+    patch.setattr(tables, "acquire_slots", lambda *args: claim(*args[:5]))
 
 
 def stand_in_grants_copies(patch: pytest.MonkeyPatch) -> None:
-    begin = StandIn.begin
+    begin = FailoverHome.begin
 
-    def careless(self: StandIn, *args: Any) -> None:
+    def careless(self: FailoverHome, *args: Any) -> None:
         begin(self, *args)
         self.uncached = False
 
-    patch.setattr(StandIn, "begin", careless)
-    patch.setattr(HandOver, "check_invariants", lambda self: None)
+    patch.setattr(FailoverHome, "begin", careless)
+    patch.setattr(Handover, "check_invariants", lambda self: None)
 
 
 def leases_of_unequal_length_are_taken_for_equal(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Agent, "on_lease_of", lambda self, home, lease_ms: None)
+    patch.setattr(Agent, "on_lease_length", lambda self, home, lease_ms: None)
 
 
 @pytest.mark.slow
@@ -360,13 +362,13 @@ def test_home_is_killed_and_back_before_its_readers_know__coherent() -> None:
 def test_next_process_that_does_not_wait__found_by_the_simulation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    begin = HandOver._begin
+    begin = Handover._start_serving
 
-    def hasty(self: HandOver, now_ms: int) -> None:
+    def hasty(self: Handover, now_ms: int) -> None:
         self._own.serving_from_ms = 0
         begin(self, now_ms)
 
-    monkeypatch.setattr(HandOver, "_begin", hasty)
+    monkeypatch.setattr(Handover, "_start_serving", hasty)
 
     def search() -> None:
         for seed in range(200):

@@ -17,7 +17,7 @@ from dss.client.cache.near_copies import MUTABLE, NearCopies
 from dss.core.mesi import effects as fx
 from dss.core.mesi import messages as ms
 from dss.core.mesi.lines import Lease, Line
-from dss.core.mesi.near import Near
+from dss.core.mesi.near import NearTracker
 from dss.core.mesi.node import CacheNode
 
 LEASE_MS = 3_000
@@ -42,7 +42,7 @@ def node(capacity_bytes: int = 10_000, home: str = "a") -> CacheNode:
         started_ms=-10_000,
         peers=["b"],
     )
-    made.step([fx.Claimed({0: 0}), fx.LinkUp("b", "b1", True)], 0)
+    made.step([fx.SlotsAcquired({0: 0}), fx.LinkUp("b", "b1", True)], 0)
     return made
 
 
@@ -79,7 +79,7 @@ def with_copies(made: CacheNode, *keys: str) -> CacheNode:
 def test_write_of_a_kept_key__waits_for_the_clients_word() -> None:
     made = with_copies(node(), "k")
     (asked,) = write(made, "k", 10)
-    assert asked == fx.AskBack(ONE, asked.number, "k")
+    assert asked == fx.InvalidateNearCopy(ONE, asked.number, "k")
     line = made.agent.lookup("k", 11)
     assert line is not None, "the write has not happened: the copy counts"
     assert not made.near.grant(ONE, line, 11)
@@ -125,12 +125,12 @@ def test_home_restarts__nothing_from_it_is_heard_until_its_copies_are_dropped() 
     assert made.near.renew(ONE, 1, fresh=True)
     assert made.near.grant(ONE, line, 1)
     link = fx.LinkUp("b", "b2", True)
-    serves = fx.Receive("b", "b2", ms.Serves(1, "b2"))
+    serves = fx.Receive("b", "b2", ms.Serving(1, "b2"))
     (asked,) = made.step([fx.LinkDown("b"), link, serves], 2)
-    assert isinstance(asked, fx.AskBack)
+    assert isinstance(asked, fx.InvalidateNearCopy)
     made.near.dropped(ONE, asked.number)
     told = [effect.message for effect in made.step([], 3)]
-    assert any(type(message) is ms.Forgot for message in told), told
+    assert any(type(message) is ms.Hello for message in told), told
     assert made.agent.lookup("k", 3) is None
 
 
@@ -297,7 +297,7 @@ def test_random_faults__no_client_reads_what_is_old(first: int, stops: float) ->
 
 
 def test_planted_bug__a_write_that_does_not_wait_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Near, "keeps_back", lambda self, event, now_ms: False)
+    monkeypatch.setattr(NearTracker, "defer", lambda self, event, now_ms: False)
 
     def some() -> None:
         for seed in range(BATCH):

@@ -21,8 +21,8 @@ from dss.core.mesi import messages as ms
 from dss.core.mesi import takeover
 from dss.core.mesi.messages import PUT
 from dss.core.mesi.node import CacheNode
-from dss.core.mesi.takeover import TakeOvers
-from dss.core.mesi.tenure import Tenure
+from dss.core.mesi.ownership import OwnershipLease
+from dss.core.mesi.takeover import TakeoverMonitor
 from dss.core.ring.ring import Ring
 from dss.memory.ports import MemoryUnavailable
 from dss.services.cache import memory_work
@@ -43,9 +43,9 @@ def write(home: CacheNode, now_ms: int) -> bool:
 def test_home__trusts_its_copies_while_all_others_vouch() -> None:
     home = node("a", "b", "c")
     assert not write(home, 2_001), "nobody has vouched yet"
-    home.step([said("b", ms.Vouched(1, "a1", 2_000))], 2_010)
+    home.step([said("b", ms.OwnershipAck(1, "a1", 2_000))], 2_010)
     assert not write(home, 2_011)
-    home.step([said("c", ms.Vouched(1, "a1", 2_000))], 2_012)
+    home.step([said("c", ms.OwnershipAck(1, "a1", 2_000))], 2_012)
     assert write(home, 2_013)
     assert home.agent.lookup("k", 2_990) is not None
     assert home.agent.lookup("k", 3_000) is None, "a lease after it has asked"
@@ -55,7 +55,7 @@ def test_home__trusts_its_copies_while_all_others_vouch() -> None:
 def test_home_was_in_doubt_when_it_was_asked__knows_of_the_copy_all_the_same() -> None:
     home = node("a", "b")
     home.step([said("b", ms.GetShared("k", 1, "a1", 1, 1, 5_000))], 4_000)
-    home.step([said("b", ms.Vouched(1, "a1", 3_990))], 4_001)
+    home.step([said("b", ms.OwnershipAck(1, "a1", 3_990))], 4_001)
     (grant,) = sent(home.step([fx.MemoryRead("k", 1, ms.Record(b"v", 40))], 4_002), ms.Grant)
     assert grant.state == 2
     assert home.directory.view("k", 4_900)[2] == ["b"]
@@ -63,12 +63,12 @@ def test_home_was_in_doubt_when_it_was_asked__knows_of_the_copy_all_the_same() -
 
 def test_node_does_not_vouch__main_memory_does() -> None:
     home = node("a", "b", "c")
-    home.step([said("b", ms.Vouched(1, "a1", 2_000)), fx.LinkDown("c")], 2_010)
-    (beat,) = [e for e in home.step([fx.Tick()], 3_000) if isinstance(e, fx.Beat)]
+    home.step([said("b", ms.OwnershipAck(1, "a1", 2_000)), fx.LinkDown("c")], 2_010)
+    (beat,) = [e for e in home.step([fx.Tick()], 3_000) if isinstance(e, fx.Heartbeat)]
     assert (beat.slot, beat.version) == (0, 42)
-    home.step([fx.Beaten(beat.asked_ms)], 3_020)
+    home.step([fx.HeartbeatResult(beat.sent_ms)], 3_020)
     assert write(home, 3_021)
-    home.step([fx.Beaten(3_100, lost=True)], 3_100)
+    home.step([fx.HeartbeatResult(3_100, lost=True)], 3_100)
     assert home.agent.lookup("k", 3_101) is None
     assert home.directory.withdrawn
 
@@ -76,23 +76,23 @@ def test_node_does_not_vouch__main_memory_does() -> None:
 def test_tenure_has_ended__trusts_what_it_knows_only_after_main_memory_has_spoken() -> None:
     """The successor has restarted and forgotten its takeover, so it confirms the check."""
     home = node("a", "b")
-    home.step([said("b", ms.Vouched(1, "a1", 2_000))], 2_001)
+    home.step([said("b", ms.OwnershipAck(1, "a1", 2_000))], 2_001)
     assert write(home, 2_002)
-    (beat,) = [e for e in home.step([fx.Tick()], 9_000) if isinstance(e, fx.Beat)]
+    (beat,) = [e for e in home.step([fx.Tick()], 9_000) if isinstance(e, fx.Heartbeat)]
     home.step([fx.LinkUp("b", "b2", True)], 9_001)
-    home.step([fx.Receive("b", "b2", ms.Vouched(1, "a1", 9_001))], 9_002)
+    home.step([fx.Receive("b", "b2", ms.OwnershipAck(1, "a1", 9_001))], 9_002)
     effects = home.step([fx.Write(1, "k", PUT, b"w", if_match=(77,))], 9_003)
     (read,) = [e for e in effects if isinstance(e, fx.ReadMemory)]
-    home.step([fx.MemoryRead("k", read.txn, None), fx.Beaten(beat.asked_ms)], 9_004)
+    home.step([fx.MemoryRead("k", read.txn, None), fx.HeartbeatResult(beat.sent_ms)], 9_004)
     assert write(home, 9_005)
 
 
 def test_link_to_a_node_is_lost__beats_before_that_node_may_claim() -> None:
     home = node("a", "b", "c")
-    home.step([said(peer, ms.Vouched(1, "a1", 2_000)) for peer in ("b", "c")], 2_001)
+    home.step([said(peer, ms.OwnershipAck(1, "a1", 2_000)) for peer in ("b", "c")], 2_001)
     home.step([fx.LinkDown("b")], 2_002)
     now_ms = 2_002
-    while not any(isinstance(e, fx.Beat) for e in home.step([fx.Tick()], now_ms)):
+    while not any(isinstance(e, fx.Heartbeat) for e in home.step([fx.Tick()], now_ms)):
         now_ms = home.next_deadline_ms()
     assert now_ms <= 2_002 + 1_000 // 3
 
@@ -107,19 +107,22 @@ def test_home_is_gone__served_here_once_it_must_know_and_no_copy_is_left(
     heir = node("b", *peers)
     claimed_ms, claims = take_over(heir, [50] * 9)
     assert 5_600 < claimed_ms < 6_000
-    assert sent(heir.step([said("a", ms.Vouch(1, "a1", 9))], claimed_ms), ms.Vouched) == []
-    assert sent(claims, ms.Gone) == [], "main memory may leave the home its keys"
-    claimed = heir.step([fx.ClaimedAfter("a", "a1", {0: 60})], claimed_ms)
-    assert len(sent(claimed, ms.Gone)) == len(peers) - 1
+    assert (
+        sent(heir.step([said("a", ms.OwnershipCheck(1, "a1", 9))], claimed_ms), ms.OwnershipAck)
+        == []
+    )
+    assert sent(claims, ms.HomeFailed) == [], "main memory may leave the home its keys"
+    claimed = heir.step([fx.SlotsTakenOver("a", "a1", {0: 60})], claimed_ms)
+    assert len(sent(claimed, ms.HomeFailed)) == len(peers) - 1
     if noted:
-        heir.step([said("c", ms.GoneNoted(1, "a", "a1"))], claimed_ms + 5)
+        heir.step([said("c", ms.HomeFailedAck(1, "a", "a1"))], claimed_ms + 5)
     from_ms = claimed_ms + leases * 1_003
     heir.step([fx.Read(1, "k"), fx.Tick()], from_ms - 1)
-    assert fx.Look("a", "a1", from_ms) in heir.step([fx.Tick()], from_ms)
-    heir.step([fx.Looked("a", "a1", 0, 0, from_ms - 1, own_sequence=60)], from_ms)
-    assert heir.handover.stands_in_for == [], "a look from before proves nothing"
-    effects = heir.step([fx.Looked("a", "a1", 0, 0, from_ms, own_sequence=60)], from_ms)
-    assert heir.handover.stands_in_for == ["a"]
+    assert fx.ProbeSlot("a", "a1", from_ms) in heir.step([fx.Tick()], from_ms)
+    heir.step([fx.ProbeResult("a", "a1", 0, 0, from_ms - 1, own_sequence=60)], from_ms)
+    assert heir.handover.replaced_homes == [], "a look from before proves nothing"
+    effects = heir.step([fx.ProbeResult("a", "a1", 0, 0, from_ms, own_sequence=60)], from_ms)
+    assert heir.handover.replaced_homes == ["a"]
     assert [e for e in effects if isinstance(e, fx.ReadMemory)], "who waited is answered"
 
 
@@ -128,9 +131,9 @@ def test_home_is_back_before_main_memory_answers__not_served_here() -> None:
     heir = node("b", "a", "c")
     claimed_ms, _ = take_over(heir, [50] * 9)
     heir.step([fx.LinkUp("a", "a2", True)], claimed_ms + 1)
-    heir.step([fx.ClaimedAfter("a", "a1", {0: 60})], claimed_ms + 2)
+    heir.step([fx.SlotsTakenOver("a", "a1", {0: 60})], claimed_ms + 2)
     heir.step([fx.Tick()], claimed_ms + 5_000)
-    assert heir.handover.stands_in_for == []
+    assert heir.handover.replaced_homes == []
     assert not heir.agent.routes.has_left("a")
 
 
@@ -140,8 +143,10 @@ def test_others_hear_of_it__end_their_copies_and_keep_none() -> None:
     grant = ms.Grant("k", 1, "a1", 1, ask.request, 1, 40, b"v", boot="c1")
     reader.step([said("a", grant)], 5_001)
     assert reader.agent.lookup("k", 5_002) is not None
-    gone = ms.Gone(1, "a", "a1")
-    assert sent(reader.step([said("b", gone)], 5_003), ms.GoneNoted) == [ms.GoneNoted(1, "a", "a1")]
+    gone = ms.HomeFailed(1, "a", "a1")
+    assert sent(reader.step([said("b", gone)], 5_003), ms.HomeFailedAck) == [
+        ms.HomeFailedAck(1, "a", "a1")
+    ]
     assert reader.agent.lookup("k", 5_004) is None
 
 
@@ -150,7 +155,7 @@ def test_home_beats_or_has_a_successor__keeps_its_keys() -> None:
     heir = node("b", "a")
     heir.step([fx.LinkDown("a")], 5_000)
     heir.step([fx.Tick()], 5_000)
-    heir.step([fx.Looked("a", "a1", 0, 0)], 5_001)
+    heir.step([fx.ProbeResult("a", "a1", 0, 0)], 5_001)
     assert heir.takeovers is not None
     assert heir.takeovers.next_deadline_ms() == fx.FOREVER_MS
 
@@ -158,10 +163,10 @@ def test_home_beats_or_has_a_successor__keeps_its_keys() -> None:
 def test_main_memory_was_away__the_home_has_time_to_beat_again() -> None:
     heir = node("b", "a")
     heir.step([fx.LinkDown("a")], 5_000)
-    heir.step([fx.Looked("a", "a1", 0, 50)], 5_001)
-    assert heir.step([fx.Looked("a", "a1", 0, 50)], 9_000) == []
-    heir.step([fx.Looked("a", "a1", 0, 50)], 9_333)
-    assert fx.ClaimAfter("a", "a1") in heir.step([fx.Looked("a", "a1", 0, 50)], 9_667)
+    heir.step([fx.ProbeResult("a", "a1", 0, 50)], 5_001)
+    assert heir.step([fx.ProbeResult("a", "a1", 0, 50)], 9_000) == []
+    heir.step([fx.ProbeResult("a", "a1", 0, 50)], 9_333)
+    assert fx.TakeOverSlots("a", "a1") in heir.step([fx.ProbeResult("a", "a1", 0, 50)], 9_667)
 
 
 def test_link_to_the_home_breaks_again_and_again__a_read_ends() -> None:
@@ -170,7 +175,7 @@ def test_link_to_the_home_breaks_again_and_again__a_read_ends() -> None:
     for now_ms in range(5_500, 15_000, 500):
         effects += reader.step([fx.LinkDown("a"), fx.Tick()], now_ms)
         effects += reader.step([fx.LinkUp("a", "a1", True)], now_ms + 100)
-    (answer,) = [effect for effect in effects if isinstance(effect, fx.Answer)]
+    (answer,) = [effect for effect in effects if isinstance(effect, fx.CacheResult)]
     assert (answer.status, answer.code) == (503, "home_unavailable")
 
 
@@ -182,7 +187,7 @@ def test_many_wait_for_who_takes_over__other_homes_are_asked_all_the_same(
     reader.agent._home_of = lambda key: "b" if key == "other" else "a"
     reader.step([fx.LinkDown("a")], 5_000)
     effects = reader.step([fx.Read(number, f"k{number}") for number in range(12)], 5_001)
-    refused = [effect for effect in effects if isinstance(effect, fx.Answer)]
+    refused = [effect for effect in effects if isinstance(effect, fx.CacheResult)]
     assert {answer.code for answer in refused} == {"home_unavailable"}
     assert len(sent(reader.step([fx.Read(99, "other")], 5_002), ms.GetShared)) == 1
 
@@ -202,14 +207,14 @@ def test_home_is_silent__a_write_waits_for_who_takes_over() -> None:
     """If the write were sent to the silent home, its outcome would be unknown."""
     reader, _ = silent_home(newer=True)
     assert sent(reader.step([fx.Write(2, "l", PUT, b"v")], 6_200), ms.GetExclusive) == []
-    news = reader.step([said("b", ms.StandsIn(1, "a", "a1"))], 7_500)
+    news = reader.step([said("b", ms.FailoverStarted(1, "a", "a1"))], 7_500)
     asked = [e.peer for e in news if isinstance(e, fx.Send) and type(e.message) is ms.GetExclusive]
     assert asked == ["b"]
 
 
 def test_silent_home_is_of_an_older_release__nobody_is_waited_for() -> None:
     _, effects = silent_home(newer=False)
-    assert [effect.status for effect in effects if isinstance(effect, fx.Answer)] == [503]
+    assert [effect.status for effect in effects if isinstance(effect, fx.CacheResult)] == [503]
 
 
 def test_two_who_could__the_next_by_name_is_first() -> None:
@@ -221,7 +226,7 @@ def test_two_who_could__the_next_by_name_is_first() -> None:
 def simulate_failovers(seed: int, **kinds: Any) -> World:
     """Run a random simulation whose faults last long enough to cause takeovers."""
     stops = kinds.pop("stops", 0)
-    world = World(seed, takes_over=True, **kinds)
+    world = World(seed, takeover_enabled=True, **kinds)
     world.run_until(world.now + 500)
     for _ in range(150):
         world.operate(world.random.choice(list(world.nodes.values())))
@@ -237,7 +242,7 @@ def simulate_failovers(seed: int, **kinds: Any) -> World:
 
 def home_keeps_one_reader(seed: int) -> World:
     """Run a simulation that partitions a home and one reader from the store and the others."""
-    world = World(seed, takes_over=True)
+    world = World(seed, takeover_enabled=True)
     world.memory_faults, world.delay_max, world.capacity_bytes = 0, 3, 10_000
     world.run_until(world.now + 1_000)
     home = world.nodes[world.home_of("a")]
@@ -262,7 +267,7 @@ def test_home_is_cut_off_with_one_reader__coherent() -> None:
 
 def taken_over(world: World) -> int:
     cores = [node.core for node in world.nodes.values() if node.core is not None]
-    return sum("stands in for" in line for core in cores for line in core.story)
+    return sum("failover home for" in line for core in cores for line in core.trace)
 
 
 @pytest.mark.slow
@@ -285,7 +290,7 @@ def test_clients_have_copies_too__coherent() -> None:
     count = 0
     for seed in range(16):
         try:
-            world = simulate_near_caches(seed, takes_over=True)
+            world = simulate_near_caches(seed, takeover_enabled=True)
             judge(world)
         except Exception as error:
             raise AssertionError(f"seed {seed}: {error}") from error
@@ -294,22 +299,26 @@ def test_clients_have_copies_too__coherent() -> None:
 
 
 def trusts_for_ever(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Tenure, "look", lambda self, now_ms: None)
+    patch.setattr(OwnershipLease, "expire_if_due", lambda self, now_ms: None)
 
 
 def own_copies_need_no_tenure(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("dss.core.mesi.agent.Agent.on_tenure", lambda self, until_ms, now_ms: None)
+    patch.setattr(
+        "dss.core.mesi.agent.Agent.on_ownership_lease", lambda self, until_ms, now_ms: None
+    )
 
 
 def heir_does_not_wait(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(takeover, "there_ms", lambda lease_ms: 0)
+    patch.setattr(takeover, "with_margin_ms", lambda lease_ms: 0)
 
 
 def vouches_while_it_takes_over(patch: pytest.MonkeyPatch) -> None:
-    def careless(self: TakeOvers, peer: str, boot: str, message: ms.Vouch, now_ms: int) -> None:
-        self._out.append(fx.Send(peer, ms.Vouched(self._epoch, boot, message.asked_ms)))
+    def careless(
+        self: TakeoverMonitor, peer: str, boot: str, message: ms.OwnershipCheck, now_ms: int
+    ) -> None:
+        self._out.append(fx.Send(peer, ms.OwnershipAck(self._epoch, boot, message.sent_ms)))
 
-    patch.setattr(TakeOvers, "on_vouch", careless)
+    patch.setattr(TakeoverMonitor, "on_ownership_check", careless)
 
 
 @pytest.mark.slow
@@ -363,10 +372,10 @@ def test_node_begins_anew__its_open_claims_are_not_tried_again(
 
     async def main() -> None:
         claim: asyncio.Future[dict[int, int]] = asyncio.get_running_loop().create_future()
-        memory: Any = SimpleNamespace(claim=lambda *_: claim)
+        memory: Any = SimpleNamespace(acquire_slots=lambda *_: claim)
         events: list[fx.Event] = []
         work = MemoryWork(memory, Ring(["a", "b"]), "b", "b1", 1, events.append, lambda: 0)
-        work.carry_out(fx.ClaimAfter("a", "a1"), 0)
+        work.carry_out(fx.TakeOverSlots("a", "a1"), 0)
         claim.set_exception(MemoryUnavailable("it is away"))
         await asyncio.sleep(0)
         work.retire()

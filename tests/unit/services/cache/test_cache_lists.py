@@ -10,7 +10,7 @@ from cache_cluster import Cluster, Node
 from msgspec.structs import replace
 from waiting import until
 
-from dss.core.mesi.effects import Answer
+from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import PUT
 
 
@@ -29,7 +29,7 @@ def problem(node: Node) -> str:
     return node.service.readiness() or ""
 
 
-async def read_with_retries(node: Node, key: str) -> Answer:
+async def read_with_retries(node: Node, key: str) -> CacheResult:
     """Retry on 503, which a node returns while another one takes over its keys."""
     answer = await node.service.read(key)
     while answer.status == 503:

@@ -14,12 +14,12 @@ from free_ports import free_port
 from msgspec.structs import replace
 from waiting import run, until
 
-from dss.core.mesi.effects import Answer
+from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH
 from dss.services.cache.service import CacheService
 
 
-async def put(service: CacheService, key: str, value: bytes, ttl_ms: int = 0) -> Answer:
+async def put(service: CacheService, key: str, value: bytes, ttl_ms: int = 0) -> CacheResult:
     return await service.write(key, PUT, value, "text/plain", ttl_ms)
 
 
@@ -153,7 +153,7 @@ def test_main_memory_fails_while_a_home_stops__its_stand_in_serves_as_soon_as_it
             await until(lambda: "not standing in for cache-1" in caplog.text)
             blocker.execute("ROLLBACK")
             blocker.close()
-            await until(lambda: other.core.handover.stands_in_for == ["cache-1"])
+            await until(lambda: other.core.handover.replaced_homes == ["cache-1"])
             assert (await put(other, made.key_at("cache-1"), b"v")).status == 201
             await stop
 

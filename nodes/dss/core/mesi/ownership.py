@@ -27,14 +27,14 @@ from collections.abc import Iterable
 
 from dss.core.mesi.agent import Agent
 from dss.core.mesi.directory import Directory
-from dss.core.mesi.effects import FOREVER_MS, Beat, Beaten, Effect, LinkUp, Send
-from dss.core.mesi.leases import here_ms
-from dss.core.mesi.messages import Vouch
+from dss.core.mesi.effects import FOREVER_MS, Effect, Heartbeat, HeartbeatResult, LinkUp, Send
+from dss.core.mesi.leases import less_margin_ms
+from dss.core.mesi.messages import OwnershipCheck
 
 NEVER_MS = -FOREVER_MS
 
 
-class Tenure:
+class OwnershipLease:
     """Renews one home's ownership lease, and switches its directory to uncached when it expires.
 
     Args:
@@ -56,12 +56,12 @@ class Tenure:
         self._own = own
         self._agent = agent
         self._lease_ms = lease_ms
-        self._vouched_ms = dict.fromkeys(peers, NEVER_MS)
+        self._confirmed_ms = dict.fromkeys(peers, NEVER_MS)
         """The send time of the latest OwnershipCheck that each peer has confirmed."""
-        self._beaten_ms = NEVER_MS
+        self._heartbeat_ms = NEVER_MS
         self._ended_ms = NEVER_MS
         """The time at which the ownership lease last expired."""
-        self._doubt_ms = now_ms
+        self._distrust_at_ms = now_ms
         """While there is no lease, the next time at which the directory's entries are distrusted.
         """
         self._replaced = False
@@ -69,8 +69,8 @@ class Tenure:
         self._due_ms = now_ms
         self._out = out
         self.until_ms = 0
-        self._own.trust(False)
-        self._count(now_ms)
+        self._own.set_trusted(False)
+        self._recompute(now_ms)
 
     # --- queries ----------------------------------------------------------------------------
 
@@ -80,29 +80,29 @@ class Tenure:
     # --- events -----------------------------------------------------------------------------
 
     def on_link_up(self, event: LinkUp, now_ms: int) -> None:
-        if event.hands_over:
+        if event.supports_failover:
             self._links[event.peer] = None
-            self._ask(event.peer, now_ms)
+            self._send_check(event.peer, now_ms)
         else:
             self._links.pop(event.peer, None)
 
     def on_link_down(self, peer: str) -> None:
         self._links.pop(peer, None)
 
-    def on_vouched(self, peer: str, asked_ms: int, now_ms: int) -> None:
+    def on_ownership_ack(self, peer: str, sent_ms: int, now_ms: int) -> None:
         """Record that `peer` confirmed the OwnershipCheck sent at `sent_ms`."""
-        if asked_ms > self._vouched_ms.get(peer, FOREVER_MS):
-            self._vouched_ms[peer] = asked_ms
-            self._count(now_ms)
+        if sent_ms > self._confirmed_ms.get(peer, FOREVER_MS):
+            self._confirmed_ms[peer] = sent_ms
+            self._recompute(now_ms)
 
-    def on_beaten(self, event: Beaten, now_ms: int) -> None:
+    def on_heartbeat_result(self, event: HeartbeatResult, now_ms: int) -> None:
         """Extend the lease after a heartbeat, or withdraw if this home has been replaced."""
         if event.lost or (self._replaced and not self._own.left):
             self._own.withdraw("another process serves these keys", now_ms)
-            self._agent.end_own_copies()
-        elif event.asked_ms > self._beaten_ms:
-            self._beaten_ms = event.asked_ms
-            self._count(now_ms)
+            self._agent.expire_own_copies()
+        elif event.sent_ms > self._heartbeat_ms:
+            self._heartbeat_ms = event.sent_ms
+            self._recompute(now_ms)
 
     def on_replaced(self, now_ms: int) -> None:
         """Prepare to withdraw, because another node has announced that it serves this home's keys.
@@ -114,50 +114,50 @@ class Tenure:
         owner, and the service would mistake that for a duplicate process that is still running.
         """
         self._replaced = True
-        self._beat(now_ms)
+        self._send_heartbeat(now_ms)
 
     def on_tick(self, now_ms: int) -> None:
         """Check all peers three times per lease period, and send a heartbeat if needed."""
         if now_ms < self._due_ms:
             return
         for peer in self._links:
-            self._ask(peer, now_ms)
-        missing = len(self._links) < len(self._vouched_ms)
-        oldest_ms = min(self._vouched_ms.values(), default=now_ms)
+            self._send_check(peer, now_ms)
+        missing = len(self._links) < len(self._confirmed_ms)
+        oldest_ms = min(self._confirmed_ms.values(), default=now_ms)
         unsure = self._replaced or self._own.uncached
         if missing or unsure or oldest_ms <= now_ms - self._lease_ms // 2:
-            self._beat(now_ms)
-        self._due_ms = now_ms + max(1, self._lease_ms // 3) if self._vouched_ms else FOREVER_MS
+            self._send_heartbeat(now_ms)
+        self._due_ms = now_ms + max(1, self._lease_ms // 3) if self._confirmed_ms else FOREVER_MS
 
-    def look(self, now_ms: int) -> None:
+    def expire_if_due(self, now_ms: int) -> None:
         """Disable caching if the lease has expired. This must run before any event of a step."""
         if now_ms < self.until_ms:
             return
         if not self._own.uncached:
-            self._own.trust(False)
-            self._ended_ms = self._doubt_ms = now_ms
-        if now_ms >= self._doubt_ms:
-            self._own.doubt()
-            self._doubt_ms = now_ms + here_ms(self._lease_ms)
+            self._own.set_trusted(False)
+            self._ended_ms = self._distrust_at_ms = now_ms
+        if now_ms >= self._distrust_at_ms:
+            self._own.distrust_entries()
+            self._distrust_at_ms = now_ms + less_margin_ms(self._lease_ms)
 
     # --- steps ------------------------------------------------------------------------------
 
-    def _ask(self, peer: str, now_ms: int) -> None:
-        self._out.append(Send(peer, Vouch(self._own.epoch, self._own.boot, now_ms)))
+    def _send_check(self, peer: str, now_ms: int) -> None:
+        self._out.append(Send(peer, OwnershipCheck(self._own.epoch, self._own.boot, now_ms)))
 
-    def _beat(self, now_ms: int) -> None:
+    def _send_heartbeat(self, now_ms: int) -> None:
         own = self._own
         if own.has_slots and not (own.withdrawn or own.left):
-            slot, version = own.beat()
-            self._out.append(Beat(slot, version, now_ms))
+            slot, version = own.next_heartbeat()
+            self._out.append(Heartbeat(slot, version, now_ms))
 
-    def _count(self, now_ms: int) -> None:
+    def _recompute(self, now_ms: int) -> None:
         if self._own.withdrawn:
             return
-        since_ms = self._beaten_ms
-        if self._beaten_ms >= self._ended_ms:
-            since_ms = max(since_ms, min(self._vouched_ms.values(), default=FOREVER_MS))
-        self.until_ms = min(FOREVER_MS, since_ms + here_ms(self._lease_ms))
+        since_ms = self._heartbeat_ms
+        if self._heartbeat_ms >= self._ended_ms:
+            since_ms = max(since_ms, min(self._confirmed_ms.values(), default=FOREVER_MS))
+        self.until_ms = min(FOREVER_MS, since_ms + less_margin_ms(self._lease_ms))
         if now_ms < self.until_ms:
-            self._own.trust(True)
-            self._agent.on_tenure(self.until_ms, now_ms)
+            self._own.set_trusted(True)
+            self._agent.on_ownership_lease(self.until_ms, now_ms)

@@ -12,54 +12,54 @@ sent wait for their full timeout, because abandoning a write makes its outcome u
 from __future__ import annotations
 
 from dss.core.mesi.effects import FOREVER_MS
-from dss.core.mesi.lines import Pending
+from dss.core.mesi.lines import PendingRequest
 
 
-class Silence:
+class FailureDetector:
     """Tracks which nodes have stopped responding. `node in detector` is True for a suspected node.
 
     Args:
         timeout_ms: a node that stays silent for this long is suspected.
     """
 
-    def __init__(self, silence_ms: int) -> None:
-        self._half_ms = silence_ms // 2
-        self._reads: dict[str, dict[int, Pending]] = {}
+    def __init__(self, timeout_ms: int) -> None:
+        self._half_ms = timeout_ms // 2
+        self._reads: dict[str, dict[int, PendingRequest]] = {}
         """The pending reads by node and request id, in the order in which they were sent."""
-        self._heard_ms: dict[str, int] = {}
-        self._asked_ms: dict[str, int] = {}
+        self._last_message_ms: dict[str, int] = {}
+        self._probed_ms: dict[str, int] = {}
         """The time at which each node was last probed."""
-        self._silent: dict[str, None] = {}
+        self._suspected: dict[str, None] = {}
         """The nodes that timed out and have sent nothing since."""
 
     def __contains__(self, node: str) -> bool:
-        return node in self._silent
+        return node in self._suspected
 
     def clear(self) -> None:
         self._reads.clear()
 
-    def waits(self, pending: Pending) -> None:
+    def add_read(self, pending: PendingRequest) -> None:
         """Start tracking a read that has just been sent."""
         self._reads.setdefault(pending.node, {})[pending.message.request] = pending
 
-    def waits_no_more(self, pending: Pending) -> None:
+    def remove_read(self, pending: PendingRequest) -> None:
         self._reads.get(pending.node, {}).pop(pending.message.request, None)
 
-    def heard(self, node: str, now_ms: int) -> None:
-        self._heard_ms[node] = now_ms
-        self._silent.pop(node, None)
+    def on_message(self, node: str, now_ms: int) -> None:
+        self._last_message_ms[node] = now_ms
+        self._suspected.pop(node, None)
 
-    def met(self, node: str) -> None:
+    def on_link_up(self, node: str) -> None:
         """Stop suspecting a node whose link has just come up."""
-        self._silent.pop(node, None)
+        self._suspected.pop(node, None)
 
-    def asked(self, node: str, now_ms: int) -> None:
+    def on_probe_sent(self, node: str, now_ms: int) -> None:
         """Record the time at which `node` was probed."""
-        self._asked_ms[node] = now_ms
+        self._probed_ms[node] = now_ms
 
-    def may_ask(self, node: str, now_ms: int) -> bool:
+    def may_probe(self, node: str, now_ms: int) -> bool:
         """Return True if enough time has passed to probe a suspected node again."""
-        return now_ms - self._asked_ms[node] >= self._half_ms
+        return now_ms - self._probed_ms[node] >= self._half_ms
 
     def due_ms(self) -> int:
         """Return the next time at which `due` returns a node."""
@@ -74,22 +74,22 @@ class Silence:
         waited_for = [node for node, reads in self._reads.items() if reads]
         return [node for node in waited_for if now_ms >= self._due_ms(node)]
 
-    def is_asked(self, node: str) -> bool:
+    def is_probed(self, node: str) -> bool:
         """Return True if `node` has been probed since it last sent a message.
 
         A message in the same millisecond as the probe counts as its reply.
         """
-        return self._asked_ms.get(node, -1) > self._since_ms(node)
+        return self._probed_ms.get(node, -1) > self._since_ms(node)
 
-    def give_up(self, node: str) -> list[Pending]:
+    def suspect(self, node: str) -> list[PendingRequest]:
         """Mark `node` as suspected, and return the reads that are pending there."""
-        self._silent[node] = None
+        self._suspected[node] = None
         return list(self._reads[node].values())
 
     def _since_ms(self, node: str) -> int:
         oldest = next(iter(self._reads[node].values()))
-        return max(oldest.sent_ms, self._heard_ms.get(node, 0))
+        return max(oldest.sent_ms, self._last_message_ms.get(node, 0))
 
     def _due_ms(self, node: str) -> int:
         # Count from the probe, because this node itself may have been paused before sending it.
-        return max(self._since_ms(node), self._asked_ms.get(node, -1)) + self._half_ms
+        return max(self._since_ms(node), self._probed_ms.get(node, -1)) + self._half_ms

@@ -16,11 +16,11 @@ numbers all its requests from one sequence.
 from __future__ import annotations
 
 from dss.core.mesi.directory import Directory
-from dss.core.mesi.effects import Claimed
+from dss.core.mesi.effects import SlotsAcquired
 from dss.core.mesi.states import State
 
 
-class StandIn(Directory):
+class FailoverHome(Directory):
     """Serves the keys of one other home while that home is down. It can be reused after `end`.
 
     Args:
@@ -36,7 +36,7 @@ class StandIn(Directory):
             lease_ms=0,
             started_ms=0,
             epoch=own.epoch,
-            story=own.story,
+            trace=own.trace,
             windows=own.windows,
         )
         self.uncached = True
@@ -45,27 +45,27 @@ class StandIn(Directory):
         """The boot id of the replaced process, or "" if this failover has ended."""
         self._slots: frozenset[int] = frozenset()
 
-    def begin(self, home_boot: str, claimed: Claimed) -> None:
+    def begin(self, home_boot: str, acquired: SlotsAcquired) -> None:
         """Start serving the slots that this node has taken over in the backing store."""
-        if claimed.sequences:
+        if acquired.sequences:
             self.withdrawn = ""
         # Leases from an earlier failover are void: another node may have written since.
-        self.claims.end_all()
-        self.claims.closed = False
+        self.load_leases.revoke_all()
+        self.load_leases.closed = False
         self.home_boot = home_boot
-        self._slots = frozenset(claimed.sequences)
-        self.on_claimed(claimed)
+        self._slots = frozenset(acquired.sequences)
+        self.on_slots_acquired(acquired)
 
     def end(self) -> None:
         """Stop accepting new requests. Those already accepted still complete."""
         self.home_boot = ""
         self._slots = frozenset()
-        self.claims.close()
+        self.load_leases.close()
 
     def suspend(self) -> None:
         """Stop accepting new requests, and also refuse those that are already queued."""
         self.end()
-        self.withdrawn = "copies from its home may still be read"
+        self.withdrawn = "waiting for the copies granted by the failed home to expire"
 
     def check_invariants(self) -> None:
         super().check_invariants()

@@ -24,17 +24,17 @@ from collections.abc import Callable
 from dss.base import limits
 from dss.core.mesi.agent import RETRY_AFTER_MS
 from dss.core.mesi.deadlines import Deadlines
-from dss.core.mesi.entries import Claim, Entry, Waiter, Window
-from dss.core.mesi.messages import ClaimReply, GetClaim
+from dss.core.mesi.entries import DedupWindow, Entry, LoadLease, Waiter
+from dss.core.mesi.messages import GetLoadLease, LoadLeaseReply
 
 OVERDUE_MS = 600_000
 """How long a timed-out lease can still store its value. It equals the longest allowed load."""
-TOO_MANY = "too many values are being loaded at once: this one is not stored"
-TOO_MANY_WAIT = "too many wait for this value at once: load it without storing it"
+TOO_MANY_LOADS = "too many values are being loaded at once: this one is not stored"
+TOO_MANY_WAITERS = "too many clients are waiting for this value: load it without storing it"
 LOAD_FAILED = "the load that this request waited for produced no value"
 
 
-class Claims:
+class LoadLeaseTable:
     """The load leases of one directory, and the requests that wait for them.
 
     Args:
@@ -51,7 +51,7 @@ class Claims:
         boot: str,
         *,
         next_number: Callable[[str], int],
-        send: Callable[[str, ClaimReply], None],
+        send: Callable[[str, LoadLeaseReply], None],
         is_alive: Callable[[str, str], bool],
         forget: Callable[[Entry], None],
     ) -> None:
@@ -65,192 +65,194 @@ class Claims:
         self._send = send
         self._is_alive = is_alive
         self._forget = forget
-        self._windows: dict[str, Window] = {}
-        self._open: dict[Claim, None] = {}
-        self._overdue: dict[Claim, None] = {}
+        self._windows: dict[str, DedupWindow] = {}
+        self._open: dict[LoadLease, None] = {}
+        self._overdue: dict[LoadLease, None] = {}
         """The open leases that have timed out with no waiter to take them, oldest first."""
-        self._ends: Deadlines[Claim | Waiter] = Deadlines()
+        self._deadlines: Deadlines[LoadLease | Waiter] = Deadlines()
 
-    def window(self, peer: str, boot: str) -> Window:
+    def window(self, peer: str, boot: str) -> DedupWindow:
         """Return the window that deduplicates the load lease requests of a peer's process."""
         window = self._windows.get(peer)
         if window is None or window.boot != boot:
-            window = self._windows[peer] = Window(boot)
+            window = self._windows[peer] = DedupWindow(boot)
         return window
 
-    def ask(self, entry: Entry, peer: str, boot: str, message: GetClaim, now_ms: int) -> None:
+    def acquire(
+        self, entry: Entry, peer: str, boot: str, message: GetLoadLease, now_ms: int
+    ) -> None:
         """Grant the key's load lease, queue the request behind the current holder, or deny it.
 
         The caller has checked that the requester saw the key's current version.
         """
-        claim = entry.claim
+        lease = entry.load_lease
         if self.closed:
-            self.reply(peer, boot, message, look_again=True, pause_ms=RETRY_AFTER_MS)
-        elif claim is None or claim.overdue:
-            if claim is not None:
-                self._end(claim)
+            self.reply(peer, boot, message, reread=True, backoff_ms=RETRY_AFTER_MS)
+        elif lease is None or lease.overdue:
+            if lease is not None:
+                self._end(lease)
             if len(self._open) >= limits.CACHE_LOAD_LEASES_MAX and not self._end_overdue():
-                self.reply(peer, boot, message, why=TOO_MANY)
+                self.reply(peer, boot, message, reason=TOO_MANY_LOADS)
             else:
-                since = claim.since if claim is not None else 0
-                self._give(entry, peer, boot, message, {}, now_ms, since)
+                first_number = lease.first_number if lease is not None else 0
+                self._grant(entry, peer, boot, message, {}, now_ms, first_number)
         elif message.version or not message.park_ms:
-            self.reply(peer, boot, message, why="another one loads it")
+            self.reply(peer, boot, message, reason="another client is loading this value")
         elif (
-            len(claim.waiters) >= limits.CACHE_LOAD_KEY_WAITERS_MAX
+            len(lease.waiters) >= limits.CACHE_LOAD_KEY_WAITERS_MAX
             or self.waiting >= limits.CACHE_LOAD_WAITERS_MAX
         ):
-            self.reply(peer, boot, message, why=TOO_MANY_WAIT)
+            self.reply(peer, boot, message, reason=TOO_MANY_WAITERS)
         else:
             waiter = Waiter(entry, peer, boot, message, now_ms + message.park_ms)
-            claim.waiters[waiter] = None
+            lease.waiters[waiter] = None
             self.waiting += 1
-            self._ends.add(waiter, waiter.end_ms)
+            self._deadlines.add(waiter, waiter.end_ms)
 
-    def written(self, entry: Entry) -> None:
+    def on_write(self, entry: Entry) -> None:
         """End the key's lease because a write or delete has begun. Tell the waiters to reread."""
-        claim = entry.claim
-        if claim is not None:
-            self._end(claim)
-            for waiter in list(claim.waiters):
-                self._look_again(claim, waiter)
+        lease = entry.load_lease
+        if lease is not None:
+            self._end(lease)
+            for waiter in list(lease.waiters):
+                self._wake_to_reread(lease, waiter)
 
-    def given_back(self, entry: Entry, number: int, now_ms: int, *, failed: bool = False) -> None:
+    def release(self, entry: Entry, number: int, now_ms: int, *, failed: bool = False) -> None:
         """Release the lease, if it is still open, and pass it to the first waiter.
 
         After a failed load, all waiters return without a lease instead. The next load would
         probably fail too, and the last waiter would have to sit through one failure per waiter.
         """
-        claim = entry.claim
-        if claim is None or claim.number != number:
+        lease = entry.load_lease
+        if lease is None or lease.number != number:
             return
         if failed:
-            for waiter in list(claim.waiters):
-                self._remove(claim, waiter)
-                self.reply(waiter.peer, waiter.boot, waiter.message, why=LOAD_FAILED)
-        self._pass_on(claim, now_ms)
+            for waiter in list(lease.waiters):
+                self._remove(lease, waiter)
+                self.reply(waiter.peer, waiter.boot, waiter.message, reason=LOAD_FAILED)
+        self._grant_to_next(lease, now_ms)
 
-    def gone(self, peer: str) -> None:
+    def on_link_down(self, peer: str) -> None:
         """Remove the waiters of a disconnected peer. The peer resends its requests by itself."""
         if self.waiting:
-            for claim in self._open:
-                for waiter in [one for one in claim.waiters if one.peer == peer]:
-                    self._remove(claim, waiter)
+            for lease in self._open:
+                for waiter in [one for one in lease.waiters if one.peer == peer]:
+                    self._remove(lease, waiter)
 
     def close(self) -> None:
         """Revoke all leases and grant no more, because another process is taking over the keys."""
         self.closed = True
-        self.end_all()
+        self.revoke_all()
 
-    def end_all(self) -> None:
+    def revoke_all(self) -> None:
         """Revoke all leases, because another node may have written their keys."""
-        for claim in list(self._open):
-            self.written(claim.entry)
-            self._forget(claim.entry)
+        for lease in list(self._open):
+            self.on_write(lease.entry)
+            self._forget(lease.entry)
 
     def on_tick(self, now_ms: int) -> None:
-        for item in self._ends.due(now_ms):
-            claim = item.entry.claim
+        for item in self._deadlines.due(now_ms):
+            lease = item.entry.load_lease
             if type(item) is Waiter:
-                if claim is not None and item in claim.waiters:
-                    self._look_again(claim, item)
-            elif item is claim and (claim.waiters or claim.overdue):
-                self._pass_on(claim, now_ms, claim.since)
-            elif item is claim:  # timed out, and no other client is waiting
-                claim.overdue = True
-                claim.end_ms = now_ms + OVERDUE_MS
-                self._overdue[claim] = None
-                self._ends.add(claim, claim.end_ms)
+                if lease is not None and item in lease.waiters:
+                    self._wake_to_reread(lease, item)
+            elif item is lease and (lease.waiters or lease.overdue):
+                self._grant_to_next(lease, now_ms, lease.first_number)
+            elif item is lease:  # timed out, and no other client is waiting
+                lease.overdue = True
+                lease.end_ms = now_ms + OVERDUE_MS
+                self._overdue[lease] = None
+                self._deadlines.add(lease, lease.end_ms)
 
     def next_deadline_ms(self) -> int:
-        return self._ends.next_ms()
+        return self._deadlines.next_ms()
 
     def reply(
         self,
         peer: str,
         boot: str,
-        message: GetClaim,
+        message: GetLoadLease,
         *,
         claim: int = 0,
-        look_again: bool = False,
-        pause_ms: int = 0,
-        why: str = "",
+        reread: bool = False,
+        backoff_ms: int = 0,
+        reason: str = "",
     ) -> None:
         if not self._is_alive(peer, boot):
             return  # the peer's new process may be a legacy release that cannot decode the reply
         self._send(
             peer,
-            ClaimReply(
+            LoadLeaseReply(
                 message.key,
                 self._epoch,
                 message.home_boot,
                 message.request,
                 boot,
                 claim,
-                look_again,
-                pause_ms,
-                why,
+                reread,
+                backoff_ms,
+                reason,
             ),
         )
 
-    def _give(
+    def _grant(
         self,
         entry: Entry,
         peer: str,
         boot: str,
-        message: GetClaim,
+        message: GetLoadLease,
         waiters: dict[Waiter, None],
         now_ms: int,
-        since: int,
+        first_number: int,
     ) -> None:
         number = self._next_number(entry.key)
         end_ms = now_ms + message.load_ms
-        claim = entry.claim = Claim(entry, number, end_ms, waiters, since or number)
-        self._open[claim] = None
-        self._ends.add(claim, claim.end_ms)
+        lease = entry.load_lease = LoadLease(entry, number, end_ms, waiters, first_number or number)
+        self._open[lease] = None
+        self._deadlines.add(lease, lease.end_ms)
         self.reply(peer, boot, message, claim=number)
 
-    def _pass_on(self, claim: Claim, now_ms: int, since: int = 0) -> None:
+    def _grant_to_next(self, lease: LoadLease, now_ms: int, first_number: int = 0) -> None:
         """End the lease and grant a new one to the first waiter whose process is still alive.
 
         After a timeout, `first_number` is the oldest token that can still store a value.
         """
-        self._end(claim)
-        while claim.waiters:
-            waiter = next(iter(claim.waiters))
-            self._remove(claim, waiter)
+        self._end(lease)
+        while lease.waiters:
+            waiter = next(iter(lease.waiters))
+            self._remove(lease, waiter)
             if self._is_alive(waiter.peer, waiter.boot):
-                self._give(
-                    claim.entry, waiter.peer, waiter.boot, waiter.message, claim.waiters, now_ms,
-                    since,
+                self._grant(
+                    lease.entry, waiter.peer, waiter.boot, waiter.message, lease.waiters, now_ms,
+                    first_number,
                 )  # fmt: skip
                 return
-        self._forget(claim.entry)
+        self._forget(lease.entry)
 
-    def _end(self, claim: Claim) -> None:
-        claim.entry.claim = None
-        del self._open[claim]
-        self._overdue.pop(claim, None)
-        self._ends.remove(claim, claim.end_ms)
+    def _end(self, lease: LoadLease) -> None:
+        lease.entry.load_lease = None
+        del self._open[lease]
+        self._overdue.pop(lease, None)
+        self._deadlines.remove(lease, lease.end_ms)
 
     def _end_overdue(self) -> bool:
         """Free capacity by ending the lease that timed out first. Return False if there is none."""
-        for claim in self._overdue:
-            self._end(claim)
-            self._forget(claim.entry)
+        for lease in self._overdue:
+            self._end(lease)
+            self._forget(lease.entry)
             return True
         return False
 
-    def _look_again(self, claim: Claim, waiter: Waiter) -> None:
-        self._remove(claim, waiter)
-        self.reply(waiter.peer, waiter.boot, waiter.message, look_again=True)
+    def _wake_to_reread(self, lease: LoadLease, waiter: Waiter) -> None:
+        self._remove(lease, waiter)
+        self.reply(waiter.peer, waiter.boot, waiter.message, reread=True)
 
-    def _remove(self, claim: Claim, waiter: Waiter) -> None:
-        del claim.waiters[waiter]
+    def _remove(self, lease: LoadLease, waiter: Waiter) -> None:
+        del lease.waiters[waiter]
         self.waiting -= 1
-        self._ends.remove(waiter, waiter.end_ms)
+        self._deadlines.remove(waiter, waiter.end_ms)
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the leases, entries and waiter count are inconsistent."""
-        assert all(claim.entry.claim is claim for claim in self._open)
-        assert self.waiting == sum(len(claim.waiters) for claim in self._open)
+        assert all(lease.entry.load_lease is lease for lease in self._open)
+        assert self.waiting == sum(len(lease.waiters) for lease in self._open)

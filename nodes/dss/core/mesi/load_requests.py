@@ -1,0 +1,214 @@
+"""The requester's side of single-flight loading: read a value, or get the lease to load it.
+
+Each request starts as an ordinary read (agent.py), which locates the node that serves the key and
+leaves a copy. If the value is missing or about to expire, this node requests the load lease from
+the home (load_leases.py). That request bypasses the key's line, because it may wait at the home
+while the loaded value is written through the same line.
+
+If the home cannot grant a lease, the client still gets the result of the read. It can then load the
+value without storing it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from dss.base import limits
+from dss.core.mesi.agent import Agent
+from dss.core.mesi.deadlines import Deadlines
+from dss.core.mesi.effects import (
+    CacheResult,
+    Read,
+    ReadOrLoad,
+    Receive,
+    ReleaseLoadLease,
+    Send,
+)
+from dss.core.mesi.messages import EndLoadLease, GetLoadLease, LoadLeaseReply
+
+REFRESH_SUPPRESS_MS = 100
+"""How long a node stops requesting the load lease of a value that is already being refreshed."""
+
+
+class LoadOperation:
+    """The state of one client's ReadOrLoad operation."""
+
+    __slots__ = ("is_last", "op", "read_result", "until_ms")
+
+    def __init__(self, op: ReadOrLoad, until_ms: int) -> None:
+        self.op = op
+        self.until_ms = until_ms
+        self.read_result: CacheResult | None = None
+        """The result of the most recent read."""
+        self.is_last = False
+        """True once the client's wait has timed out, so the current read's result is final."""
+
+
+class LeaseRequest:
+    """A load lease request that is pending at a home."""
+
+    __slots__ = ("end_ms", "load", "node")
+
+    def __init__(self, load: LoadOperation, node: str, end_ms: int) -> None:
+        self.load: LoadOperation | None = load
+        """The client operation, or None if it stopped waiting. A late lease is then released."""
+        self.node = node
+        self.end_ms = end_ms
+
+
+class LoadRequester:
+    """Executes the ReadOrLoad operations of one node's clients.
+
+    Args:
+        agent: this node's agent, which performs the reads.
+        home_of: maps a key to the node id of its home.
+    """
+
+    def __init__(self, agent: Agent, home_of: Callable[[str], str]) -> None:
+        self.reading: dict[int, LoadOperation] = {}
+        """The operations with a read in progress, by `ref`. Their results go to `on_read`."""
+        self._agent = agent
+        self._home_of = home_of
+        self._pending: dict[int, LeaseRequest] = {}
+        self._next_request = 1
+        self._deadlines: Deadlines[int] = Deadlines()
+        self._backoffs: Deadlines[LoadOperation] = Deadlines()
+
+    # --- clients ----------------------------------------------------------------------------
+
+    def on_read_or_load(self, op: ReadOrLoad, now_ms: int) -> None:
+        self._read(LoadOperation(op, now_ms + op.wait_ms), now_ms)
+
+    def on_read(self, result: CacheResult, now_ms: int) -> None:
+        """Return a read's result to the client, or request the load lease if a load is needed."""
+        load = self.reading.pop(result.ref)
+        expiring = result.status == 200 and 0 < result.ttl_left_ms <= load.op.stale_ms
+        if load.is_last or not (expiring or result.status == 404):
+            self._agent.emit(result)
+            return
+        self._request_lease(load, result, now_ms)
+
+    def on_release(self, event: ReleaseLoadLease) -> None:
+        self._agent.on_loading(event.key, 0)
+        node = self._node_of(event.key)
+        if node:
+            self._release(node, event.key, event.claim, failed=event.failed)
+
+    # --- events -----------------------------------------------------------------------------
+
+    def on_reply(self, event: Receive, now_ms: int) -> None:
+        """Handle a LoadLeaseReply from a home. Drop it if it is stale or a duplicate."""
+        message, agent = event.message, self._agent
+        assert type(message) is LoadLeaseReply, message
+        if message.epoch != agent.epoch or message.boot != agent.boot:
+            return
+        if message.home_boot != agent.routes.boots.get(event.peer):
+            return
+        pending = self._pending.pop(message.request, None)
+        if pending is None:
+            return
+        self._deadlines.remove(message.request, pending.end_ms)
+        load = pending.load
+        if load is None:
+            if message.claim:
+                self._release(event.peer, message.key, message.claim)
+        elif message.reread:
+            self._reread(load, message.backoff_ms, now_ms)
+        else:
+            self._respond(load, message.claim, message.reason, now_ms)
+
+    def on_lost(self, node: str, now_ms: int) -> None:
+        """Restart the operations that wait at `node`, because its replies may have been lost."""
+        for pending in self._pending.values():
+            if pending.node == node and pending.load is not None:
+                load, pending.load = pending.load, None
+                self._reread(load, 0, now_ms)
+
+    def on_tick(self, now_ms: int) -> None:
+        for load in self._backoffs.due(now_ms):
+            self._read(load, now_ms)
+        for request in self._deadlines.due(now_ms):
+            pending = self._pending[request]
+            timed_out, pending.load = pending.load, None
+            if timed_out is None:
+                del self._pending[request]
+                continue
+            # Keep the entry a little longer, so that a lease granted late can be released.
+            pending.end_ms = now_ms + limits.CACHE_REQUEST_MS
+            self._deadlines.add(request, pending.end_ms)
+            self._respond(timed_out, 0, "the request to its home node timed out", now_ms)
+
+    def next_deadline_ms(self) -> int:
+        return min(self._backoffs.next_ms(), self._deadlines.next_ms())
+
+    # --- steps ------------------------------------------------------------------------------
+
+    def _read(self, load: LoadOperation, now_ms: int) -> None:
+        load.is_last = load.read_result is not None and now_ms >= load.until_ms
+        self.reading[load.op.ref] = load
+        self._agent.on_operation(Read(load.op.ref, load.op.key), now_ms)
+
+    def _reread(self, load: LoadOperation, backoff_ms: int, now_ms: int) -> None:
+        """Read a missing key again after the backoff. If there was a value, return it instead."""
+        assert load.read_result is not None, load.op
+        if load.read_result.status == 200:
+            self._respond(load, 0, "", now_ms)
+        elif backoff_ms:
+            self._backoffs.add(load, now_ms + backoff_ms)
+        else:
+            self._read(load, now_ms)
+
+    def _request_lease(self, load: LoadOperation, read_result: CacheResult, now_ms: int) -> None:
+        load.read_result = read_result
+        key = load.op.key
+        node = self._node_of(key)
+        if not node:
+            self._respond(
+                load, 0, "its home node is unreachable, or too old to grant claims", now_ms
+            )
+            return
+        if len(self._pending) >= limits.CACHE_PENDING_MAX:
+            self._respond(load, 0, "this node has too many pending cache requests", now_ms)
+            return
+        request = self._next_request
+        self._next_request += 1
+        park_ms = max(0, min(load.until_ms - now_ms, limits.CACHE_REQUEST_MS))
+        pending = LeaseRequest(load, node, now_ms + park_ms + limits.CACHE_REQUEST_MS)
+        self._pending[request] = pending
+        self._deadlines.add(request, pending.end_ms)
+        message = GetLoadLease(
+            key,
+            self._agent.epoch,
+            self._agent.routes.boots[node],
+            request,
+            next(iter(self._pending)),
+            limits.CACHE_REQUEST_MS,
+            read_result.version if read_result.status == 200 else 0,
+            load.op.load_ms,
+            park_ms,
+        )
+        self._agent.emit(Send(node, message))
+
+    def _respond(self, load: LoadOperation, claim: int, reason: str, now_ms: int) -> None:
+        """Return the read's result to the client, with the load lease token if one was granted."""
+        read_result = load.read_result
+        assert read_result is not None, load.op
+        if read_result.status == 200:
+            self._agent.on_loading(load.op.key, now_ms + REFRESH_SUPPRESS_MS)
+        elif reason:
+            read_result = replace(read_result, message=f"cache key {load.op.key!r}: {reason}")
+        self._agent.emit(replace(read_result, claim=claim, key=load.op.key))
+
+    def _node_of(self, key: str) -> str:
+        """Return the node that grants the key's load leases, or "" if it is down or legacy."""
+        routes = self._agent.routes
+        node = routes.node_of(self._home_of(key))
+        return node if routes.reachable.get(node) and not routes.is_legacy(node) else ""
+
+    def _release(self, node: str, key: str, claim: int, *, failed: bool = False) -> None:
+        agent = self._agent
+        agent.emit(
+            Send(node, EndLoadLease(key, agent.epoch, agent.routes.boots[node], claim, failed))
+        )
