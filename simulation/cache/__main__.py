@@ -15,7 +15,7 @@ from simulation.cache.search import search
 
 
 def progress(seen: int, waiting: int) -> None:
-    print(f"  {seen:,} worlds, {waiting:,} of them to go on from", flush=True)
+    print(f"  {seen:,} worlds, {waiting:,} in the next level", flush=True)
 
 
 def main() -> int:
@@ -25,7 +25,7 @@ def main() -> int:
     names = parser.parse_args().name or list(scenarios)
     unknown = [name for name in names if name not in scenarios]
     if unknown:
-        print(f"no scenario {unknown[0]!r}; there are: {'; '.join(scenarios)}", file=sys.stderr)
+        print(f"no scenario {unknown[0]!r}; choose from: {'; '.join(scenarios)}", file=sys.stderr)
         return 2
     worlds = failed = 0
     for name in names:

@@ -85,23 +85,23 @@ class _Pickler(pickle.Pickler):
         self._numbers = numbers
         self._atoms = atoms
 
-    def persistent_id(self, thing: Any) -> int | None:
-        kind = type(thing)
+    def persistent_id(self, obj: Any) -> int | None:
+        kind = type(obj)
         if not _IMMUTABLE[kind]:
             return None
-        number = self._numbers.get((kind, thing))
+        number = self._numbers.get((kind, obj))
         if number is None:
-            number = self._numbers[(kind, thing)] = len(self._atoms)
-            self._atoms.append(thing)
+            number = self._numbers[(kind, obj)] = len(self._atoms)
+            self._atoms.append(obj)
         return number
 
-    def reducer_override(self, thing: Any) -> Any:
-        if thing is NO_LEASE:
+    def reducer_override(self, obj: Any) -> Any:
+        if obj is NO_LEASE:
             return "NO_LEASE"
-        if type(thing) is not FunctionType or not thing.__closure__:
+        if type(obj) is not FunctionType or not obj.__closure__:
             return NotImplemented
-        contents = tuple(cell.cell_contents for cell in thing.__closure__)
-        made_of = thing.__code__, thing.__module__, len(contents)
+        contents = tuple(cell.cell_contents for cell in obj.__closure__)
+        made_of = obj.__code__, obj.__module__, len(contents)
         return _function, made_of, contents, None, None, _close_over
 
 

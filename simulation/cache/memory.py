@@ -26,47 +26,47 @@ _TABLES: Final = ("slots", "floors", "lines")
 _COLUMNS: Final = (4, 2, 5)
 
 
-class Done(msgspec.Struct, frozen=True):
+class Outcome(msgspec.Struct, frozen=True):
     """The outcome of one store operation: the new rows and the event for the node."""
 
     rows: Rows
-    answer: fx.MemoryRead | fx.MemoryWritten | fx.MemoryFailed
+    result: fx.MemoryRead | fx.MemoryWritten | fx.MemoryFailed
     acknowledged: int = 0
     """The version that the node's ledger records as acknowledged when the result arrives."""
     written: bool = False
 
 
-class MainMemory:
+class BackingStore:
     """Executes store operations. Outcomes are memoized, because they are deterministic."""
 
     def __init__(self) -> None:
         self._database = sqlite3.connect(":memory:", isolation_level=None)
         tables.prepare(self._database, "checked")
-        self._done: dict[tuple[Rows, Stamp, Operation], Done] = {}
-        self._claimed: dict[tuple[Rows, str, int, int, str], tuple[Rows, int]] = {}
+        self._done: dict[tuple[Rows, Stamp, Operation], Outcome] = {}
+        self._acquired: dict[tuple[Rows, str, int, int, str], tuple[Rows, int]] = {}
 
-    def apply(self, rows: Rows, stamp: Stamp, operation: Operation) -> Done:
-        asked = rows, stamp, operation
-        done = self._done.get(asked)
+    def apply(self, rows: Rows, stamp: Stamp, operation: Operation) -> Outcome:
+        memo_key = rows, stamp, operation
+        done = self._done.get(memo_key)
         if done is None:
             self._put(rows)
-            done = self._done[asked] = self._carry_out(stamp, operation)
+            done = self._done[memo_key] = self._execute(stamp, operation)
         return done
 
     def acquire_slots(
         self, rows: Rows, boot: str, slot: int, at_least: int, predecessor: str = ""
     ) -> tuple[Rows, int]:
         """Acquire a slot. Return the new rows and its sequence, or 0 if `predecessor` lost it."""
-        asked = rows, boot, slot, at_least, predecessor
-        claimed = self._claimed.get(asked)
-        if claimed is None:
+        memo_key = rows, boot, slot, at_least, predecessor
+        acquired = self._acquired.get(memo_key)
+        if acquired is None:
             self._put(rows)
             numbers = tables.acquire_slots(self._database, boot, 1, (slot,), at_least, predecessor)
             assert numbers is not None
-            claimed = self._claimed[asked] = self._rows(), numbers.get(slot, 0)
-        return claimed
+            acquired = self._acquired[memo_key] = self._rows(), numbers.get(slot, 0)
+        return acquired
 
-    def _carry_out(self, stamp: Stamp, operation: Operation) -> Done:
+    def _execute(self, stamp: Stamp, operation: Operation) -> Outcome:
         database, key, txn = self._database, operation.key, operation.txn
         version = 0 if type(operation) is fx.ReadMemory else operation.version  # type: ignore[union-attr]
         found: Any
@@ -86,11 +86,11 @@ class MainMemory:
         if status != batching.OK:
             lost = status == batching.NOT_OWNER
             reason = "another owner" if lost else "overtaken"
-            return Done(rows, fx.MemoryFailed(key, txn, False, reason, lost))
+            return Outcome(rows, fx.MemoryFailed(key, txn, False, reason, lost))
         if type(operation) in (fx.ReadMemory, fx.FenceMemory):
             record = Record(*astuple(found)) if found else None
-            return Done(rows, fx.MemoryRead(key, txn, record), version)
-        return Done(rows, fx.MemoryWritten(key, txn, found), version, written=True)
+            return Outcome(rows, fx.MemoryRead(key, txn, record), version)
+        return Outcome(rows, fx.MemoryWritten(key, txn, found), version, written=True)
 
     def _put(self, rows: Rows) -> None:
         for name, columns, here in zip(_TABLES, _COLUMNS, rows, strict=True):

@@ -13,7 +13,7 @@ import msgspec
 
 from dss.core.mesi import effects as fx
 from dss.core.mesi.node import CacheNode
-from simulation.cache.rules import KEY, Moment
+from simulation.cache.invariants import KEY, KeyState
 
 CLIENT: Final = 1
 
@@ -57,8 +57,10 @@ def step(core: CacheNode, event: Take | Dropped, now_ms: int) -> list[fx.Effect 
     return out
 
 
-def check(copy: Copy, now: Moment, now_ms: int) -> None:
+def check(copy: Copy, now: KeyState, now_ms: int) -> None:
     """Assert that the client's copy is the newest version, unless its lease has expired."""
     if now_ms < copy.until_ms:
         newest = now.value is not None and copy.version == now.version
-        assert newest, f"a client reads version {copy.version} of its own, but the key is {now}"
+        assert newest, (
+            f"a client reads version {copy.version} from its near cache, but the key is {now}"
+        )

@@ -7,86 +7,90 @@ from __future__ import annotations
 
 from typing import Final
 
-from simulation.cache.orders import Chances, Scenario
-from simulation.cache.rules import Deed
-from simulation.cache.things import Link
+from simulation.cache.in_flight import Link
+from simulation.cache.invariants import ClientOp
+from simulation.cache.model import Budget, Scenario
 
 A, B, C = range(3)
-SHARED: Final = (Deed(B, "put", b"0"), Deed(C, "get"))
+SHARED: Final = (ClientOp(B, "put", b"0"), ClientOp(C, "get"))
 """The setup operations after which nodes B and C both have a copy."""
-EVERYWHERE: Final = (*SHARED, Deed(A, "get"))
-GONE_MS: Final = (350, 350, 700, 700)
+EVERYWHERE: Final = (*SHARED, ClientOp(A, "get"))
+TAKEOVER_STEPS_MS: Final = (350, 350, 700, 700)
 """The time steps of a takeover. The successor acquires the slot after the second step, while the
 home still holds its ownership lease, and serves it after the fourth.
 """
-COUNTER: Final = (Deed(B, "incr"),)
+COUNTER: Final = (ClientOp(B, "incr"),)
 
-_WRITE: Final = ((Deed(B, "put", b"b"),),)
-_WRITE_AND_READ: Final = ((Deed(B, "put", b"b"),), (Deed(C, "get"), Deed(C, "get")))
+_WRITE: Final = ((ClientOp(B, "put", b"b"),),)
+_WRITE_AND_READ: Final = ((ClientOp(B, "put", b"b"),), (ClientOp(C, "get"), ClientOp(C, "get")))
 _ALL_DO_ALL: Final = (
-    (Deed(A, "get"), Deed(A, "put", b"a")),
-    (Deed(B, "put", b"b"), Deed(B, "get")),
-    (Deed(C, "get"), Deed(C, "delete")),
+    (ClientOp(A, "get"), ClientOp(A, "put", b"a")),
+    (ClientOp(B, "put", b"b"), ClientOp(B, "get")),
+    (ClientOp(C, "get"), ClientOp(C, "delete")),
 )
 _CONDITIONS: Final = (
-    (Deed(B, "replace", b"b"), Deed(B, "get")),
-    (Deed(C, "replace", b"c"), Deed(C, "create", b"d")),
-    (Deed(A, "delete"),),
+    (ClientOp(B, "replace", b"b"), ClientOp(B, "get")),
+    (ClientOp(C, "replace", b"c"), ClientOp(C, "create", b"d")),
+    (ClientOp(A, "delete"),),
 )
 _LOADERS: Final = (
-    (Deed(B, "load"), Deed(B, "fill", b"b")),
-    (Deed(C, "load"), Deed(C, "fill", b"c")),
-    (Deed(A, "delete"), Deed(A, "get")),
+    (ClientOp(B, "load"), ClientOp(B, "fill", b"b")),
+    (ClientOp(C, "load"), ClientOp(C, "fill", b"c")),
+    (ClientOp(A, "delete"), ClientOp(A, "get")),
 )
-_WRITERS: Final = ((Deed(A, "put", b"a"),), (Deed(B, "put", b"b"), Deed(B, "get")))
+_WRITERS: Final = ((ClientOp(A, "put", b"a"),), (ClientOp(B, "put", b"b"), ClientOp(B, "get")))
 _COUNTERS: Final = (
-    (Deed(B, "incr"),),
-    (Deed(B, "incr"),),
-    (Deed(B, "incr"),),
-    (Deed(C, "incr"), Deed(C, "get")),
+    (ClientOp(B, "incr"),),
+    (ClientOp(B, "incr"),),
+    (ClientOp(B, "incr"),),
+    (ClientOp(C, "incr"), ClientOp(C, "get")),
 )
-_FILL_AND_DELETE: Final = (_LOADERS[1], (Deed(B, "delete"),))
+_FILL_AND_DELETE: Final = (_LOADERS[1], (ClientOp(B, "delete"),))
 
 
 def _taken_over(
-    name: str, clients: tuple[tuple[Deed, ...], ...], chances: Chances, *before: Deed
+    name: str, clients: tuple[tuple[ClientOp, ...], ...], budget: Budget, *before: ClientOp
 ) -> Scenario:
     """Build a scenario in which the home stays down until its successor serves the key."""
-    chances = chances._replace(passes=len(GONE_MS))
-    return Scenario(name, clients, chances, before, ordered=True, pace=GONE_MS, returns=())
+    budget = budget._replace(time_steps=len(TAKEOVER_STEPS_MS))
+    return Scenario(
+        name, clients, budget, before, ordered=True, time_steps_ms=TAKEOVER_STEPS_MS, recoveries=()
+    )
 
 
 QUICK: Final = (
     Scenario("reads, writes and a delete", _ALL_DO_ALL, before=EVERYWHERE),
     Scenario("conditions", _CONDITIONS, before=SHARED),
-    Scenario("claims", _LOADERS),
-    Scenario("a claim is given back", ((_LOADERS[0][0], Deed(B, "give back")), *_LOADERS[1:])),
+    Scenario("load leases", _LOADERS),
+    Scenario("a load lease is released", ((_LOADERS[0][0], ClientOp(B, "release")), *_LOADERS[1:])),
     Scenario("counters", _COUNTERS, before=COUNTER),
-    Scenario("no room for a copy", _ALL_DO_ALL[1:], before=EVERYWHERE, capacity_bytes=1),
-    Scenario("a message comes twice", _WRITE_AND_READ, Chances(doubled=1), EVERYWHERE),
-    Scenario("a message is lost", _WRITE_AND_READ, Chances(lost=1), EVERYWHERE),
-    Scenario("main memory fails", _ALL_DO_ALL[1:], Chances(failures=1), SHARED),
-    Scenario("main memory forgets", _ALL_DO_ALL[1:], Chances(forgets=1), SHARED),
-    Scenario("time passes", _WRITE_AND_READ, Chances(passes=1), SHARED),
-    Scenario("the home restarts", _WRITE_AND_READ, Chances(restarts=1), SHARED, ordered=True),
-    Scenario("a client has a copy", _WRITERS, Chances(nears=1, passes=1), SHARED, near_at=B),
-    Scenario("a client of the home has one", _WRITERS, Chances(nears=2), EVERYWHERE),
-    _taken_over("the home is cut off", _WRITE, Chances(cuts=1), *EVERYWHERE),
+    Scenario("no capacity for a copy", _ALL_DO_ALL[1:], before=EVERYWHERE, capacity_bytes=1),
+    Scenario("a message is duplicated", _WRITE_AND_READ, Budget(duplicated=1), EVERYWHERE),
+    Scenario("a message is lost", _WRITE_AND_READ, Budget(lost=1), EVERYWHERE),
+    Scenario("the store fails", _ALL_DO_ALL[1:], Budget(failures=1), SHARED),
+    Scenario("the store loses data", _ALL_DO_ALL[1:], Budget(data_losses=1), SHARED),
+    Scenario("time passes", _WRITE_AND_READ, Budget(time_steps=1), SHARED),
+    Scenario("the home restarts", _WRITE_AND_READ, Budget(restarts=1), SHARED, ordered=True),
+    Scenario(
+        "a client has a copy", _WRITERS, Budget(near_copies=1, time_steps=1), SHARED, near_at=B
+    ),
+    Scenario("a client of the home has a copy", _WRITERS, Budget(near_copies=2), EVERYWHERE),
+    _taken_over("the home is cut off", _WRITE, Budget(cuts=1), *EVERYWHERE),
 )
 LONG: Final = (
-    Scenario("the home is stopped", _WRITE_AND_READ, Chances(stops=1), SHARED, ordered=True),
+    Scenario("the home is stopped", _WRITE_AND_READ, Budget(stops=1), SHARED, ordered=True),
     Scenario(
         "the home is stopped and comes back",
         _WRITE_AND_READ[:1],
-        Chances(stops=1, restarts=1),
+        Budget(stops=1, restarts=1),
         SHARED,
         ordered=True,
     ),
-    Scenario("a node restarts", _WRITE_AND_READ, Chances(restarts=1), SHARED, B, ordered=True),
+    Scenario("a node restarts", _WRITE_AND_READ, Budget(restarts=1), SHARED, B, ordered=True),
     Scenario(
         "a client has a copy, and the home restarts",
         _WRITERS[:1],
-        Chances(nears=1, restarts=1),
+        Budget(near_copies=1, restarts=1),
         SHARED,
         ordered=True,
         near_at=B,
@@ -94,7 +98,7 @@ LONG: Final = (
     Scenario(
         "a client has a copy, and the home is stopped",
         _WRITERS[:1],
-        Chances(nears=1, stops=1),
+        Budget(near_copies=1, stops=1),
         SHARED,
         ordered=True,
         near_at=B,
@@ -102,42 +106,45 @@ LONG: Final = (
     Scenario(
         "the home is killed and comes back",
         _WRITE,
-        Chances(kills=1, passes=2),
+        Budget(kills=1, time_steps=2),
         SHARED,
         ordered=True,
-        pace=GONE_MS[:2],
+        time_steps_ms=TAKEOVER_STEPS_MS[:2],
     ),
     Scenario(
         "the home is cut off and has a link again",
         _WRITE,
-        Chances(cuts=1, passes=4),
-        (Deed(A, "put", b"0"),),
+        Budget(cuts=1, time_steps=4),
+        (ClientOp(A, "put", b"0"),),
         ordered=True,
-        pace=GONE_MS,
-        returns=(Link,),
+        time_steps_ms=TAKEOVER_STEPS_MS,
+        recoveries=(Link,),
     ),
     Scenario(
         "the home is cut off and has a new reader",
-        (*_WRITE, (Deed(C, "get"),)),
-        Chances(cuts=1, passes=4),
-        (Deed(A, "put", b"0"),),
+        (*_WRITE, (ClientOp(C, "get"),)),
+        Budget(cuts=1, time_steps=4),
+        (ClientOp(A, "put", b"0"),),
         ordered=True,
-        pace=(350, 350, 290, 720),
-        returns=(),
+        time_steps_ms=(350, 350, 290, 720),
+        recoveries=(),
     ),
-    Scenario("leases end", _WRITE_AND_READ, Chances(passes=2), SHARED, ordered=True),
-    Scenario("main memory fails twice", _ALL_DO_ALL, Chances(failures=2), SHARED),
-    Scenario("main memory forgets twice", _ALL_DO_ALL, Chances(forgets=2), SHARED),
-    Scenario("a cache without room", _ALL_DO_ALL, before=EVERYWHERE, capacity_bytes=1),
-    Scenario("messages come twice", _ALL_DO_ALL, Chances(doubled=1), EVERYWHERE),
-    Scenario("a loader's message is lost", _LOADERS, Chances(lost=1)),
-    Scenario("a loader's message comes twice", _LOADERS, Chances(doubled=1)),
+    Scenario("leases expire", _WRITE_AND_READ, Budget(time_steps=2), SHARED, ordered=True),
+    Scenario("the store fails twice", _ALL_DO_ALL, Budget(failures=2), SHARED),
+    Scenario("the store loses data twice", _ALL_DO_ALL, Budget(data_losses=2), SHARED),
+    Scenario("a cache without capacity", _ALL_DO_ALL, before=EVERYWHERE, capacity_bytes=1),
+    Scenario("messages are duplicated", _ALL_DO_ALL, Budget(duplicated=1), EVERYWHERE),
+    Scenario("a loader's message is lost", _LOADERS, Budget(lost=1)),
+    Scenario("a loader's message is duplicated", _LOADERS, Budget(duplicated=1)),
     _taken_over(
-        "a take-over loses a message", _WRITE, Chances(cuts=1, lost=1), Deed(C, "put", b"0")
+        "a takeover loses a message", _WRITE, Budget(cuts=1, lost=1), ClientOp(C, "put", b"0")
     ),
     _taken_over(
-        "a take-over doubles a message", _WRITE, Chances(cuts=1, doubled=1), Deed(C, "put", b"0")
+        "a takeover duplicates a message",
+        _WRITE,
+        Budget(cuts=1, duplicated=1),
+        ClientOp(C, "put", b"0"),
     ),
-    _taken_over("a loader's home is taken over", _FILL_AND_DELETE, Chances(kills=1)),
-    Scenario("a loader's home restarts", _LOADERS[:2], Chances(restarts=1), ordered=True),
+    _taken_over("a loader's home is taken over", _FILL_AND_DELETE, Budget(kills=1)),
+    Scenario("a loader's home restarts", _LOADERS[:2], Budget(restarts=1), ordered=True),
 )

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from dss.core.mesi.effects import FOREVER_MS
-from simulation.cache.orders import LEASE_MS, NAMES, Orders, Scenario, World
+from simulation.cache.model import LEASE_MS, NAMES, Model, Scenario, World
 
 ENDS_WITHIN_MS: Final = 60_000
 """The time within which every request must finish. It exceeds any chain of timeouts and leases."""
@@ -19,7 +19,7 @@ TAKEN_OVER_WITHIN_MS: Final = 4 * LEASE_MS
 """The time after which a takeover has either completed or been reverted by the home."""
 
 
-class Found(NamedTuple):
+class SearchResult(NamedTuple):
     """The statistics of a search. `complete` is False if it stopped at the limit on worlds."""
 
     worlds: int
@@ -35,75 +35,75 @@ def search(
     *,
     worlds_max: int = 0,
     progress: Callable[[int, int], None] = lambda seen, waiting: None,
-) -> Found:
+) -> SearchResult:
     """Check every reachable world, or only the first `worlds_max` if that is not 0.
 
     Raises:
         AssertionError: an invariant was violated. The message has the shortest trace to it.
     """
-    orders = Orders(scenario)
-    first = orders.first()
+    model = Model(scenario)
+    first = model.first()
     before: dict[World, World | None] = {first: None}
     level, ends = [first], 0
     while level:
-        following: list[World] = []
+        next_level: list[World] = []
         for world in level:
             count = len(before)
-            orders.steps_taken.clear()
+            model.steps_taken.clear()
             try:
-                for after in orders.following(world):
+                for after in model.next_worlds(world):
                     if after not in before:
-                        orders.check(after)
+                        model.check(after)
                         before[after] = world
-                        following.append(after)
-                    orders.steps_taken.clear()
-                if orders.is_end(world):
+                        next_level.append(after)
+                    model.steps_taken.clear()
+                if model.is_end(world):
                     ends += 1
-                    settle(orders, world)
+                    settle(model, world)
             except Exception as error:
-                last = [orders.tell(step) for step in orders.steps_taken]
-                way = "\n  ".join(_way(orders, before, world) + last)
-                raise AssertionError(f"{scenario.name}: {error}\n  {way}") from error
+                last = [model.describe(step) for step in model.steps_taken]
+                trace = "\n  ".join(_trace_to(model, before, world) + last)
+                raise AssertionError(f"{scenario.name}: {error}\n  {trace}") from error
             if len(before) // 100_000 > count // 100_000:
-                progress(len(before), len(following))
+                progress(len(before), len(next_level))
             if worlds_max and len(before) >= worlds_max:
-                return Found(len(before), ends, orders.steps, False)
-        level = following
-    return Found(len(before), ends, orders.steps, True)
+                return SearchResult(len(before), ends, model.steps, False)
+        level = next_level
+    return SearchResult(len(before), ends, model.steps, True)
 
 
-def settle(orders: Orders, world: World) -> None:
+def settle(model: Model, world: World) -> None:
     """Check liveness: without further faults, all clients finish and each node serves a read."""
     until_ms = world.now_ms + ENDS_WITHIN_MS
-    if orders.scenario.takeover_enabled:
-        world = orders.come_back(world)
+    if model.scenario.takeover_enabled:
+        world = model.recover(world)
         for _ in range(TAKEN_OVER_WITHIN_MS // LEASE_MS * 3):
-            world = orders.flow(world._replace(now_ms=world.now_ms + LEASE_MS // 3))
-            orders.check(world)
-    users = len(orders.deeds) - len(NAMES)
-    for clients in (range(users), *((client,) for client in range(users, len(orders.deeds)))):
+            world = model.drain(world._replace(now_ms=world.now_ms + LEASE_MS // 3))
+            model.check(world)
+    users = len(model.ops) - len(NAMES)
+    for clients in (range(users), *((client,) for client in range(users, len(model.ops)))):
         while True:
-            world = orders.flow(world)
-            free = [client for client in clients if orders.may_begin(world, client)]
+            world = model.drain(world)
+            free = [client for client in clients if model.may_begin(world, client)]
             if free:
-                world = orders.begin(world, free[0])
+                world = model.begin(world, free[0])
                 continue
             if all(world.clients[client].since < 0 for client in clients):
                 break
-            due_ms = min(orders.view(world, node).due_ms for node in range(len(NAMES)))
-            assert due_ms < FOREVER_MS, "somebody waits, and nothing is to come"
+            due_ms = min(model.view(world, node).due_ms for node in range(len(NAMES)))
+            assert due_ms < FOREVER_MS, "a client is waiting, but no timer is pending"
             world = world._replace(now_ms=max(world.now_ms + 1, due_ms))
-            assert world.now_ms < until_ms, "somebody still waits"
-            orders.check(world)
+            assert world.now_ms < until_ms, "a client is still waiting at the deadline"
+            model.check(world)
 
 
-def _way(orders: Orders, before: dict[World, World | None], world: World) -> list[str]:
+def _trace_to(model: Model, before: dict[World, World | None], world: World) -> list[str]:
     """Reconstruct the steps that lead to `world`, as lines of text."""
-    way: list[str] = []
+    trace: list[str] = []
     while (previous := before[world]) is not None:
-        for after in orders.following(previous):
+        for after in model.next_worlds(previous):
             if after == world:
-                way.append(orders.tell(orders.steps_taken[-1]))
+                trace.append(model.describe(model.steps_taken[-1]))
                 break
         world = previous
-    return way[::-1]
+    return trace[::-1]

@@ -58,7 +58,7 @@ def test_write_read_delete__kept_over_a_reopen(url: str) -> None:
     run_with_memory(url, first, second)
 
 
-def test_batch_in_one_iteration__all_answered_in_order(url: str) -> None:
+def test_batch_in_one_iteration__all_complete_in_order(url: str) -> None:
     async def scenario(memory: Memory) -> None:
         begin = max((await memory.acquire_slots("me", 1, list(range(8)))).values())
         writes = [memory.write(n % 8, f"k{n}", stored(begin + 1 + n // 8)) for n in range(1_200)]
@@ -70,7 +70,9 @@ def test_batch_in_one_iteration__all_answered_in_order(url: str) -> None:
 
 
 @pytest.mark.parametrize("epoch", [1, 2])
-def test_another_process_claims__the_first_is_refused_for_good(url: str, epoch: int) -> None:
+def test_another_process_acquires_the_slot__the_first_is_refused_permanently(
+    url: str, epoch: int
+) -> None:
     async def scenario(old: Memory) -> None:
         begin = (await old.acquire_slots("old", 1, [0]))[0]
         await old.write(0, "k", stored(begin + 1))
@@ -96,36 +98,36 @@ def test_another_process_claims__the_first_is_refused_for_good(url: str, epoch: 
     run_with_memory(url, scenario)
 
 
-def test_stand_in__claims_only_what_is_still_the_stopped_process_s(url: str) -> None:
+def test_successor__takes_over_only_the_slots_that_its_predecessor_still_owns(url: str) -> None:
     async def scenario(old: Memory) -> None:
         begin = await old.acquire_slots("home/1", 1, [0, 1, 2])
         await old.write(0, "k", stored(begin[0] + 1, b"old"))
-        stand_in, back = open_memory(url, "test"), open_memory(url, "test")
-        await stand_in.start()
+        successor, back = open_memory(url, "test"), open_memory(url, "test")
+        await successor.start()
         await back.start()
-        own = await stand_in.acquire_slots("other/1", 1, [9])
+        own = await successor.acquire_slots("other/1", 1, [9])
         await back.acquire_slots("home/2", 1, [2])
-        meanwhile = await stand_in.acquire_slots("other/1", 1, [0, 1, 2, 3], predecessor="home/1")
-        assert sorted(meanwhile) == [0, 1], "2 is another process's, 3 has never been anybody's"
+        meanwhile = await successor.acquire_slots("other/1", 1, [0, 1, 2, 3], predecessor="home/1")
+        assert sorted(meanwhile) == [0, 1], "2 is another process's, 3 never had an owner"
         assert meanwhile[0] > begin[0] + 1
-        again = await stand_in.acquire_slots("other/1", 1, [0, 1, 2, 3], predecessor="home/1")
-        assert sorted(again) == [0, 1], "the answer may have been lost"
+        again = await successor.acquire_slots("other/1", 1, [0, 1, 2, 3], predecessor="home/1")
+        assert sorted(again) == [0, 1], "a retry after a lost reply succeeds"
         assert again[0] > meanwhile[0]
         meanwhile = again
-        assert await stand_in.read(0, "k") == stored(begin[0] + 1, b"old")
-        await stand_in.write(0, "k", stored(meanwhile[0] + 1, b"new"))
+        assert await successor.read(0, "k") == stored(begin[0] + 1, b"old")
+        await successor.write(0, "k", stored(meanwhile[0] + 1, b"new"))
         with pytest.raises(OwnershipLost):
             await old.read(0, "k")
         after = await back.acquire_slots("home/2", 1, [0, 1, 2])
         assert after[0] > meanwhile[0] + 1
-        assert await stand_in.acquire_slots("other/1", 1, [0, 1, 2], predecessor="home/1") == {}, (
+        assert await successor.acquire_slots("other/1", 1, [0, 1, 2], predecessor="home/1") == {}, (
             "too late"
         )
         with pytest.raises(OwnershipLost):
-            await stand_in.write(0, "k", stored(meanwhile[0] + 2, b"late"))
+            await successor.write(0, "k", stored(meanwhile[0] + 2, b"late"))
         assert await back.read(0, "k") == stored(meanwhile[0] + 1, b"new")
-        assert await stand_in.write(9, "own", stored(own[9] + 1)) is False, "its own go on"
-        await stand_in.stop()
+        assert await successor.write(9, "own", stored(own[9] + 1)) is False, "own slots still work"
+        await successor.stop()
         await back.stop()
 
     run_with_memory(url, scenario)
@@ -145,7 +147,7 @@ def test_fence__reads_and_stops_older_writes_only(url: str) -> None:
     run_with_memory(url, scenario)
 
 
-def test_value_past_its_end__counts_as_missing_for_a_write(url: str) -> None:
+def test_expired_value__counts_as_missing_for_a_write(url: str) -> None:
     async def scenario(memory: Memory) -> None:
         begin = (await memory.acquire_slots("me", 1, [0]))[0]
         ended = Stored(b"x", begin + 1, "text/plain", int(time.time() * 1000) - 100)
@@ -231,24 +233,24 @@ def test_new_password__used_at_the_next_connection(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_name_that_takes_longer_than_a_batch__its_answer_serves_the_next(
+def test_dns_lookup_outlasts_a_batch__its_result_serves_the_next_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
-        asked = []
+        lookups = []
 
         async def slow(host: str, *args: object, **kwargs: object) -> list[object]:
-            asked.append(host)
+            lookups.append(host)
             await asyncio.sleep(0.5)
-            if len(asked) == 1:
+            if len(lookups) == 1:
                 raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
             return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port))]
 
         with redis_server(tmp_path) as port:
             monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", slow)
-            place, nobody = parse_memory_url(f"redis://demo-redis.ns.svc:{port}")
+            place, credentials = parse_memory_url(f"redis://demo-redis.ns.svc:{port}")
             assert isinstance(place, RedisPlace)
-            memory = RedisMemory(place, nobody, "test", timeout_ms=200)
+            memory = RedisMemory(place, credentials, "test", timeout_ms=200)
             await memory.start()
             failures = []
             for _ in range(100):
@@ -260,8 +262,8 @@ def test_name_that_takes_longer_than_a_batch__its_answer_serves_the_next(
             else:
                 pytest.fail("the slow look-up was never used")
             await memory.stop()
-        assert set(asked) == {"demo-redis.ns.svc"}
-        assert 2 <= len(asked) < len(failures), "several batches share one lookup"
+        assert set(lookups) == {"demo-redis.ns.svc"}
+        assert 2 <= len(lookups) < len(failures), "several batches share one lookup"
         assert any("name resolution" in message for message in failures)
         assert any("timed out" in message for message in failures)
 
@@ -278,7 +280,7 @@ def test_name_that_takes_longer_than_a_batch__its_answer_serves_the_next(
         ("sqlite:///a", "sqlite:///b"),
     ],
 )
-def test_url_of_another_place__not_followed(old: str, new: str) -> None:
+def test_url_of_another_store__is_refused(old: str, new: str) -> None:
     with pytest.raises(StoreChanged):
         update_credentials(open_memory(old, "test"), old, new)
 
@@ -287,7 +289,7 @@ def test_url_of_another_place__not_followed(old: str, new: str) -> None:
     ("old", "new"),
     [("redis://:p@a", "redis://:p@a:6379/0"), ("sqlite:///a", "sqlite:///a")],
 )
-def test_same_place_and_credentials__no_change(old: str, new: str) -> None:
+def test_same_store_and_credentials__no_change(old: str, new: str) -> None:
     assert not update_credentials(open_memory(old, "test"), old, new)
 
 
@@ -349,7 +351,7 @@ def test_keys__every_one_with_the_prefix_and_no_other(url: str) -> None:
     run_with_memory(url, scenario)
 
 
-def test_keys__without_those_that_ended_or_were_forgotten(url: str) -> None:
+def test_keys__omits_expired_and_lost_values(url: str) -> None:
     async def scenario(memory: Memory) -> None:
         numbers = await memory.acquire_slots("me", 1, list(range(SLOTS)))
         now = memory.unix_ms()
@@ -361,14 +363,14 @@ def test_keys__without_those_that_ended_or_were_forgotten(url: str) -> None:
         slot = slot_of("lost")
         with tampered(url) as outside:
             outside.forget_slot(slot)
-        assert sorted(await all_keys(memory, "", 10)) == ["lives", "stays"], "its part is unknown"
+        assert sorted(await all_keys(memory, "", 10)) == ["lives", "stays"], "slot is unknown"
         assert await memory.read(slot, "lost") is None
         assert sorted(await all_keys(memory, "", 10)) == ["lives", "stays"], "below the floor"
 
     run_with_memory(url, scenario)
 
 
-def test_sqlite_keys__a_page_ends_when_it_has_read_through_enough(
+def test_sqlite_keys__a_page_ends_at_the_byte_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listing, "BYTES_MAX", 1_000)

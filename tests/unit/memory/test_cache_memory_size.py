@@ -29,7 +29,7 @@ from dss.topology.render_local import render_local
 
 
 @pytest.mark.parametrize(("size", "at_once"), [(300, 500), (20_000, 10), (MIB, 1)])
-def test_full__the_oldest_writes_go_and_the_slot_stays(
+def test_full__evicts_the_oldest_writes_and_keeps_the_slot(
     tmp_path: Path, size: int, at_once: int
 ) -> None:
     async def scenario(memory: Memory) -> None:
@@ -45,7 +45,7 @@ def test_full__the_oldest_writes_go_and_the_slot_stays(
         while len(keys) * size < 8 * MIB:
             keys += [f"k{len(keys) + n}" for n in range(at_once)]
             await asyncio.gather(*(write(key, bytes(size)) for key in keys[-at_once:]))
-            assert await write("often", b"1"), "it is written anew, so it stays"
+            assert await write("often", b"1"), "it is rewritten, so it stays"
         kept = [bool(one) for one in await asyncio.gather(*(memory.read(0, k) for k in keys))]
         assert kept == sorted(kept)
         assert 2 * MIB < sum(kept) * size < 4 * MIB
@@ -58,7 +58,7 @@ def test_full__the_oldest_writes_go_and_the_slot_stays(
     assert (tmp_path / "m.db").stat().st_size < 5 * MIB
 
 
-def test_size_for_a_larger_file__it_is_reached_without_a_write(
+def test_limit_is_lowered__the_file_shrinks_without_a_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dss.base.limits.MEMORY_EVICTED_MAX", 1)
@@ -80,7 +80,7 @@ def test_size_for_a_larger_file__it_is_reached_without_a_write(
     run_with_memory(f"sqlite://{tmp_path}/m.db?max_mib=4", shrink)
 
 
-def test_tag_is_evicted_before_a_forgotten_value__that_does_not_come_back(tmp_path: Path) -> None:
+def test_tag_is_evicted__an_invalidated_value_does_not_come_back(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with cluster(tmp_path, 1, options="?max_mib=4") as made:
             service = made.nodes["cache-1"].service
@@ -102,7 +102,7 @@ def test_tag_is_evicted_before_a_forgotten_value__that_does_not_come_back(tmp_pa
     asyncio.run(scenario())
 
 
-def test_delete_prefix__ends_the_copies_of_evicted_values_too(
+def test_delete_prefix__also_drops_the_copies_of_evicted_values(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dss.base.limits.BATCH_ITEMS_MAX", 3)
@@ -135,12 +135,12 @@ def test_delete_prefix__ends_the_copies_of_evicted_values_too(
         ("redis://127.0.0.1?max_mib=64", "give Redis a maxmemory"),
     ],
 )
-def test_wrong_size__says_what_is_right(url: str, found: str) -> None:
+def test_invalid_size__error_names_the_valid_form(url: str, found: str) -> None:
     with pytest.raises(ValueError, match=found):
         parse_memory_url(url)
 
 
-def test_size_of_dss_up__is_for_its_own_file(tmp_path: Path) -> None:
+def test_size_option_of_dss_up__applies_only_to_its_own_file(tmp_path: Path) -> None:
     node = render_local(cluster_of(1, 1, 1), tmp_path, memory_mib=8)[-1]
     assert parse_memory_url(node.env["MEMORY_URL"])[0] == SqlitePlace(f"/{tmp_path}/memory.db", 8)
     both = UpOptions(data_dir=tmp_path, memory=f"sqlite://{tmp_path}/m", memory_mib=8)

@@ -31,7 +31,7 @@ def stored(version: int, value: bytes = b"x", expires_unix_ms: int = 0) -> Store
     return Stored(value, version, "text/plain", expires_unix_ms)
 
 
-def run_with_claimed_slot(
+def run_with_acquired_slot(
     port: int, scenario: Callable[[Memory, int], Awaitable[None]], user: str = ""
 ) -> None:
     """Acquire slot 0, then run `scenario` with the store and the slot's sequence number."""
@@ -51,7 +51,7 @@ def admin(port: int) -> redis.Redis:
     return redis.Redis(port=port)
 
 
-def test_scripts_flushed__nobody_notices(tmp_path: Path) -> None:
+def test_scripts_flushed__are_reloaded_transparently(tmp_path: Path) -> None:
     with redis_server(tmp_path) as port, admin(port) as client:
 
         async def scenario(memory: Memory, begin: int) -> None:
@@ -68,7 +68,7 @@ def test_scripts_flushed__nobody_notices(tmp_path: Path) -> None:
             client.script_flush()
             assert (await memory.acquire_slots("me", 1, list(range(100))))[0] > begin + 31
 
-        run_with_claimed_slot(port, scenario)
+        run_with_acquired_slot(port, scenario)
 
 
 @linux_only
@@ -110,7 +110,7 @@ def test_failover_by_replicaof__new_primary_found_by_its_name(
 
 
 @pytest.mark.parametrize("first_address", ["refuses", "hangs"])
-def test_name_has_several_addresses__the_one_that_answers_is_used(
+def test_name_has_several_addresses__the_reachable_one_is_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first_address: str
 ) -> None:
     async def main(port: int) -> None:
@@ -146,10 +146,10 @@ def test_listing_keys__its_script_names_a_key(tmp_path: Path) -> None:
             (script,) = (words for words in commands if words[0] == b"EVALSHA")
             assert script[2:4] == [b"1", b"dss:{test}:slot:0"]
 
-        run_with_claimed_slot(port, scenario)
+        run_with_acquired_slot(port, scenario)
 
 
-def test_full__writes_say_so_and_all_else_goes_on(tmp_path: Path) -> None:
+def test_full__writes_fail_and_other_operations_work(tmp_path: Path) -> None:
     with redis_server(tmp_path) as port, admin(port) as client:
 
         async def scenario(memory: Memory, begin: int) -> None:
@@ -165,10 +165,10 @@ def test_full__writes_say_so_and_all_else_goes_on(tmp_path: Path) -> None:
             client.config_set("maxmemory", 0)
             assert await memory.write(0, "k", stored(begin + 1_000_000_001)) is False
 
-        run_with_claimed_slot(port, scenario)
+        run_with_acquired_slot(port, scenario)
 
 
-def test_restarted_while_nobody_used_it__the_first_write_works(tmp_path: Path) -> None:
+def test_restarted_while_idle__the_first_write_works(tmp_path: Path) -> None:
     async def main() -> None:
         with redis_server(tmp_path) as port:
             memory = open_memory(f"redis://127.0.0.1:{port}/0", "test")
@@ -189,7 +189,7 @@ def test_restarted_while_nobody_used_it__the_first_write_works(tmp_path: Path) -
     asyncio.run(main())
 
 
-def test_script_that_ends_half_way__unknown_until_fenced(tmp_path: Path) -> None:
+def test_script_fails_partway__outcome_is_unknown_until_fenced(tmp_path: Path) -> None:
     with redis_server(tmp_path) as port, admin(port) as client:
         client.acl_setuser(
             "dss", enabled=True, nopass=True, keys=["*"], commands=["+@all", "-pexpire"]
@@ -205,7 +205,7 @@ def test_script_that_ends_half_way__unknown_until_fenced(tmp_path: Path) -> None
             assert found == stored(begin + 1, b"half", later), "nothing undoes it"
             assert await memory.write(0, "k", stored(begin + 2)) is True
 
-        run_with_claimed_slot(port, scenario, "dss:any@")
+        run_with_acquired_slot(port, scenario, "dss:any@")
 
 
 def test_wrong_password__unavailable_and_password_not_shown(tmp_path: Path) -> None:
@@ -222,7 +222,7 @@ def test_wrong_password__unavailable_and_password_not_shown(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("ttl_ms", [100, 60_000, 366 * 24 * 3_600_000])
-def test_value_with_ttl__kept_a_second_longer_and_what_clocks_may_drift(
+def test_value_with_ttl__is_kept_one_second_longer_plus_clock_drift(
     tmp_path: Path, ttl_ms: int
 ) -> None:
     with redis_server(tmp_path) as port, admin(port) as client:
@@ -235,11 +235,11 @@ def test_value_with_ttl__kept_a_second_longer_and_what_clocks_may_drift(
             await memory.write(0, "k", stored(begin + 2))
             assert client.pttl("dss:{test}:line:k") == -1
 
-        run_with_claimed_slot(port, scenario)
+        run_with_acquired_slot(port, scenario)
 
 
 @pytest.mark.parametrize("ahead_s", [-3_600, 3_600])
-def test_node_whose_clock_is_wrong__values_end_by_the_server_s(
+def test_node_clock_is_wrong__values_expire_by_the_server_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ahead_s: int
 ) -> None:
     async def main(url: str) -> None:
@@ -253,8 +253,8 @@ def test_node_whose_clock_is_wrong__values_end_by_the_server_s(
         monkeypatch.setattr(time, "time_ns", lambda: now_ns() + ahead_s * 10**9)
         node = await made.start("cache-1")
         await made.ready()
-        answer = await node.service.read("k")
-        assert (answer.status, answer.value) == (200, b"v")
+        result = await node.service.read("k")
+        assert (result.status, result.value) == (200, b"v")
         line = node.service.lookup("k")
         assert line is not None
         assert line.expires_ms - boottime_ms() < 660_000
@@ -264,7 +264,7 @@ def test_node_whose_clock_is_wrong__values_end_by_the_server_s(
         asyncio.run(main(f"redis://127.0.0.1:{port}/0"))
 
 
-def test_user_that_may_not_ask_for_the_time__served_and_told(tmp_path: Path) -> None:
+def test_user_may_not_run_time__works_with_a_warning(tmp_path: Path) -> None:
     with redis_server(tmp_path) as port, admin(port) as client:
         client.acl_setuser(
             "dss", enabled=True, nopass=True, keys=["*"], commands=["+@all", "-time"]
@@ -277,7 +277,7 @@ def test_user_that_may_not_ask_for_the_time__served_and_told(tmp_path: Path) -> 
             (line,) = memory.warnings()
             assert "TIME is not allowed" in line
 
-        run_with_claimed_slot(port, scenario, "dss:any@")
+        run_with_acquired_slot(port, scenario, "dss:any@")
 
 
 @pytest.mark.slow
@@ -311,10 +311,10 @@ def test_evicting__a_miss_and_never_an_error_or_an_older_value(tmp_path: Path, p
             (line,) = memory.warnings()
             assert policy in line
 
-        run_with_claimed_slot(port, scenario)
+        run_with_acquired_slot(port, scenario)
 
 
-def test_server_that_knows_no_flags__served_without(
+def test_server_without_script_flags__gets_scripts_without_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unknown = {k: s.replace("#!lua", "#!later", 1) for k, s in redis_scripts.SCRIPTS.items()}
@@ -326,7 +326,7 @@ def test_server_that_knows_no_flags__served_without(
             assert await memory.read(0, "k") == stored(begin + 1)
             assert await memory.delete(0, "k", begin + 2) is True
 
-        run_with_claimed_slot(port, scenario)
+        run_with_acquired_slot(port, scenario)
 
 
 DURABLE = {
@@ -339,7 +339,7 @@ DURABLE = {
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "expected"),
     [
         ({}, []),
         ({"maxmemory": "100"}, []),
@@ -352,12 +352,12 @@ DURABLE = {
         ({"maxmemory": "9", "maxmemory-policy": "volatile-lru"}, ["values with a TTL are"]),
     ],
 )
-def test_settings_that_lose_something__said_and_no_others(
-    changes: dict[str, str], said: list[str]
+def test_settings__only_those_that_can_lose_data_cause_a_warning(
+    changes: dict[str, str], expected: list[str]
 ) -> None:
     found = warnings_of(DURABLE | changes)
-    assert len(found) == len(said)
-    assert all(part in line for part, line in zip(said, found, strict=True))
+    assert len(found) == len(expected)
+    assert all(part in line for part, line in zip(expected, found, strict=True))
 
 
 def test_settings_that_cannot_be_read__named() -> None:
@@ -365,7 +365,7 @@ def test_settings_that_cannot_be_read__named() -> None:
     assert all(name in line for name in CHECKED_SETTINGS)
 
 
-def test_settings_of_a_running_server__asked_for(tmp_path: Path) -> None:
+def test_settings_of_a_running_server__are_checked(tmp_path: Path) -> None:
     options = ("--appendonly", "yes", "--appendfsync", "always")
     with redis_server(tmp_path, *options, "--no-appendfsync-on-rewrite", "yes") as port:
 
@@ -373,7 +373,7 @@ def test_settings_of_a_running_server__asked_for(tmp_path: Path) -> None:
             (line,) = memory.warnings()
             assert "while the append-only file is rewritten" in line
 
-        run_with_claimed_slot(port, scenario)
+        run_with_acquired_slot(port, scenario)
 
 
 COMMANDS = [
@@ -392,22 +392,22 @@ def test_user_with_the_commands_of_the_manual__serves_and_without_scan_lists_not
         await memory.delete(0, "k", begin + 3)
         with pytest.raises(MemoryUnavailable, match=r"needs the command \+scan"):
             await memory.keys("", "", 10)
-        assert await memory.write(0, "k", stored(begin + 4)) is False, "all else goes on"
+        assert await memory.write(0, "k", stored(begin + 4)) is False, "writes still work"
         client.acl_setuser("dss", enabled=True, nopass=True, keys=["dss:*"], commands=["+scan"])
         assert (await memory.keys("", "", 10)).after == ""
 
     with redis_server(tmp_path) as port, admin(port) as client:
         client.acl_setuser("dss", enabled=True, nopass=True, keys=["dss:*"], commands=COMMANDS)
-        run_with_claimed_slot(port, scenario, "dss:any@")
+        run_with_acquired_slot(port, scenario, "dss:any@")
 
 
-def test_keys_after_what_no_page_has_said__invalid(tmp_path: Path) -> None:
+def test_keys_with_an_unknown_cursor__invalid(tmp_path: Path) -> None:
     async def scenario(memory: Memory, begin: int) -> None:
         with pytest.raises(Invalid, match="`next` value of the previous page"):
             await memory.keys("", "k17", 10)
 
     with redis_server(tmp_path) as port:
-        run_with_claimed_slot(port, scenario)
+        run_with_acquired_slot(port, scenario)
 
 
 def test_keys_among_many_others__bounded_work_and_none_lost(tmp_path: Path) -> None:
@@ -425,7 +425,7 @@ def test_keys_among_many_others__bounded_work_and_none_lost(tmp_path: Path) -> N
             found += [name.key for name in page.names]
             after, pages = page.after, pages + 1
         assert found == ["k"]
-        assert pages > 3, "one page must not look at everything"
+        assert pages > 3, "one page must not scan everything"
 
     with redis_server(tmp_path) as port, admin(port) as client:
-        run_with_claimed_slot(port, scenario)
+        run_with_acquired_slot(port, scenario)

@@ -36,7 +36,7 @@ class Loaders:
         self.row = 1
         self.oldest = 1
         """The oldest row value that a read may still return, given the acknowledged deletes."""
-        self.claims: list[int] = []
+        self.lease_tokens: list[int] = []
         """The load lease tokens that clients have received, in order."""
         self.stored: set[int] = set()
         self.loads = 0
@@ -44,7 +44,7 @@ class Loaders:
         self.counts = 0
         self.unknown = 0
         """The number of increments whose outcome is unknown."""
-        self.heard: set[int] = set()
+        self.sums_seen: set[int] = set()
 
     def operate(self, node: SimNode) -> None:
         chance = self.world.random.random()
@@ -57,44 +57,44 @@ class Loaders:
             self.get_or_load(node)
 
     def count(self, node: SimNode) -> None:
-        newest = max(self.heard, default=0)
+        newest = max(self.sums_seen, default=0)
         self.unknown += 1  # unknown until its result arrives
         self.counts += 1
         # like `create: false` in the API
         if_match = (ANY_VERSION,) if self.counts // 16 % 2 else None
 
-        def done(answer: fx.CacheResult) -> None:
-            assert answer.status in (200, 201, 412, 429, 503, 504), answer
-            assert answer.status != 412 or (if_match and (not newest or self.world.forgetful))
-            self.unknown -= answer.status != 504
-            if answer.status in (200, 201):
-                number = int(answer.value)
+        def done(result: fx.CacheResult) -> None:
+            assert result.status in (200, 201, 412, 429, 503, 504), result
+            assert result.status != 412 or (if_match and (not newest or self.world.forgetful))
+            self.unknown -= result.status != 504
+            if result.status in (200, 201):
+                number = int(result.value)
                 assert number <= self.counts, (number, self.counts)
                 if not self.world.forgetful:
-                    assert number not in self.heard, f"{number} counted twice"
+                    assert number not in self.sums_seen, f"{number} counted twice"
                     assert newest < number, (newest, number)
-                self.heard.add(number)
+                self.sums_seen.add(number)
 
-        node.ask(lambda ref: fx.Write(ref, COUNTER, INCR, delta=1, if_match=if_match), done)
+        node.request(lambda ref: fx.Write(ref, COUNTER, INCR, delta=1, if_match=if_match), done)
 
     def judge(self) -> None:
         """Assert that the counter's final value matches the increments. Call it after the run."""
         if self.world.forgetful:
             return
         found = self.world.memory.value(COUNTER)
-        least = len(self.heard)
+        least = len(self.sums_seen)
         assert least <= int(found or b"0") <= least + self.unknown, (least, found, self.unknown)
 
     def change(self, node: SimNode) -> None:
         self.row += 1
         row = self.row
 
-        def done(answer: fx.CacheResult) -> None:
-            assert answer.status in (204, 404, 429, 503, 504), answer
-            if answer.status in (204, 404):
+        def done(result: fx.CacheResult) -> None:
+            assert result.status in (204, 404, 429, 503, 504), result
+            if result.status in (204, 404):
                 self.oldest = max(self.oldest, row)
 
-        node.ask(lambda ref: fx.Write(ref, ROW, DELETE), done)
+        node.request(lambda ref: fx.Write(ref, ROW, DELETE), done)
 
     def get_or_load(self, node: SimNode) -> None:
         random, oldest = self.world.random, self.oldest
@@ -105,21 +105,21 @@ class Loaders:
             fits = int(value) >= oldest or (ROW, value) in self.world.brought_back
             assert fits, f"row {value!r} read after {oldest} was acknowledged"
 
-        def done(answer: fx.CacheResult) -> None:
-            assert answer.status in (200, 404, 429, 503), answer
-            if answer.status == 200:
-                read(answer.value)
-            if answer.claim:
-                assert answer.claim not in self.claims, "a claim was given twice"
-                self.claims.append(answer.claim)
-                self.load(answer.claim)
+        def done(result: fx.CacheResult) -> None:
+            assert result.status in (200, 404, 429, 503), result
+            if result.status == 200:
+                read(result.value)
+            if result.claim:
+                assert result.claim not in self.lease_tokens, "a load lease token was granted twice"
+                self.lease_tokens.append(result.claim)
+                self.load(result.claim)
 
         assert node.core is not None
         line = node.core.agent.lookup(ROW, node.clock())
         if line is not None and not stale_ms:
             read(line.value)
             return
-        node.ask(lambda ref: fx.ReadOrLoad(ref, ROW, load_ms, wait_ms, stale_ms), done)
+        node.request(lambda ref: fx.ReadOrLoad(ref, ROW, load_ms, wait_ms, stale_ms), done)
 
     def load(self, claim: int) -> None:
         """Use a load lease after a random delay: store the row, release the lease, or vanish."""
@@ -129,8 +129,8 @@ class Loaders:
         if fate < 0.1:
             return  # the client has disappeared
 
-        def give_back() -> None:
-            self.anybody(
+        def release() -> None:
+            self.at_random_node(
                 lambda node: node.feed(fx.ReleaseLoadLease(ROW, claim, failed=fate < 0.15))
             )
 
@@ -138,23 +138,23 @@ class Loaders:
             value = b"%d" % self.row
             world.after(
                 random.choice([0, 20, 20, 500]),
-                lambda: self.anybody(lambda node: self.store(node, claim, value)),
+                lambda: self.at_random_node(lambda node: self.store(node, claim, value)),
             )
 
-        world.after(random.randint(0, 100), give_back if fate < 0.25 else load)
+        world.after(random.randint(0, 100), release if fate < 0.25 else load)
 
-    def anybody(self, action: Any) -> None:
+    def at_random_node(self, action: Any) -> None:
         """Run `action` at a random node that accepts requests, if there is one."""
         nodes = [node for node in self.world.nodes.values() if node.takes_requests()]
         if nodes:
             action(self.world.random.choice(nodes))
 
     def store(self, node: SimNode, claim: int, value: bytes) -> None:
-        def done(answer: fx.CacheResult) -> None:
-            assert answer.status in (200, 201, 412, 429, 503, 504), answer
-            if answer.status in (200, 201):
+        def done(result: fx.CacheResult) -> None:
+            assert result.status in (200, 201, 412, 429, 503, 504), result
+            if result.status in (200, 201):
                 assert claim not in self.stored, f"{claim} stored twice"
                 self.stored.add(claim)
-            self.refused += answer.status == 412
+            self.refused += result.status == 412
 
-        node.ask(lambda ref: fx.Write(ref, ROW, PUT, value, "", FAR_MS, claim=claim), done)
+        node.request(lambda ref: fx.Write(ref, ROW, PUT, value, "", FAR_MS, claim=claim), done)

@@ -37,7 +37,7 @@ class NearReader:
         self.delay_max = world.random.choice([1, 5, 40])
         self.streams = 0
         self.hits = 0
-        self.asks = False
+        self.renewing = False
         self.connect()
 
     def clock(self) -> float:
@@ -54,64 +54,64 @@ class NearReader:
         self.boots = self.node.boots if self.node.core is not None else -1
         self.last = [0, 0]
         self.woken = 0
-        self.node_hears = True
+        self.connected = True
         world.near_refs[self.ref] = self
 
-    def travel(self, way: int, arrive: Callable[[], None]) -> None:
+    def transmit(self, direction: int, arrive: Callable[[], None]) -> None:
         """Call `arrive` after a network delay, in order, unless the stream breaks first.
 
-        `way` is 0 for a message to the node and 1 for a message to the client.
+        `direction` is 0 for a message to the node and 1 for a message to the client.
         """
         world, stream = self.world, self.streams
-        when = self.last[way] = max(
-            self.last[way], world.now + world.random.randint(0, self.delay_max)
+        when = self.last[direction] = max(
+            self.last[direction], world.now + world.random.randint(0, self.delay_max)
         )
 
-        def come() -> None:
+        def deliver() -> None:
             if self.streams != stream or self.node.boots != self.boots or self.node.core is None:
                 return
-            if not self.node_hears:
+            if not self.connected:
                 return
-            paused_until = (self.node, self)[way].paused_until
+            paused_until = (self.node, self)[direction].paused_until
             if world.now < paused_until:
-                world.at(paused_until, come)
+                world.at(paused_until, deliver)
             else:
                 arrive()
 
-        world.at(when, come)
+        world.at(when, deliver)
 
-    def wakes(self, answered: Callable[[], None]) -> None:
+    def resume_later(self, on_response: Callable[[], None]) -> None:
         """Run a response handler slightly later, like an awaiting task. Invalidations may overtake
         it.
         """
         stream = self.streams
         self.woken = max(self.woken, self.world.now + self.world.random.choice([0, 0, 1]))
-        self.world.at(self.woken, lambda: answered() if self.streams == stream else None)
+        self.world.at(self.woken, lambda: on_response() if self.streams == stream else None)
 
-    def breaks(self) -> None:
+    def break_stream(self) -> None:
         """Break the stream. The client notices after a delay, and reconnects."""
-        self.node_hears = False
+        self.connected = False
         stream = self.streams
 
-        def heard() -> None:
+        def on_client() -> None:
             if self.streams != stream:
                 return
             if self.world.now < self.paused_until:
-                self.world.at(self.paused_until, heard)
+                self.world.at(self.paused_until, on_client)
                 return
             self.copies.clear()
-            self.asks = False
+            self.renewing = False
             self.connect()
 
-        self.world.after(self.world.random.choice([0, 20, 1_000]), heard)
+        self.world.after(self.world.random.choice([0, 20, 1_000]), on_client)
 
     # --- the client's actions ---------------------------------------------------------------
 
     def pause(self) -> None:
         self.paused_until = self.world.now + self.world.random.randint(1, 700)
-        self.world.at(self.paused_until, self.look)
+        self.world.at(self.paused_until, self.check_copies)
 
-    def look(self) -> None:
+    def check_copies(self) -> None:
         """Assert that every copy that this client could read now is current."""
         world = self.world
         if world.now < self.paused_until:
@@ -125,8 +125,8 @@ class NearReader:
                 f"write was {world.memory.newest[key]}"
             )
             if not world.forgetful:
-                served = not world.has_stand_in(key)
-                assert served, f"{world.now}: a client reads {key!r} while a stand-in serves it"
+                served = not world.has_failover_home(key)
+                assert served, f"{world.now}: a client reads {key!r} while a successor serves it"
 
     def operate(self) -> None:
         """Read a random key from the near cache, or request it from the node on a miss."""
@@ -136,8 +136,8 @@ class NearReader:
         if world.now < self.paused_until:
             return
         if self.node.core is None or self.node.boots != self.boots:
-            if self.node_hears:
-                self.breaks()
+            if self.connected:
+                self.break_stream()
             return
         if not self.copies.lease_is_valid:
             self.renew()
@@ -150,13 +150,13 @@ class NearReader:
             )
             return
         if not self.copies.is_reading(key):
-            number, asked_s = self.copies.start_read(key), self.clock()
-            self.travel(0, lambda: self.asked(key, number, asked_s))
+            number, sent_s = self.copies.start_read(key), self.clock()
+            self.transmit(0, lambda: self.on_read(key, number, sent_s))
 
     def renew(self) -> None:
-        if self.asks:
+        if self.renewing:
             return
-        self.asks = True
+        self.renewing = True
         renewal, ref = self.copies.renewal(), self.ref
 
         def arrived() -> None:
@@ -166,51 +166,51 @@ class NearReader:
             length_ms = core.near.renew(
                 ref, self.node.clock(), fresh="fresh" in args, gone=args.get("gone", ())
             )
-            self.travel(1, lambda: self.wakes(lambda: answered(length_ms)))
+            self.transmit(1, lambda: self.resume_later(lambda: on_response(length_ms)))
             self.node.step([])
 
-        def answered(length_ms: int) -> None:
-            self.asks = False
+        def on_response(length_ms: int) -> None:
+            self.renewing = False
             if self.copies.renewed(renewal, length_ms):
-                self.world.after(length_ms // 3 or 20, self.again)
+                self.world.after(length_ms // 3 or 20, self.renew_again)
 
-        self.travel(0, arrived)
+        self.transmit(0, arrived)
 
-    def again(self) -> None:
+    def renew_again(self) -> None:
         if self.world.now < self.paused_until:
-            self.world.at(self.paused_until, self.again)
+            self.world.at(self.paused_until, self.renew_again)
         elif self.node.boots == self.boots and self.copies.lease_is_valid:
             self.renew()
 
     # --- the node's side --------------------------------------------------------------------
 
-    def asked(self, key: str, number: int, asked_s: float) -> None:
+    def on_read(self, key: str, number: int, sent_s: float) -> None:
         core = self.node.core
         assert core is not None
         line = core.agent.lookup(key, self.node.clock())
         body: dict[str, Any] = {}
         if line is None:
-            self.world.asked += 1
-            ref = -self.world.asked
-            self.node.asked[ref] = lambda answer: None
+            self.world.request_count += 1
+            ref = -self.world.request_count
+            self.node.callbacks[ref] = lambda result: None
             self.node.feed(fx.Read(ref, key))
         elif core.near.grant(self.ref, line, self.node.clock()):
             body = {"value": line.value, "version": line.version, "content_type": "", "near": True}
-        came = partial(self.copies.finish_read, key, number, asked_s, body)
-        self.travel(1, lambda: self.wakes(came))
+        came = partial(self.copies.finish_read, key, number, sent_s, body)
+        self.transmit(1, lambda: self.resume_later(came))
 
-    def told(self, effect: fx.InvalidateNearCopy) -> None:
+    def on_invalidation(self, effect: fx.InvalidateNearCopy) -> None:
         def arrived() -> None:
             core = self.node.core
             assert core is not None
             core.near.dropped(self.ref, effect.number)
             self.node.step([])
 
-        def heard() -> None:
+        def on_client() -> None:
             self.copies.drop(effect.key)
-            self.travel(0, arrived)
+            self.transmit(0, arrived)
 
-        self.travel(1, heard)
+        self.transmit(1, on_client)
 
 
 def simulate_near_caches(
@@ -233,7 +233,7 @@ def simulate_near_caches(
         if chance() < 0.07:
             world.operate(world.random.choice(list(world.nodes.values())))
         elif chance() < faults:
-            world.random.choice([world.disturb, reader.breaks, reader.pause])()
+            world.random.choice([world.disturb, reader.break_stream, reader.pause])()
         elif chance() < stops:
             world.stop_one()
         else:

@@ -45,8 +45,8 @@ def judge(world: World) -> None:
     if world.loaders is not None:
         world.loaders.judge()
     for node in world.nodes.values():
-        assert not node.answers, "an operation never ended"
-        assert not node.asked, "a loader never got an answer"
+        assert not node.pending_ops, "an operation never ended"
+        assert not node.callbacks, "a loader never got a result"
         assert node.core is None or not node.core.directory.withdrawn, "a home has withdrawn"
 
 
@@ -54,25 +54,25 @@ def settle(world: World) -> None:
     """Run without new faults until every node can read every key, or raise AssertionError."""
     world.memory_faults = 0
     nodes = world.nodes.values()
-    unread = {(node.name, key): "not answered" for node in nodes for key in world.keys}
+    unread = {(node.name, key): "no result" for node in nodes for key in world.keys}
 
-    def done(name: str, key: str, answer: fx.CacheResult) -> None:
-        if answer.status in (200, 404):
+    def done(name: str, key: str, result: fx.CacheResult) -> None:
+        if result.status in (200, 404):
             del unread[name, key]
         else:
-            unread[name, key] = answer.message
+            unread[name, key] = result.message
 
     for _ in range(60):
         world.run_until(world.now + 500)
-        if world.cut or not all(map(rests, nodes)):
+        if world.cut or not all(map(is_idle, nodes)):
             continue
         if not unread:
             return
         for name, key in list(unread):
             if world.nodes[name].takes_requests():
-                world.nodes[name].ask(partial(fx.Read, key=key), partial(done, name, key))
-    raise AssertionError(f"refused for good: {unread}")
+                world.nodes[name].request(partial(fx.Read, key=key), partial(done, name, key))
+    raise AssertionError(f"keys stay unreadable: {unread}")
 
 
-def rests(node: SimNode) -> bool:
-    return node.takes_requests() and not (node.is_severed() or node.asked or node.answers)
+def is_idle(node: SimNode) -> bool:
+    return node.takes_requests() and not (node.is_severed() or node.callbacks or node.pending_ops)

@@ -129,21 +129,21 @@ class SimMemory:
             self.acknowledged[key] = effect.version
         return fx.MemoryWritten(key, txn, found)
 
-    def claim_after(
-        self, owner: str, effect: fx.TakeOverSlots, asked: int, world: World
+    def take_over_slots(
+        self, owner: str, effect: fx.TakeOverSlots, sent_at: int, world: World
     ) -> dict[int, int]:
         slots, after = world.slots_of(effect.home), effect.home_boot
-        numbers = tables.acquire_slots(self.database, owner, 1, slots, asked * 1_000, after)
+        numbers = tables.acquire_slots(self.database, owner, 1, slots, sent_at * 1_000, after)
         assert numbers is not None
         for slot in numbers:
-            world.nobody_knows(slot)
+            world.accept_rollback(slot)
         world.taken.update(numbers)
         return numbers
 
     def row(self, slot: int) -> tuple[str, int] | None:
         """Return the slot's owning process and sequence number, or None if it has no record."""
-        asked = "SELECT owner, sequence FROM slots WHERE slot=?"
-        row: tuple[str, int] | None = self.database.execute(asked, (slot,)).fetchone()
+        query = "SELECT owner, sequence FROM slots WHERE slot=?"
+        row: tuple[str, int] | None = self.database.execute(query, (slot,)).fetchone()
         return row
 
     def owner(self, slot: int) -> str:
@@ -178,15 +178,15 @@ class SimNode:
         self.severed_until = 0
         self.memory_free_at = 0
         self.core: CacheNode | None = None
-        self.answers: dict[int, Operation] = {}
-        self.asked: dict[int, Callable[[fx.CacheResult], None]] = {}
+        self.pending_ops: dict[int, Operation] = {}
+        self.callbacks: dict[int, Callable[[fx.CacheResult], None]] = {}
         """The result callbacks of the pending requests that are not in the history, by `ref`."""
         self.ledger = Ledger()
         self.timer = 0
         self.supports_failover = True
         self.drains = False
         self.leaves = False
-        self.met: dict[str, str] = {}
+        self.peer_boots: dict[str, str] = {}
         self.ended = 0
 
     @property
@@ -204,7 +204,7 @@ class SimNode:
             return
         self.boots += 1
         self.drains = self.leaves = False
-        self.met = {}
+        self.peer_boots = {}
         self.supports_failover = not world.older or world.random.random() >= world.older
         self.core = CacheNode(
             self.name,
@@ -228,12 +228,12 @@ class SimNode:
         for other in world.nodes.values():
             if other is not self and other.core is not None:
                 world.cut.discard(frozenset((self.name, other.name)))
-                self.meet(other)
+                self.connect(other)
 
     def acquire_slots(self) -> None:
         slots = self.world.slots_of(self.name)
         for slot in slots:
-            self.world.nobody_knows(slot)
+            self.world.accept_rollback(slot)
         self.world.taken.difference_update(slots)
         now = self.world.now
         numbers = tables.acquire_slots(self.world.memory.database, self.boot, 1, slots, now * 1_000)
@@ -241,7 +241,7 @@ class SimNode:
         self.ledger.on_acquired(self.boot, 1, numbers)
         self.feed(fx.SlotsAcquired(numbers))
 
-    def meet(self, other: SimNode) -> None:
+    def connect(self, other: SimNode) -> None:
         both = self.supports_failover and other.supports_failover
         other.feed(fx.LinkUp(self.name, self.boot, both))
         self.feed(fx.LinkUp(other.name, other.boot, both))
@@ -255,19 +255,19 @@ class SimNode:
             self.renew_slots()
         self.ledger.renounce()
         self.feed(fx.Leave())
-        patience = world.now + 6_000
+        deadline = world.now + 6_000
 
-        def look() -> None:
+        def poll() -> None:
             if self.boots != boots or self.core is None:
                 return
             self.drains = self.core.handover.stage is Stage.DONE
-            if self.drains and (not self.answers or world.now > patience):
-                self.crash(last_words=world.delay_max + 2)
+            if self.drains and (not self.pending_ops or world.now > deadline):
+                self.crash(linger_ms=world.delay_max + 2)
                 world.after(away, self.start)
             else:
-                world.after(5, look)
+                world.after(5, poll)
 
-        look()
+        poll()
 
     def renew_slots(self) -> None:
         for slot in self.world.slots_of(self.name):
@@ -276,15 +276,15 @@ class SimNode:
             if isinstance(event, fx.MemoryRead):
                 self.world.unnoticed.pop(slot, None)
 
-    def crash(self, last_words: int = 0) -> None:
+    def crash(self, linger_ms: int = 0) -> None:
         """End the process. Peers see its links go down after `linger_ms`."""
         self.core = None
         self.ended = self.world.now
-        for operation in self.answers.values():
+        for operation in self.pending_ops.values():
             if operation.kind != "get":
                 operation.maybe = True
-        self.answers.clear()
-        self.asked.clear()
+        self.pending_ops.clear()
+        self.callbacks.clear()
         boots = self.boots
 
         def links_down() -> None:
@@ -292,21 +292,21 @@ class SimNode:
                 if other is not self and other.core is not None and self.boots == boots:
                     other.feed(fx.LinkDown(self.name))
 
-        if last_words:
-            self.world.after(last_words, links_down)
+        if linger_ms:
+            self.world.after(linger_ms, links_down)
         else:
             links_down()
 
     def takes_requests(self) -> bool:
         return self.core is not None and not self.drains and self.world.now >= self.paused_until
 
-    def ask(self, event: Callable[[int], Any], done: Callable[[fx.CacheResult], None]) -> None:
+    def request(self, event: Callable[[int], Any], done: Callable[[fx.CacheResult], None]) -> None:
         """Send a request outside the history. `event` builds it from a `ref`; `done` gets the
         result.
         """
-        self.world.asked += 1
-        number = -self.world.asked
-        self.asked[number] = done
+        self.world.request_count += 1
+        number = -self.world.request_count
+        self.callbacks[number] = done
         self.feed(event(number))
 
     def feed(self, event: Any) -> None:
@@ -325,7 +325,7 @@ class SimNode:
             if self.core is None or boots != self.boots:
                 continue
             if isinstance(event, fx.LinkUp):
-                self.met[event.peer] = event.boot
+                self.peer_boots[event.peer] = event.boot
             self.step([event])
 
     def step(self, events: list[Any]) -> None:
@@ -333,7 +333,7 @@ class SimNode:
         assert self.core is not None
         clock = self.clock()
         for effect in self.core.step(events, clock):
-            self.carry_out(effect)
+            self.execute(effect)
         if world.takeover_enabled and self.core.directory.withdrawn:
             self.crash()
             self.start()
@@ -348,18 +348,18 @@ class SimNode:
         assert not self.core.agent.counters.unknown, f"{self.name} has an unknown copy"
         world.check()
 
-    def carry_out(self, effect: Any) -> None:
+    def execute(self, effect: Any) -> None:
         world = self.world
         if isinstance(effect, fx.Send):
             world.send(self, effect)
         elif isinstance(effect, fx.CacheResult):
-            operation = self.answers.pop(effect.ref, None)
-            if effect.ref in self.asked:
-                self.asked.pop(effect.ref)(effect)
+            operation = self.pending_ops.pop(effect.ref, None)
+            if effect.ref in self.callbacks:
+                self.callbacks.pop(effect.ref)(effect)
             elif operation is not None:
-                world.answered(operation, effect)
+                world.record_result(operation, effect)
         elif isinstance(effect, fx.InvalidateNearCopy):
-            world.near_refs[effect.client].told(effect)
+            world.near_refs[effect.client].on_invalidation(effect)
         elif isinstance(effect, fx.AcquireSlots):
             boots = self.boots
             wait = world.random.randint(0, 10)
@@ -367,13 +367,13 @@ class SimNode:
                 wait, lambda: self.acquire_slots() if self.boots == boots and self.core else None
             )
         elif isinstance(effect, fx.TakeOverSlots):
-            self.claim_after(effect)
+            self.take_over_slots(effect)
         elif isinstance(effect, fx.Heartbeat | fx.ProbeSlot):
-            self.look_or_beat(effect)
+            self.probe_or_heartbeat(effect)
         else:
             self.memory_effect(effect)
 
-    def look_or_beat(self, effect: fx.Heartbeat | fx.ProbeSlot) -> None:
+    def probe_or_heartbeat(self, effect: fx.Heartbeat | fx.ProbeSlot) -> None:
         """Execute a probe or heartbeat. The store may apply it and then lose the reply."""
         world, boots, ledger = self.world, self.boots, self.ledger
         self.memory_free_at = max(self.memory_free_at, world.now) + world.random.randint(0, 5)
@@ -393,9 +393,9 @@ class SimNode:
                 slot = min(world.slots_of(effect.home), default=-1)
                 row = world.memory.row(slot)
                 number = row[1] if row and row[0] == effect.home_boot else 0
-                mine = row[1] if row and row[0] == self.boot else 0
+                own_sequence = row[1] if row and row[0] == self.boot else 0
                 event = fx.ProbeResult(
-                    effect.home, effect.home_boot, slot, number, effect.sent_ms, mine
+                    effect.home, effect.home_boot, slot, number, effect.sent_ms, own_sequence
                 )
             if world.random.random() >= world.memory_faults:
                 wait = world.random.randint(0, 5)
@@ -407,38 +407,38 @@ class SimNode:
         """Return True if this node is cut off from the backing store."""
         return self.world.now < self.severed_until
 
-    def claim_after(self, effect: fx.TakeOverSlots) -> None:
+    def take_over_slots(self, effect: fx.TakeOverSlots) -> None:
         world, boots, ledger = self.world, self.boots, self.ledger
         self.memory_free_at = max(self.memory_free_at, world.now) + world.random.randint(0, 5)
         late = world.memory_faults > 0 and world.random.random() < 0.3
-        asked, owner = self.memory_free_at, self.boot
+        sent_at, owner = self.memory_free_at, self.boot
 
         def sent() -> None:
             if self.is_severed():
                 if not late:
-                    given_up()
+                    timed_out()
                 return
-            numbers = world.memory.claim_after(owner, effect, asked, world)
+            numbers = world.memory.take_over_slots(owner, effect, sent_at, world)
             if not late and self.boots == boots and self.core is not None:
                 ledger.on_acquired(owner, 1, numbers, is_failover=True)
                 self.feed(fx.SlotsTakenOver(effect.home, effect.home_boot, numbers))
 
-        def given_up() -> None:
+        def timed_out() -> None:
             if self.boots == boots:
                 self.feed(fx.SlotTakeoverFailed(effect.home, effect.home_boot))
 
         if late:
-            world.at(asked + world.random.randint(0, 2_000), sent)
-            world.at(asked + world.random.randint(1, 1_000), given_up)
+            world.at(sent_at + world.random.randint(0, 2_000), sent)
+            world.at(sent_at + world.random.randint(1, 1_000), timed_out)
         else:
-            world.at(asked, sent)
+            world.at(sent_at, sent)
 
     def memory_effect(self, effect: Any) -> None:
         world, chance, boots = self.world, self.world.random.random, self.boots
         memory, ledger = world.memory, self.ledger
         self.memory_free_at = max(self.memory_free_at, world.now) + world.random.randint(0, 5)
 
-        def back(event: Any) -> None:
+        def deliver(event: Any) -> None:
             if isinstance(event, fx.MemoryRead) and event.record and event.record.expires_ms:
                 # Convert the expiry to a distant time on this node's own clock.
                 record = replace(event.record, expires_ms=self.clock() + FAR_MS)
@@ -449,11 +449,11 @@ class SimNode:
         def sent() -> None:
             stamp = ledger.stamp(effect.slot, getattr(effect, "version", 0))
             if self.is_severed():
-                back(fx.MemoryFailed(effect.key, effect.txn, False, "cut off"))
+                deliver(fx.MemoryFailed(effect.key, effect.txn, False, "cut off"))
                 return
             if chance() < world.memory_faults:
                 unknown = isinstance(effect, fx.WriteMemory | fx.DeleteMemory) and chance() < 0.7
-                back(fx.MemoryFailed(effect.key, effect.txn, unknown, "simulated"))
+                deliver(fx.MemoryFailed(effect.key, effect.txn, unknown, "simulated"))
                 if unknown and chance() < 0.6:
                     late = world.random.randint(0, 300)
                     world.after(late, lambda: memory.apply(None, stamp, effect) and None)
@@ -462,7 +462,7 @@ class SimNode:
             lost = isinstance(event, fx.MemoryFailed) and event.lost
             if self.boots == boots and self.core is not None and not lost:
                 world.unnoticed.pop(effect.slot, None)
-            back(event)
+            deliver(event)
 
         world.at(self.memory_free_at, sent)
 
@@ -499,7 +499,7 @@ class World:
         self.names = names = [f"cache-{n}" for n in range(1, self.random.randint(2, 4) + 1)]
         self.keys = ["a", "b", "n", ROW, COUNTER] if loads else ["a", "b", "n"]
         self.loaders = Loaders(self) if loads else None
-        self.asked = 0
+        self.request_count = 0
         self._homes = {key: self.random.choice(names) for key in self.keys}
         one_copy = limits.CACHE_LINE_OVERHEAD_BYTES + 50
         self.capacity_bytes = self.random.choice([20 * one_copy, (2 if near else 1) * one_copy])
@@ -572,7 +572,7 @@ class World:
             return
         boot, target_boots = source.boot, target.boots
         message = effect.message
-        if type(message) in LEVEL_3 and source.met[target.name] == target.boot:
+        if type(message) in LEVEL_3 and source.peer_boots[target.name] == target.boot:
             assert target.supports_failover, f"{target.name} does not know {message}"
         for copy in range(2 if self.random.random() < self.duplicates else 1):
             when = self.now + self.random.randint(0, self.delay_max) + copy
@@ -597,7 +597,7 @@ class World:
         def heal() -> None:
             if pair in self.cut and one.core is not None and other.core is not None:
                 self.cut.discard(pair)
-                one.meet(other)
+                one.connect(other)
 
         self.after(length, heal)
 
@@ -613,7 +613,10 @@ class World:
             return
         pick, number = self.random.random(), len(self.history) + 1
         key = self.random.choice(["a", "b", "n"])
-        if sum(op.key == key for other in self.nodes.values() for op in other.answers.values()) > 5:
+        if (
+            sum(op.key == key for other in self.nodes.values() for op in other.pending_ops.values())
+            > 5
+        ):
             return  # the checker's cost is exponential in the number of concurrent operations
         value = b"v%d" % number
         event: Any
@@ -643,29 +646,29 @@ class World:
             event = fx.Write(number, key, PUT, value, if_match=(version,))
         if operation.kind != "get":
             self.history.append(operation)
-        node.answers[number] = operation
+        node.pending_ops[number] = operation
         node.feed(event)
 
-    def answered(self, operation: Operation, answer: fx.CacheResult) -> None:
+    def record_result(self, operation: Operation, result: fx.CacheResult) -> None:
         fitting = {"get": (200,), "delete": (204,), "create": (201,)}.get(
             operation.kind, (200, 201)
         )
         if self.forgetful:  # a rollback can restore a value between the check and the write
             fitting = (*fitting, 200)
-        assert answer.status >= 400 or answer.status in fitting, (operation, answer)
+        assert result.status >= 400 or result.status in fitting, (operation, result)
         operation.end = self.now
-        operation.status = answer.status
-        operation.value = answer.value
-        if answer.status == 504:
+        operation.status = result.status
+        operation.value = result.value
+        if result.status == 504:
             assert operation.kind != "get"
             operation.maybe, operation.end = True, INFINITY
-        if answer.status in (200, 201):
-            value = answer.value or operation.arg
-            once = self.versions.setdefault((operation.key, answer.version), value)
-            assert once == value, f"version {answer.version} of {operation.key} used twice"
-        if answer.status == 200 and operation.kind == "get" and operation.key != "n":
+        if result.status in (200, 201):
+            value = result.value or operation.arg
+            once = self.versions.setdefault((operation.key, result.version), value)
+            assert once == value, f"version {result.version} of {operation.key} used twice"
+        if result.status == 200 and operation.kind == "get" and operation.key != "n":
             known = self.seen[operation.key]
-            assert known.setdefault(answer.value, answer.version) == answer.version
+            assert known.setdefault(result.value, result.version) == result.version
 
     def disturb(self) -> None:
         """Inject one random fault: a crash, a broken link, a store partition or a pause."""
@@ -722,25 +725,25 @@ class World:
             lines = {row[0]: row for row in copy["lines"]}
             for key in self.keys:
                 _, version, value, *_ = lines.get(key, (key, 0, b""))
-                back = Operation(
+                restored = Operation(
                     key, "put" if version else "delete", value, start=self.now, maybe=True
                 )
                 if version and version == self.memory.newest[key]:
-                    self.history.append(back)
-                self.unnoticed.setdefault(self.slot_of(key), []).append(back)
+                    self.history.append(restored)
+                self.unnoticed.setdefault(self.slot_of(key), []).append(restored)
             for slot in sorted(self.taken):  # the home does not know what the successor wrote
-                self.nobody_knows(slot)
+                self.accept_rollback(slot)
             for other in self.nodes.values():
                 if other.leaves:  # neither a leaving home nor its successor may renew a slot
                     for slot in self.slots_of(other.name):
-                        self.nobody_knows(slot)
+                        self.accept_rollback(slot)
         self.history += [Operation(key, "delete", start=self.now, maybe=True) for key in hit]
 
-    def nobody_knows(self, slot: int) -> None:
+    def accept_rollback(self, slot: int) -> None:
         """Accept the slot's rolled-back values as current, because no node can detect them now."""
-        for back in self.unnoticed.pop(slot, []):
-            self.history.append(back)
-            self.brought_back.add((back.key, back.arg))
+        for restored in self.unnoticed.pop(slot, []):
+            self.history.append(restored)
+            self.brought_back.add((restored.key, restored.arg))
 
     def may_be_read(self, key: str, version: int, value: bytes) -> bool:
         """Return True if a copy with this version is current, allowing for data loss."""
@@ -753,7 +756,7 @@ class World:
     def check(self) -> None:
         """Assert that an E or M copy is the only one, and that readable copies match the store."""
         for reader in self.readers:
-            reader.look()
+            reader.check_copies()
         for key in self.keys:
             readable: list[tuple[str, State, int]] = []
             for node in self.nodes.values():
@@ -769,9 +772,9 @@ class World:
                 there = readable[0][2] if self.forgetful else self.memory.version(key)
                 assert all(version == there for *_, version in readable), (self.now, key, readable)
                 if not self.forgetful:
-                    assert not self.has_stand_in(key), (self.now, key, readable, "replaced")
+                    assert not self.has_failover_home(key), (self.now, key, readable, "replaced")
 
-    def has_stand_in(self, key: str) -> bool:
+    def has_failover_home(self, key: str) -> bool:
         """Return True if a successor currently serves `key` in place of its home."""
         home, owner = self.home_of(key), self.memory.owner(self.slot_of(key))
         core = self.nodes[owner].core if owner else None

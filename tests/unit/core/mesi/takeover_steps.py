@@ -31,21 +31,21 @@ def sent(effects: list[fx.Effect], kind: type) -> list[Any]:
     return [message for message in messages if type(message) is kind]
 
 
-def said(peer: str, message: Any) -> fx.Receive:
+def received(peer: str, message: Any) -> fx.Receive:
     return fx.Receive(peer, f"{peer}1", message)
 
 
-def take_over(heir: CacheNode, numbers: list[int]) -> tuple[int, list[fx.Effect]]:
+def take_over(successor: CacheNode, numbers: list[int]) -> tuple[int, list[fx.Effect]]:
     """Disconnect the home at 5,000 ms, and answer the successor's probes with `numbers` in order.
 
     Return the time and the effects of the step that starts the takeover, or (0, []) if none does.
     """
     now_ms = 5_000
-    heir.step([fx.LinkDown("a")], now_ms)
+    successor.step([fx.LinkDown("a")], now_ms)
     for number in numbers:
-        while fx.ProbeSlot("a", "a1", now_ms) not in heir.step([fx.Tick()], now_ms):
+        while fx.ProbeSlot("a", "a1", now_ms) not in successor.step([fx.Tick()], now_ms):
             now_ms += 10
-        claims = heir.step([fx.ProbeResult("a", "a1", 0, number)], now_ms)
-        if fx.TakeOverSlots("a", "a1") in claims:
-            return now_ms, claims
+        takeover_effects = successor.step([fx.ProbeResult("a", "a1", 0, number)], now_ms)
+        if fx.TakeOverSlots("a", "a1") in takeover_effects:
+            return now_ms, takeover_effects
     return 0, []

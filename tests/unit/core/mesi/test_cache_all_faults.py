@@ -33,7 +33,7 @@ def simulate_all_faults(seed: int) -> Counter[str]:
         if chance() < 0.035:
             world.disturb()
         if chance() < 0.02:
-            choice([reader.breaks, reader.pause])()
+            choice([reader.break_stream, reader.pause])()
         if chance() < stops:
             world.stop_one()
         if chance() < 0.1:
@@ -41,7 +41,7 @@ def simulate_all_faults(seed: int) -> Counter[str]:
         replaced = bool(world.taken)
         if chance() < forgets + 0.02 * replaced:
             world.forget()
-            seen["losses under a stand-in"] += replaced
+            seen["data losses during a failover"] += replaced
     settle(world)
     judge(world)
     assert world.loaders is not None
@@ -52,7 +52,7 @@ def simulate_all_faults(seed: int) -> Counter[str]:
 
 
 @pytest.mark.parametrize("first", slow_after(1, range(0, SEEDS, BATCH)))
-def test_all_faults_together__nothing_old_is_read_and_all_keys_come_back(first: int) -> None:
+def test_all_faults_together__no_stale_read_and_all_keys_recover(first: int) -> None:
     seen: Counter[str] = Counter()
     for seed in range(first, first + BATCH):
         try:
@@ -67,7 +67,7 @@ def test_link_breaks_and_heals_during_two_pauses__it_is_up_afterwards(seed: int)
     assert simulate_all_faults(seed)["near reads"]
 
 
-def test_planted_bug__a_replaced_home_that_goes_on_is_found(
+def test_planted_bug__a_replaced_home_that_keeps_serving_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(OwnershipLease, "on_replaced", OwnershipLease._send_heartbeat)
@@ -77,5 +77,5 @@ def test_planted_bug__a_replaced_home_that_goes_on_is_found(
         for seed in range(37, 200):
             simulate_all_faults(seed)
 
-    with pytest.raises(AssertionError, match="refused for good"):
+    with pytest.raises(AssertionError, match="keys stay unreadable"):
         search()

@@ -53,7 +53,7 @@ def writes(effects: list[fx.Effect]) -> list[ms.GetExclusive]:
     return [message for message in messages if isinstance(message, ms.GetExclusive)]
 
 
-def answers(effects: list[fx.Effect]) -> list[tuple[int, int, int, bytes]]:
+def results(effects: list[fx.Effect]) -> list[tuple[int, int, int, bytes]]:
     return [(e.ref, e.status, e.version, e.value) for e in effects if isinstance(e, CacheResult)]
 
 
@@ -63,13 +63,13 @@ def test_waiting_puts__only_the_last_value_is_kept_and_each_has_its_version() ->
         agent.on_operation(fx.Write(ref, "k", PUT, b"%d" % ref), 101)
     (write,) = writes(granted(agent, 1, 7))
     assert (write.value, write.count) == (b"4", 3)
-    assert answers(granted(agent, 2, 10)) == [(2, 200, 8, b""), (3, 200, 9, b""), (4, 200, 10, b"")]
+    assert results(granted(agent, 2, 10)) == [(2, 200, 8, b""), (3, 200, 9, b""), (4, 200, 10, b"")]
     line = agent.lookup("k", 111)
     assert line is not None
     assert (line.value, line.version) == (b"4", 10)
 
 
-def test_additions_that_need_an_existing_counter__join_only_each_other() -> None:
+def test_increments_that_need_an_existing_counter__combine_only_with_each_other() -> None:
     agent = waiting_agent()
     for ref, if_match in ((2, (ANY_VERSION,)), (3, (ANY_VERSION,)), (4, None)):
         agent.on_operation(fx.Write(ref, "k", INCR, delta=1, if_match=if_match), 101)
@@ -77,14 +77,14 @@ def test_additions_that_need_an_existing_counter__join_only_each_other() -> None
     assert (write.delta, write.if_match) == (2, (ANY_VERSION,))
 
 
-def test_waiting_additions__each_hears_its_own_sum() -> None:
+def test_waiting_increments__each_returns_its_own_sum() -> None:
     agent = waiting_agent()
     for ref, delta in ((2, 5), (3, 1), (4, 10)):
         agent.on_operation(fx.Write(ref, "k", INCR, delta=delta), 101)
     (write,) = writes(granted(agent, 1, 7))
     assert (write.delta, write.count) == (16, 3)
     sums = [(2, 200, 8, b"105"), (3, 200, 9, b"106"), (4, 200, 10, b"116")]
-    assert answers(granted(agent, 2, 10, b"116")) == sums
+    assert results(granted(agent, 2, 10, b"116")) == sums
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_waiting_additions__each_hears_its_own_sum() -> None:
         fx.Read(3, "k"),
     ],
 )
-def test_what_differs__waits_for_its_own_turn(second: fx.Write | fx.Read) -> None:
+def test_incompatible_operation__is_not_combined(second: fx.Write | fx.Read) -> None:
     agent = waiting_agent()
     agent.on_operation(fx.Write(2, "k", INCR, delta=1), 101)
     agent.on_operation(second, 101)
@@ -110,7 +110,7 @@ def test_what_differs__waits_for_its_own_turn(second: fx.Write | fx.Read) -> Non
     assert (write.delta, write.count) == (1, 1)
 
 
-def test_home_of_an_older_release__asked_one_by_one() -> None:
+def test_legacy_home__gets_one_request_per_write() -> None:
     agent = waiting_agent(level_3=False)
     for ref in (2, 3):
         agent.on_operation(fx.Write(ref, "k", INCR, delta=1), 101)
@@ -118,17 +118,17 @@ def test_home_of_an_older_release__asked_one_by_one() -> None:
     assert (write.delta, write.count) == (1, 1)
 
 
-def test_home_gets_an_older_release_meanwhile__nothing_is_done_and_that_is_said() -> None:
+def test_home_restarts_as_a_legacy_node__combined_writes_fail_with_503() -> None:
     agent = waiting_agent()
     for ref in (2, 3):
         agent.on_operation(fx.Write(ref, "k", PUT, b"%d" % ref), 101)
     agent.on_link_up(fx.LinkUp("a", "a2", False), 102)
     effects = agent.take_effects()
-    assert [(ref, status) for ref, status, *_ in answers(effects)] == [(1, 504), (2, 503), (3, 503)]
+    assert [(ref, status) for ref, status, *_ in results(effects)] == [(1, 504), (2, 503), (3, 503)]
     assert writes(effects) == []
 
 
-def test_additions_that_do_not_fit_together__as_if_they_had_come_one_by_one(tmp_path: Path) -> None:
+def test_combined_increments_overflow__are_retried_one_by_one(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             for key in map(made.key_at, made.configs):
@@ -137,10 +137,10 @@ def test_additions_that_do_not_fit_together__as_if_they_had_come_one_by_one(tmp_
                 done = await asyncio.gather(
                     start, *(two.write(key, INCR, delta=delta) for delta in (4, 4, 4, 1))
                 )
-                assert [answer.status for answer in done] == [201, 200, 200, 422, 200]
+                assert [result.status for result in done] == [201, 200, 200, 422, 200]
                 assert int(done[-1].value) == INTEGER_MAX - 1
                 text = [two.write(key, PUT, b"text"), *(two.write(key, INCR) for _ in range(3))]
-                statuses = [answer.status for answer in await asyncio.gather(*text)]
+                statuses = [result.status for result in await asyncio.gather(*text)]
                 assert statuses == [200, 422, 422, 422]
 
     asyncio.run(main())
@@ -152,21 +152,21 @@ def test_thousands_at_once__all_succeed(tmp_path: Path) -> None:
             two = made.nodes["cache-2"].service
             for key in map(made.key_at, made.configs):
                 reads = await asyncio.gather(*(two.read(key) for _ in range(3_000)))
-                assert {answer.status for answer in reads} == {404}
+                assert {result.status for result in reads} == {404}
                 put = [two.write(key, PUT, b"%d" % n) for n in range(3_000)]
                 done = await asyncio.gather(*put)
-                assert [answer.status for answer in done] == [201] + [200] * 2_999
-                versions = [answer.version for answer in done]
+                assert [result.status for result in done] == [201] + [200] * 2_999
+                versions = [result.version for result in done]
                 assert versions == sorted(set(versions))
                 assert (await two.read(key)).value == b"2999"
                 await two.write(key, DELETE)
                 added = await asyncio.gather(*(two.write(key, INCR, delta=1) for _ in range(3_000)))
-                assert [int(answer.value) for answer in added] == list(range(1, 3_001))
+                assert [int(result.value) for result in added] == list(range(1, 3_001))
 
     asyncio.run(main())
 
 
-def test_too_many_that_cannot_join__refused_and_told_what_to_do(
+def test_line_queue_is_full__refused_with_advice(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "CACHE_LINE_QUEUE_MAX", 2)
@@ -179,26 +179,26 @@ def test_too_many_that_cannot_join__refused_and_told_what_to_do(
     assert "spread them over several keys" in refusal.message
 
 
-def all_hear_the_last_sum(patch: pytest.MonkeyPatch) -> None:
-    answers = RequestBatch.results
+def every_increment_returns_the_final_sum(patch: pytest.MonkeyPatch) -> None:
+    results = RequestBatch.results
 
-    def careless(self: RequestBatch, grant: ms.Grant, ttl_left_ms: int) -> list[CacheResult]:
-        return [replace(answer, value=grant.value) for answer in answers(self, grant, ttl_left_ms)]
+    def buggy(self: RequestBatch, grant: ms.Grant, ttl_left_ms: int) -> list[CacheResult]:
+        return [replace(result, value=grant.value) for result in results(self, grant, ttl_left_ms)]
 
-    patch.setattr(RequestBatch, "results", careless)
+    patch.setattr(RequestBatch, "results", buggy)
 
 
 def one_sum_is_left_out(patch: pytest.MonkeyPatch) -> None:
     join = RequestBatch.try_add
 
-    def careless(self: RequestBatch, op: Any, now_ms: int) -> bool:
+    def buggy(self: RequestBatch, op: Any, now_ms: int) -> bool:
         before = self.op
         joined = join(self, op, now_ms)
         if joined and isinstance(before, fx.Write) and len(self.refs) > 2:
             self.op = before
         return joined
 
-    patch.setattr(RequestBatch, "try_add", careless)
+    patch.setattr(RequestBatch, "try_add", buggy)
 
 
 def versions_are_used_twice(patch: pytest.MonkeyPatch) -> None:
@@ -207,7 +207,7 @@ def versions_are_used_twice(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    "bug", [all_hear_the_last_sum, one_sum_is_left_out, versions_are_used_twice]
+    "bug", [every_increment_returns_the_final_sum, one_sum_is_left_out, versions_are_used_twice]
 )
 def test_planted_bug__found_by_the_simulation(bug: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     bug(monkeypatch)

@@ -59,7 +59,7 @@ def home_node(capacity_bytes: int = 1_000) -> CacheNode:
     )
 
 
-def test_tables__every_state_answers_invalidate_and_every_open_phase_an_answer() -> None:
+def test_tables__cover_every_line_state_and_every_open_phase() -> None:
     for state in State:
         for event in (ms.Invalidate, ms.Downgrade, fx.Read, fx.Write):
             assert (state, event) in AGENT_TABLE, (state, event)
@@ -69,7 +69,7 @@ def test_tables__every_state_answers_invalidate_and_every_open_phase_an_answer()
     assert open_phases == set(Phase) - {Phase.IDLE}
 
 
-def test_impossible_event__raises_with_the_story() -> None:
+def test_illegal_transition__raises_with_the_trace() -> None:
     node = home_node()
     node.step([fx.SlotsAcquired({0: 0})], 0)
     node.trace.append("something notable")
@@ -80,34 +80,34 @@ def test_impossible_event__raises_with_the_story() -> None:
     assert "something notable" in str(caught.value)
 
 
-def test_value_that_ends__ends_at_a_slow_clock_before_its_home_forgets_the_copy() -> None:
+def test_copy_with_ttl__expires_before_the_value_even_on_a_slow_clock() -> None:
     hour_ms = 3_600_000
     made = agent()
     made.on_operation(fx.Read(1, "k"), 100)
-    (question,) = sent(made)
-    assert isinstance(question, ms.GetShared)
-    answer = ms.Grant(
-        "k", 1, "a1", 5, question.request, State.S, 7, b"v", ttl_left_ms=hour_ms, boot="b1"
+    (outgoing,) = sent(made)
+    assert isinstance(outgoing, ms.GetShared)
+    result = ms.Grant(
+        "k", 1, "a1", 5, outgoing.request, State.S, 7, b"v", ttl_left_ms=hour_ms, boot="b1"
     )
-    made.on_message(fx.Receive("a", "a1", answer), 200)
+    made.on_message(fx.Receive("a", "a1", result), 200)
     line = made.lookup("k", 200)
     assert line is not None
     assert hour_ms * 0.998 < line.expires_ms < 100 + hour_ms * 0.9995
 
 
-def test_copy__served_until_its_lease_counted_from_the_question_less_drift() -> None:
+def test_copy__served_for_one_lease_from_the_request_less_drift() -> None:
     made = agent()
     made.on_operation(fx.Read(1, "k"), 100)
-    (question,) = sent(made)
-    assert isinstance(question, ms.GetShared)
-    made.on_message(grant(question.request, 5, State.E), 600)
+    (outgoing,) = sent(made)
+    assert isinstance(outgoing, ms.GetShared)
+    made.on_message(grant(outgoing.request, 5, State.E), 600)
     assert made.state_of("k", 600)[0] is State.E
     assert made.lookup("k", 100 + LEASE_MS - 3) is not None
     assert made.lookup("k", 100 + LEASE_MS - 1) is None
     assert made.state_of("k", 100 + LEASE_MS)[0] is State.I
 
 
-def test_grant_after_the_lease__answers_but_is_not_kept() -> None:
+def test_grant_after_the_lease__completes_the_read_but_is_not_kept() -> None:
     made = agent()
     made.on_operation(fx.Read(1, "k"), 100)
     made.on_operation(fx.Read(2, "k"), 900)
@@ -117,7 +117,7 @@ def test_grant_after_the_lease__answers_but_is_not_kept() -> None:
     assert [e.ref for e in effects if isinstance(e, fx.CacheResult)] == [1]
     messages = [e.message for e in effects if isinstance(e, fx.Send)]
     assert messages[0] == ms.GrantAck("k", 1, "a1", 5, kept=False)
-    assert isinstance(messages[1], ms.GetShared), "the later read must ask anew"
+    assert isinstance(messages[1], ms.GetShared), "the later read needs its own request"
 
 
 def test_invalidate_that_overtakes_a_grant__copy_not_kept() -> None:
@@ -159,7 +159,7 @@ def test_refused_write__copy_back_only_while_its_lease_holds() -> None:
         assert made.state_of("k", when)[0] is expected
 
 
-def test_answer_to_an_earlier_process__not_taken_for_an_equal_request_id() -> None:
+def test_response_to_an_earlier_process__does_not_match_an_equal_request_id() -> None:
     made = agent()
     made.on_operation(fx.Read(1, "k"), 100)
     made.take_effects()
@@ -179,8 +179,8 @@ def test_requester_restarts__its_queued_requests_are_dropped_at_the_home() -> No
     assert isinstance(read, fx.ReadMemory)
     late = ms.GetExclusive("k", 1, "a1", 1, 1, 5_000, ms.PUT, b"lost with its sender")
     assert home.step([fx.Receive("b", "b0", late), fx.LinkUp("b", "b1")], 5_001) == []
-    (answer,) = home.step([fx.MemoryRead("k", read.txn, None)], 5_002)
-    assert isinstance(answer, fx.CacheResult), "and no write was begun"
+    (result,) = home.step([fx.MemoryRead("k", read.txn, None)], 5_002)
+    assert isinstance(result, fx.CacheResult), "and no write was begun"
 
 
 def test_home_restarts__its_copies_are_dead_at_once() -> None:
@@ -190,12 +190,12 @@ def test_home_restarts__its_copies_are_dead_at_once() -> None:
     made.on_operation(fx.Write(2, "k", ms.PUT, b"w"), 120)
     made.take_effects()
     made.on_link_up(fx.LinkUp("a", "a2"), 130)
-    (answer,) = [e for e in made.take_effects() if isinstance(e, fx.CacheResult)]
-    assert (answer.ref, answer.status) == (2, 504)
+    (result,) = [e for e in made.take_effects() if isinstance(e, fx.CacheResult)]
+    assert (result.ref, result.status) == (2, 504)
     assert made.state_of("k", 130)[0] is State.I
 
 
-def test_home_unreachable__503_at_once_and_reads_go_on_within_the_lease() -> None:
+def test_home_unreachable__writes_fail_at_once_and_hits_continue_within_the_lease() -> None:
     made = agent()
     made.on_operation(fx.Read(1, "k"), 100)
     made.on_message(grant(1, 5, State.E), 110)
@@ -203,17 +203,17 @@ def test_home_unreachable__503_at_once_and_reads_go_on_within_the_lease() -> Non
     made.take_effects()
     assert made.lookup("k", 500) is not None
     made.on_operation(fx.Write(2, "k", ms.PUT, b"w"), 500)
-    (answer,) = made.take_effects()
-    assert isinstance(answer, fx.CacheResult)
-    assert (answer.status, answer.code) == (503, "home_unavailable")
+    (result,) = made.take_effects()
+    assert isinstance(result, fx.CacheResult)
+    assert (result.status, result.code) == (503, "home_unavailable")
     assert made.lookup("k", 510) is not None
 
 
-def answers(effects: list[fx.Effect]) -> list[tuple[int, int]]:
+def results(effects: list[fx.Effect]) -> list[tuple[int, int]]:
     return [(e.ref, e.status) for e in effects if isinstance(e, fx.CacheResult)]
 
 
-def test_home_silent_for_a_lease__reads_fail_then_and_at_once_until_it_is_heard() -> None:
+def test_home_silent_for_a_lease__reads_fail_fast_until_it_responds() -> None:
     made = agent()
     made.on_operation(fx.Read(1, "k"), 100)
     made.on_operation(fx.Write(2, "other", ms.PUT, b"w"), 100)
@@ -221,32 +221,34 @@ def test_home_silent_for_a_lease__reads_fail_then_and_at_once_until_it_is_heard(
     assert made.next_deadline_ms() == 100 + LEASE_MS // 2
     made.on_tick(100 + LEASE_MS // 2)
     (probe,) = sent(made)
-    assert isinstance(probe, ms.Renew), "a live home answers this however slow its memory is"
+    assert isinstance(probe, ms.Renew), "a live home replies even if its store is slow"
     made.on_operation(fx.Read(3, "k"), 900)  # queued behind the first read
     assert made.next_deadline_ms() == 100 + LEASE_MS
     made.on_tick(100 + LEASE_MS)
-    assert answers(made.take_effects()) == [(1, 503), (3, 503)]
-    assert made.pending_count == 1, "the write waits on: giving it up makes its outcome unknown"
+    assert results(made.take_effects()) == [(1, 503), (3, 503)]
+    assert made.pending_count == 1, "abandoning the write would make its outcome unknown"
     made.on_operation(fx.Read(4, "k"), 1_200)
-    assert answers(made.take_effects()) == [(4, 503)], "asked a moment ago: no second question"
+    assert results(made.take_effects()) == [(4, 503)], "just probed, so no second probe"
     made.on_operation(fx.Read(6, "k"), 1_100 + LEASE_MS // 2)
     effects = made.take_effects()
-    assert answers(effects) == [(6, 503)]
+    assert results(effects) == [(6, 503)]
     assert [type(e.message) for e in effects if isinstance(e, fx.Send)] == [ms.Renew]
     made.on_message(fx.Receive("a", "a1", ms.LeaseGrant(1, "a1", probe.request, "b1")), 1_700)
     made.on_operation(fx.Read(5, "k"), 1_701)
-    (question,) = sent(made)
-    assert isinstance(question, ms.GetShared)
-    made.on_message(grant(question.request, 5, State.E), 1_710)
-    assert answers(made.take_effects()) == [(5, 200)]
+    (outgoing,) = sent(made)
+    assert isinstance(outgoing, ms.GetShared)
+    made.on_message(grant(outgoing.request, 5, State.E), 1_710)
+    assert results(made.take_effects()) == [(5, 200)]
     made.check_invariants()
 
 
 @pytest.mark.parametrize("takes_ms", [0, 5])
-def test_home_with_slow_memory__answers_renewals_and_the_read_waits_on(takes_ms: int) -> None:
+def test_home_with_a_slow_store__replies_to_probes_and_the_read_keeps_waiting(
+    takes_ms: int,
+) -> None:
     made = agent()
     made.on_operation(fx.Read(1, "k"), 100)
-    (question,) = sent(made)
+    (outgoing,) = sent(made)
     now_ms = 100
     while now_ms < 4_000:
         now_ms = made.next_deadline_ms()
@@ -257,17 +259,17 @@ def test_home_with_slow_memory__answers_renewals_and_the_read_waits_on(takes_ms:
             made.on_message(
                 fx.Receive("a", "a1", ms.LeaseGrant(1, "a1", message.request, "b1")), now_ms
             )
-    made.on_message(grant(question.request, 5, State.E), now_ms)
-    assert answers(made.take_effects()) == [(1, 200)]
+    made.on_message(grant(outgoing.request, 5, State.E), now_ms)
+    assert results(made.take_effects()) == [(1, 200)]
 
 
-def test_paused_while_a_read_waits__asks_first_and_does_not_blame_the_home() -> None:
+def test_node_paused_during_a_read__probes_the_home_before_suspecting_it() -> None:
     made = agent()
     made.on_operation(fx.Read(1, "k"), 100)
     made.take_effects()
     made.on_tick(3_000)
     effects = made.take_effects()
-    assert not answers(effects)
+    assert not results(effects)
     assert made.next_deadline_ms() == 3_000 + LEASE_MS // 2
 
 
@@ -278,12 +280,12 @@ def test_write_of_unknown_outcome__504_and_no_read_until_resolved() -> None:
     assert isinstance(write, fx.WriteMemory)
     assert write.version == 42
     failed = fx.MemoryFailed("k", write.txn, True, "timed out")
-    fence, answer = node.step([failed, fx.Read(2, "k")], 5_001)
+    fence, result = node.step([failed, fx.Read(2, "k")], 5_001)
     if isinstance(fence, fx.CacheResult):
-        fence, answer = answer, fence
+        fence, result = result, fence
     assert fence == fx.FenceMemory("k", write.txn, 0, 42)
-    assert isinstance(answer, fx.CacheResult)
-    assert (answer.ref, answer.status, answer.code) == (1, 504, "indeterminate")
+    assert isinstance(result, fx.CacheResult)
+    assert (result.ref, result.status, result.code) == (1, 504, "indeterminate")
     assert node.directory.view("k", 5_001)[3] is Phase.RESOLVING
     assert node.step([fx.MemoryFailed("k", write.txn, False, "away")], 5_100) == []
     assert node.next_deadline_ms() <= 5_200
@@ -295,7 +297,7 @@ def test_write_of_unknown_outcome__504_and_no_read_until_resolved() -> None:
     assert (value.ref, value.value, value.version) == (2, b"old", 40)
 
 
-def test_value_that_ended_while_it_was_written__no_copy_without_an_end() -> None:
+def test_value_expires_during_its_write__grant_has_a_negative_ttl() -> None:
     node = home_node()
     node.step([fx.SlotsAcquired({0: 41}), fx.LinkUp("b", "b1")], 0)
     put = ms.GetExclusive("k", 1, "a1", 1, 1, 5_000, ms.PUT, b"w", "", 100)
@@ -315,7 +317,7 @@ def test_value_that_ended_while_it_was_written__no_copy_without_an_end() -> None
         (b"9223372036854775807", 0, ""),
     ],
 )
-def test_sum_that_cannot_be__says_which_of_the_two(value: bytes, delta: int, reason: str) -> None:
+def test_invalid_increment__error_names_the_cause(value: bytes, delta: int, reason: str) -> None:
     node = home_node()
     node.step([fx.SlotsAcquired({0: 41})], 0)
     (read,) = node.step([fx.Write(1, "k", ms.INCR, delta=delta)], 5_000)
@@ -341,7 +343,7 @@ def test_waited_too_long_for_a_busy_key__overloaded() -> None:
     assert (refusal.status, refusal.code, refusal.retry_after_ms) == (429, "overloaded", 200)
 
 
-def test_another_process_is_the_home__no_copy_of_this_one_is_read_any_more() -> None:
+def test_home_loses_its_slot__withdraws_and_expires_its_own_copies() -> None:
     node = home_node()
     node.step([fx.SlotsAcquired({0: 41}), fx.LinkUp("b", "b1")], 0)
     (write,) = node.step([fx.Write(1, "k", ms.PUT, b"v")], 5_000)
@@ -350,9 +352,9 @@ def test_another_process_is_the_home__no_copy_of_this_one_is_read_any_more() -> 
     assert node.agent.lookup("k", 5_002) is not None
     (read,) = node.step([fx.Read(2, "other")], 5_003)
     assert isinstance(read, fx.ReadMemory)
-    (answer,) = node.step([fx.MemoryFailed("other", read.txn, False, "replaced", True)], 5_004)
-    assert isinstance(answer, fx.CacheResult)
-    assert answer.status == 503
+    (result,) = node.step([fx.MemoryFailed("other", read.txn, False, "replaced", True)], 5_004)
+    assert isinstance(result, fx.CacheResult)
+    assert result.status == 503
     assert node.agent.lookup("k", 5_005) is None
     assert node.step([fx.Receive("b", "b1", ms.Renew(1, "a1", 9))], 5_006) == []
     (refused,) = node.step([fx.Read(3, "k")], 5_007)
@@ -377,7 +379,7 @@ def test_sieve__spares_what_was_read_and_drops_the_oldest_other() -> None:
     assert sieve.victim(lambda link: link is not links[2]) is links[3]
 
 
-def test_eviction__tells_the_home_and_keeps_within_capacity() -> None:
+def test_eviction__notifies_the_home_and_stays_within_capacity() -> None:
     made = agent(capacity_bytes=2 * ONE_COPY)
     for n, key in enumerate(("k", "l", "m"), start=1):
         made.on_operation(fx.Read(n, key), 100)
@@ -406,7 +408,7 @@ def test_copies_and_their_entries__take_about_the_memory_that_is_counted(size: i
     assert 0.7 < taken / node.agent.held_bytes < 1.05
 
 
-def test_copies_that_ended_by_themselves__their_home_forgets_the_keys() -> None:
+def test_copies_expire__their_directory_entries_are_swept() -> None:
     node = home_node(capacity_bytes=10 * ONE_COPY)
     node.step([fx.SlotsAcquired({0: 0})], 0)
     for n in range(2_000):

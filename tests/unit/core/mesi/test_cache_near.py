@@ -51,7 +51,7 @@ def write(made: CacheNode, key: str, now_ms: int) -> list[Any]:
     return made.step([fx.Write(1, key, ms.PUT, b"v")], now_ms)
 
 
-def carry_out(made: CacheNode, effects: list[Any], now_ms: int) -> list[Any]:
+def run_store_effects(made: CacheNode, effects: list[Any], now_ms: int) -> list[Any]:
     """Complete the store operations in `effects`, and return the remaining effects."""
     done = []
     for effect in effects:
@@ -67,7 +67,7 @@ def carry_out(made: CacheNode, effects: list[Any], now_ms: int) -> list[Any]:
 def with_copies(made: CacheNode, *keys: str) -> CacheNode:
     """Write each key and give client ONE a near copy of it."""
     for key in keys:
-        carry_out(made, write(made, key, 0), 0)
+        run_store_effects(made, write(made, key, 0), 0)
     assert made.near.renew(ONE, 0, fresh=True) == limits.CACHE_NEAR_MS
     for key in keys:
         line = made.agent.lookup(key, 0)
@@ -76,21 +76,21 @@ def with_copies(made: CacheNode, *keys: str) -> CacheNode:
     return made
 
 
-def test_write_of_a_kept_key__waits_for_the_clients_word() -> None:
+def test_write_of_a_near_cached_key__waits_for_the_clients_ack() -> None:
     made = with_copies(node(), "k")
-    (asked,) = write(made, "k", 10)
-    assert asked == fx.InvalidateNearCopy(ONE, asked.number, "k")
+    (invalidation,) = write(made, "k", 10)
+    assert invalidation == fx.InvalidateNearCopy(ONE, invalidation.number, "k")
     line = made.agent.lookup("k", 11)
     assert line is not None, "the write has not happened: the copy counts"
     assert not made.near.grant(ONE, line, 11)
     made.near.renew(TWO, 11, fresh=True)
     assert not made.near.grant(TWO, line, 11)
-    made.near.dropped(ONE, asked.number)
-    (answer,) = carry_out(made, list(made.step([], 12)), 12)
-    assert (answer.ref, answer.status) == (1, 201)
+    made.near.dropped(ONE, invalidation.number)
+    (result,) = run_store_effects(made, list(made.step([], 12)), 12)
+    assert (result.ref, result.status) == (1, 201)
 
 
-def test_client_that_says_nothing__the_write_waits_for_the_end_of_its_lease() -> None:
+def test_unresponsive_client__the_write_waits_until_its_lease_expires() -> None:
     made = with_copies(node(), "k")
     write(made, "k", 10)
     assert made.near.renew(ONE, 100, fresh=False) == 0
@@ -98,16 +98,16 @@ def test_client_that_says_nothing__the_write_waits_for_the_end_of_its_lease() ->
     due_ms = made.next_deadline_ms()
     assert limits.CACHE_NEAR_MS < due_ms < limits.CACHE_NEAR_MS + 10
     assert made.step([fx.Tick()], due_ms - 1) == []
-    (answer,) = carry_out(made, list(made.step([fx.Tick()], due_ms)), due_ms)
+    (result,) = run_store_effects(made, list(made.step([fx.Tick()], due_ms)), due_ms)
     assert made.agent.counters.near_silent == 1
-    assert answer.status == 201
+    assert result.status == 201
 
 
-def test_key_that_was_written__is_kept_by_nobody_for_a_while() -> None:
+def test_invalidated_key__is_not_granted_during_the_quiet_period() -> None:
     made = with_copies(node(), "k")
-    (asked,) = write(made, "k", 10)
-    made.near.dropped(ONE, asked.number)
-    carry_out(made, list(made.step([], 20)), 20)
+    (invalidation,) = write(made, "k", 10)
+    made.near.dropped(ONE, invalidation.number)
+    run_store_effects(made, list(made.step([], 20)), 20)
     for now_ms, kept in ((30, False), (10 + limits.CACHE_NEAR_COOLDOWN_MS, True)):
         line = made.agent.lookup("k", now_ms)
         assert line is not None
@@ -115,10 +115,10 @@ def test_key_that_was_written__is_kept_by_nobody_for_a_while() -> None:
         assert made.near.grant(ONE, line, now_ms) is kept
 
 
-def test_home_restarts__nothing_from_it_is_heard_until_its_copies_are_dropped() -> None:
+def test_home_restarts__its_events_are_deferred_until_near_copies_are_dropped() -> None:
     made = node(home="b")
-    (question,) = made.step([fx.Read(1, "k")], 0)
-    grant = ms.Grant("k", 1, "b1", 1, question.message.request, 1, 7, b"v", boot="a1")
+    (outgoing,) = made.step([fx.Read(1, "k")], 0)
+    grant = ms.Grant("k", 1, "b1", 1, outgoing.message.request, 1, 7, b"v", boot="a1")
     made.step([fx.Receive("b", "b1", grant)], 1)
     line = made.agent.lookup("k", 1)
     assert line is not None
@@ -126,15 +126,15 @@ def test_home_restarts__nothing_from_it_is_heard_until_its_copies_are_dropped() 
     assert made.near.grant(ONE, line, 1)
     link = fx.LinkUp("b", "b2", True)
     serves = fx.Receive("b", "b2", ms.Serving(1, "b2"))
-    (asked,) = made.step([fx.LinkDown("b"), link, serves], 2)
-    assert isinstance(asked, fx.InvalidateNearCopy)
-    made.near.dropped(ONE, asked.number)
-    told = [effect.message for effect in made.step([], 3)]
-    assert any(type(message) is ms.Hello for message in told), told
+    (invalidation,) = made.step([fx.LinkDown("b"), link, serves], 2)
+    assert isinstance(invalidation, fx.InvalidateNearCopy)
+    made.near.dropped(ONE, invalidation.number)
+    messages = [effect.message for effect in made.step([], 3)]
+    assert any(type(message) is ms.Hello for message in messages), messages
     assert made.agent.lookup("k", 3) is None
 
 
-def test_client_has_nothing_of_a_home_any_more__the_lease_from_there_may_end() -> None:
+def test_client_drops_its_last_key_of_a_home__that_lease_no_longer_limits_it() -> None:
     """Otherwise the expiry of that lease would cost the client all its other copies."""
     made = with_copies(node(), "k")
     made.near._home_of = lambda key: "b" if key == "m" else "a"
@@ -146,7 +146,7 @@ def test_client_has_nothing_of_a_home_any_more__the_lease_from_there_may_end() -
 
 
 @pytest.mark.parametrize("kept", [True, False])
-def test_no_room__the_copy_that_a_client_has_stays(kept: bool) -> None:
+def test_cache_is_full__a_line_that_a_client_holds_is_not_evicted(kept: bool) -> None:
     """After an eviction, the home would no longer invalidate the client's copy."""
     made = with_copies(node(capacity_bytes=FOUR), "k")
     line = made.agent.lookup("k", 0)
@@ -155,19 +155,19 @@ def test_no_room__the_copy_that_a_client_has_stays(kept: bool) -> None:
     if not kept:
         made.near.renew(ONE, 1, fresh=False, gone=["k"])
     for key in "lmnop":
-        carry_out(made, write(made, key, 2), 2)
+        run_store_effects(made, write(made, key, 2), 2)
     assert (made.agent.lookup("k", 3) is not None) is kept
 
 
-def test_room_for_kept_copies_is_full__no_more_are_granted() -> None:
+def test_pinned_lines_reach_their_limit__no_more_are_granted() -> None:
     made = with_copies(node(capacity_bytes=FOUR), "k", "l")
-    carry_out(made, write(made, "m", 1), 1)
+    run_store_effects(made, write(made, "m", 1), 1)
     line = made.agent.lookup("m", 1)
     assert line is not None
     assert not made.near.grant(ONE, line, 1)
 
 
-def test_many_clients_keep_a_key__what_it_takes_to_know_them_is_bounded() -> None:
+def test_many_clients_hold_a_key__tracking_memory_is_bounded() -> None:
     made = with_copies(node(capacity_bytes=FOUR), "k")
     line = made.agent.lookup("k", 1)
     assert line is not None
@@ -202,7 +202,7 @@ def copies(clock: Clock, capacity_bytes: int = 100_000) -> NearCopies:
     return made
 
 
-def test_copy__read_until_the_lease_counted_from_its_question() -> None:
+def test_copy__is_readable_for_one_lease_from_the_renewal_request() -> None:
     clock = Clock()
     made = copies(clock)
     made.finish_read("k", made.start_read("k"), clock(), value(b"v"))
@@ -219,7 +219,7 @@ def test_copy__read_until_the_lease_counted_from_its_question() -> None:
     assert len(made) == 0
 
 
-def test_copy_asked_back_while_its_answer_is_under_way__not_kept() -> None:
+def test_invalidation_overtakes_the_response__copy_is_not_kept() -> None:
     clock = Clock()
     made = copies(clock)
     number = made.start_read("k")
@@ -233,18 +233,18 @@ def test_copy_asked_back_while_its_answer_is_under_way__not_kept() -> None:
     assert found.value == "new"
 
 
-def test_value_that_ends__ends_here_counted_from_the_question() -> None:
+def test_copy_with_ttl__expires_counted_from_the_request() -> None:
     clock = Clock()
     made = copies(clock)
-    number, asked_s = made.start_read("k"), clock()
+    number, sent_s = made.start_read("k"), clock()
     clock.now_s += 0.05
-    made.finish_read("k", number, asked_s, value(b"v", ttl_ms=100))
+    made.finish_read("k", number, sent_s, value(b"v", ttl_ms=100))
     assert made.find("k") is not None
     clock.now_s += 0.05
     assert made.find("k") is None
 
 
-def test_value_that_readers_may_change__each_gets_its_own() -> None:
+def test_mutable_value__each_reader_gets_its_own_object() -> None:
     clock = Clock()
     made = copies(clock)
     made.finish_read("k", made.start_read("k"), clock(), value(b'{"a":[1]}', "application/json"))
@@ -255,7 +255,7 @@ def test_value_that_readers_may_change__each_gets_its_own() -> None:
     assert found.read(None) == {"a": [1]}
 
 
-def test_no_room__the_oldest_copy_goes_and_the_node_is_told() -> None:
+def test_near_cache_is_full__evicts_the_oldest_copy_and_notifies_the_node() -> None:
     clock = Clock()
     made = copies(clock, 2_500)
     for key in ("a", "b", "c", "d", "e"):
@@ -284,7 +284,7 @@ def test_no_size__invalid_with_an_example(given: Any) -> None:
 
 @pytest.mark.parametrize("first", slow_after(1, range(0, SEEDS, BATCH)))
 @pytest.mark.parametrize("stops", [0, 0.004])
-def test_random_faults__no_client_reads_what_is_old(first: int, stops: float) -> None:
+def test_random_faults__no_client_reads_a_stale_value(first: int, stops: float) -> None:
     hits = 0
     for seed in range(first, first + BATCH):
         try:

@@ -32,7 +32,7 @@ def test_random_faults__coherent_at_every_step_and_linearizable(
 
 @pytest.mark.parametrize("first", slow_after(1, range(0, SEEDS, BATCH)))
 @pytest.mark.parametrize("stops", [0, 0.03])
-def test_rows_kept_in_the_cache__no_old_one_read_after_its_delete(first: int, stops: float) -> None:
+def test_cached_rows__no_stale_row_is_read_after_its_delete(first: int, stops: float) -> None:
     """The checks are in cache_loaders.py."""
     loads = stored = refused = 0
     for seed in range(first, first + BATCH, 2):

@@ -12,7 +12,7 @@ from cache_cluster import cluster
 from cache_near import simulate_near_caches
 from cache_simulation import judge
 from cache_world import World
-from takeover_steps import node, said, sent, take_over
+from takeover_steps import node, received, sent, take_over
 from waiting import until
 
 from dss.base import limits
@@ -40,56 +40,56 @@ def write(home: CacheNode, now_ms: int) -> bool:
     return home.agent.lookup("k", now_ms) is not None
 
 
-def test_home__trusts_its_copies_while_all_others_vouch() -> None:
+def test_home__trusts_its_copies_while_all_peers_confirm_its_ownership() -> None:
     home = node("a", "b", "c")
-    assert not write(home, 2_001), "nobody has vouched yet"
-    home.step([said("b", ms.OwnershipAck(1, "a1", 2_000))], 2_010)
+    assert not write(home, 2_001), "no peer has confirmed yet"
+    home.step([received("b", ms.OwnershipAck(1, "a1", 2_000))], 2_010)
     assert not write(home, 2_011)
-    home.step([said("c", ms.OwnershipAck(1, "a1", 2_000))], 2_012)
+    home.step([received("c", ms.OwnershipAck(1, "a1", 2_000))], 2_012)
     assert write(home, 2_013)
     assert home.agent.lookup("k", 2_990) is not None
-    assert home.agent.lookup("k", 3_000) is None, "a lease after it has asked"
+    assert home.agent.lookup("k", 3_000) is None, "one lease after the check was sent"
     assert not write(home, 3_001)
 
 
-def test_home_was_in_doubt_when_it_was_asked__knows_of_the_copy_all_the_same() -> None:
+def test_ownership_lease_returns_during_a_read__the_copy_is_tracked() -> None:
     home = node("a", "b")
-    home.step([said("b", ms.GetShared("k", 1, "a1", 1, 1, 5_000))], 4_000)
-    home.step([said("b", ms.OwnershipAck(1, "a1", 3_990))], 4_001)
+    home.step([received("b", ms.GetShared("k", 1, "a1", 1, 1, 5_000))], 4_000)
+    home.step([received("b", ms.OwnershipAck(1, "a1", 3_990))], 4_001)
     (grant,) = sent(home.step([fx.MemoryRead("k", 1, ms.Record(b"v", 40))], 4_002), ms.Grant)
     assert grant.state == 2
     assert home.directory.view("k", 4_900)[2] == ["b"]
 
 
-def test_node_does_not_vouch__main_memory_does() -> None:
+def test_peer_does_not_confirm__a_heartbeat_renews_the_ownership_lease() -> None:
     home = node("a", "b", "c")
-    home.step([said("b", ms.OwnershipAck(1, "a1", 2_000)), fx.LinkDown("c")], 2_010)
-    (beat,) = [e for e in home.step([fx.Tick()], 3_000) if isinstance(e, fx.Heartbeat)]
-    assert (beat.slot, beat.version) == (0, 42)
-    home.step([fx.HeartbeatResult(beat.sent_ms)], 3_020)
+    home.step([received("b", ms.OwnershipAck(1, "a1", 2_000)), fx.LinkDown("c")], 2_010)
+    (heartbeat,) = [e for e in home.step([fx.Tick()], 3_000) if isinstance(e, fx.Heartbeat)]
+    assert (heartbeat.slot, heartbeat.version) == (0, 42)
+    home.step([fx.HeartbeatResult(heartbeat.sent_ms)], 3_020)
     assert write(home, 3_021)
     home.step([fx.HeartbeatResult(3_100, lost=True)], 3_100)
     assert home.agent.lookup("k", 3_101) is None
     assert home.directory.withdrawn
 
 
-def test_tenure_has_ended__trusts_what_it_knows_only_after_main_memory_has_spoken() -> None:
+def test_ownership_lease_has_expired__only_a_heartbeat_restores_it() -> None:
     """The successor has restarted and forgotten its takeover, so it confirms the check."""
     home = node("a", "b")
-    home.step([said("b", ms.OwnershipAck(1, "a1", 2_000))], 2_001)
+    home.step([received("b", ms.OwnershipAck(1, "a1", 2_000))], 2_001)
     assert write(home, 2_002)
-    (beat,) = [e for e in home.step([fx.Tick()], 9_000) if isinstance(e, fx.Heartbeat)]
+    (heartbeat,) = [e for e in home.step([fx.Tick()], 9_000) if isinstance(e, fx.Heartbeat)]
     home.step([fx.LinkUp("b", "b2", True)], 9_001)
     home.step([fx.Receive("b", "b2", ms.OwnershipAck(1, "a1", 9_001))], 9_002)
     effects = home.step([fx.Write(1, "k", PUT, b"w", if_match=(77,))], 9_003)
     (read,) = [e for e in effects if isinstance(e, fx.ReadMemory)]
-    home.step([fx.MemoryRead("k", read.txn, None), fx.HeartbeatResult(beat.sent_ms)], 9_004)
+    home.step([fx.MemoryRead("k", read.txn, None), fx.HeartbeatResult(heartbeat.sent_ms)], 9_004)
     assert write(home, 9_005)
 
 
-def test_link_to_a_node_is_lost__beats_before_that_node_may_claim() -> None:
+def test_link_to_a_peer_is_lost__home_sends_a_heartbeat_before_a_takeover_can_start() -> None:
     home = node("a", "b", "c")
-    home.step([said(peer, ms.OwnershipAck(1, "a1", 2_000)) for peer in ("b", "c")], 2_001)
+    home.step([received(peer, ms.OwnershipAck(1, "a1", 2_000)) for peer in ("b", "c")], 2_001)
     home.step([fx.LinkDown("b")], 2_002)
     now_ms = 2_002
     while not any(isinstance(e, fx.Heartbeat) for e in home.step([fx.Tick()], now_ms)):
@@ -98,88 +98,91 @@ def test_link_to_a_node_is_lost__beats_before_that_node_may_claim() -> None:
 
 
 @pytest.mark.parametrize(
-    ("peers", "noted", "leases"),
+    ("peers", "acked", "leases"),
     [(("a",), False, 1), (("a", "c"), False, 2), (("a", "c"), True, 1)],
 )
-def test_home_is_gone__served_here_once_it_must_know_and_no_copy_is_left(
-    peers: tuple[str, ...], noted: bool, leases: int
+def test_home_fails__successor_serves_after_the_safety_wait(
+    peers: tuple[str, ...], acked: bool, leases: int
 ) -> None:
-    heir = node("b", *peers)
-    claimed_ms, claims = take_over(heir, [50] * 9)
-    assert 5_600 < claimed_ms < 6_000
+    successor = node("b", *peers)
+    takeover_ms, takeover_effects = take_over(successor, [50] * 9)
+    assert 5_600 < takeover_ms < 6_000
     assert (
-        sent(heir.step([said("a", ms.OwnershipCheck(1, "a1", 9))], claimed_ms), ms.OwnershipAck)
+        sent(
+            successor.step([received("a", ms.OwnershipCheck(1, "a1", 9))], takeover_ms),
+            ms.OwnershipAck,
+        )
         == []
     )
-    assert sent(claims, ms.HomeFailed) == [], "main memory may leave the home its keys"
-    claimed = heir.step([fx.SlotsTakenOver("a", "a1", {0: 60})], claimed_ms)
+    assert sent(takeover_effects, ms.HomeFailed) == [], "the takeover may still fail"
+    claimed = successor.step([fx.SlotsTakenOver("a", "a1", {0: 60})], takeover_ms)
     assert len(sent(claimed, ms.HomeFailed)) == len(peers) - 1
-    if noted:
-        heir.step([said("c", ms.HomeFailedAck(1, "a", "a1"))], claimed_ms + 5)
-    from_ms = claimed_ms + leases * 1_003
-    heir.step([fx.Read(1, "k"), fx.Tick()], from_ms - 1)
-    assert fx.ProbeSlot("a", "a1", from_ms) in heir.step([fx.Tick()], from_ms)
-    heir.step([fx.ProbeResult("a", "a1", 0, 0, from_ms - 1, own_sequence=60)], from_ms)
-    assert heir.handover.replaced_homes == [], "a look from before proves nothing"
-    effects = heir.step([fx.ProbeResult("a", "a1", 0, 0, from_ms, own_sequence=60)], from_ms)
-    assert heir.handover.replaced_homes == ["a"]
-    assert [e for e in effects if isinstance(e, fx.ReadMemory)], "who waited is answered"
+    if acked:
+        successor.step([received("c", ms.HomeFailedAck(1, "a", "a1"))], takeover_ms + 5)
+    from_ms = takeover_ms + leases * 1_003
+    successor.step([fx.Read(1, "k"), fx.Tick()], from_ms - 1)
+    assert fx.ProbeSlot("a", "a1", from_ms) in successor.step([fx.Tick()], from_ms)
+    successor.step([fx.ProbeResult("a", "a1", 0, 0, from_ms - 1, own_sequence=60)], from_ms)
+    assert successor.handover.replaced_homes == [], "an earlier probe proves nothing"
+    effects = successor.step([fx.ProbeResult("a", "a1", 0, 0, from_ms, own_sequence=60)], from_ms)
+    assert successor.handover.replaced_homes == ["a"]
+    assert [e for e in effects if isinstance(e, fx.ReadMemory)], "the parked read proceeds"
 
 
-def test_home_is_back_before_main_memory_answers__not_served_here() -> None:
+def test_home_is_back_before_the_takeover_completes__no_failover_starts() -> None:
     """Other nodes may still read copies from the home's previous process."""
-    heir = node("b", "a", "c")
-    claimed_ms, _ = take_over(heir, [50] * 9)
-    heir.step([fx.LinkUp("a", "a2", True)], claimed_ms + 1)
-    heir.step([fx.SlotsTakenOver("a", "a1", {0: 60})], claimed_ms + 2)
-    heir.step([fx.Tick()], claimed_ms + 5_000)
-    assert heir.handover.replaced_homes == []
-    assert not heir.agent.routes.has_left("a")
+    successor = node("b", "a", "c")
+    takeover_ms, _ = take_over(successor, [50] * 9)
+    successor.step([fx.LinkUp("a", "a2", True)], takeover_ms + 1)
+    successor.step([fx.SlotsTakenOver("a", "a1", {0: 60})], takeover_ms + 2)
+    successor.step([fx.Tick()], takeover_ms + 5_000)
+    assert successor.handover.replaced_homes == []
+    assert not successor.agent.routes.has_left("a")
 
 
-def test_others_hear_of_it__end_their_copies_and_keep_none() -> None:
+def test_home_failed_is_announced__peers_drop_their_copies() -> None:
     reader = node("c", "a", "b")
-    (ask,) = sent(reader.step([fx.Read(1, "k")], 5_000), ms.GetShared)
-    grant = ms.Grant("k", 1, "a1", 1, ask.request, 1, 40, b"v", boot="c1")
-    reader.step([said("a", grant)], 5_001)
+    (read_request,) = sent(reader.step([fx.Read(1, "k")], 5_000), ms.GetShared)
+    grant = ms.Grant("k", 1, "a1", 1, read_request.request, 1, 40, b"v", boot="c1")
+    reader.step([received("a", grant)], 5_001)
     assert reader.agent.lookup("k", 5_002) is not None
     gone = ms.HomeFailed(1, "a", "a1")
-    assert sent(reader.step([said("b", gone)], 5_003), ms.HomeFailedAck) == [
+    assert sent(reader.step([received("b", gone)], 5_003), ms.HomeFailedAck) == [
         ms.HomeFailedAck(1, "a", "a1")
     ]
     assert reader.agent.lookup("k", 5_004) is None
 
 
-def test_home_beats_or_has_a_successor__keeps_its_keys() -> None:
+def test_home_sends_heartbeats_or_is_already_replaced__no_takeover() -> None:
     assert take_over(node("b", "a"), list(range(50, 70))) == (0, [])
-    heir = node("b", "a")
-    heir.step([fx.LinkDown("a")], 5_000)
-    heir.step([fx.Tick()], 5_000)
-    heir.step([fx.ProbeResult("a", "a1", 0, 0)], 5_001)
-    assert heir.takeovers is not None
-    assert heir.takeovers.next_deadline_ms() == fx.FOREVER_MS
+    successor = node("b", "a")
+    successor.step([fx.LinkDown("a")], 5_000)
+    successor.step([fx.Tick()], 5_000)
+    successor.step([fx.ProbeResult("a", "a1", 0, 0)], 5_001)
+    assert successor.takeovers is not None
+    assert successor.takeovers.next_deadline_ms() == fx.FOREVER_MS
 
 
-def test_main_memory_was_away__the_home_has_time_to_beat_again() -> None:
-    heir = node("b", "a")
-    heir.step([fx.LinkDown("a")], 5_000)
-    heir.step([fx.ProbeResult("a", "a1", 0, 50)], 5_001)
-    assert heir.step([fx.ProbeResult("a", "a1", 0, 50)], 9_000) == []
-    heir.step([fx.ProbeResult("a", "a1", 0, 50)], 9_333)
-    assert fx.TakeOverSlots("a", "a1") in heir.step([fx.ProbeResult("a", "a1", 0, 50)], 9_667)
+def test_store_was_down__the_home_gets_time_to_send_a_heartbeat() -> None:
+    successor = node("b", "a")
+    successor.step([fx.LinkDown("a")], 5_000)
+    successor.step([fx.ProbeResult("a", "a1", 0, 50)], 5_001)
+    assert successor.step([fx.ProbeResult("a", "a1", 0, 50)], 9_000) == []
+    successor.step([fx.ProbeResult("a", "a1", 0, 50)], 9_333)
+    assert fx.TakeOverSlots("a", "a1") in successor.step([fx.ProbeResult("a", "a1", 0, 50)], 9_667)
 
 
-def test_link_to_the_home_breaks_again_and_again__a_read_ends() -> None:
+def test_link_to_the_home_flaps__a_read_fails_within_a_bounded_time() -> None:
     reader = node("c", "a", "b")
     effects = reader.step([fx.Read(1, "k")], 5_000)
     for now_ms in range(5_500, 15_000, 500):
         effects += reader.step([fx.LinkDown("a"), fx.Tick()], now_ms)
         effects += reader.step([fx.LinkUp("a", "a1", True)], now_ms + 100)
-    (answer,) = [effect for effect in effects if isinstance(effect, fx.CacheResult)]
-    assert (answer.status, answer.code) == (503, "home_unavailable")
+    (result,) = [effect for effect in effects if isinstance(effect, fx.CacheResult)]
+    assert (result.status, result.code) == (503, "home_unavailable")
 
 
-def test_many_wait_for_who_takes_over__other_homes_are_asked_all_the_same(
+def test_many_requests_are_parked__requests_to_other_homes_are_still_sent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "CACHE_PENDING_MAX", 10)
@@ -188,7 +191,7 @@ def test_many_wait_for_who_takes_over__other_homes_are_asked_all_the_same(
     reader.step([fx.LinkDown("a")], 5_000)
     effects = reader.step([fx.Read(number, f"k{number}") for number in range(12)], 5_001)
     refused = [effect for effect in effects if isinstance(effect, fx.CacheResult)]
-    assert {answer.code for answer in refused} == {"home_unavailable"}
+    assert {result.code for result in refused} == {"home_unavailable"}
     assert len(sent(reader.step([fx.Read(99, "other")], 5_002), ms.GetShared)) == 1
 
 
@@ -203,21 +206,23 @@ def silent_home(*, newer: bool) -> tuple[CacheNode, list[fx.Effect]]:
     return reader, effects
 
 
-def test_home_is_silent__a_write_waits_for_who_takes_over() -> None:
+def test_home_is_silent__a_write_waits_for_the_successor() -> None:
     """If the write were sent to the silent home, its outcome would be unknown."""
     reader, _ = silent_home(newer=True)
     assert sent(reader.step([fx.Write(2, "l", PUT, b"v")], 6_200), ms.GetExclusive) == []
-    news = reader.step([said("b", ms.FailoverStarted(1, "a", "a1"))], 7_500)
-    asked = [e.peer for e in news if isinstance(e, fx.Send) and type(e.message) is ms.GetExclusive]
-    assert asked == ["b"]
+    news = reader.step([received("b", ms.FailoverStarted(1, "a", "a1"))], 7_500)
+    receivers = [
+        e.peer for e in news if isinstance(e, fx.Send) and type(e.message) is ms.GetExclusive
+    ]
+    assert receivers == ["b"]
 
 
-def test_silent_home_is_of_an_older_release__nobody_is_waited_for() -> None:
+def test_legacy_home_is_silent__reads_fail_without_waiting_for_a_successor() -> None:
     _, effects = silent_home(newer=False)
     assert [effect.status for effect in effects if isinstance(effect, fx.CacheResult)] == [503]
 
 
-def test_two_who_could__the_next_by_name_is_first() -> None:
+def test_two_candidates__the_next_by_name_takes_over_first() -> None:
     first, _ = take_over(node("b", "a", "c"), [50] * 20)
     second, _ = take_over(node("c", "a", "b"), [50] * 20)
     assert first < 6_000 < 6_600 < second
@@ -272,7 +277,7 @@ def taken_over(world: World) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
-def test_nodes_are_gone_for_long__coherent_at_every_step_and_linearizable(first: int) -> None:
+def test_long_outages__coherent_at_every_step_and_linearizable(first: int) -> None:
     count = 0
     for seed in range(first, first + BATCH):
         kinds = ({}, {"older": 0.1, "stops": 0.03}, {"loads": True})[seed % 3]
@@ -298,37 +303,37 @@ def test_clients_have_copies_too__coherent() -> None:
     assert count > 0
 
 
-def trusts_for_ever(patch: pytest.MonkeyPatch) -> None:
+def ownership_lease_never_expires(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(OwnershipLease, "expire_if_due", lambda self, now_ms: None)
 
 
-def own_copies_need_no_tenure(patch: pytest.MonkeyPatch) -> None:
+def own_copies_ignore_the_ownership_lease(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         "dss.core.mesi.agent.Agent.on_ownership_lease", lambda self, until_ms, now_ms: None
     )
 
 
-def heir_does_not_wait(patch: pytest.MonkeyPatch) -> None:
+def successor_does_not_wait(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(takeover, "with_margin_ms", lambda lease_ms: 0)
 
 
-def vouches_while_it_takes_over(patch: pytest.MonkeyPatch) -> None:
-    def careless(
+def successor_confirms_ownership_during_takeover(patch: pytest.MonkeyPatch) -> None:
+    def buggy(
         self: TakeoverMonitor, peer: str, boot: str, message: ms.OwnershipCheck, now_ms: int
     ) -> None:
         self._out.append(fx.Send(peer, ms.OwnershipAck(self._epoch, boot, message.sent_ms)))
 
-    patch.setattr(TakeoverMonitor, "on_ownership_check", careless)
+    patch.setattr(TakeoverMonitor, "on_ownership_check", buggy)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "bug",
     [
-        trusts_for_ever,
-        own_copies_need_no_tenure,
-        heir_does_not_wait,
-        vouches_while_it_takes_over,
+        ownership_lease_never_expires,
+        own_copies_ignore_the_ownership_lease,
+        successor_does_not_wait,
+        successor_confirms_ownership_during_takeover,
     ],
 )
 def test_planted_bug__found_by_the_simulation(bug: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -344,7 +349,7 @@ def test_planted_bug__found_by_the_simulation(bug: Any, monkeypatch: pytest.Monk
         search()
 
 
-def test_node_dies__its_keys_are_read_and_written_elsewhere_and_go_home_again(
+def test_node_dies__successor_serves_its_keys_until_it_returns(
     tmp_path: Path,
 ) -> None:
     async def main() -> None:
@@ -354,8 +359,8 @@ def test_node_dies__its_keys_are_read_and_written_elsewhere_and_go_home_again(
             version = (await two.write(key, PUT, b"v")).version
             await made.stop("cache-1")
             assert (await two.read(key)).value == b"v"
-            answer = await two.write(key, PUT, b"w")
-            assert (answer.status, answer.version > version) == (200, True)
+            result = await two.write(key, PUT, b"w")
+            assert (result.status, result.version > version) == (200, True)
             assert two.stats().stands_in_for == ["cache-1"]
             one = (await made.start("cache-1")).service
             await until(lambda: two.stats().stands_in_for == [])
@@ -364,7 +369,7 @@ def test_node_dies__its_keys_are_read_and_written_elsewhere_and_go_home_again(
     asyncio.run(main())
 
 
-def test_node_begins_anew__its_open_claims_are_not_tried_again(
+def test_node_rejoins__its_pending_takeover_is_not_retried(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The new core would mistake the result for a handover, and skip the safety wait."""
@@ -385,7 +390,7 @@ def test_node_begins_anew__its_open_claims_are_not_tried_again(
     asyncio.run(main())
 
 
-def test_node_was_silent__begins_anew_and_has_its_keys_again(tmp_path: Path) -> None:
+def test_paused_node_was_replaced__rejoins_and_gets_its_keys_back(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             one, two = (made.nodes[name].service for name in ("cache-1", "cache-2"))

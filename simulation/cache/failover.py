@@ -24,11 +24,11 @@ from dss.core.mesi.messages import (
     Serving,
 )
 from dss.memory.ledger import Stamp
-from simulation.cache.memory import MainMemory, Rows
+from simulation.cache.memory import BackingStore, Rows
 
 DEAD: Final = -1
 """The snapshot id that stands for a node whose process has been killed."""
-AT_ONCE: Final = (
+IMMEDIATE: Final = (
     OwnershipCheck,
     OwnershipAck,
     Renew,
@@ -40,22 +40,22 @@ AT_ONCE: Final = (
 )
 
 
-class BeginsAnew(msgspec.Struct, frozen=True):
+class Rejoin(msgspec.Struct, frozen=True):
     """The effect of a process that found its slots taken over, and restarts with a new boot id."""
 
 
-def beat(
-    memory: MainMemory, rows: Rows, stamp: Stamp, asked: fx.Heartbeat
+def apply_heartbeat(
+    memory: BackingStore, rows: Rows, stamp: Stamp, effect: fx.Heartbeat
 ) -> tuple[Rows, fx.HeartbeatResult, int]:
     """Apply a heartbeat. Return the new rows, the result event and the acknowledged version."""
-    done = memory.apply(rows, stamp, fx.FenceMemory("", 0, asked.slot, asked.version))
-    lost = type(done.answer) is fx.MemoryFailed
-    return done.rows, fx.HeartbeatResult(asked.sent_ms, lost), done.acknowledged
+    done = memory.apply(rows, stamp, fx.FenceMemory("", 0, effect.slot, effect.version))
+    lost = type(done.result) is fx.MemoryFailed
+    return done.rows, fx.HeartbeatResult(effect.sent_ms, lost), done.acknowledged
 
 
-def look(rows: Rows, asked: fx.ProbeSlot, slot: int, boot: str) -> fx.ProbeResult:
+def probe(rows: Rows, effect: fx.ProbeSlot, slot: int, boot: str) -> fx.ProbeResult:
     """Return the result of a probe of `slot` by the process `boot`."""
     owner, sequence = next((row[2:] for row in rows[0] if row[0] == slot), ("", 0))
-    number = sequence if owner == asked.home_boot else 0
-    mine = sequence if owner == boot else 0
-    return fx.ProbeResult(asked.home, asked.home_boot, slot, number, asked.sent_ms, mine)
+    number = sequence if owner == effect.home_boot else 0
+    own_sequence = sequence if owner == boot else 0
+    return fx.ProbeResult(effect.home, effect.home_boot, slot, number, effect.sent_ms, own_sequence)

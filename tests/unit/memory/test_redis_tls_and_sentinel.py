@@ -27,7 +27,7 @@ def stored(version: int) -> Stored:
     return Stored(b"x", version, "text/plain", 0)
 
 
-async def claimed(memory: Memory) -> int:
+async def acquire_slot(memory: Memory) -> int:
     """Acquire slot 0 and return its sequence. Retry timeouts, which a busy machine can cause."""
     for _ in range(50):
         try:
@@ -35,11 +35,11 @@ async def claimed(memory: Memory) -> int:
         except MemoryUnavailable as error:
             if "timed out" not in error.message:
                 raise
-    raise AssertionError("no answer at all")
+    raise AssertionError("every attempt timed out")
 
 
 async def works(memory: Memory) -> None:
-    assert await claimed(memory) > 0
+    assert await acquire_slot(memory) > 0
     assert await memory.read(0, "k") is None
 
 
@@ -69,7 +69,7 @@ def certificate(tmp_path: Path) -> Path:
     return made
 
 
-def test_tls__the_server_must_be_who_its_name_says(
+def test_tls__the_certificate_must_match_the_host_name(
     tmp_path: Path, certificate: Path, named: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unchecked = partialmethod(SSLConnection.__init__, ssl_check_hostname=False)
@@ -84,7 +84,7 @@ def test_tls__the_server_must_be_who_its_name_says(
 
         async def refused(memory: Memory) -> None:
             with pytest.raises(MemoryUnavailable, match=r"(?i)certificate"):
-                await claimed(memory)
+                await acquire_slot(memory)
 
         run_with_memory(f"rediss://{NAME}:{port}/0", refused)
         run_with_memory(f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={certificate}", refused)
@@ -104,21 +104,21 @@ def test_sentinel__the_master_is_found_before_and_after_a_failover(tmp_path: Pat
         replica.replicaof("127.0.0.1", first)
         settings = ("sentinel auth-pass main secret",)
         port = stack.enter_context(sentinel(tmp_path, first, *settings))
-        guide = stack.enter_context(redis.Redis(port=port))
+        sentinel_client = stack.enter_context(redis.Redis(port=port))
 
         def knows_the_replica() -> bool:
             try:
-                return guide.execute_command("SENTINEL", "REPLICAS", "main") != []
+                return sentinel_client.execute_command("SENTINEL", "REPLICAS", "main") != []
             except redis.ConnectionError:
                 return False
 
         async def scenario(memory: Memory) -> None:
             await until(lambda: replica.info("replication")["master_link_status"] == "up")
             await until(knows_the_replica)
-            begin = await claimed(memory)
+            begin = await acquire_slot(memory)
             await memory.write(0, "k", stored(begin + 1))
             assert old.wait(1, 60_000) == 1
-            await until(lambda: failed_over(guide))
+            await until(lambda: failed_over(sentinel_client))
             await until(lambda: old.info("replication")["role"] == "slave")
             version = begin + 1
             for _ in range(600):
@@ -137,14 +137,14 @@ def test_sentinel__the_master_is_found_before_and_after_a_failover(tmp_path: Pat
 
         async def unknown(memory: Memory) -> None:
             with pytest.raises(MemoryUnavailable, match="does not monitor 'other'"):
-                await claimed(memory)
+                await acquire_slot(memory)
 
         run_with_memory(f"redis+sentinel://127.0.0.1:{port}/other", unknown)
 
 
-def failed_over(guide: redis.Redis) -> bool:
+def failed_over(sentinel_client: redis.Redis) -> bool:
     try:
-        guide.execute_command("SENTINEL", "FAILOVER", "main")
+        sentinel_client.execute_command("SENTINEL", "FAILOVER", "main")
     except redis.ResponseError:  # the Sentinel has no eligible replica yet
         return False
     return True
@@ -189,7 +189,7 @@ def test_wrong_urls__say_what_is_wrong_and_no_password(url: str, found: str) -> 
     assert "hunter2" not in str(caught.value)
 
 
-def test_another_option_or_name__is_another_place() -> None:
+def test_another_option_or_service_name__is_another_store() -> None:
     old = "rediss+sentinel://:p@a/main"
     memory = open_memory(old, "test")
     for new in ("rediss+sentinel://:p@a/other", "redis+sentinel://:p@a/main"):

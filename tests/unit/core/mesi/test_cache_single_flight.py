@@ -41,7 +41,7 @@ def waiting(made: Cluster) -> int:
 
 
 @pytest.mark.parametrize("home", ["cache-1", "cache-2"])
-def test_many_want_a_missing_value__one_loads_it_and_all_get_it(tmp_path: Path, home: str) -> None:
+def test_many_clients_miss__one_loads_the_value_and_all_get_it(tmp_path: Path, home: str) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             services = [node.service for node in made.nodes.values()]
@@ -50,14 +50,14 @@ def test_many_want_a_missing_value__one_loads_it_and_all_get_it(tmp_path: Path, 
 
             async def get_or_load(service: CacheService) -> bytes:
                 nonlocal loads
-                answer = await claim(service, key)
-                if answer.status == 200:
-                    assert not answer.claim
-                    return answer.value
-                assert (answer.status, answer.claim > 0) == (404, True)
+                result = await claim(service, key)
+                if result.status == 200:
+                    assert not result.claim
+                    return result.value
+                assert (result.status, result.claim > 0) == (404, True)
                 loads += 1
                 await until(lambda: waiting(made) == 199)
-                stored = await service.write(key, PUT, b"row", claim=answer.claim)
+                stored = await service.write(key, PUT, b"row", claim=result.claim)
                 assert stored.status == 201
                 return b"row"
 
@@ -68,7 +68,7 @@ def test_many_want_a_missing_value__one_loads_it_and_all_get_it(tmp_path: Path, 
     asyncio.run(main())
 
 
-def test_value_changes_while_it_is_loaded__what_was_loaded_is_not_stored(tmp_path: Path) -> None:
+def test_key_written_during_a_load__loaded_value_is_not_stored(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             one, two = (node.service for node in made.nodes.values())
@@ -86,7 +86,7 @@ def test_value_changes_while_it_is_loaded__what_was_loaded_is_not_stored(tmp_pat
     asyncio.run(main())
 
 
-def test_claim_given_back__the_next_one_gets_it_and_no_value_is_deleted(tmp_path: Path) -> None:
+def test_lease_released__next_waiter_gets_it_and_no_value_is_deleted(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             one, two = (node.service for node in made.nodes.values())
@@ -96,19 +96,19 @@ def test_claim_given_back__the_next_one_gets_it_and_no_value_is_deleted(tmp_path
                 second = asyncio.create_task(claim(two, key))
                 await until(lambda: waiting(made) == 1)
                 assert (await one.write(key, DELETE, claim=first.claim)).status == 204
-                answer = await second
-                assert answer.claim > first.claim
+                result = await second
+                assert result.claim > first.claim
                 late = await one.write(key, PUT, b"late", claim=first.claim)
                 assert (late.status, late.code) == (412, "claim_ended")
-                assert (await two.write(key, PUT, b"v", claim=answer.claim)).status == 201
-                for number in (first.claim, answer.claim):
+                assert (await two.write(key, PUT, b"v", claim=result.claim)).status == 201
+                for number in (first.claim, result.claim):
                     assert (await two.write(key, DELETE, claim=number)).status == 204
                 assert (await one.read(key)).value == b"v"
 
     asyncio.run(main())
 
 
-def test_claim_given_back_after_a_failed_load__all_waiters_return_without_one(
+def test_lease_released_after_a_failed_load__all_waiters_return_without_one(
     tmp_path: Path,
 ) -> None:
     async def main() -> None:
@@ -120,13 +120,13 @@ def test_claim_given_back_after_a_failed_load__all_waiters_return_without_one(
                 waiters = asyncio.gather(claim(one, key), claim(two, key), claim(two, key))
                 await until(lambda: waiting(made) == 3)
                 await one.write(key, DELETE, claim=first.claim, failed=True)
-                assert {(answer.status, answer.claim) for answer in await waiters} == {(404, 0)}
+                assert {(result.status, result.claim) for result in await waiters} == {(404, 0)}
                 assert (await claim(two, key)).claim
 
     asyncio.run(main())
 
 
-def test_loaded_value_is_being_written_at_a_stand_in__its_key_still_counts_as_loading(
+def test_loaded_value_is_being_written_at_a_successor__its_key_still_counts_as_loading(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
@@ -154,7 +154,7 @@ def test_loaded_value_is_being_written_at_a_stand_in__its_key_still_counts_as_lo
     asyncio.run(main())
 
 
-def test_loader_is_late__the_next_one_loads_too_and_whoever_comes_first_stores(
+def test_lease_times_out__next_client_loads_too_and_the_first_write_wins(
     tmp_path: Path,
 ) -> None:
     async def main() -> None:
@@ -172,29 +172,29 @@ def test_loader_is_late__the_next_one_loads_too_and_whoever_comes_first_stores(
 
 
 @pytest.mark.parametrize("deleted", [False, True])
-def test_loader_is_late_and_nobody_else_wants_the_value__stored_unless_the_key_was_deleted(
+def test_lease_times_out_without_waiters__value_is_stored_unless_the_key_was_deleted(
     tmp_path: Path, deleted: bool
 ) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             one, two = (node.service for node in made.nodes.values())
             key = made.key_at("cache-2")
-            claims = made.nodes["cache-2"].service.core.directory.load_leases
+            table = made.nodes["cache-2"].service.core.directory.load_leases
             number = (await claim(one, key, load_ms=100)).claim
-            await until(lambda: bool(claims._overdue))
+            await until(lambda: bool(table._overdue))
             if deleted:
                 await two.write(key, DELETE)
             stored = await one.write(key, PUT, b"row", claim=number)
             assert stored.status == (412 if deleted else 201)
-            assert not claims._overdue
+            assert not table._overdue
 
     asyncio.run(main())
 
 
-def test_node_of_a_waiter_is_lost__the_claim_goes_to_nobody_there() -> None:
+def test_link_to_a_waiter_is_lost__the_lease_skips_that_waiter() -> None:
     given: list[LoadLeaseReply] = []
     numbers = iter(range(1, 9))
-    claims = LoadLeaseTable(
+    table = LoadLeaseTable(
         1,
         "a1",
         next_number=lambda key: next(numbers),
@@ -205,27 +205,27 @@ def test_node_of_a_waiter_is_lost__the_claim_goes_to_nobody_there() -> None:
     entry = Entry("k")
     for request, peer in enumerate(("b", "c", "d"), 1):
         message = GetLoadLease("k", 1, "a1", request, 1, 5_000, 0, MINUTE_MS, 5_000)
-        claims.acquire(entry, peer, f"{peer}1", message, 0)
-    claims.on_link_down("c")
-    claims.release(entry, 1, 0)
-    claims.check_invariants()
+        table.acquire(entry, peer, f"{peer}1", message, 0)
+    table.on_link_down("c")
+    table.release(entry, 1, 0)
+    table.check_invariants()
     assert [(reply.request, reply.claim) for reply in given] == [(1, 1), (3, 2)]
 
 
-def test_waited_in_vain__no_claim_and_no_value(tmp_path: Path) -> None:
+def test_wait_times_out__no_lease_and_no_value(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             one, two = (node.service for node in made.nodes.values())
             key = made.key_at("cache-2")
             assert (await claim(one, key)).claim
             for wait_ms in (0, 150):
-                answer = await claim(two, key, wait_ms=wait_ms)
-                assert (answer.status, answer.claim) == (404, 0)
+                result = await claim(two, key, wait_ms=wait_ms)
+                assert (result.status, result.claim) == (404, 0)
 
     asyncio.run(main())
 
 
-def test_client_that_has_gone__does_not_keep_the_claim(tmp_path: Path) -> None:
+def test_waiter_disconnects__the_lease_passes_to_the_next_waiter(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             one, two = (node.service for node in made.nodes.values())
@@ -242,7 +242,7 @@ def test_client_that_has_gone__does_not_keep_the_claim(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_value_about_to_end__one_loads_it_and_nobody_waits(tmp_path: Path) -> None:
+def test_value_about_to_expire__one_client_refreshes_it_and_none_waits(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             one, two = (node.service for node in made.nodes.values())
@@ -251,19 +251,19 @@ def test_value_about_to_end__one_loads_it_and_nobody_waits(tmp_path: Path) -> No
                 await one.write(key, PUT, b"old", ttl_ms=MINUTE_MS)
                 fresh = await claim(two, key, stale_ms=MINUTE_MS // 2)
                 assert (fresh.value, fresh.claim) == (b"old", 0)
-                answers = await asyncio.gather(
+                results = await asyncio.gather(
                     *(claim((one, two)[n % 2], key, stale_ms=MINUTE_MS) for n in range(50))
                 )
-                assert {(a.status, a.value) for a in answers} == {(200, b"old")}
-                assert all(0 < a.ttl_left_ms <= MINUTE_MS for a in answers)
-                (number,) = (a.claim for a in answers if a.claim)
+                assert {(a.status, a.value) for a in results} == {(200, b"old")}
+                assert all(0 < a.ttl_left_ms <= MINUTE_MS for a in results)
+                (number,) = (a.claim for a in results if a.claim)
                 assert (await one.write(key, PUT, b"new", claim=number)).status == 200
                 assert (await claim(two, key, stale_ms=MINUTE_MS)).value == b"new"
 
     asyncio.run(main())
 
 
-def test_home_restarts__its_claims_have_ended_and_whoever_waited_gets_a_later_one(
+def test_home_restarts__its_leases_are_revoked_and_the_waiter_gets_a_new_one(
     tmp_path: Path,
 ) -> None:
     async def main() -> None:
@@ -275,7 +275,7 @@ def test_home_restarts__its_claims_have_ended_and_whoever_waited_gets_a_later_on
             await until(lambda: waiting(made) == 1)
             await made.nodes["cache-1"].service.hand_over()
             second = await waits
-            assert second.claim > first.claim, "the stand-in gives claims, too"
+            assert second.claim > first.claim, "the successor grants load leases too"
             assert (await two.write(key, PUT, b"old", claim=first.claim)).status == 412
             await made.stop("cache-1")
             await made.start("cache-1")
@@ -288,7 +288,7 @@ def test_home_restarts__its_claims_have_ended_and_whoever_waited_gets_a_later_on
     asyncio.run(main())
 
 
-def test_home_of_an_older_release__load_and_do_not_store(tmp_path: Path) -> None:
+def test_legacy_home__returns_a_miss_without_a_lease(tmp_path: Path) -> None:
     async def main() -> None:
         made = Cluster(2, f"sqlite://{tmp_path}/memory.db")
         made.configs["cache-1"] = replace(made.configs["cache-1"], feature_level_max=2)
@@ -296,8 +296,8 @@ def test_home_of_an_older_release__load_and_do_not_store(tmp_path: Path) -> None
             await made.start(name)
         await made.ready()
         two = made.nodes["cache-2"].service
-        answer = await claim(two, made.key_at("cache-1"))
-        assert (answer.status, answer.claim) == (404, 0)
+        result = await claim(two, made.key_at("cache-1"))
+        assert (result.status, result.claim) == (404, 0)
         assert (await claim(two, made.key_at("cache-2"))).claim
         for name in list(made.nodes):
             await made.stop(name)
@@ -305,7 +305,7 @@ def test_home_of_an_older_release__load_and_do_not_store(tmp_path: Path) -> None
     asyncio.run(main())
 
 
-def test_too_many_claims_or_waiters__refused_and_the_read_still_answered(
+def test_too_many_leases_or_waiters__lease_is_denied_but_the_read_returns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "CACHE_LOAD_LEASES_MAX", 1)
@@ -317,21 +317,21 @@ def test_too_many_claims_or_waiters__refused_and_the_read_still_answered(
             key = made.key_at("cache-1")
             first = await claim(two, key)
             other = next(k for k in map(str, range(999)) if made.ring.home(k) == "cache-1")
-            answer = await claim(two, other)
-            assert (answer.status, answer.claim) == (404, 0)
-            assert "too many values are being loaded" in answer.message
+            result = await claim(two, other)
+            assert (result.status, result.claim) == (404, 0)
+            assert "too many values are being loaded" in result.message
             waits = asyncio.create_task(claim(two, key))
             await until(lambda: waiting(made) == 1)
-            answer = await claim(two, key)
-            assert (answer.status, answer.claim) == (404, 0)
-            assert "too many clients are waiting" in answer.message
+            result = await claim(two, key)
+            assert (result.status, result.claim) == (404, 0)
+            assert "too many clients are waiting" in result.message
             await two.write(key, DELETE, claim=first.claim)
             assert (await waits).claim
 
     asyncio.run(main())
 
 
-def test_counter_under_a_claim__counted_only_while_it_is_open(tmp_path: Path) -> None:
+def test_increment_under_a_lease__applies_only_while_the_lease_is_valid(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             one = made.nodes["cache-1"].service
@@ -342,7 +342,7 @@ def test_counter_under_a_claim__counted_only_while_it_is_open(tmp_path: Path) ->
     asyncio.run(main())
 
 
-def test_stand_in_that_serves_a_home_again__has_no_claim_from_the_first_time() -> None:
+def test_second_failover_of_a_home__revokes_the_leases_of_the_first() -> None:
     node = CacheNode(
         "b",
         "b1",
@@ -359,21 +359,21 @@ def test_stand_in_that_serves_a_home_again__has_no_claim_from_the_first_time() -
         assert isinstance(read, fx.ReadMemory)
         (read,) = node.step([fx.MemoryRead("k", read.txn, None)], now_ms)
         assert isinstance(read, fx.ReadMemory)
-        (answer,) = node.step([fx.MemoryRead("k", read.txn, None)], now_ms)
-        assert isinstance(answer, CacheResult)
-        return answer
+        (result,) = node.step([fx.MemoryRead("k", read.txn, None)], now_ms)
+        assert isinstance(result, CacheResult)
+        return result
 
     node.step([fx.SlotsTakenOver("a", "a1", {0: 100})], 5_001)
     first = claim_at(5_002)
     assert first.claim == 101
     node.step([fx.LinkUp("a", "a2", True), fx.SlotsTakenOver("a", "a2", {0: 200})], 5_003)
-    (answer,) = node.step([fx.Write(1, "k", PUT, b"old", claim=first.claim)], 5_004)
-    assert isinstance(answer, CacheResult)
-    assert (answer.status, answer.code) == (412, "claim_ended")
+    (result,) = node.step([fx.Write(1, "k", PUT, b"old", claim=first.claim)], 5_004)
+    assert isinstance(result, CacheResult)
+    assert (result.status, result.code) == (412, "claim_ended")
     assert claim_at(5_005).claim == 201
 
 
-def test_node_of_a_waiter_comes_back_with_an_older_release__is_sent_nothing_of_claims() -> None:
+def test_waiter_restarts_as_a_legacy_node__is_sent_no_load_lease_message() -> None:
     home = CacheNode(
         "a",
         "a1",
@@ -401,52 +401,52 @@ def test_node_of_a_waiter_comes_back_with_an_older_release__is_sent_nothing_of_c
     assert given.message.claim
     assert replies(second) == []
     (write,) = replies(fx.LinkUp("b", "b2", False), fx.Write(1, "k", PUT, b"v"))
-    assert isinstance(write, fx.WriteMemory), "and no word to the waiter"
+    assert isinstance(write, fx.WriteMemory), "and the waiter gets no reply"
 
 
-def delete_ends_no_claim(patch: pytest.MonkeyPatch) -> None:
+def delete_does_not_end_the_lease(patch: pytest.MonkeyPatch) -> None:
     written = LoadLeaseTable.on_write
 
-    def careless(self: LoadLeaseTable, entry: Entry) -> None:
+    def buggy(self: LoadLeaseTable, entry: Entry) -> None:
         if entry.txn is None or getattr(entry.txn.message, "op", None) != DELETE:
             written(self, entry)
 
-    patch.setattr(LoadLeaseTable, "on_write", careless)
+    patch.setattr(LoadLeaseTable, "on_write", buggy)
 
 
-def whoever_asks_gets_the_claim(patch: pytest.MonkeyPatch) -> None:
-    ask = LoadLeaseTable.acquire
+def every_requester_gets_the_lease(patch: pytest.MonkeyPatch) -> None:
+    acquire = LoadLeaseTable.acquire
 
-    def careless(self: LoadLeaseTable, entry: Entry, *args: Any) -> None:
+    def buggy(self: LoadLeaseTable, entry: Entry, *args: Any) -> None:
         if entry.load_lease is None:
-            ask(self, entry, *args)
+            acquire(self, entry, *args)
         else:
             self.reply(*args[:3], claim=entry.load_lease.number)
 
-    patch.setattr(LoadLeaseTable, "acquire", careless)
+    patch.setattr(LoadLeaseTable, "acquire", buggy)
 
 
-def claim_that_is_over_can_still_store(patch: pytest.MonkeyPatch) -> None:
+def ended_lease_can_still_store(patch: pytest.MonkeyPatch) -> None:
     end = LoadLeaseTable._end
 
-    def careless(self: LoadLeaseTable, claim: LoadLease) -> None:
+    def buggy(self: LoadLeaseTable, claim: LoadLease) -> None:
         end(self, claim)
         self._next_number = lambda key: claim.number
 
-    patch.setattr(LoadLeaseTable, "_end", careless)
+    patch.setattr(LoadLeaseTable, "_end", buggy)
 
 
-def who_waits_hears_nothing_of_a_write(patch: pytest.MonkeyPatch) -> None:
+def waiters_are_not_woken_by_a_write(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LoadLeaseTable, "_wake_to_reread", lambda self, claim, waiter: None)
 
 
 @pytest.mark.parametrize(
     "bug",
     [
-        delete_ends_no_claim,
-        whoever_asks_gets_the_claim,
-        claim_that_is_over_can_still_store,
-        who_waits_hears_nothing_of_a_write,
+        delete_does_not_end_the_lease,
+        every_requester_gets_the_lease,
+        ended_lease_can_still_store,
+        waiters_are_not_woken_by_a_write,
     ],
 )
 def test_planted_bug__found_by_the_simulation(bug: Any, monkeypatch: pytest.MonkeyPatch) -> None:

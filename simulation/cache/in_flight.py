@@ -10,14 +10,14 @@ from simulation.cache.memory import Operation
 from simulation.cache.near import Drop, Dropped
 
 
-class Letter(msgspec.Struct, frozen=True):
+class Packet(msgspec.Struct, frozen=True):
     source: int
     boot: str
     target: int
     message: CacheMessage
 
 
-class Work(msgspec.Struct, frozen=True):
+class StoreRequest(msgspec.Struct, frozen=True):
     """An operation in flight to the backing store. If `node` is -1, its result is discarded."""
 
     node: int
@@ -51,16 +51,16 @@ class AcquireReply(msgspec.Struct, frozen=True):
     predecessor: str
 
 
-class Start(msgspec.Struct, frozen=True):
+class Restart(msgspec.Struct, frozen=True):
     """The pending restart of a node that was killed."""
 
     node: int
 
 
-class Reach(msgspec.Struct, frozen=True):
+class StoreReconnect(msgspec.Struct, frozen=True):
     """The pending reconnection of a node that is cut off from the backing store."""
 
     node: int
 
 
-Thing = Letter | Work | AcquireRequest | Link | Drop | Dropped | Start | Reach
+Item = Packet | StoreRequest | AcquireRequest | Link | Drop | Dropped | Restart | StoreReconnect

@@ -63,13 +63,13 @@ def test_flushed__empty_and_writable_at_once(url: str) -> None:
     run_with_tampering(url, scenario)
 
 
-def test_bookkeeping_of_a_slot_evicted__its_values_are_missing_and_others_stay(url: str) -> None:
+def test_slot_record_evicted__its_values_are_missing_and_others_stay(url: str) -> None:
     async def scenario(memory: Memory, outside: RedisKeys | SqliteRows) -> None:
         numbers = await memory.acquire_slots("me", 1, [0, 1])
         for slot in (0, 1):
             await memory.write(slot, f"k{slot}", stored(numbers[slot] + 1, b"v"))
         outside.forget_slot(0)
-        assert await memory.read(0, "k0") is None, "it may be old: who could tell?"
+        assert await memory.read(0, "k0") is None, "the value could be stale"
         assert await memory.read(1, "k1") is not None
         assert await memory.write(0, "k0", stored(numbers[0] + 2, b"w")) is False
         assert await memory.read(0, "k0") == stored(numbers[0] + 2, b"w")
@@ -77,7 +77,7 @@ def test_bookkeeping_of_a_slot_evicted__its_values_are_missing_and_others_stay(u
     run_with_tampering(url, scenario)
 
 
-def test_older_copy__what_it_lacks_is_missing_and_never_the_value_before(url: str) -> None:
+def test_rollback__overwritten_key_is_missing_rather_than_stale(url: str) -> None:
     async def scenario(memory: Memory, outside: RedisKeys | SqliteRows) -> None:
         begin = (await memory.acquire_slots("me", 1, [0, 1]))[0]
         await memory.write(0, "k", stored(begin + 1, b"old"))
@@ -93,7 +93,7 @@ def test_older_copy__what_it_lacks_is_missing_and_never_the_value_before(url: st
     run_with_tampering(url, scenario)
 
 
-def test_copy_from_before_this_process__taken_back_not_left(url: str) -> None:
+def test_rollback_to_an_earlier_process__the_slot_is_renewed(url: str) -> None:
     async def scenario(memory: Memory, outside: RedisKeys | SqliteRows) -> None:
         begin = (await memory.acquire_slots("me", 1, [0]))[0]
         await memory.write(0, "k", stored(begin + 1, b"v"))
@@ -110,34 +110,36 @@ def test_copy_from_before_this_process__taken_back_not_left(url: str) -> None:
     run_with_tampering(url, scenario)
 
 
-def test_slot_forgotten_under_a_stand_in__not_taken_back(url: str) -> None:
+def test_slot_lost_during_a_failover__is_not_renewed(url: str) -> None:
     """The home may have returned and acquired the slot before the record was lost."""
 
     async def scenario(home: Memory, outside: RedisKeys | SqliteRows) -> None:
         begin = (await home.acquire_slots("home/1", 1, [0, 1]))[0]
         home.renounce()
-        stand_in = open_memory(url, "test")
-        await stand_in.start()
-        assert sorted(await stand_in.acquire_slots("other/1", 1, [0, 1], predecessor="home/1")) == [
+        successor = open_memory(url, "test")
+        await successor.start()
+        assert sorted(
+            await successor.acquire_slots("other/1", 1, [0, 1], predecessor="home/1")
+        ) == [
             0,
             1,
         ]
         outside.flush()
         for lost in (
-            stand_in.read(0, "k"),
-            stand_in.write(1, "l", stored(begin * 2, b"v")),
+            successor.read(0, "k"),
+            successor.write(1, "l", stored(begin * 2, b"v")),
             home.read(0, "k"),
             home.fence(1, "l", begin * 2),
         ):
             with pytest.raises(OwnershipLost):
                 await lost
-        assert await stand_in.acquire_slots("other/1", 1, [0, 1], predecessor="home/1") == {}
-        await stand_in.stop()
+        assert await successor.acquire_slots("other/1", 1, [0, 1], predecessor="home/1") == {}
+        await successor.stop()
 
     run_with_tampering(url, scenario)
 
 
-def test_flushed_while_no_home_runs__versions_go_on_rising(url: str) -> None:
+def test_flushed_while_no_home_runs__versions_keep_rising(url: str) -> None:
     async def main() -> None:
         begun = []
         for owner in ("first", "second"):
@@ -154,7 +156,7 @@ def test_flushed_while_no_home_runs__versions_go_on_rising(url: str) -> None:
     asyncio.run(main())
 
 
-def test_flushed_under_two_nodes__empty_and_going_on_with_one_line_in_the_log(
+def test_flushed_under_two_nodes__both_keep_serving_and_log_once(
     url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -178,9 +180,9 @@ def test_flushed_under_two_nodes__empty_and_going_on_with_one_line_in_the_log(
             assert missing.status == 404
             refused = await two.write(key, PUT, b"x", if_match=(1,))
             assert refused.status == 412
-            answer = await two.write(key, PUT, b"w")
-            assert answer.status in (200, 201)
-            assert answer.version > before[key]
+            result = await two.write(key, PUT, b"w")
+            assert result.status in (200, 201)
+            assert result.version > before[key]
             assert (await one.read(key)).value == b"w"
         assert one.memory.losses_detected + two.memory.losses_detected >= 2
         for name in list(made.nodes):
@@ -192,7 +194,7 @@ def test_flushed_under_two_nodes__empty_and_going_on_with_one_line_in_the_log(
     assert len(lines) == 2, "one for each node"
 
 
-def test_slot_forgotten_before_a_planned_stop__the_stand_in_serves_it_all_the_same(
+def test_slot_lost_before_a_graceful_shutdown__the_successor_still_serves_it(
     url: str,
 ) -> None:
     async def main() -> None:

@@ -23,7 +23,7 @@ from dss.core.mesi.near import NearTracker
 from dss.core.mesi.ownership import OwnershipLease
 from dss.core.mesi.states import Phase, State
 from dss.core.mesi.takeover import TakeoverMonitor, WatchedHome
-from simulation.cache.orders import Scenario
+from simulation.cache.model import Scenario
 from simulation.cache.scenarios import LONG, QUICK
 from simulation.cache.search import search
 
@@ -31,75 +31,75 @@ SCENARIOS = {scenario.name: scenario for scenario in (*QUICK, *LONG)}
 
 
 @pytest.mark.parametrize("scenario", slow_after(2, QUICK), ids=lambda scenario: scenario.name)
-def test_every_order__copies_and_answers_are_right_and_all_ends(scenario: Scenario) -> None:
+def test_every_order__is_coherent_and_linearizable_and_terminates(scenario: Scenario) -> None:
     found = search(scenario)
     assert found.complete
     assert found.worlds > found.ends > 0
 
 
-def granted_before_main_memory_has_it(patch: pytest.MonkeyPatch) -> None:
+def write_granted_before_it_is_stored(patch: pytest.MonkeyPatch) -> None:
     write = Directory._write
 
-    def careless(self: Directory, entry: Entry, txn: Txn, now_ms: int) -> None:
+    def buggy(self: Directory, entry: Entry, txn: Txn, now_ms: int) -> None:
         write(self, entry, txn, now_ms)
         self._send_grant(entry, txn, State.I, txn.record, now_ms)
 
-    patch.setattr(Directory, "_write", careless)
+    patch.setattr(Directory, "_write", buggy)
 
 
 def invalidation_not_awaited(patch: pytest.MonkeyPatch) -> None:
-    ask = Directory._send_and_await
+    send_and_await = Directory._send_and_await
 
-    def careless(self: Directory, entry: Entry, txn: Txn, messages: Any, now_ms: int) -> None:
+    def buggy(self: Directory, entry: Entry, txn: Txn, messages: Any, now_ms: int) -> None:
         if entry.phase is Phase.INVALIDATING:
             for peer, message in messages.items():
                 self._send(peer, message)
             messages = {}
-        ask(self, entry, txn, messages, now_ms)
+        send_and_await(self, entry, txn, messages, now_ms)
 
-    patch.setattr(Directory, "_send_and_await", careless)
+    patch.setattr(Directory, "_send_and_await", buggy)
 
 
-def claim_survives_a_delete(patch: pytest.MonkeyPatch) -> None:
+def load_lease_survives_a_delete(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LoadLeaseTable, "on_write", lambda self, entry: None)
 
 
 def invalidated_copy_stays(patch: pytest.MonkeyPatch) -> None:
     """Patch the transition table, because it holds a reference to the original method."""
 
-    def careless(self: Agent, line: Any, message: Invalidate, now_ms: int) -> None:
-        answer = agent.InvalidateAck(line.key, self.epoch, message.home_boot, message.txn)
-        self._send(self._home_of(line.key), answer)
+    def buggy(self: Agent, line: Any, message: Invalidate, now_ms: int) -> None:
+        ack = agent.InvalidateAck(line.key, self.epoch, message.home_boot, message.txn)
+        self._send(self._home_of(line.key), ack)
 
-    patch.setitem(agent.TABLE, (State.S, Invalidate), careless)
+    patch.setitem(agent.TABLE, (State.S, Invalidate), buggy)
 
 
-def request_that_comes_twice_is_done_twice(patch: pytest.MonkeyPatch) -> None:
+def duplicate_request_is_executed_twice(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(DedupWindow, "is_new", lambda self, request, floor: True)
 
 
-def lease_counts_from_the_answer(patch: pytest.MonkeyPatch) -> None:
+def lease_counts_from_the_response(patch: pytest.MonkeyPatch) -> None:
     extend = Leases.extend
     patch.setattr(
         Leases, "extend", lambda self, home, sent_ms, now_ms: extend(self, home, now_ms, now_ms)
     )
 
 
-def unknown_write_is_taken_for_undone(patch: pytest.MonkeyPatch) -> None:
-    def careless(self: Directory, entry: Entry, txn: Txn, event: Any, *args: Any) -> None:
+def unknown_write_is_treated_as_not_applied(patch: pytest.MonkeyPatch) -> None:
+    def buggy(self: Directory, entry: Entry, txn: Txn, event: Any, *args: Any) -> None:
         self._finish_not_applied(entry, txn, event, args[-1])
 
-    patch.setitem(directory.TABLE, (Phase.WRITING, directory.MemoryFailed), careless)
+    patch.setitem(directory.TABLE, (Phase.WRITING, directory.MemoryFailed), buggy)
 
 
 def restarted_home_serves_at_once(patch: pytest.MonkeyPatch) -> None:
     made = Directory.__init__
 
-    def careless(self: Directory, *args: Any, **named: Any) -> None:
+    def buggy(self: Directory, *args: Any, **named: Any) -> None:
         made(self, *args, **named)
         self.serving_from_ms = named["started_ms"]
 
-    patch.setattr(Directory, "__init__", careless)
+    patch.setattr(Directory, "__init__", buggy)
 
 
 def write_does_not_wait_for_clients(patch: pytest.MonkeyPatch) -> None:
@@ -109,78 +109,78 @@ def write_does_not_wait_for_clients(patch: pytest.MonkeyPatch) -> None:
 def restarted_home_does_not_wait_for_clients(patch: pytest.MonkeyPatch) -> None:
     defer = NearTracker.defer
 
-    def careless(self: NearTracker, event: Any, now_ms: int) -> bool:
+    def buggy(self: NearTracker, event: Any, now_ms: int) -> bool:
         return type(event) is not LinkUp and defer(self, event, now_ms)
 
-    patch.setattr(NearTracker, "defer", careless)
+    patch.setattr(NearTracker, "defer", buggy)
 
 
-def heir_does_not_wait(patch: pytest.MonkeyPatch) -> None:
+def successor_does_not_wait(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(takeover, "with_margin_ms", lambda lease_ms: 0)
 
 
-def heir_does_not_wait_for_readers(patch: pytest.MonkeyPatch) -> None:
+def successor_does_not_wait_for_readers(patch: pytest.MonkeyPatch) -> None:
     waits = TakeoverMonitor._safe_at_ms
 
-    def careless(self: TakeoverMonitor, home: WatchedHome) -> int:
+    def buggy(self: TakeoverMonitor, home: WatchedHome) -> int:
         home.readers.clear()
         return waits(self, home)
 
-    patch.setattr(TakeoverMonitor, "_safe_at_ms", careless)
+    patch.setattr(TakeoverMonitor, "_safe_at_ms", buggy)
 
 
-def heir_forgets_whom_it_replaces(patch: pytest.MonkeyPatch) -> None:
+def successor_forgets_its_takeover(patch: pytest.MonkeyPatch) -> None:
     """Make the successor forget its takeover when the home's next process connects."""
     on_link_up = TakeoverMonitor.on_link_up
 
-    def careless(self: TakeoverMonitor, event: LinkUp, now_ms: int) -> None:
+    def buggy(self: TakeoverMonitor, event: LinkUp, now_ms: int) -> None:
         self._begun.pop(event.peer, None)
         on_link_up(self, event, now_ms)
 
-    patch.setattr(TakeoverMonitor, "on_link_up", careless)
+    patch.setattr(TakeoverMonitor, "on_link_up", buggy)
 
 
-def home_trusts_for_ever(patch: pytest.MonkeyPatch) -> None:
-    count = OwnershipLease._recompute
+def ownership_lease_never_expires(patch: pytest.MonkeyPatch) -> None:
+    recompute = OwnershipLease._recompute
 
-    def careless(self: OwnershipLease, now_ms: int) -> None:
-        count(self, now_ms)
+    def buggy(self: OwnershipLease, now_ms: int) -> None:
+        recompute(self, now_ms)
         self._agent.on_ownership_lease(FOREVER_MS, now_ms)
 
-    patch.setattr(OwnershipLease, "_recompute", careless)
+    patch.setattr(OwnershipLease, "_recompute", buggy)
     patch.setattr(OwnershipLease, "expire_if_due", lambda self, now_ms: None)
 
 
-def node_vouches_while_it_takes_over(patch: pytest.MonkeyPatch) -> None:
-    def careless(
+def successor_confirms_ownership_during_takeover(patch: pytest.MonkeyPatch) -> None:
+    def buggy(
         self: TakeoverMonitor, peer: str, boot: str, message: OwnershipCheck, now_ms: int
     ) -> None:
         self._out.append(Send(peer, OwnershipAck(self._epoch, boot, message.sent_ms)))
 
-    patch.setattr(TakeoverMonitor, "on_ownership_check", careless)
+    patch.setattr(TakeoverMonitor, "on_ownership_check", buggy)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "scenario"),
     [
-        (granted_before_main_memory_has_it, "reads, writes and a delete"),
+        (write_granted_before_it_is_stored, "reads, writes and a delete"),
         (invalidation_not_awaited, "reads, writes and a delete"),
-        (claim_survives_a_delete, "claims"),
+        (load_lease_survives_a_delete, "load leases"),
         (invalidated_copy_stays, "conditions"),
-        (request_that_comes_twice_is_done_twice, "a message comes twice"),
-        (request_that_comes_twice_is_done_twice, "a take-over doubles a message"),
-        (unknown_write_is_taken_for_undone, "main memory fails"),
-        (lease_counts_from_the_answer, "leases end"),
+        (duplicate_request_is_executed_twice, "a message is duplicated"),
+        (duplicate_request_is_executed_twice, "a takeover duplicates a message"),
+        (unknown_write_is_treated_as_not_applied, "the store fails"),
+        (lease_counts_from_the_response, "leases expire"),
         (restarted_home_serves_at_once, "the home restarts"),
         (write_does_not_wait_for_clients, "a client has a copy"),
-        (write_does_not_wait_for_clients, "a client of the home has one"),
+        (write_does_not_wait_for_clients, "a client of the home has a copy"),
         (restarted_home_does_not_wait_for_clients, "a client has a copy, and the home restarts"),
-        (heir_does_not_wait, "the home is cut off"),
-        (heir_does_not_wait_for_readers, "the home is cut off and has a new reader"),
-        (heir_forgets_whom_it_replaces, "the home is killed and comes back"),
-        (home_trusts_for_ever, "the home is cut off"),
-        (node_vouches_while_it_takes_over, "the home is cut off and has a link again"),
+        (successor_does_not_wait, "the home is cut off"),
+        (successor_does_not_wait_for_readers, "the home is cut off and has a new reader"),
+        (successor_forgets_its_takeover, "the home is killed and comes back"),
+        (ownership_lease_never_expires, "the home is cut off"),
+        (successor_confirms_ownership_during_takeover, "the home is cut off and has a link again"),
     ],
 )
 def test_broken_core__found(
