@@ -74,7 +74,7 @@ class RedisServer:
                 async with asyncio.timeout(self._timeout_s / (len(self._sentinels) + 1)):
                     found = await self._query_sentinel(*sentinel)
             except (RedisError, OSError, TimeoutError) as error:
-                reason = f"{sentinel[0]}:{sentinel[1]}: {error or 'timed out'}"
+                reason = f"{sentinel[0]}:{sentinel[1]}: {str(error) or 'timed out'}"
                 continue
             if found is not None:
                 self._sentinels.remove(sentinel)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import socket
 import subprocess
 from contextlib import ExitStack
 from functools import partialmethod
@@ -14,10 +15,11 @@ import redis
 from free_ports import free_port
 from memory_servers import redis_server, run_with_memory, sentinel
 from redis.asyncio import SSLConnection
-from waiting import until
+from waiting import run, until
 
 from dss.memory import StoreChanged, open_memory, update_credentials
 from dss.memory.ports import Memory, MemoryUnavailable, Stored
+from dss.memory.redis_server import RedisServer
 from dss.topology.memory_url import Credentials, RedisPlace, parse_memory_url
 
 NAME = "redis.example"
@@ -140,6 +142,14 @@ def test_sentinel__the_master_is_found_before_and_after_a_failover(tmp_path: Pat
                 await acquire_slot(memory)
 
         run_with_memory(f"redis+sentinel://127.0.0.1:{port}/other", unknown)
+
+
+def test_sentinel_does_not_reply__the_error_reports_a_timeout() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        port = silent.getsockname()[1]
+        server = RedisServer(*parse_memory_url(f"redis+sentinel://127.0.0.1:{port}/main"), 0.2)
+        with pytest.raises(redis.RedisError, match=f"127.0.0.1:{port}: timed out"):
+            run(server.connect())
 
 
 def failed_over(sentinel_client: redis.Redis) -> bool:
