@@ -151,7 +151,10 @@ _WRITES: Final = (fx.WriteMemory, fx.DeleteMemory)
 Delivery = tuple[int, fx.Event, int]
 """An event to deliver without delay: (node, event, version acknowledged by the store)."""
 Step = tuple[str, int | None]
-"""One step of a trace: its description, and its subject (an item id, -1 - node, or None)."""
+"""One step of a trace: its description and its subject.
+
+The subject is an item's id (0 or more), a node (-1 for node 0, -2 for node 1, ...) or None.
+"""
 
 
 def home_of(key: str) -> str:

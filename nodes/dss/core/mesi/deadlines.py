@@ -1,7 +1,8 @@
 """A timer queue that finds the expired items without scanning the others.
 
 Deadlines are rounded up to buckets of `STEP_MS`, and only the buckets are kept in a heap. Adding
-and removing an item therefore take constant time, and a removed item leaves no tombstone.
+and removing an item therefore cost the same however many items there are, and a removed item leaves
+no tombstone.
 """
 
 from __future__ import annotations

@@ -29,8 +29,7 @@ Safety does not depend on these messages arriving. During a handover no values a
 backing store checks the slot's owner in every operation. A request that reaches the wrong node is
 refused without effect, and is retried.
 
-If a legacy node is connected or the handover times out, H keeps serving until it exits, and no
-successor is appointed.
+If a legacy node is connected or the handover times out, H simply keeps serving until it exits.
 """
 
 from __future__ import annotations
