@@ -1,9 +1,11 @@
-"""Partitions that move between queue nodes while all else breaks: the services themselves, on the
-simulated net, disks and clocks. `python -m simulation --moving` runs seeds.
+"""The simulation of partition moves between queue nodes, under faults.
 
-* `loop.py`: an asyncio event loop in simulated time, for each process one
-* `ports.py`: what the services of a node use: consensus, and the links
-* `lock_nodes.py`: the cluster's metadata, which every lock node knows a little later
-* `node.py`: a queue node
-* `world.py`: one seed: partitions in use, nodes added, removed, wiped and replaced meanwhile
+It runs the real services on the simulated network, disks and clocks. Run seeds with `python -m
+simulation --moving`.
+
+* `loop.py`: an asyncio event loop in simulated time, one per process.
+* `ports.py`: the simulated consensus and transport that the services use.
+* `lock_nodes.py`: the cluster metadata, served by lagging lock nodes.
+* `node.py`: a simulated queue node.
+* `world.py`: one run, in which nodes are added, removed, wiped and replaced under load.
 """

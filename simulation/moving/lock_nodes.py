@@ -1,6 +1,6 @@
-"""The cluster's metadata in the simulation: one log, which each lock node applies a little later.
+"""Simulated cluster metadata: one shared history, which each lock node sees with a random lag.
 
-Consensus among the lock nodes is proved elsewhere (raftsim.py): here they agree, and lag.
+Consensus among the lock nodes is tested elsewhere (raftsim.py). Here they always agree.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 NAMES: Final = ("lock-1", "lock-2", "lock-3")
 NEWS_EVERY_MS: Final = 100.0
 NO_LEADER: Final = 0.05
-"""How often a change finds no leader among them."""
+"""The probability that a metadata change fails because the lock nodes have no leader."""
 
 Reply = Callable[[int, bytes], None]
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class LockNodes:
-    """See the module. Also the consensus that `QueueNodes` uses for group 0."""
+    """Serves metadata calls for all lock nodes, and acts as the `Consensus` of `QueueNodes`."""
 
     def __init__(self, sim: Moving, config: NodeConfig, first: list[str]) -> None:
         self._sim = sim
@@ -44,7 +44,7 @@ class LockNodes:
         self.meta.set_level(0, 0, FEATURE_LEVEL)
         self._states = [(0, self.meta.snapshot())]
         self._applied = dict.fromkeys(NAMES, 0)
-        """How far each of them is, as a place in `_states`."""
+        """For each lock node, the index in `_states` of the newest state that it has applied."""
 
     def asked(self, name: str, peer: Peer, method: str, body: bytes, reply: Reply) -> None:
         if method == REGISTER:

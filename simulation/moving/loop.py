@@ -1,4 +1,4 @@
-"""An asyncio event loop in simulated time: it ends with its process, and rests while that does."""
+"""An asyncio event loop in simulated time, which pauses and dies with its simulated process."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ from contextvars import Context
 from typing import Any, cast
 
 Later = Callable[[float, Callable[[], None]], None]
-"""later(delay_ms, action): in this life of the process only, and not while it is paused."""
+"""A scheduler, called as later(delay_ms, action). The action is held back while the process is
+paused, and dropped if the process restarts.
+"""
 
 
 class SimLoop:
-    """What tasks, futures and time limits need of an event loop, and no more.
+    """The minimal event loop that asyncio's tasks, futures and timeouts need.
 
     Args:
-        now_ms: simulated time.
+        now_ms: returns the simulated time.
     """
 
     def __init__(self, now_ms: Callable[[], float], later: Later) -> None:
@@ -56,7 +58,7 @@ class SimLoop:
         return handle
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """It is looked at when its time comes."""
+        """Do nothing. A cancelled timer is skipped when it becomes due."""
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self._itself)
@@ -65,14 +67,14 @@ class SimLoop:
         self, coro: Coroutine[Any, Any, Any], *, name: str | None = None, context: Any = None
     ) -> asyncio.Task[Any]:
         task = asyncio.Task(coro, loop=self._itself, name=name, context=context)
-        task._log_destroy_pending = False  # type: ignore[attr-defined]  # a process may die
+        task._log_destroy_pending = False  # type: ignore[attr-defined]  # crashes leave tasks
         return task
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         self.failure = self.failure or context.get("exception") or RuntimeError(context["message"])
 
     def run(self, action: Callable[[], object]) -> None:
-        """Call `action` as one of the loop's own callbacks."""
+        """Run `action` with this loop set as the running loop, and raise any recorded failure."""
         before = asyncio._get_running_loop()
         asyncio._set_running_loop(self._itself)
         try:

@@ -1,4 +1,4 @@
-"""A queue node in the simulation: the product's own services decide which partitions it has."""
+"""A simulated queue node, whose replicas are managed by the real metadata and move services."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 
 
 class _Partitions(Partitions):
-    """The users of the simulated groups make their queues themselves."""
+    """`Partitions` without reconciliation, because the workload configures its queues directly."""
 
     def _repair(self, partition: int) -> None:
-        """There is no registry."""
+        """Do nothing, because the simulation has no queue registry."""
 
 
 class QueueNode(SimNode):
-    """See the module."""
+    """A simulated node that runs the real `MetadataView`, `Partitions` and `Moves`."""
 
     sim: Moving
     loop: SimLoop
@@ -44,7 +44,7 @@ class QueueNode(SimNode):
         def later(delay_ms: float, action: Callable[[], None]) -> None:
             if (
                 self.generation == generation
-            ):  # what is left of a dead process begins nothing in the next one
+            ):  # Tasks of a crashed process must not run after the restart.
                 self.later(delay_ms, action)
 
         self.loop = SimLoop(lambda: self.sim.world.now, later)
@@ -67,7 +67,7 @@ class QueueNode(SimNode):
         self.loop.run(lambda: self.loop.create_task(serve()))
 
     def on_loop(self, action: Callable[[], None]) -> None:
-        """Something comes in for the services."""
+        """Run `action` on this node's event loop, as the handler of an incoming event."""
         self.run_now(lambda: self.loop.run(action))
 
     def asked(
@@ -81,7 +81,7 @@ class QueueNode(SimNode):
 
         self.on_loop(lambda: answer_call(self.transport.handlers, peer, method, body, answer))
 
-    # --- what becomes of its groups ---
+    # --- invariants on group lifecycles ---
 
     def founds(self, group: int, configuration: Configuration) -> None:
         self.sim.invariants[group].bootstrapping(self.incarnation)
@@ -90,7 +90,7 @@ class QueueNode(SimNode):
             self._violates(f"founds group {group} again")
 
     def _violates(self, what: str) -> None:
-        """The services would take an exception for a passing failure."""
+        """Record a violation on the event loop. The services would swallow a raised exception."""
         self.loop.failure = AssertionError(f"{self.node_id} {what}")
 
     def has_begun(self, group: int) -> None:

@@ -1,4 +1,4 @@
-"""What a queue node's services use, over the simulated process: consensus and the links."""
+"""Simulated implementations of the consensus and transport ports that the queue services use."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class SimConsensus(GroupViews):
-    """Implements engine.ports.Consensus, as far as partitions that move need it."""
+    """The subset of engine.ports.Consensus that partition moves need."""
 
     stopped = False
 
@@ -104,7 +104,7 @@ class SimConsensus(GroupViews):
 
 
 class Caller(Protocol):
-    """The process whose links these are."""
+    """The simulated process that owns a `SimTransport`."""
 
     node_id: str
     generation: int
@@ -122,9 +122,10 @@ class Caller(Protocol):
 
 
 class SimTransport:
-    """Implements transport.ports.Transport for calls; Raft's messages go their own way.
+    """The calls of transport.ports.Transport, simulated. Raft messages use a separate path.
 
-    A call arrives, and its answer, unless the link is cut then; each in its own time.
+    A request and its response each have a random delay. Either is lost if the link is cut when it
+    would arrive.
     """
 
     def __init__(self, node: Caller) -> None:
@@ -135,25 +136,25 @@ class SimTransport:
         raise AssertionError("services make calls")
 
     def flush(self) -> None:
-        """Nothing is buffered."""
+        """Do nothing, because messages are not buffered."""
 
     def cast(self, node_id: str, method: str, body: bytes) -> None:
-        """Nobody here needs any."""
+        """Drop the message. The simulated services need no one-way messages."""
 
     def on_call(self, method: str, handler: CallHandler) -> None:
         self.handlers[method] = handler
 
     def on_cast(self, method: str, handler: Callable[[Peer, bytes], None]) -> None:
-        """Nobody here needs any."""
+        """Ignore the handler, because one-way messages are never delivered."""
 
     def on_link(self, listener: Callable[[str, bool, str], None]) -> None:
-        """Who waits for a link looks again by itself."""
+        """Ignore the listener. The services also retry on timers, so they need no link events."""
 
     def reconnect_as(self, boot_id: str, cache_list: CacheList | None = None) -> None:
         raise AssertionError("cache nodes do that")
 
     def learn(self, nodes: Iterable[NodeSpec]) -> None:
-        """All are linked."""
+        """Do nothing, because all simulated nodes already know each other."""
 
     def links(self) -> dict[str, dict[str, Any]]:
         return {}
@@ -200,7 +201,7 @@ def answer_call(
     body: bytes,
     reply: Callable[[int, bytes], None],
 ) -> None:
-    """As the links do."""
+    """Run the handler for `method`, and reply with any DssError, as the real transport does."""
     handler = handlers.get(method)
     try:
         if handler is None:

@@ -1,4 +1,4 @@
-"""One seed of partitions that move: queues in use, faults, and somebody who changes the nodes."""
+"""One simulation run of partition moves: a queue workload, faults, and changes of queue nodes."""
 
 from __future__ import annotations
 
@@ -33,12 +33,15 @@ KINDS: Final = (
     "transfer", "stop", "fight", "slow_disk", "clock_jump",
 )  # fmt: skip
 FIRST: Final = 3
-"""So many queue nodes carry partitions at first."""
+"""The number of queue nodes in the initial partition table."""
 
 
 def _long_way_back(plan: Plan) -> None:
-    """Who comes back to a group gets its whole log, an entry at a time, and is cut off meanwhile.
-    With one copy, that log says for a while that it is the only voter."""
+    """Configure `plan` so that a rejoining node replays its log slowly, amid network partitions.
+
+    With a replication factor of 1, old entries of that log temporarily list the node as the only
+    voter.
+    """
     plan.workloads = ("queues",) * 2
     plan.settings = msgspec.structs.replace(
         plan.settings, max_append_bytes=1, max_inflight=1, log_tail_entries=1_000
@@ -53,7 +56,10 @@ def _long_way_back(plan: Plan) -> None:
 
 
 class Moving(Simulation):
-    """See the module. Whoever is `absent` has lost its disk, and is to be let in again."""
+    """A simulation in which queue nodes are added, removed and replaced under faults.
+
+    A node marked `absent` has lost its disk and is waiting to be replaced.
+    """
 
     first_gid = FIRST_PARTITION_GROUP
     node_kind = QueueNode
@@ -73,9 +79,9 @@ class Moving(Simulation):
         super().__init__(seed, seconds=seconds, plan=plan)
         self.upgrades.scenario = NEW
         self.founded: dict[int, Configuration] = {}
-        """The members with which each group was founded."""
+        """The members with which each group was bootstrapped."""
         self.members_at: dict[int, tuple[int, Configuration]] = {}
-        """The newest entry that was seen committed, and the members as of it."""
+        """For each group, the newest index seen committed, and the members at that index."""
         self.lock_nodes = LockNodes(self, self.config_of("lock-1"), list(self.nodes)[:FIRST])
         self.operator = Operator(self)
         self.chaos.members = self.operator
@@ -91,11 +97,11 @@ class Moving(Simulation):
         )  # fmt: skip
 
     def note_members(self, gid: int, index: int, members: Configuration) -> None:
-        """The entry `index` of a group is committed: who belonged to it then."""
+        """Record the members of a group at the committed entry `index`."""
         if index > self.members_at.get(gid, (0,))[0]:
             self.members_at[gid] = index, members
 
-    # --- the links ---
+    # --- the network ---
 
     def peer_of(self, one: str, other: str) -> Peer | None:
         if other in NAMES:
@@ -106,7 +112,7 @@ class Moving(Simulation):
         return Peer(other, node.incarnation, str(node.generation), node.supported_level)
 
     def travels(self, sender: str, receiver: str, action: Callable[[], None]) -> None:
-        """A part of a call, unless the link is cut when it would arrive."""
+        """Deliver a request or response after a random delay, unless the link is cut by then."""
         faults = self.net.faults
         delay_ms = faults.delay_ms_min + self.chaos.rng.expovariate(1.0) * faults.delay_ms_mean
 
@@ -126,18 +132,17 @@ class Moving(Simulation):
             assert isinstance(node, QueueNode)
             node.asked(peer, method, body, reply)
 
-    # --- the verdict ---
+    # --- final checks ---
 
     def wanted(self, gid: int) -> list[str]:
         return self.lock_nodes.meta.table[group_partition(GroupId(gid))].nodes
 
     def replicas(self, gid: int) -> list[SimNode]:
-        """Who should have a copy."""
+        """Return the nodes to which the partition table assigns the group."""
         return [self.nodes[name] for name in self.wanted(gid)]
 
     def is_settled(self, gid: int) -> bool:
-        """Exactly those that the table names vote, with the disks that they have now, and that is
-        committed."""
+        """Return True if the committed voters match the table, including their incarnations."""
         row = self.lock_nodes.meta.table[group_partition(GroupId(gid))].replicas
         wanted = [Member(replica.node_id, replica.incarnation) for replica in row]
         for leader in self.leaders(gid):
@@ -148,13 +153,16 @@ class Moving(Simulation):
         return False
 
     def _quiet(self) -> bool:
-        """Whoever has lost its disk is in again, too."""
+        """Return True if the workloads are drained and every node that lost its disk is back."""
         back = len(self.members()) == len(self.nodes)
         return back and all(each.quiet() for each in self.workloads.values())
 
     def _has_converged(self) -> bool:
-        """One leader; exactly those that the table names vote and have everything; the others
-        have given it up."""
+        """Return True if every group has one leader and matches the table.
+
+        The assigned nodes must be the only voters and be fully caught up. All other nodes must have
+        deleted their replicas.
+        """
         if not self.lock_nodes.meta.table or not all(node.alive for node in self.nodes.values()):
             return False
         for gid in self.workloads:
@@ -185,7 +193,7 @@ class Moving(Simulation):
 
 
 class Operator(MemberChanges):
-    """Adds, removes and replaces queue nodes, through the lock nodes, whatever else happens."""
+    """A simulated administrator that adds, removes and replaces queue nodes during faults."""
 
     def __init__(self, sim: Moving) -> None:
         super().__init__(sim.chaos)
@@ -214,7 +222,7 @@ class Operator(MemberChanges):
         return False
 
     def may_lose(self, node: SimNode) -> bool:
-        """One at a time, also while partitions move: beyond that nothing is promised."""
+        """Return True if a disk may be wiped now. DSS tolerates only one lost disk at a time."""
         return self.sim.copies > 1 and not self.endangered
 
     async def _work(self) -> None:

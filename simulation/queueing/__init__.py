@@ -1,6 +1,7 @@
-"""The workload of queues in the simulation, in reading order.
+"""The queue workload of the simulation.
 
-* `load.py`: the partition's users and what they are promised;
-* `users.py`: what producers, consumers, an operator and a keeper of dead letters do;
-* `account.py`, `book.py`: an own account of every message, kept in the order of the log.
+* `load.py`: runs the simulated users, and checks the guarantees that they can observe.
+* `users.py`: the simulated producers, consumers and administrators.
+* `model.py`: a reference model that predicts the result of every command, in log order.
+* `queue_model.py`: the reference model's state for one queue.
 """

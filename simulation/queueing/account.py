@@ -1,8 +1,8 @@
-"""What a partition owes its users: the one right answer to every command, in the order of the log.
+"""A reference model of a partition, which predicts the result of every command in log order.
 
-It sees every command once and knows who gets which message, as which delivery and try, which
-receipts are good, what is a dead letter and why, what a repeated send adds. What must not live
-here: how commands get into the log (load.py), one queue's messages (book.py).
+The model sees each committed command once. It predicts which messages a receive gets, with their
+delivery and attempt counts; which receipts are stale; which messages are dead-lettered, and why;
+and which sends are duplicates. Each queue's state is in queue_model.py.
 """
 
 from __future__ import annotations
@@ -48,27 +48,27 @@ Settling = Ack | Nack | Fail | Reject | Release | Extend
 
 
 class Account:
-    """Implements witness.EntryChecks. A wrong answer is an AssertionError."""
+    """Checks every result against the model, raising AssertionError. Implements witness.EntryChecks."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
         self.books: dict[str, Book] = {}
         self.acked: dict[int, bytes] = {}
         self.given_up: dict[int, bytes] = {}
-        """What lapsed, was withdrawn or purged, and dropped dead letters."""
+        """The bodies of expired, withdrawn and purged messages, and of dropped dead letters."""
         self._level = BASE_LEVEL
         self._newest = 0
         self._token = 0
         self._now_ms = 0
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """Nothing: leases end by log time, which stood still."""
+        """Do nothing. Leases end by log time, which stands still without a leader."""
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
         self._level = level
 
     def kept(self) -> int:
-        """Messages that somebody must still take."""
+        """Return the number of messages in all queues, excluding dead letters."""
         return sum(len(book.kept) for book in self.books.values())
 
     def applied(
@@ -117,7 +117,7 @@ class Account:
     def _returns(
         self, book: Book, sequence: int, cause: str, delay_ms: int = 0, reason: str = ""
     ) -> None:
-        """Its lease or delay is over. Dead is only who has failed as often as it may."""
+        """End a message's lease or delay, and dead-letter it if it has no attempts left."""
         kept = book.kept[sequence]
         kept.failed += kept.leased
         kept.leased, kept.until_ms = False, 0
@@ -145,19 +145,19 @@ class Account:
             book.dead[sequence] = Dead(kept, self._now_ms, cause, reason)
 
     def _again(self, book: Book, sequence: int, kept: Kept) -> None:
-        """As a new message, but that its deliveries are counted on."""
+        """Add a message to `queue` as if it were new, but keep its delivery count."""
         new = Kept(kept.body, kept.key, deliveries=kept.deliveries, story=kept.story)
         new.priority = 0 if book.settings.ordered else kept.priority
         book.add(sequence, new, self._now_ms)
 
-    # --- what commands do ---
+    # --- command handlers ---
 
     def _configure(self, command: Configure) -> None:
         book = self.books.get(command.queue)
         if book is None:
             self.books[command.queue] = Book(command.queue, command.version, command.settings)
         elif command.version > book.version:
-            ordered = book.settings.ordered  # fixed when it was made
+            ordered = book.settings.ordered  # This setting is fixed at creation.
             settings = msgspec.structs.replace(command.settings, ordered=ordered)
             book.version, book.settings = command.version, settings
 
@@ -196,12 +196,13 @@ class Account:
         return SentPlanned(tuple(sequences), tuple(duplicates))
 
     def _receive(self, book: Book, command: Receive) -> list[Delivered]:
-        """The most urgent first, then the oldest, and none that somebody has."""
+        """Lease visible messages, highest priority first and then oldest first."""
         visibility_ms = command.visibility_ms or book.settings.visibility_ms
         given: list[Delivered] = []
         while len(given) < command.max and (sequence := book.first()) is not None:
             kept = book.kept[sequence]
-            if 0 < kept.expires_ms <= self._now_ms:  # given back in this entry: its key goes on
+            # Requeued in this entry, after its TTL passed. Expiring it unblocks its key.
+            if 0 < kept.expires_ms <= self._now_ms:
                 self._lapse(book, sequence)
                 continue
             kept.leased, kept.until_ms = True, self._now_ms + visibility_ms
@@ -222,7 +223,7 @@ class Account:
         return given
 
     def _settle(self, book: Book, command: Settling) -> Settled:
-        """Stale are the receipts of another delivery, and of what was settled before."""
+        """Settle deliveries. One is stale if its lease has ended or it is listed twice."""
         stale = []
         seen: dict[int, None] = {}
         for position, (sequence, delivery) in enumerate(command.deliveries):
@@ -276,7 +277,7 @@ class Account:
         return found, Counted(len(found), False, self._now_ms)
 
     def _redrive(self, book: Book, command: Redrive) -> Counted:
-        """Also what came to the queue by its death elsewhere, and waits there: it goes back."""
+        """Requeue dead letters, and return messages in a dead-letter queue to their origin."""
         letters, answer = self._letters(book, command)
         again = {sequence: letter.kept for sequence, letter in letters.items()}
         for sequence, kept in list(book.kept.items()):

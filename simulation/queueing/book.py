@@ -1,6 +1,6 @@
-"""What one queue of a partition owes its users, message by message, without heaps and counters.
+"""The reference model's state for one queue.
 
-What must not live here: commands and their answers (account.py).
+It uses linear scans instead of heaps and counters, so that it is easy to verify by reading.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from dss.core.queueing.commands import QueueSettings
 
 
 class Kept(msgspec.Struct):
-    """A message that is neither done nor dead.
+    """A message that is still in its queue.
 
     Attributes:
-        until_ms: it is leased or delayed until then; 0: neither.
-        failed: tries of it that ended by nack or with their lease. A release ends none.
-        not_before_ms: its sender's delay, which counts as soon as it is its turn.
-        story: the headers that it got when it died in another queue.
+        until_ms: the end of the message's lease or delay, or 0 if it has neither.
+        failed: the number of failed attempts. A release does not count.
+        not_before_ms: the end of the producer's delay, applied once the message is unblocked.
+        dead_headers: the headers that the message got when it moved to a dead-letter queue.
     """
 
     body: bytes
@@ -33,7 +33,7 @@ class Kept(msgspec.Struct):
 
 
 class Dead(msgspec.Struct, frozen=True):
-    """`since_ms`, `cause` and `reason` are not known of what died below the feature level."""
+    """A dead letter. `since_ms`, `cause` and `reason` are not recorded below feature level 3."""
 
     kept: Kept
     since_ms: int
@@ -42,7 +42,7 @@ class Dead(msgspec.Struct, frozen=True):
 
 
 class Book:
-    """One queue."""
+    """The messages, dead letters and dedup ids that one queue is expected to hold."""
 
     def __init__(self, name: str, version: int, settings: QueueSettings) -> None:
         self.name = name
@@ -51,9 +51,9 @@ class Book:
         self.kept: dict[int, Kept] = {}
         self.dead: dict[int, Dead] = {}
         self.ids: dict[str, tuple[int, int]] = {}
-        """dedup_id -> (sequence, when)."""
+        """dedup_id -> (sequence, log time of the send)."""
         self._turns: dict[str, int] = {}
-        """Of an ordered queue: whose turn it is of each key."""
+        """In an ordered queue, the sequence number of each key's first message."""
 
     def add(self, sequence: int, kept: Kept, now_ms: int) -> None:
         self.kept[sequence] = kept
@@ -63,7 +63,8 @@ class Book:
                 other = self.kept[first]
                 if other.leased or first < sequence:
                     return
-                # An earlier one came back: the other waits for it, then for its own delay.
+                # An earlier message was redriven. The current head waits for it, and then for the
+                # rest of its own delay.
                 other.not_before_ms, other.until_ms = other.until_ms or other.not_before_ms, 0
             self._turns[kept.key] = sequence
         self._begin(kept, now_ms)
@@ -72,7 +73,7 @@ class Book:
         kept.until_ms = kept.not_before_ms if kept.not_before_ms > now_ms else 0
 
     def take(self, sequence: int, now_ms: int) -> Kept:
-        """It is no message of this queue any more: the oldest one of its key is next."""
+        """Remove and return a message, and unblock the oldest remaining message of its key."""
         kept = self.kept.pop(sequence)
         if kept.key is not None and self._turns.get(kept.key) == sequence:
             others = [at for at, other in self.kept.items() if other.key == kept.key]
@@ -84,7 +85,7 @@ class Book:
         return kept
 
     def first(self) -> int | None:
-        """Whom a receive meets next: the most urgent, then the oldest."""
+        """Return the sequence number of the next message to deliver, or None if none is visible."""
         found = [
             (-kept.priority, sequence)
             for sequence, kept in self.kept.items()
@@ -93,7 +94,7 @@ class Book:
         return min(found)[1] if found and not self.settings.paused else None
 
     def next_event(self, now_ms: int) -> tuple[int, int] | None:
-        """(when, sequence) of the first lease, delay or life that is over by now."""
+        """Return (time, sequence) of the earliest lease, delay or TTL that ended by `now_ms`."""
         events = [
             (when, sequence)
             for sequence, kept in self.kept.items()
@@ -103,7 +104,7 @@ class Book:
 
 
 def lapses(kept: Kept) -> bool:
-    """Whether its next event is the end of its life."""
+    """Return True if the message's next timer is its TTL."""
     return not kept.leased and kept.expires_ms > 0 and _event_ms(kept) == kept.expires_ms
 
 

@@ -1,12 +1,12 @@
-"""The workload of queues: a partition under producers and consumers, and what they are promised.
+"""The queue workload: one partition under simulated producers and consumers.
 
-Beside the account in the order of the log (account.py), which knows the right answer to every
-command, the users compare what they were told:
+The reference model (model.py) checks the result of every command in log order. In addition, this
+module checks the guarantees that clients can observe:
 
-* a message whose send was acknowledged is acknowledged or a dead letter in the end, unless somebody
-  withdrew it or its life was over;
-* who asks after an ack was acknowledged does not get that message any more;
-* a send that is repeated with its `dedup_id` adds nothing.
+* A message whose send was confirmed is eventually acknowledged or dead-lettered, unless it was
+  withdrawn or its TTL expired.
+* A receive that starts after an ack was confirmed never returns that message.
+* A send that is retried with the same `dedup_id` adds no second message.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ if TYPE_CHECKING:
 
 UNANSWERED: Final = (504, {"code": "indeterminate"})
 ANSWER_MS: Final = 1_000.0
-"""After so long a user gives up waiting for an answer."""
+"""How long a user waits for a response before treating the outcome as unknown."""
 LOST: Final = 0.02
-"""How often a request or its answer is lost, when the net is bad."""
+"""The probability that a request or response is lost while the network is lossy."""
 
 
 class QueueWorkload:
-    """Implements workload.Workload."""
+    """Runs and checks the simulated users of one partition. Implements workload.Workload."""
 
     def __init__(self, sim: Simulation, gid: int) -> None:
         self.sim = sim
@@ -54,15 +54,15 @@ class QueueWorkload:
         self.counts = self.account.counts
         self.rng = sim.world.rng("queues")
         self._parts: dict[Part, None] = {}
-        """Of users that live."""
+        """The generators of the users that are still running."""
         self._numbers = 0
         self._open: dict[int, Callable[[Answer], None]] = {}
         self._promised: dict[int, bytes] = {}
-        """Sends that were acknowledged: sequence -> body."""
+        """The body of each message whose send was confirmed, by sequence number."""
         self._once: dict[str, int] = {}
-        """dedup_id -> the sequence that every send with it was answered with."""
+        """For each dedup_id, the sequence number that every send with it must return."""
         self._acked: dict[int, float] = {}
-        """Acks that were acknowledged: sequence -> when."""
+        """The time at which each message's ack was confirmed, by sequence number."""
 
     # --- workload.Workload ---
 
@@ -83,7 +83,7 @@ class QueueWorkload:
             self._spawn(users.consumer(self))
 
     def stop(self) -> None:
-        """They all die at once, with what they have."""
+        """Stop all users abruptly, without settling the messages that they hold."""
         self._parts = {}
 
     def burst(self, node: SimNode) -> None:
@@ -91,7 +91,7 @@ class QueueWorkload:
             self.probe(node)
 
     def probe(self, node: SimNode) -> None:
-        if PLAIN not in self.account.books:  # its operator never got through
+        if PLAIN not in self.account.books:  # The administrator never managed to create it.
             self._ask(node, Configure(PLAIN, 1, 1, QueueSettings()), lambda answer: None)
         command = Send(PLAIN, 1, (Message(self.next_body()),))
 
@@ -102,7 +102,7 @@ class QueueWorkload:
         self._ask(node, command, sent)
 
     def quiet(self) -> bool:
-        """Whether all messages are taken, those too whose leases had to end."""
+        """Start draining the queues if needed. Return True once they are empty and no user runs."""
         if self.account.kept() and not self._parts:
             self._spawn(users.sweeper(self))
         return not self.account.kept() and not self._parts
@@ -121,7 +121,7 @@ class QueueWorkload:
                 _compare(node, machine, book)
         self.counts["dead_letters"] = sum(len(book.dead) for book in account.books.values())
 
-    # --- what users are told ---
+    # --- checks on what users observe ---
 
     @property
     def now(self) -> float:
@@ -157,7 +157,7 @@ class QueueWorkload:
             acked = self._acked.get(one.sequence, asked)
             assert acked >= asked, f"message {one.sequence} comes again after its ack"
 
-    # --- how commands travel ---
+    # --- sending commands ---
 
     def _spawn(self, part: Part) -> None:
         self._parts[part] = None
@@ -177,13 +177,13 @@ class QueueWorkload:
             self.sim.world.after(step, lambda: self._advance(part, None))
 
     def _node(self) -> SimNode:
-        """Who believes that it leads, as a rule: its followers would send one there."""
+        """Pick a node for a request: usually one that believes it leads, as a redirect would."""
         leaders = self.sim.leaders(self.gid)
         some = leaders if leaders and self.rng.random() < 0.9 else list(self.sim.nodes.values())
         return self.rng.choice(some)
 
     def _ask(self, node: SimNode, command: msgspec.Struct, done: Callable[[Answer], None]) -> None:
-        """Carry a command there and one answer back, or none in time."""
+        """Send `command` to `node`, and call `done` once, with the result or a timeout error."""
         world = self.sim.world
         self._numbers += 1
         number = self._numbers
@@ -192,11 +192,11 @@ class QueueWorkload:
         world.after(ANSWER_MS, lambda: self._finish(number, UNANSWERED))
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
-        """Implements engine.ports.Sink."""
+        """Send a result back to its user over the network. Implements engine.ports.Sink."""
         self._travels(lambda: self._finish(request_id, (status, body)))
 
     def flush(self) -> None:
-        """Nothing is buffered."""
+        """Do nothing, because responses are not buffered."""
 
     def _finish(self, number: int, answer: Answer) -> None:
         done = self._open.pop(number, None)
@@ -212,7 +212,7 @@ class QueueWorkload:
 
 
 def _compare(node: str, machine: QueueMachine, book: Book) -> None:
-    """Everything was taken; what is left are the dead letters, each with its story."""
+    """Assert that the queue is empty on `node`, and that its dead letters match the model."""
     assert machine.length(book.name) == 0, f"{node}: queue {book.name!r} is not empty"
     found = {
         letter.sequence: (

@@ -1,9 +1,8 @@
-"""What the simulated users of a partition do. Each is a generator: it yields how long to sleep, or
-a command to ask for, and is sent the answer.
+"""The simulated users of a queue partition.
 
-They crash with what they have, cancel receives that are under way, repeat what had no answer, and
-come with receipts of long ago. What must not live here: how commands travel and what is checked
-(load.py).
+Each user is a generator. It yields either a time to sleep, or a command, whose result is sent back
+into the generator. Users crash while holding messages, cancel receives in progress, retry after
+timeouts, and present stale receipts. load.py runs them and checks the results.
 """
 
 from __future__ import annotations
@@ -42,11 +41,12 @@ if TYPE_CHECKING:
 PLAIN: Final = "plain"
 ORDERED: Final = "ordered"
 DEAD: Final = "dead"
-"""Where messages of the others go that die, when these are set so."""
+"""The queue that the other queues sometimes use as their `dead_letter_queue`."""
 QUEUES: Final = (PLAIN, ORDERED, DEAD)
 KEYS: Final = ("a", "b", None)
 WAITING_MAX: Final = 60
-"""Messages that producers let pile up: every one of them is looked at again and again."""
+"""Producers pause above this backlog, because the reference model scans every message repeatedly.
+"""
 OLD_RECEIPTS: Final = 50
 
 Answer = tuple[int, Any]
@@ -55,7 +55,7 @@ Some = tuple[tuple[int, int], ...]
 
 
 def operator(load: QueueWorkload) -> Part:
-    """Makes the queues, and changes their settings now and then."""
+    """Create the queues, and change their settings occasionally."""
     version = 0
     while True:
         version += 1
@@ -66,13 +66,14 @@ def operator(load: QueueWorkload) -> Part:
                 status, _ = yield Configure(queue, 1, version, settings)
                 yield load.rng.uniform(1.0, 100.0)
                 if status == 409 and queue == ORDERED and queue not in load.account.books:
-                    break  # its order is fixed when it is made: that is left until it can be had
+                    # `ordered` is fixed at creation, so wait until the feature level allows it.
+                    break
         late = ORDERED not in load.account.books
         yield 500.0 if late else load.rng.expovariate(1.0) * 10_000.0
 
 
 def _settings(load: QueueWorkload, queue: str, old: bool) -> QueueSettings:
-    """`old`: those alone that there are below the feature level of the others."""
+    """Return random settings. With `old`, use only those that exist below feature level 3."""
     rng = load.rng
     settings = QueueSettings(
         visibility_ms=rng.choice([100, 1_000, 5_000]), max_deliveries=rng.choice([1, 2, 5])
@@ -103,7 +104,7 @@ def producer(load: QueueWorkload) -> Part:
         command: Send | SendPlanned = Send(queue, 1, messages)
         if rng.random() < 0.5:
             command = SendPlanned(queue, 1, tuple(_planned(load, one) for one in messages))
-        for _ in range(3):  # what had no answer may be there twice then, unless it has a dedup_id
+        for _ in range(3):  # A retry after a timeout may duplicate messages that have no dedup_id.
             status, body = yield command
             if status == 200:
                 load.is_promised(command, body)
@@ -128,14 +129,14 @@ def _planned(load: QueueWorkload, message: Message) -> Planned:
 
 
 def _withdraw(load: QueueWorkload, queue: str, sent: Any) -> Part:
-    """It was sent by mistake."""
+    """Withdraw the messages of a send, as a producer does after sending them by mistake."""
     sequences = sent.sequences if hasattr(sent, "sequences") else (sent.first,)
     yield load.think()
     yield Withdraw(queue, sequences)
 
 
 def consumer(load: QueueWorkload) -> Part:
-    """Takes some messages, and does with them what people do."""
+    """Receive and settle messages at random, with cancellations, crashes and stale receipts."""
     rng = load.rng
     old: list[tuple[int, int]] = []
     while True:
@@ -149,12 +150,12 @@ def consumer(load: QueueWorkload) -> Part:
         load.has_received(asked, taken)
         receipts = tuple((one.sequence, one.deliveries) for one in taken)
         old = [*old, *receipts][-OLD_RECEIPTS:]
-        if rng.random() < 0.3:  # cancelled while its messages were on their way
+        if rng.random() < 0.3:  # The receive was cancelled while its response was in transit.
             yield from _release(queue, receipts)
             continue
         yield load.think()
         if rng.random() < 0.1:
-            continue  # it has crashed
+            continue  # The consumer crashes.
         if rng.random() < 0.3:
             yield Extend(queue, receipts, rng.choice([50, 100, 3_000]))
             yield load.think()
@@ -165,7 +166,7 @@ def consumer(load: QueueWorkload) -> Part:
 
 
 def _settle(load: QueueWorkload, queue: str, taken: Sequence[Delivered], receipts: Some) -> Part:
-    """It did the first ones, failed at the next, and did not begin with the rest."""
+    """Either acknowledge all the messages, or fail the first few and release the rest."""
     rng = load.rng
     done = rng.choice([0, len(taken), len(taken)])
     if done:
@@ -194,15 +195,18 @@ def acknowledge(load: QueueWorkload, queue: str, receipts: Some) -> Part:
 
 
 def _release(queue: str, receipts: Some) -> Part:
-    """By the old rules below its feature level, as the nodes do it."""
+    """Release messages, falling back to a nack below feature level 3 as the service does."""
     status, _ = yield Release(queue, receipts)
     if status == 409:
         yield Nack(queue, receipts)
 
 
 def batcher(load: QueueWorkload) -> Part:
-    """Sends batches of mere bodies, takes many, and acknowledges them in rows: in any order, some
-    twice and some never. The other consumers take single messages out of its batches."""
+    """Send body-only batches, receive many messages at once, and acknowledge random ranges.
+
+    Some messages are acknowledged twice and some never. The other consumers take single messages
+    out of the same record batches.
+    """
     rng = load.rng
     while True:
         yield 3 * load.think()
@@ -231,7 +235,7 @@ def batcher(load: QueueWorkload) -> Part:
 
 
 def keeper(load: QueueWorkload) -> Part:
-    """Looks after dead letters, and purges what piles up."""
+    """Redrive and drop dead letters at random, and occasionally purge a queue."""
     rng = load.rng
     while True:
         yield rng.expovariate(1.0) * 3_000.0
@@ -249,14 +253,14 @@ def keeper(load: QueueWorkload) -> Part:
 
 
 def rescuer(load: QueueWorkload) -> Part:
-    """Sends back at once what died elsewhere: it may die there again and again."""
+    """Redrive the dead-letter queue often, so that the same message can fail repeatedly."""
     while True:
         yield load.rng.expovariate(1.0) * 200.0
         yield Redrive(DEAD)
 
 
 def sweeper(load: QueueWorkload) -> Part:
-    """In the end: everything is taken and acknowledged, whatever became of the others."""
+    """Resume every queue, and receive and acknowledge its messages, at the end of a run."""
     for queue, book in list(load.account.books.items()):
         if book.settings.paused:
             settings = msgspec.structs.replace(book.settings, paused=False)

@@ -1,4 +1,4 @@
-"""Planted bugs of partitions that move."""
+"""Planted bugs in partition moves, which the move simulation must detect."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from dss.services.queues.partitions import Partitions
 
 @contextlib.contextmanager
 def founds_a_group_again() -> Iterator[None]:
-    """A node that the table names founds what it lacks, though every group is founded."""
+    """Bootstrap a newly assigned partition although its group already exists."""
     original = Partitions._found
 
     def broken(self: Partitions) -> None:
@@ -34,7 +34,7 @@ def founds_a_group_again() -> Iterator[None]:
 
 @contextlib.contextmanager
 def leaves_by_the_table() -> Iterator[None]:
-    """Whom the table does not name any more gives its copy up, though it still votes."""
+    """Delete a replica as soon as the table omits its node, although the node is still a voter."""
 
     async def broken(self: Moves, partition: int) -> bool:
         log_end = self._consensus.log_end(partition_group(partition))
@@ -46,7 +46,7 @@ def leaves_by_the_table() -> Iterator[None]:
 
 @contextlib.contextmanager
 def leaves_before_that_is_committed() -> Iterator[None]:
-    """The leader calls somebody gone whose removal is not committed, and may never be."""
+    """Report a member as removed before the removal is committed."""
 
     def broken(self: Raft, peer: str) -> int:
         return 0 if peer in self.membership.members else self.commit_index
@@ -57,7 +57,7 @@ def leaves_before_that_is_committed() -> Iterator[None]:
 
 @contextlib.contextmanager
 def old_members_count_again() -> Iterator[None]:
-    """Who has left and is let in again votes by what its log says of long ago."""
+    """Let a rejoining node act on the outdated configurations in its log."""
 
     def broken(before: Configuration, index: int, found: Configuration) -> Configuration:
         return found

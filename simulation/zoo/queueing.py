@@ -1,4 +1,4 @@
-"""Planted bugs of the queues. Found by the account of every message."""
+"""Planted bugs in the queue state machine, which the queue simulation must detect."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dss.core.queueing.records import LEASED, READY, Letter, Queue, Record, Run
 
 @contextlib.contextmanager
 def release_is_a_try() -> Iterator[None]:
-    """What nobody began with comes nearer to the dead letters."""
+    """Count a release as a failed attempt, which brings the message closer to dead-lettering."""
 
     def broken(self: QueueMachine, command: Release) -> Result:
         return self._nack(Nack(command.queue, command.deliveries))
@@ -29,7 +29,7 @@ def release_is_a_try() -> Iterator[None]:
 
 @contextlib.contextmanager
 def tries_lost_in_a_snapshot() -> Iterator[None]:
-    """A replica that was restored takes every delivery for a try."""
+    """Lose the attempt count on restore, so that every past delivery counts as an attempt."""
     original = snapshots._record
 
     def broken(item: snapshots.RecordState) -> Record:
@@ -41,7 +41,7 @@ def tries_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def leased_message_lost_in_a_snapshot() -> Iterator[None]:
-    """A replica that was restored has only what nobody was working on."""
+    """Drop leased messages when a snapshot is restored."""
     original = snapshots.restore_queue
 
     def broken(saved: snapshots.QueueState) -> Queue:
@@ -54,7 +54,7 @@ def leased_message_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def batch_acknowledges_its_first() -> Iterator[None]:
-    """The others of a batch are delivered again after their ack."""
+    """Apply only the first delivery of an ack, so that the others are redelivered."""
     original = QueueMachine._ack
 
     def broken(self: QueueMachine, command: Ack) -> Result:
@@ -66,7 +66,7 @@ def batch_acknowledges_its_first() -> Iterator[None]:
 
 @contextlib.contextmanager
 def old_receipt_is_good() -> Iterator[None]:
-    """An ack names a message, not its delivery: who was too late takes it from the next one."""
+    """Ignore an ack's delivery count, so that a stale receipt ends another consumer's lease."""
     original = QueueMachine._ack
 
     def broken(self: QueueMachine, command: Ack) -> Result:
@@ -83,7 +83,7 @@ def old_receipt_is_good() -> Iterator[None]:
 
 @contextlib.contextmanager
 def one_try_too_few() -> Iterator[None]:
-    """A message is given up before its last try."""
+    """Dead-letter a message one attempt too early."""
     original = QueueMachine._return
 
     def broken(self: QueueMachine, queue: Queue, record: Record, *how: Any) -> None:
@@ -97,7 +97,7 @@ def one_try_too_few() -> Iterator[None]:
 
 @contextlib.contextmanager
 def retry_lets_its_key_go_on() -> Iterator[None]:
-    """While a failed message waits for its next try, the later ones of its key pass it."""
+    """Let later messages of a key overtake a failed message that is waiting for its retry."""
     original = QueueMachine._hide
 
     def broken(self: QueueMachine, queue: Queue, record: Record, until_ms: int) -> None:
@@ -111,7 +111,7 @@ def retry_lets_its_key_go_on() -> Iterator[None]:
 
 @contextlib.contextmanager
 def key_order_lost_in_a_snapshot() -> Iterator[None]:
-    """A replica that was restored lets the newest of a key go first."""
+    """Reverse each key's wait queue on restore, so that its newest message is delivered first."""
     original = Queue.line_up
 
     def broken(self: Queue) -> None:
@@ -125,7 +125,7 @@ def key_order_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def extend_by_half() -> Iterator[None]:
-    """A lease ends earlier than its holder was promised."""
+    """Extend a lease by only half the requested time."""
     original = QueueMachine._extend
 
     def broken(self: QueueMachine, command: Any) -> Result:
@@ -138,7 +138,7 @@ def extend_by_half() -> Iterator[None]:
 
 @contextlib.contextmanager
 def dedup_ids_lost_in_a_snapshot() -> Iterator[None]:
-    """A replica that was restored takes a repeated send for a new one."""
+    """Lose the dedup ids on restore, so that a retried send is stored twice."""
     original = snapshots.restore_queue
 
     def broken(saved: snapshots.QueueState) -> Queue:
@@ -150,7 +150,7 @@ def dedup_ids_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def acked_message_frees_its_dedup_id() -> Iterator[None]:
-    """A send that is repeated after its message was handled adds it once more."""
+    """Ignore a dedup id once its message is acknowledged, so that a late retry is stored again."""
     original = QueueMachine._known
 
     def broken(self: QueueMachine, queue: Queue, text: str) -> int | None:
@@ -163,7 +163,7 @@ def acked_message_frees_its_dedup_id() -> Iterator[None]:
 
 @contextlib.contextmanager
 def lapsed_message_is_delivered() -> Iterator[None]:
-    """A message whose life was over while somebody had it goes on to the next one."""
+    """Ignore the TTL of a visible message, so that it is delivered after it has expired."""
 
     def broken(self: QueueMachine, queue: Queue, record: Record, state: int) -> None:
         queue.counts[state] += 1
@@ -176,7 +176,7 @@ def lapsed_message_is_delivered() -> Iterator[None]:
 
 @contextlib.contextmanager
 def failed_message_expires_without_a_dead_letter() -> Iterator[None]:
-    """A message whose TTL expires after a failed attempt disappears."""
+    """Delete a message whose TTL expires after a failed attempt, instead of dead-lettering it."""
 
     def broken(self: QueueMachine, queue: Queue, record: Record) -> None:
         self._finish(queue, record)
@@ -187,7 +187,7 @@ def failed_message_expires_without_a_dead_letter() -> Iterator[None]:
 
 @contextlib.contextmanager
 def withdrawn_from_who_works_on_it() -> Iterator[None]:
-    """A message is taken back although somebody has it: his ack is refused."""
+    """Allow a leased message to be withdrawn, so that its consumer's ack is refused."""
     original = QueueMachine._withdraw
 
     def broken(self: QueueMachine, command: Withdraw) -> Result:
@@ -207,7 +207,7 @@ def withdrawn_from_who_works_on_it() -> Iterator[None]:
 
 @contextlib.contextmanager
 def redriven_message_keeps_its_tries() -> Iterator[None]:
-    """A dead letter that is sent again dies at its first failure."""
+    """Keep the attempt count on redrive, so that the next failure dead-letters the message."""
     original = QueueMachine._revive
 
     def broken(
@@ -222,8 +222,7 @@ def redriven_message_keeps_its_tries() -> Iterator[None]:
 
 @contextlib.contextmanager
 def second_death_meets_the_first() -> Iterator[None]:
-    """A partition cannot tell a message that comes again from what it still has of the first time,
-    and stops."""
+    """Make records incomparable, so a heap fails when a redriven message meets its tombstone."""
 
     def broken(self: Record, other: Record) -> Any:
         return NotImplemented
@@ -234,7 +233,7 @@ def second_death_meets_the_first() -> Iterator[None]:
 
 @contextlib.contextmanager
 def cause_of_death_lost_in_a_snapshot() -> Iterator[None]:
-    """A replica that was restored does not know why a message died."""
+    """Lose the cause and reason of dead letters on restore."""
     original = snapshots._letter
 
     def broken(item: snapshots.RecordState) -> Letter:
@@ -246,7 +245,7 @@ def cause_of_death_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def delivery_token_lost_in_a_snapshot() -> Iterator[None]:
-    """After a restore, an old consumer's fencing token may be the larger one."""
+    """Reset the fencing token on restore, so that an old consumer's token can be the larger one."""
     original = QueueMachine._fill
 
     def broken(self: QueueMachine, data: bytes) -> None:
@@ -259,7 +258,7 @@ def delivery_token_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def paused_queue_delivers() -> Iterator[None]:
-    """What comes back to a paused queue is delivered all the same."""
+    """Deliver requeued messages even though the queue is paused."""
     original = QueueMachine._receive
 
     def broken(self: QueueMachine, command: Any) -> Result:
@@ -278,7 +277,7 @@ def paused_queue_delivers() -> Iterator[None]:
 
 @contextlib.contextmanager
 def ack_in_a_run_ends_those_before() -> Iterator[None]:
-    """Who is done with the later half of a batch loses somebody else's messages."""
+    """Acknowledge a range from the start of its batch, which deletes other consumers' messages."""
     original = QueueMachine._end_part
 
     def broken(self: QueueMachine, queue: Queue, run: Run, first: int, count: int) -> Run:
@@ -290,7 +289,7 @@ def ack_in_a_run_ends_those_before() -> Iterator[None]:
 
 @contextlib.contextmanager
 def try_of_a_run_does_not_count() -> Iterator[None]:
-    """A message that fails out of a batch is tried once too often."""
+    """Lose the attempt when a leased batch is expanded, so that a message gets one too many."""
     original = Run.record
 
     def broken(self: Run, sequence: int) -> Record:

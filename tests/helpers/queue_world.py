@@ -1,8 +1,8 @@
-"""Several nodes' services in one process: a consensus that applies at once, links that are calls.
+"""An in-process cluster for testing the queue and metadata services, with fake consensus and links.
 
-Groups have one machine per member and a leader that a test may move; commands and results go
-through their codecs, as they would between processes. What a node has of its groups survives a
-restart, and goes with its disk.
+Each group has one state machine per member, and commands are applied to all of them at once. A test
+can move the leader. Commands and results pass through their codecs, as they would between
+processes. A node's replicas survive a restart unless it gets a new disk.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Group:
-    """One group over all nodes. `leader` None: no quorum.
+    """The state of one fake Raft group on all nodes. A `leader` of None means no quorum.
 
     Attributes:
-        machines: of its members, as far as they have a replica.
-        others: of nodes that joined it and have heard nothing yet, or that it has removed.
-        configuration: its members; each change is committed, and heard by all, at once.
-        heard: what those that it has removed know last.
-        ends: of each node's log.
+        machines: the state machines of the members that have a replica.
+        others: the state machines of nodes that are still joining, or that have been removed.
+        configuration: the members. Changes are committed and visible to all members at once.
+        last_known: the last configuration that each removed node has seen.
+        ends: the last log index of each node.
     """
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ class Group:
 
 
 class World:
-    """All nodes. Every group is at feature level `level` from its start."""
+    """A cluster of fake nodes. Every group starts at feature level `level`."""
 
     def __init__(
         self, locks: int = 1, queues: int = 3, level: int = FEATURE_LEVEL, **settings: Any
@@ -68,16 +68,16 @@ class World:
         self.cut: dict[str, None] = {}
         """Nodes whose links are down."""
         self.slow: dict[str, None] = {}
-        """Nodes that take in nothing of a group that lets them in, and stay learners."""
+        """Nodes that receive no data from the groups that they join, and so remain learners."""
         self.founded: list[tuple[str, int]] = []
-        """(node, group), as it was founded there with its first members."""
+        """A (node, group) pair for each time that a node bootstrapped a group."""
         self.settings = {"partitions": 8, **settings}
         self.configs: dict[str, NodeConfig] = {}
         self.list_nodes(locks, queues)
         self._ticker = self.loop.call_later(0.01, self._tick)
 
     def list_nodes(self, locks: int, queues: int) -> None:
-        """RAFT_PEERS and QUEUE_NODES of every node that starts from now on."""
+        """Set RAFT_PEERS and QUEUE_NODES for all nodes that start from now on."""
         lock_nodes = _specs("lock", locks)
         queue_nodes = _specs("queue", queues)
         self.configs = {
@@ -98,7 +98,7 @@ class World:
         return node
 
     async def restart(self, node_id: str, *, new_disk: str = "") -> Node:
-        """End a node; it comes back with what is listed now, and with its disk or a `new_disk`."""
+        """Restart a node with the current peer lists, on its old disk or an empty `new_disk`."""
         before = self.nodes.pop(node_id)
         await before.stop()
         for number, group in self.groups.items():
@@ -144,7 +144,7 @@ class World:
         return results
 
     def change(self, number: int, member: Member, *, remove: bool) -> None:
-        """Commit a change of a group's members."""
+        """Commit a membership change in a group."""
         group = self.groups[number]
         before = group.configuration
         if remove:
@@ -164,7 +164,7 @@ class World:
         self.tell(number)
 
     def catch_up(self, number: int) -> None:
-        """A member that has nothing gets all there is; a learner has a vote a turn later."""
+        """Copy the leader's state to new members, and promote a learner on the following tick."""
         group = self.groups[number]
         voters, learners = group.configuration.voters, group.configuration.learners
         for member in voters + learners:
@@ -185,7 +185,7 @@ class World:
                 self.tell(number)
 
     def tell(self, number: int) -> None:
-        """All members have the newest entry."""
+        """Advance all members to the group's newest entry, and call their apply listeners."""
         group = self.groups[number]
         for node_id in group.machines:
             group.ends[node_id] = group.index
@@ -193,7 +193,7 @@ class World:
                 self.nodes[node_id].consensus.applied(number)
 
     def lead(self, number: int, leader: str | None) -> None:
-        """Make `leader` the leader of a group, and tell everyone."""
+        """Make `leader` the leader of a group, and notify the members."""
         group = self.groups[number]
         group.leader = leader
         for node_id, node in list(self.nodes.items()):
@@ -203,7 +203,7 @@ class World:
                     listener(number, role, 1, leader)
 
     def outage(self) -> Callable[[], None]:
-        """No partition of a queue has a quorum, until what this returns is called."""
+        """Take away the quorum of every partition. Return a function that ends the outage."""
         leaders = {number: self.groups[number].leader for number in self.queue_groups()}
         for number in leaders:
             self.lead(number, None)
@@ -228,7 +228,7 @@ class World:
                     listener(node_id, up, "test")
 
     async def start(self, locks: int = 1, queues: int = 3) -> list[QueueService]:
-        """Everything up and ready; the queue services."""
+        """Start all nodes, wait until they are ready, and return their queue services."""
         for number in range(1, locks + 1):
             await self.node(f"lock-{number}").start()
         for number in range(1, queues + 1):
@@ -243,7 +243,7 @@ class World:
 
 
 class Node:
-    """One node's services over the fakes."""
+    """The real services of one node, wired to the fake consensus and transport."""
 
     def __init__(self, world: World, config: NodeConfig, incarnation: str) -> None:
         self.config = config
@@ -285,7 +285,7 @@ class Node:
 
 
 class FakeConsensus:
-    """dss.engine.ports.Consensus over the world's groups."""
+    """A fake dss.engine.ports.Consensus that is backed by the world's groups."""
 
     def __init__(self, world: World, node_id: str) -> None:
         self.world = world
@@ -417,7 +417,8 @@ class FakeConsensus:
         if self.log_end(group) != log_end:
             return False
         found.ends.pop(self.node_id, None)
-        found.machines.pop(self.node_id, None)  # of a member it is lost
+        # If the node is still a member, this loses a replica.
+        found.machines.pop(self.node_id, None)
         found.others[self.node_id] = machine
         found.heard.pop(self.node_id, None)
         self.applied_listeners.pop(group, None)
@@ -454,7 +455,7 @@ class FakeConsensus:
 
 
 class FakeTransport:
-    """dss.transport.ports.Transport: every message arrives in the next turn of the loop."""
+    """A fake dss.transport.ports.Transport that delivers in the next event-loop iteration."""
 
     def __init__(self, world: World, me: Peer) -> None:
         self.world = world
@@ -463,13 +464,13 @@ class FakeTransport:
         self.casts: dict[str, Any] = {}
         self.link_listeners: list[Callable[[str, bool, str], None]] = []
         self.called: list[tuple[str, str]] = []
-        """(node, method) of every call made, for tests that count them."""
+        """The (node, method) of every call made, for tests that count calls."""
 
     def send(self, node_id: str, message: Any) -> None:
         raise AssertionError("services make calls and casts")
 
     def flush(self) -> None:
-        """Nothing is buffered."""
+        """Do nothing, because messages are not buffered."""
 
     def _reach(self, node_id: str) -> FakeTransport | None:
         node = self.world.nodes.get(node_id)
@@ -525,7 +526,7 @@ class FakeTransport:
         return other.me if other is not None else None
 
     def learn(self, nodes: Any) -> None:
-        """All are linked."""
+        """Do nothing, because all fake nodes already know each other."""
 
     def links(self) -> dict[str, dict[str, Any]]:
         return {}

@@ -1,5 +1,5 @@
-"""Cluster metadata, group 0: registered nodes, the partition table, the queue registry.
+"""Cluster metadata (Raft group 0): registered nodes, the partition table and the queue registry.
 
-* `machine.py`: from command to answer
-* `commands.py`: the commands and values
+* `commands.py`: the commands, and the values that the state consists of.
+* `machine.py`: the state machine that applies the commands.
 """

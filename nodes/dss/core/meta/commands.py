@@ -1,4 +1,4 @@
-"""The commands and values of the metadata group: plain structs, bounds included. No logic."""
+"""The commands and values of the metadata group, as structs with validated bounds."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ Incarnation = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
 
 
 class Replica(msgspec.Struct, frozen=True, array_like=True):
-    """A queue node and the incarnation of its data directory."""
+    """A queue node and the incarnation (unique id) of its data directory."""
 
     node_id: NodeName
     incarnation: Incarnation
 
 
 class Partition(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Where one partition should be; the first replica is the preferred leader."""
+    """One row of the partition table: the assigned replicas, with the preferred leader first."""
 
     replicas: Annotated[tuple[Replica, ...], msgspec.Meta(min_length=1, max_length=9)]
 
@@ -38,7 +38,7 @@ class Partition(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True):
-    """How others reach a node: its HTTP, and its peer transport."""
+    """A node's host, HTTP port and peer transport port."""
 
     host: Annotated[str, msgspec.Meta(min_length=1, max_length=253)]
     port: Annotated[int, msgspec.Meta(ge=1, le=65_535)]
@@ -46,9 +46,11 @@ class Address(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Member(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A node. `lost_disks` are other incarnations that came under the same id.
+    """A registered node.
 
-    A lock node has no `incarnation` here: its disk is a matter of the lock nodes' Raft groups.
+    `lost_disks` lists the other incarnations that tried to register under this node id, which
+    suggests that the original disk was lost. A lock node's `incarnation` is empty, because the lock
+    nodes' own Raft groups track their disks.
     """
 
     node_id: str
@@ -59,10 +61,10 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class QueueEntry(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A queue of the registry.
+    """A queue's entry in the registry.
 
-    `incarnation` is new for each queue made, also under an old name, and rises; `version` rises
-    with each change of the settings.
+    `incarnation` distinguishes queues that reuse a name: a queue created later has a higher one.
+    `version` increases with each change of the settings.
     """
 
     name: str
@@ -72,15 +74,17 @@ class QueueEntry(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class RegisterNode(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Register a node. This fails if the node is already registered with another incarnation."""
+
     node_id: NodeName
     role: Literal["lock", "queue", "cache"]
     incarnation: Incarnation
 
 
 class PlaceNode(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A node says where it is, for those whose peer lists do not name it.
+    """Record a node's address, so that nodes whose peer lists omit it can still reach it.
 
-    `role`: of one that does not register. Lock nodes do not, and are known from here on.
+    Lock nodes do not register. They set `role`, and this command adds them as members.
     """
 
     since_level: ClassVar[int] = 3
@@ -91,7 +95,7 @@ class PlaceNode(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ForgetNode(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A node that was away for long. One that comes back after all is new."""
+    """Remove a node that has been unreachable for a long time. If it returns, it is a new node."""
 
     since_level: ClassVar[int] = 3
 
@@ -100,7 +104,7 @@ class ForgetNode(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class SetTable(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Replace the partition table if its version is still `expected_version` (0: none yet)."""
+    """Set the partition table, as a compare-and-swap on `expected_version` (0: no table yet)."""
 
     expected_version: Annotated[int, msgspec.Meta(ge=0)]
     partitions: Annotated[
@@ -109,9 +113,9 @@ class SetTable(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class MoveTable(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Another table in the place of that of `expected_version`: its partitions move there.
+    """Reassign partitions, as a compare-and-swap on the table's `expected_version`.
 
-    From then on their groups are founded (see State).
+    This also marks all partition groups as bootstrapped (see `State.founded`).
     """
 
     since_level: ClassVar[int] = 3
@@ -123,7 +127,7 @@ class MoveTable(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ReplaceDisk(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The node has lost the data of the incarnation `lost`, and goes on with an empty disk."""
+    """Replace a node's `lost` incarnation with that of its new, empty data directory."""
 
     since_level: ClassVar[int] = 3
 
@@ -138,10 +142,10 @@ class PutQueue(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ChangeQueue(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Change the `named` settings of a queue to those of `settings`; the others stay.
+    """Update only the settings listed in `named`, taking their values from `settings`.
 
-    In one command, so that two who change different settings at a time both have their way. A queue
-    that is not there is made, with the default for what is not named.
+    The merge is atomic, so concurrent changes to different settings do not overwrite each other. A
+    missing queue is created, with defaults for the other settings.
     """
 
     since_level: ClassVar[int] = 3
@@ -156,7 +160,7 @@ class DeleteQueue(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ExpireQueue(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Delete a queue that nobody uses, unless it was changed or made anew since `version`."""
+    """Delete an unused queue, unless it was changed or recreated after `version`."""
 
     since_level: ClassVar[int] = 3
 
@@ -165,18 +169,24 @@ class ExpireQueue(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Sync(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Changes nothing; answers the version, which is at least that of all earlier answers."""
+    """A no-op that returns the current version. It serves as a linearizable read barrier."""
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):
-    """Of a restored cluster: the backup's name, and the number above which its groups count."""
+    """The backup from which a cluster was restored.
+
+    `backup` is its name. The restored groups issue tokens and sequence numbers above `floor`.
+    """
 
     backup: str
     floor: int
 
 
 class State(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Everything: the snapshot, and what watchers get. All sequences sorted by id or name."""
+    """The complete metadata, as stored in snapshots and sent to watchers.
+
+    `members` is sorted by node id, and `queues` by name.
+    """
 
     version: int
     table_version: int = 0
@@ -185,10 +195,13 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     queues: tuple[QueueEntry, ...] = ()
     level: int = BASE_LEVEL
     founded: bool = False
-    """Every partition has its group, for ever: a node that the table names and that lacks it joins,
-    and founds nothing. Two new ones could otherwise elect each other over an empty log."""
+    """True once every partition's Raft group is known to be bootstrapped; it then stays True.
+
+    From then on, a node that is assigned a partition must join its group and never bootstrap it.
+    Otherwise two new replicas could elect a leader with an empty log.
+    """
     origin: Origin | None = None
-    """None: the cluster began empty. Never set below feature level 3."""
+    """None unless the cluster was restored from a backup. Never set below feature level 3."""
 
 
 META_OPS: dict[str, type[msgspec.Struct]] = {
@@ -212,7 +225,10 @@ LOST_DISKS_MAX = 8
 def changed(
     settings: QueueSettings | None, wanted: QueueSettings, named: tuple[str, ...]
 ) -> QueueSettings:
-    """What ChangeQueue makes of `settings` (None: there is no queue)."""
+    """Return `settings` with the `named` fields taken from `requested`.
+
+    If `settings` is None, the queue is new and the other fields get their defaults.
+    """
     known = [name for name in QueueSettings.__struct_fields__ if name in named]
     return msgspec.structs.replace(
         settings or QueueSettings(), **{name: getattr(wanted, name) for name in known}
@@ -220,5 +236,5 @@ def changed(
 
 
 def meta_codec() -> CommandCodec:
-    """The codec of group 0."""
+    """Return the command codec for the metadata group."""
     return CommandCodec(META_OPS)

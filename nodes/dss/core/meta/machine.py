@@ -1,10 +1,10 @@
-"""The metadata machine of group 0: registered nodes, the partition table, the queue registry.
+"""The metadata state machine: registered nodes, the partition table and the queue registry.
 
-One `version` counts all changes, so that a watcher can ask "anything after N?".
+A single `version` counts all changes, so that a watcher can wait for any state newer than its own.
 
-The table is where partitions should be: each partition's own leader brings it there
-(core/ring/moves.py). A node that comes back with another disk is only recorded (`lost_disks`),
-until somebody says that the old one is lost.
+The partition table is the desired placement. Each partition's leader moves the partition to match
+it (core/ring/moves.py). A node that returns with a different disk is refused and recorded in
+`lost_disks`, until an administrator confirms the loss with `ReplaceDisk`.
 """
 
 from __future__ import annotations
@@ -53,10 +53,10 @@ _FULL: Final = _error(429, "overloaded", f"{MEMBERS_MAX} nodes are registered al
 
 
 class MetaMachine:
-    """Implements `core.machine.Machine`. Reads: the public attributes and `state()`.
+    """The state machine of the metadata group. Implements `core.machine.Machine`.
 
-    A result's body always carries `version`: the state that the answer is based on is in every
-    copy of at least that version.
+    Callers read the public attributes or `state()`. Every successful result includes `version`: any
+    copy of the metadata with at least that version reflects the command.
     """
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ class MetaMachine:
         self.level = BASE_LEVEL
         self.version = 0
         self.table_version = 0
-        """The `version` at which the table was set; 0: there is none."""
+        """The `version` at which the table last changed, or 0 if there is no table."""
         self.table: tuple[Partition, ...] = ()
         self.founded = False
         self.origin: Origin | None = None
@@ -95,10 +95,10 @@ class MetaMachine:
         return []
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """Nothing here is timed yet."""
+        """Do nothing. The metadata has no timers."""
 
     def set_level(self, index: int, log_ms: int, level: int) -> None:
-        """See core.machine.Machine.set_level."""
+        """Raise the feature level. See core.machine.Machine.set_level."""
         self.level = level
         self._state = None
 
@@ -124,7 +124,7 @@ class MetaMachine:
         self._state = None
 
     def begin_anew(self, origin: Origin) -> None:
-        """As a restored cluster's: the queues stay, the old nodes and their table go."""
+        """Prepare state from a backup for a new cluster: keep the queues, drop nodes and table."""
         self.origin = origin
         self.members = {}
         self.table, self.table_version, self.founded = (), 0, False
@@ -147,7 +147,7 @@ class MetaMachine:
     # --- reads ---
 
     def state(self) -> State:
-        """The whole state, sorted; the same object until the next change."""
+        """Return the complete state. The object is cached until the next change."""
         if self._state is None:
             self._state = State(
                 version=self.version,
@@ -179,7 +179,7 @@ class MetaMachine:
             self._changed()
         elif member.incarnation != command.incarnation:
             if command.incarnation not in member.lost_disks:
-                # The newest ones are kept: they say what happened last.
+                # Keep the newest entries, which are the most useful for diagnosis.
                 lost = (*member.lost_disks, command.incarnation)[-LOST_DISKS_MAX:]
                 self.members[command.node_id] = msgspec.structs.replace(member, lost_disks=lost)
                 self._changed()
@@ -254,7 +254,7 @@ class MetaMachine:
         return result
 
     def _replace_disk(self, command: ReplaceDisk) -> Result:
-        """Its partitions then lack a copy, which their leaders make there."""
+        """Switch a node to its new incarnation. The partition leaders then rebuild its replicas."""
         member = self.members.get(command.node_id)
         if member is None or member.incarnation not in (command.lost, command.incarnation):
             return _error(409, "other_incarnation", f"{command.node_id} has another disk by now")
@@ -290,7 +290,7 @@ class MetaMachine:
                 f"queue {command.name!r} was made {was}, and stays so: make another queue",
             )
         version = self._changed()
-        # The version only rises, so the one at which a queue was made names that queue for ever.
+        # Versions are never reused, so the creation version identifies the queue uniquely.
         incarnation = version if queue is None else queue.incarnation
         entry = QueueEntry(command.name, incarnation, version, command.settings)
         self.queues[command.name] = entry

@@ -1,13 +1,19 @@
-"""Durable at-least-once queues: the state machine of one partition, in reading order.
+"""The replicated state machine of one queue partition, with at-least-once delivery.
 
-* `commands.py`: what can be asked of a partition, and its answers;
-* `receipts.py`: what clients call a message and a delivery;
-* `records.py`: what it keeps of a message, a dead letter and a queue;
-* `machine.py`: the machine itself, its queues and its clock;
-* `partition.py`: where messages stand, and how they come and go;
-* `runs.py`: one record for the mere bodies of a batch;
-* `sends.py`, `receives.py`, `endings.py` (of leases), `dead_letters.py`: the commands, by job;
-* `sizes.py`: estimates of the memory that messages occupy;
-* `snapshots.py`: the state in bytes, at each feature level;
-* `views.py`, `checks.py`: counts for people, and what must always hold.
+The files, in reading order:
+
+* `commands.py`: the commands that a partition accepts, and their results.
+* `receipts.py`: the text form of message ids and receipts.
+* `records.py`: the in-memory form of a message, a dead letter and a queue.
+* `machine.py`: `QueueMachine`, which dispatches commands and serves reads.
+* `partition.py`: the shared state, timers and message state transitions.
+* `batches.py`: record batches, which store many body-only messages in one record.
+* `sends.py`: send, deduplication, withdraw and purge.
+* `receives.py`: leasing messages to consumers.
+* `settlements.py`: ack, nack, reject, release, extend and timeouts.
+* `dead_letters.py`: dead-lettering and redrive.
+* `sizes.py`: memory estimates for admission control.
+* `snapshots.py`: the snapshot format of each feature level.
+* `views.py`: statistics, and the text of "queue full" errors.
+* `invariants.py`: consistency checks for tests and the simulation.
 """

@@ -1,4 +1,4 @@
-"""What must hold of a queue in a partition after every entry."""
+"""Invariants that each queue of a partition must satisfy after every log entry."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from dss.core.queueing.records import (
 
 
 def check_queue(queue: Queue, newest: int) -> int:
-    """How many of its records are due at some time; `newest` is the partition's sequence.
+    """Assert the invariants of `queue`, and return how many of its messages have a timer.
 
-    Raises AssertionError when the queue is impossible.
+    `newest` is the partition's highest sequence number.
     """
     story = f"queue {queue.name!r}, incarnation {queue.incarnation}"
     assert queue.alive, story
@@ -59,7 +59,7 @@ def check_queue(queue: Queue, newest: int) -> int:
 
 
 def sequences_of(record: Record | Run) -> Iterable[int]:
-    """Of the messages that it stands for."""
+    """Return the sequence numbers of the messages in a record or record batch."""
     return record.sequences() if isinstance(record, Run) else (record.sequence,)
 
 
@@ -76,7 +76,7 @@ def _check_metadata(queue: Queue, story: str) -> None:
 
 
 def _check_runs(queue: Queue, story: str) -> None:
-    """A run is found under its own sequences, and under no others."""
+    """Assert that each record batch is indexed under exactly its own sequence numbers."""
     for sequence, run in queue.records.items():
         if isinstance(run, Run):
             assert queue.lines is None, story
@@ -88,7 +88,7 @@ def _check_runs(queue: Queue, story: str) -> None:
 
 
 def _check_lines(queue: Queue, story: str) -> None:
-    """Every visible record stands in one line, and those that are gone are counted."""
+    """Assert that each waiting message is in exactly one index, and that tombstones are counted."""
     fresh = [record.sequence for record in queue.fresh]
     assert fresh == sorted(fresh), story
     standing = list(queue.fresh)

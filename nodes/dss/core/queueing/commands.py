@@ -1,7 +1,9 @@
-"""The commands and results of a queue partition: plain structs, bounds included.
+"""The commands and results of a queue partition, as structs with validated bounds.
 
-Bodies are bytes: of a JSON body exactly the bytes that the producer sent; of a base64 body the raw
-bytes, with `base64` set. What must not live here: the state machine, HTTP's shapes (api/queues.py).
+Bodies are always bytes. A JSON body is stored exactly as the producer sent it. A base64 body is
+stored decoded, with `base64` set.
+
+Commands are written to the Raft log with their field names, so fields must not be renamed.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ HeaderText = Annotated[str, msgspec.Meta(max_length=HEADER_CHARS_MAX)]
 KeptHeaders = Annotated[
     dict[HeaderText, HeaderText], msgspec.Meta(max_length=HEADERS_MAX + DEAD_LETTER_HEADERS_ADDED)
 ]
-"""Those that a message was sent with, and those that it got with its death."""
+"""The producer's headers, plus those added when the message moves to a dead-letter queue."""
 DelayMs = Annotated[int, msgspec.Meta(ge=0, le=VISIBILITY_MS_MAX)]
 LongDelayMs = Annotated[int, msgspec.Meta(ge=0, le=DELAY_MS_MAX)]
 TtlMs = Annotated[int, msgspec.Meta(ge=1, le=DELAY_MS_MAX)]
@@ -56,7 +58,7 @@ Counter = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """What a user may set of a queue. Times in ms."""
+    """The user-configurable settings of a queue. Times are in milliseconds."""
 
     field_levels: ClassVar[dict[str, int]] = {
         "max_dead_letters": 3,
@@ -67,31 +69,36 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         "expires_ms": 3,
         "max_bytes": 4,
     }
-    """See core.machine.CommandCodec; counts for every command that has settings."""
+    """The feature level that each newer setting needs, in any command that contains settings."""
 
     visibility_ms: Annotated[int, msgspec.Meta(ge=1, le=VISIBILITY_MS_MAX)] = VISIBILITY_MS_DEFAULT
-    """How long a received message stays hidden when the receive does not say."""
+    """The default visibility timeout: how long a received message is hidden from other consumers.
+    """
     max_deliveries: Annotated[int, msgspec.Meta(ge=1, le=QUEUE_DELIVERIES_MAX)] = 20
-    """After so many tries without an ack the message goes to the dead letters. A delivery that was
-    released is no try."""
+    """A message becomes a dead letter after this many failed attempts. A released delivery does not
+    count as an attempt.
+    """
     max_length: Annotated[int, msgspec.Meta(ge=1, le=QUEUE_LENGTH_MAX)] = QUEUE_LENGTH_MAX
-    """Messages kept, dead letters apart: beyond, sends are refused with `queue_full`."""
+    """The maximum number of messages, excluding dead letters. Further sends fail with `queue_full`.
+    """
     max_dead_letters: Annotated[int, msgspec.Meta(ge=0, le=QUEUE_LENGTH_MAX)] = QUEUE_LENGTH_MAX
-    """Beyond, the oldest dead letters are dropped: nobody's work stands still because nobody looks
-    at old failures."""
+    """The maximum number of dead letters. The oldest are dropped beyond it, so that neglected
+    failures cannot block the queue.
+    """
     dead_letter_queue: Name | None = None
-    """Where messages go that die, instead of this queue's own dead letters."""
+    """The queue that receives failed messages. If None, they stay in this queue as dead letters."""
     ordered: bool = False
-    """At most one message of a key is leased, and nothing later of that key before it is done.
-    Fixed when the queue is made."""
+    """Enforce FIFO order per key: a message is delivered only after all earlier messages with its
+    key have left the queue. This setting cannot change after the queue is created.
+    """
     dedup_window_ms: Annotated[
         int, msgspec.Meta(ge=DEDUP_WINDOW_MS_MIN, le=DEDUP_WINDOW_MS_MAX)
     ] = DEDUP_WINDOW_MS_DEFAULT
     """How long a `dedup_id` is remembered."""
     paused: bool = False
-    """Nothing is delivered; everything else goes on."""
+    """If True, no messages are delivered. All other operations still work."""
     expires_ms: Annotated[int, msgspec.Meta(ge=QUEUE_EXPIRES_MS_MIN, le=DELAY_MS_MAX)] | None = None
-    """The queue is deleted, with its messages, when nobody has used it for so long."""
+    """The queue and its messages are deleted once the queue has been unused for this long."""
     max_bytes: Annotated[int, msgspec.Meta(ge=1, le=QUEUE_BYTES_MAX)] | None = None
     """The limit on the bodies, headers and keys of the queue's messages and dead letters. A send
     beyond it is refused with `queue_full`."""
@@ -101,7 +108,7 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
 
 
 class Message(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """What a producer sent. It is kept as it is until the ack."""
+    """A message as the producer sent it. It is stored unchanged until it is acknowledged."""
 
     body: Body
     base64: bool = False
@@ -111,7 +118,10 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Planned(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """A message with what only some have. `message.delay_ms` is 0."""
+    """A message with delivery options: a long delay, a TTL, a priority or a deduplication id.
+
+    The delay is in `delay_ms`; `message.delay_ms` is always 0.
+    """
 
     message: Message
     delay_ms: LongDelayMs = 0
@@ -121,7 +131,7 @@ class Planned(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Configure(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Bring a queue to this version. An older incarnation or version changes nothing."""
+    """Create a queue or update its settings. An outdated incarnation or version is ignored."""
 
     queue: Name
     incarnation: Counter
@@ -130,14 +140,18 @@ class Configure(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Drop(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Delete a queue and its messages, unless a newer incarnation has taken the name."""
+    """Delete a queue and its messages, unless the name now belongs to a newer incarnation."""
 
     queue: Name
     incarnation: Counter
 
 
 class Send(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Add messages, all or none. `incarnation` is the queue that the producer's node knows."""
+    """Append messages atomically.
+
+    `incarnation` identifies the queue as the sending node knows it. The send fails if the partition
+    has a different incarnation.
+    """
 
     queue: Name
     incarnation: Counter
@@ -145,7 +159,7 @@ class Send(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class SendBodies(msgspec.Struct, frozen=True, omit_defaults=True):
-    """As Send, of messages that have nothing but a body."""
+    """A compact form of `Send` for messages that consist of a body only."""
 
     since_level: ClassVar[int] = 3
 
@@ -155,13 +169,16 @@ class SendBodies(msgspec.Struct, frozen=True, omit_defaults=True):
     base64: bool = False
 
     def spelled_out(self) -> Send:
-        """What does the same."""
+        """Return the equivalent `Send`."""
         messages = map(Message, self.bodies, repeat(self.base64))
         return Send(self.queue, self.incarnation, tuple(messages))
 
 
 class SendPlanned(msgspec.Struct, frozen=True, omit_defaults=True):
-    """As Send. What repeats a `dedup_id` within the queue's window is not added again."""
+    """Append messages that have delivery options.
+
+    A message whose `dedup_id` was already used within the queue's deduplication window is skipped.
+    """
 
     since_level: ClassVar[int] = 3
 
@@ -174,7 +191,7 @@ Sequences = Annotated[tuple[Counter, ...], msgspec.Meta(min_length=1, max_length
 
 
 class Withdraw(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Take messages back that nobody has."""
+    """Delete the given messages, except those that are leased."""
 
     since_level: ClassVar[int] = 3
 
@@ -183,40 +200,52 @@ class Withdraw(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Purge(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Take back all that nobody has, up to the sequence `through`, some of them at a time."""
+    """Delete messages that are not leased, up to sequence number `through`.
+
+    One command deletes at most SWEEP_ITEMS_MAX messages. The result says whether more remain.
+    """
 
     since_level: ClassVar[int] = 3
 
     queue: Name
     through: Counter | None = None
-    """None: up to the newest one now; the answer says which that is."""
+    """If None, the newest sequence number is used, and returned in the result's `until`."""
 
 
 class Receive(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Lease up to `max` visible messages, oldest first, of `bytes_max` (but at least one): bodies,
-    headers and keys."""
+    """Lease up to `max` visible messages, highest priority first and then oldest first.
+
+    Their bodies, headers and keys total at most `bytes_max`, but the first message is always
+    delivered, whatever its size.
+    """
 
     queue: Name
     max: BatchSize = 1
     visibility_ms: VisibilityMs | None = None
     bytes_max: Annotated[int, msgspec.Meta(ge=1, le=RECEIVE_BYTES_MAX)] = RECEIVE_BYTES_MAX
     mark: Counter = 0
-    """By which its asker knows it again in the log. No state depends on it, so that nodes of an
-    older release may pass over it."""
+    """A random id by which the proposing node recognizes this command when it is applied.
+    Replicated state does not depend on it, so older releases can ignore it.
+    """
 
 
 Delivery = tuple[Counter, Counter]
-"""(sequence, deliveries): which message, and the how-manieth delivery of it."""
+"""A message's sequence number and its delivery count, which together identify one delivery."""
 Deliveries = Annotated[tuple[Delivery, ...], msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
 
 
 class Ack(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Acknowledge deliveries, which deletes their messages."""
+
     queue: Name
     deliveries: Deliveries
 
 
 class AckRuns(msgspec.Struct, frozen=True, omit_defaults=True):
-    """As Ack, of first deliveries with sequences in a row: (the first one, how many) of each."""
+    """A compact form of `Ack` for first deliveries with consecutive sequence numbers.
+
+    Each item of `runs` is a range, given as (first sequence number, count).
+    """
 
     since_level: ClassVar[int] = 3
 
@@ -231,13 +260,13 @@ class AckRuns(msgspec.Struct, frozen=True, omit_defaults=True):
             raise ValueError(f"more than {BATCH_ITEMS_MAX} deliveries")
 
     def spelled_out(self) -> Ack:
-        """What does the same."""
+        """Return the equivalent `Ack`."""
         rows = (range(first, first + count) for first, count in self.runs)
         return Ack(self.queue, tuple((sequence, 1) for row in rows for sequence in row))
 
 
 class Nack(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Give messages back: visible again at once, or after `delay_ms`."""
+    """Report failed attempts. The messages become visible again after `delay_ms`."""
 
     queue: Name
     deliveries: Deliveries
@@ -245,7 +274,7 @@ class Nack(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Fail(msgspec.Struct, frozen=True, omit_defaults=True):
-    """As Nack, with a longer delay, or a reason that is kept if this was the last try."""
+    """A `Nack` that allows a longer delay, and a reason that is kept with a dead letter."""
 
     since_level: ClassVar[int] = 3
 
@@ -256,7 +285,7 @@ class Fail(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Reject(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Messages are dead now, whatever tries they have left."""
+    """Dead-letter messages immediately, even if they have attempts left."""
 
     since_level: ClassVar[int] = 3
 
@@ -266,7 +295,7 @@ class Reject(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Release(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Give back messages that nobody has begun with: visible again at once, and no try."""
+    """Make unprocessed messages visible again immediately, without counting an attempt."""
 
     since_level: ClassVar[int] = 3
 
@@ -275,7 +304,7 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Extend(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The leases end `visibility_ms` from now, whatever was left of them."""
+    """Reset the visibility timeout of leased messages to `visibility_ms` from now."""
 
     queue: Name
     deliveries: Deliveries
@@ -283,10 +312,11 @@ class Extend(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Redrive(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Send dead letters again: the named ones, or all that died until `until_ms`, some at a time.
+    """Requeue the dead letters in `sequences` or, if that is empty, all up to `until_ms`.
 
-    They keep their sequences, and their tries begin anew. Messages that the queue has as somebody's
-    `dead_letter_queue` go back to where they died.
+    The messages keep their sequence numbers, and their attempt count is reset. If `queue` is a
+    dead-letter queue, the messages that were moved to it return to their original queues. Without
+    `sequences`, one command handles at most SWEEP_ITEMS_MAX messages.
     """
 
     since_level: ClassVar[int] = 3
@@ -294,13 +324,16 @@ class Redrive(msgspec.Struct, frozen=True, omit_defaults=True):
     queue: Name
     sequences: Annotated[tuple[Counter, ...], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = ()
     until_ms: Counter | None = None
-    """None: until now; the answer says which log time that is."""
+    """If None, the current log time is used, and returned in the result's `until`."""
     to: Name | None = None
-    """Another queue, which is not ordered."""
+    """A different destination queue, which must not be ordered."""
 
 
 class DropDead(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Forget dead letters: the named ones, or all that died until `until_ms`, some at a time."""
+    """Delete the dead letters in `sequences` or, if that is empty, all up to `until_ms`.
+
+    Without `sequences`, one command deletes at most SWEEP_ITEMS_MAX dead letters.
+    """
 
     since_level: ClassVar[int] = 3
 
@@ -310,10 +343,10 @@ class DropDead(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Expire(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Internal: end the leases, delays and lives that are due at this entry's log time.
+    """Advance log time so that due leases, delays and TTLs expire. Only the leader proposes this.
 
-    It names nothing: what is due is decided by the state when it is applied, so that an ack or an
-    extend before it in the log wins, and a late or repeated one does nothing.
+    The command names no messages: the state decides what is due when the entry is applied. An ack
+    or extend earlier in the log therefore wins, and a late or duplicate `Expire` is harmless.
     """
 
 
@@ -340,7 +373,7 @@ QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
 
 
 def queue_codec() -> CommandCodec:
-    """The codec of partition groups."""
+    """Return the command codec for partition groups."""
     return CommandCodec(QUEUE_OPS)
 
 
@@ -348,21 +381,24 @@ def queue_codec() -> CommandCodec:
 
 
 class Sent(msgspec.Struct, frozen=True, gc=False):
-    """The messages of a send have the sequences `first`, `first` + 1, …"""
+    """The result of a send. Its messages have consecutive sequence numbers starting at `first`."""
 
     first: int
 
 
 class SentPlanned(msgspec.Struct, frozen=True, gc=False):
-    """The sequence of each message, in order; of a duplicate, that of the first one."""
+    """The result of `SendWithOptions`: each message's sequence number, in request order.
+
+    A duplicate gets the sequence number of the original message.
+    """
 
     sequences: tuple[int, ...]
     duplicates: tuple[int, ...] = ()
-    """Positions."""
+    """The positions in the request of the messages that were duplicates."""
 
 
 class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One message as `receive` answers it, or the first one of a run."""
+    """A leased message in a receive result. If `more` is set, it represents a record batch."""
 
     sequence: int
     deliveries: int
@@ -371,17 +407,20 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
     headers: dict[str, str] | None = None
     key: str | None = None
     tries: int = 0
-    """Deliveries that were not released, this one included. 0: its node is of a release that
-    counts none, and each delivery is a try."""
+    """The attempt number: deliveries that were not released, including this one. It is 0 from an
+    older node that does not count attempts; every delivery is then an attempt.
+    """
     token: int = 0
-    """Rises with every delivery in the partition, so also from one message of a key to the next. 0:
-    below feature level 3."""
+    """A fencing token. It increases with every delivery in the partition, and therefore from one
+    message of a key to the next. It is 0 below feature level 3.
+    """
     more: Sequence[bytes] = ()
-    """The bodies of the run's other messages. Their sequences and tokens count on from this one's,
-    and all else is the same."""
+    """The bodies of the batch's remaining messages. Their sequence numbers and tokens continue from
+    this message's, and their other fields are the same.
+    """
 
     def part(self, begin: int, end: int) -> Delivered:
-        """Of the run's messages, at least one."""
+        """Return the non-empty range of the batch's messages from index `begin` up to `end`."""
         return msgspec.structs.replace(
             self,
             sequence=self.sequence + begin,
@@ -391,7 +430,7 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
         )
 
     def singly(self) -> list[Delivered]:
-        """One for each message."""
+        """Return a separate `Delivered` for each message of the batch."""
         return [
             Delivered(
                 self.sequence + at, self.deliveries, body, self.base64, self.headers, self.key,
@@ -402,20 +441,26 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Settled(msgspec.Struct, frozen=True, gc=False):
-    """Of what names deliveries: the positions of those that were stale."""
+    """The result of an ack, nack, reject, release or extend.
+
+    `stale` holds the request positions of the deliveries whose lease had already ended.
+    """
 
     stale: tuple[int, ...] = ()
 
 
 class Withdrawn(msgspec.Struct, frozen=True, gc=False):
-    """The positions that were not withdrawn: there is no such message, or somebody has it."""
+    """The result of `Withdraw`: the request positions of the messages not deleted."""
 
     missing: tuple[int, ...] = ()
     leased: tuple[int, ...] = ()
 
 
 class Counted(msgspec.Struct, frozen=True, gc=False):
-    """So many messages; `more`: there are others, ask again with `until`."""
+    """The result of a purge, redrive or dead-letter drop: `count` messages were affected.
+
+    If `more` is True, the caller continues by sending the command again with `until` as its bound.
+    """
 
     count: int
     more: bool = False

@@ -1,8 +1,10 @@
-"""What becomes of messages that nobody could handle: kept, moved, sent again, dropped.
+"""Dead letters: storing failed messages, moving them to a dead-letter queue, redrive and drop.
 
-A dead letter stays in its partition, apart from the queue. A `dead_letter_queue` has the same
-partitions, so what dies goes there within the entry of its last failure, and keeps its sequence. It
-is an ordinary message there; a Redrive of that queue sends it back to where it died.
+By default a dead letter stays in its queue and partition, separate from the deliverable messages.
+
+If the queue has a `dead_letter_queue`, the message moves there instead. All queues share the same
+partitions, so the move is atomic with the final failure, and the message keeps its sequence number.
+It is an ordinary message in that queue, and redriving that queue returns it to its original queue.
 """
 
 from __future__ import annotations
@@ -36,22 +38,22 @@ DEAD_CAUSE: Final = "dss-dead-cause"
 DEAD_REASON: Final = "dss-dead-reason"
 DEAD_TRIES: Final = "dss-dead-tries"
 DEATH_STORY: Final = (DEAD_QUEUE, DEAD_CAUSE, DEAD_REASON, DEAD_TRIES)
-"""What a message has in a `dead_letter_queue` besides its own headers (limits.DEAD_LETTER_HEADERS_ADDED)."""
+"""The headers added to a message in a dead-letter queue. limits.DEATH_HEADERS is their number."""
 TTL_REASON: Final = "expired after a failed attempt"
 
 
 class DeadLetters(Partition):
-    """See the module."""
+    """Dead-lettering, and the handlers for redriving and dropping dead letters."""
 
     def _die(self, queue: Queue, record: Record, cause: int, reason: str) -> None:
-        """Its last try has failed. The next message of its key may go on."""
+        """Dead-letter a message after its final failure, and unblock its key."""
         queue.counters.dead_lettered += 1
         now_ms = self._log_ms
         if self.level < QUEUES_LEVEL:
             now_ms, cause, reason = 0, 0, ""
         letter = self._letter_of(queue, record, now_ms, cause, reason)
         target = self._queues.get(queue.settings.dead_letter_queue or "")
-        # Who dies in two queues stays in the second one: nothing goes round in circles.
+        # A message is moved at most once, so dead-letter queues cannot form a loop.
         if target is not None and target is not queue and target.lines is None and not letter.moved:
             self._revive(target, letter, _headed(letter, queue.name), moved=True)
         else:
@@ -71,7 +73,7 @@ class DeadLetters(Partition):
             self._finish(queue, record)
 
     def _revive(self, queue: Queue, letter: Letter, message: Message, *, moved: bool) -> None:
-        """It is an ordinary message of `queue`, and has not been tried there."""
+        """Add a dead letter to `queue` as an ordinary message, with its attempt count reset."""
         plan = plan_of(letter.priority if queue.lines is None else 0, moved)
         sequence, sent_ms, deliveries = letter.sequence, letter.sent_ms, letter.deliveries
         self._enter(queue, Record(sequence, message, sent_ms, deliveries=deliveries, plan=plan))
@@ -95,7 +97,8 @@ class DeadLetters(Partition):
         for letter in letters:
             self._take_out(queue, letter)
         letters += [self._letter_of(queue, record) for record in moved[:room]]
-        for letter in sorted(letters, key=lambda one: one.sequence):  # the first of a key first
+        # In sequence order, to keep each key's messages in FIFO order.
+        for letter in sorted(letters, key=lambda one: one.sequence):
             origin = self._queues.get(origin_of(letter.message)) if letter.moved else None
             to = target or origin or queue
             message = letter.message if to is queue else _as_sent(letter.message)
@@ -104,11 +107,10 @@ class DeadLetters(Partition):
         return 200, Counted(len(letters), more, answer.until)
 
     def _moved_here(self, queue: Queue, command: Redrive, target: Queue | None) -> Iterator[Record]:
-        """Messages that came to `queue` by their death, have somewhere to go, and that nobody
-        has."""
+        """Yield the unleased messages of a dead-letter queue that have a redrive destination."""
         if target is queue:
             return iter(())
-        # By name: in which order the names came here differs between replicas.
+        # Sort by name, because the dict's insertion order can differ between replicas.
         origins = [
             name
             for name in sorted(queue.moved)
@@ -124,7 +126,7 @@ class DeadLetters(Partition):
     def _letter_of(
         self, queue: Queue, record: Record, died_ms: int = 0, cause: int = 0, reason: str = ""
     ) -> Letter:
-        """The record leaves the queue."""
+        """Remove `record` from the queue and return it as a dead letter."""
         plan = record.plan or Plan()
         return Letter(
             record.sequence,
@@ -157,7 +159,7 @@ class DeadLetters(Partition):
         self._metadata_memory += queue.count_metadata(letter, -1)
 
     def _named(self, queue: Queue, command: Redrive | DropDead) -> tuple[list[Letter], Counted]:
-        """The letters that a command means, the longest dead first, and its answer."""
+        """Return the dead letters that `command` selects, and the command's result."""
         if command.sequences:
             sequences = dict.fromkeys(command.sequences)
             letters = [queue.dead[each] for each in sequences if each in queue.dead]
@@ -170,14 +172,14 @@ class DeadLetters(Partition):
 
 
 def _named_of(records: dict[int, Record], sequences: tuple[int, ...]) -> Iterable[Record]:
-    """Without `sequences` all."""
+    """Return the records with the given sequence numbers, or all if `sequences` is empty."""
     if not sequences:
         return records.values()
     return [records[each] for each in dict.fromkeys(sequences) if each in records]
 
 
 def _headed(letter: Letter, queue: str) -> Message:
-    """With the story of its death."""
+    """Return the message with headers that record where and why it was dead-lettered."""
     story = {
         DEAD_QUEUE: queue,
         DEAD_CAUSE: CAUSES[letter.cause] or "",
@@ -189,7 +191,7 @@ def _headed(letter: Letter, queue: str) -> Message:
 
 
 def _as_sent(message: Message) -> Message:
-    """Without the story of its death."""
+    """Return the message without the headers that dead-lettering added."""
     if DEAD_QUEUE not in (message.headers or ()):
         return message
     headers = {

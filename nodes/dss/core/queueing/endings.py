@@ -1,7 +1,4 @@
-"""How leases end: by an ack, a failure, a rejection, a release or their time; what extends them.
-
-Time ends delays and messages' lives, too.
-"""
+"""The commands that settle or extend a lease, and the timers that end leases, delays and TTLs."""
 
 from __future__ import annotations
 
@@ -37,7 +34,7 @@ from dss.core.queueing.runs import Runs
 
 
 class Endings(DeadLetters, Runs):
-    """See the module."""
+    """The handlers for ack, nack, reject, release, extend and expired timers."""
 
     def _ack(self, command: Ack) -> Result:
         queue = self._queues.get(command.queue)
@@ -65,7 +62,10 @@ class Endings(DeadLetters, Runs):
         return (200, Settled(tuple(stale))) if stale else DONE
 
     def _ack_runs(self, command: AckRuns) -> Result:
-        """From the first message on that is in no leased run, it is an ordinary ack."""
+        """Acknowledge ranges of messages in leased record batches.
+
+        At the first message that is not in a leased batch, fall back to `_ack` for the rest.
+        """
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
@@ -92,7 +92,7 @@ class Endings(DeadLetters, Runs):
         self._bytes -= size
 
     def _ack_in_order(self, queue: Queue, command: Ack) -> Result:
-        """Each one lets the next of its key step up."""
+        """Acknowledge messages of an ordered queue, unblocking the next message of each key."""
         held, stale = self._held(queue, command.deliveries)
         for record in held:
             self._finish(queue, record)
@@ -144,16 +144,16 @@ class Endings(DeadLetters, Runs):
         return 200, Settled(stale)
 
     def _expire(self, command: Expire) -> Result:
-        return DONE  # `apply` has done it before the first command
+        return DONE  # `apply` has already fired the timers.
 
-    # --- time ----------------------------------------------------------------------------
+    # --- timers --------------------------------------------------------------------------
 
     def _ripen(self) -> None:
-        """End what is due, about DUE_ITEMS_MAX of it at once.
+        """Fire the timers that are due, stopping after about DUE_ITEMS_MAX messages.
 
-        All that ends in the same ms ends together, in order of the sequences: how entries of the
-        heap are cut differs between a node that has replayed the log and one that was restored from
-        a snapshot, and must not show.
+        All timers of the same millisecond fire together, in sequence order. A replica that replayed
+        the log and one that was restored from a snapshot group their heap entries differently, and
+        that must not affect the outcome.
         """
         moved = 0
         while self._due and self._due[0][0] <= self._log_ms and moved < DUE_ITEMS_MAX:
@@ -167,7 +167,7 @@ class Endings(DeadLetters, Runs):
                         if record.due_ms != at_ms:
                             continue
                         if isinstance(record, Run):
-                            # Its records are due in this ms, too.
+                            # The expanded records get timers for this same millisecond.
                             self._unfold(queue, record, record.sequence, len(record.bodies))
                         else:
                             ripe[record.sequence] = queue, record
@@ -177,19 +177,21 @@ class Endings(DeadLetters, Runs):
                     self._ends(queue, record)
 
     def _ends(self, queue: Queue, record: Record) -> None:
-        """A lease, a delay or a life is over."""
+        """Handle the end of a message's visibility timeout, delay or TTL."""
         expires_ms = record.plan.expires_ms if record.plan is not None else 0
         if record.state != LEASED and 0 < expires_ms <= record.due_ms:
             self._lapse(queue, record)
             return
-        cause = NACKED  # long ago, and max_deliveries was lowered since
+        # A delayed message is dead-lettered here only if `max_deliveries` was lowered after its
+        # nack.
+        cause = NACKED
         if record.state == LEASED:
             queue.counters.expired += 1
             cause = EXPIRED
         self._return(queue, record, 0, cause, "")
 
     def _return(self, queue: Queue, record: Record, delay_ms: int, cause: int, reason: str) -> None:
-        """A leased or delayed record comes back, or is dead when it was tried enough."""
+        """Requeue a leased or delayed message, or dead-letter it if it has no attempts left."""
         if record.tries >= queue.settings.max_deliveries:
             self._die(queue, record, cause, reason)
             return

@@ -1,15 +1,16 @@
-"""One partition's queues as a deterministic state machine.
+"""The deterministic state machine that holds all queues of one partition.
 
-A message is READY, LEASED, DELAYED or, in an ordered queue, BEHIND an earlier one of its key. Among
-the visible ones the oldest is delivered first, so messages of one key, which share a partition,
-keep their order. Leases, delays and lives end at a log time: whatever entry comes at or after it
-ends them first, and `due` asks for an Expire when none comes by itself. After a failover log time
-has stood still, so a lease may end late, never early.
+A message is READY, LEASED, DELAYED or, in an ordered queue, BEHIND an earlier message with the same
+key. Visible messages of equal priority are delivered in FIFO order. Messages with the same key
+share a partition, so they keep their order.
 
-What each command does stands in sends.py, receives.py, endings.py and dead_letters.py. What must
-not live here: which partition a message belongs to, who waits for messages (the queue service). A
-seam for later: only a Record, a Run and a Letter hold bodies; queue bodies outside memory
-replace them by their place in the WAL.
+Leases, delays and TTLs end at a log time. The first entry at or after that time fires the timer
+before its own commands run. If no entry arrives, `due` has the leader propose an `Expire`. Log time
+stands still during a failover, so a lease may end late, but never early.
+
+The command handlers are in sends.py, receives.py, settlements.py and dead_letters.py. Choosing a
+partition and long polling belong to the queue service. Only `Record`, `RecordBatch` and
+`DeadLetter` hold bodies, so that bodies could later be replaced by positions in the WAL.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ _REPLACED: Final = (
     "level", "_sequence", "_token", "_queues", "_messages", "_bytes", "_ids", "_due", "_due_tie",
     "_due_records", "_asked_ms", "_became_ready", "_metadata_memory", "_ids_due_ms",
 )  # fmt: skip
-"""What a snapshot says, and what follows from it."""
+"""The attributes that are replaced when a snapshot is restored."""
 
 
 def _memory(payload: int, messages: int, ids: int) -> int:
@@ -66,13 +67,13 @@ def _memory(payload: int, messages: int, ids: int) -> int:
 
 
 class QueueMachine(Sends, Receives, Endings):
-    """Implements `core.machine.Machine` for partition `partition`."""
+    """The state machine of one queue partition. Implements `core.machine.Machine`."""
 
     def __init__(self, partition: int, prioritized: dict[str, None] | None = None) -> None:
         super().__init__(partition, {} if prioritized is None else prioritized)
         self.codec: CommandCodec = queue_codec()
         self._asked_ms: int | None = None
-        """When `due` last asked for an Expire and no entry has been applied since."""
+        """When `due` last returned an `Expire`, or None if an entry has been applied since."""
         self._shrunk_at_ms = 0
         self._handlers: dict[type, Callable[[Any], Result]] = {
             Configure: self._configure,
@@ -111,13 +112,14 @@ class QueueMachine(Sends, Receives, Endings):
         return []
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """Nothing to do: log time stood still while there was no leader."""
+        """Do nothing. Log time stood still without a leader, so no timer needs adjusting."""
 
     def set_level(self, index: int, log_ms: int, level: int) -> None:
-        """See core.machine.Machine.set_level."""
+        """Raise the feature level. See core.machine.Machine.set_level."""
         if self.level < QUEUES_LEVEL <= level:
             for queue in self._queues.values():
-                # A replica that was restored has them by sequence, and nobody knows their times.
+                # Older dead letters have no timestamp, and a restored replica has them in sequence
+                # order. Sort them so that all replicas agree.
                 queue.dead = dict(sorted(queue.dead.items()))
         self.level = level
 
@@ -144,11 +146,11 @@ class QueueMachine(Sends, Receives, Endings):
         return b"".join(self.snapshot_pieces())
 
     def snapshot_rows(self) -> int:
-        """See core.machine.PiecewiseMachine. A KiB of payload costs about as much as a row."""
+        """Estimate the work of a snapshot in rows. A KiB of payload costs about one row."""
         return self._messages + self._ids + (self._bytes + self._metadata_memory) // KIB
 
     def snapshot_pieces(self) -> Iterator[bytes]:
-        """See core.machine.PiecewiseMachine."""
+        """Encode a snapshot incrementally. See core.machine.PiecewiseMachine."""
         queues = [self._queues[name] for name in sorted(self._queues)]
         return state_pieces(self._sequence, queues, self.level, self._token, self._log_ms)
 
@@ -156,7 +158,7 @@ class QueueMachine(Sends, Receives, Endings):
         self.prepare(data)()
 
     def prepare(self, data: SnapshotData) -> Callable[[], None]:
-        """See core.machine.PreparedMachine."""
+        """Decode a snapshot into a separate machine, and return a function that swaps it in."""
         fresh = QueueMachine(self.partition, self._prioritized)
         fresh._fill(data)
         # Break the reference cycle, so that the replaced state is freed without a collection.
@@ -164,7 +166,7 @@ class QueueMachine(Sends, Receives, Endings):
         return partial(swap_state, self, fresh, _REPLACED)
 
     def _fill(self, data: SnapshotData) -> None:
-        """This machine is new."""
+        """Load a snapshot into this machine, which must be empty."""
         state = decode_state(data)
         self.level = state.level
         self._sequence = state.sequence
@@ -174,11 +176,15 @@ class QueueMachine(Sends, Receives, Endings):
 
     @property
     def counter_max(self) -> int:
-        """The largest number that clients were given: a token, or a message's sequence."""
+        """The highest fencing token or sequence number that has been issued to clients."""
         return max(self._token, self._sequence)
 
     def begin_anew(self, log_ms: int, floor: int) -> None:
-        """As a restored cluster's: leases are released, and numbers go on above `floor`."""
+        """Prepare state from a backup for a new cluster.
+
+        All leases are released. Sequence numbers and tokens continue above `floor`, so that they
+        cannot collide with those that the old cluster issued after the backup.
+        """
         assert self.counter_max < floor, (self.counter_max, floor)
         self._log_ms = log_ms
         self._token = self._sequence = floor
@@ -205,15 +211,18 @@ class QueueMachine(Sends, Receives, Endings):
         assert len(held) == waiting, f"{self._story()}: {len(held)} due, {waiting} wait"
         assert self._due_records == sum(len(entry[3]) for entry in self._due), self._story()
 
-    # --- reads: of the leader after a ReadIndex round exact, else a view of the past ---
+    # --- reads: may be stale, except on the leader after a ReadIndex round ---
 
     def ready(self, queue: str) -> int:
-        """How many messages of `queue` can be received from this partition."""
+        """Return the number of messages of `queue` that can be received from this partition."""
         found = self._queues.get(queue)
         return views.ready(found) if found is not None else 0
 
     def urgency(self, queue: str) -> int:
-        """The highest priority of a message of `queue` that can be received here, about."""
+        """Return the highest priority among the visible messages of `queue`, or 0.
+
+        The result can be too high, because the top of the heap may be a tombstone.
+        """
         found = self._queues.get(queue)
         if found is None or not found.urgent or found.settings.paused:
             return 0
@@ -221,12 +230,12 @@ class QueueMachine(Sends, Receives, Endings):
 
     @property
     def messages_held(self) -> int:
-        """Of all queues, dead letters included."""
+        """The number of messages in all queues, including dead letters."""
         return self._messages
 
     @property
     def bytes_held(self) -> int:
-        """The bodies of all messages and dead letters."""
+        """The total length of the bodies of all messages and dead letters."""
         return self._bytes
 
     @property
@@ -269,35 +278,35 @@ class QueueMachine(Sends, Receives, Endings):
                 queue.shrink()
 
     def length(self, queue: str) -> int:
-        """How many messages of `queue` this partition keeps, dead letters apart."""
+        """Return the number of messages of `queue` in this partition, excluding dead letters."""
         found = self._queues.get(queue)
         return len(found.records) if found else 0
 
     def remembers(self, queue: str, dedup_id: str) -> bool:
-        """Whether a message with this `dedup_id` would be a duplicate."""
+        """Return True if a message with this `dedup_id` would be a duplicate."""
         found = self._queues.get(queue)
         return found is not None and self._known(found, dedup_id) is not None
 
     def dead(self, queue: str) -> int:
-        """How many dead letters of `queue` this partition keeps."""
+        """Return the number of dead letters of `queue` in this partition."""
         found = self._queues.get(queue)
         return len(found.dead) if found else 0
 
     def queues(self) -> dict[str, tuple[int, int]]:
-        """The queues configured here: name -> (incarnation, version)."""
+        """Return the (incarnation, version) of each queue in this partition, by name."""
         return {queue.name: (queue.incarnation, queue.version) for queue in self._queues.values()}
 
     def configured(self, queue: str) -> tuple[int, int] | None:
-        """(incarnation, version) of `queue` here, or None."""
+        """Return the (incarnation, version) of `queue`, or None if it is not configured here."""
         found = self._queues.get(queue)
         return (found.incarnation, found.version) if found else None
 
     def ready_queues(self) -> list[str]:
-        """The queues with messages that can be received."""
+        """Return the names of the queues that have messages ready to be received."""
         return [queue.name for queue in self._queues.values() if views.ready(queue)]
 
     def take_ready(self) -> list[str]:
-        """The queues in which a message became visible since the last call."""
+        """Return the names of the queues in which a message became visible since the last call."""
         if not self._became_ready:
             return []
         names = list(self._became_ready)
@@ -305,17 +314,17 @@ class QueueMachine(Sends, Receives, Endings):
         return names
 
     def stats(self, queue: str) -> dict[str, int] | None:
-        """Counts of `queue` in this partition, and `oldest_ms`: the oldest message's log time."""
+        """Return the statistics of `queue` in this partition, or None if it is unknown here."""
         found = self._queues.get(queue)
         return views.stats(found) if found is not None else None
 
     def letters(self, queue: str) -> Iterator[Letter]:
-        """The dead letters of `queue` in this partition, the longest dead first."""
+        """Iterate over the dead letters of `queue` in this partition, oldest failure first."""
         found = self._queues.get(queue)
         return iter(found.dead.values() if found is not None else ())
 
     def messages(self, queue: str, newest: bool = False) -> Iterator[Record]:
-        """The messages of `queue` in this partition, the oldest or the newest first."""
+        """Iterate over the messages of `queue` in this partition, oldest first unless `newest`."""
         found = self._queues.get(queue)
         return found.singly(newest) if found is not None else iter(())
 
@@ -341,11 +350,12 @@ class QueueMachine(Sends, Receives, Endings):
 
     def _change(self, queue: Queue, command: Configure) -> None:
         old = queue.settings
-        # Who stands behind whom follows from it, here and in every copy made of a snapshot.
+        # `ordered` cannot change: the per-key indexes depend on it, both here and on replicas
+        # restored from a snapshot.
         new = msgspec.structs.replace(command.settings, ordered=old.ordered)
         queue.version, queue.settings = command.version, new
         if old.dedup_window_ms != new.dedup_window_ms:
-            # What was over does not come back with a longer window.
+            # Expired dedup ids must not become valid again when the window grows.
             self._forget_ids(queue, min(old.dedup_window_ms, new.dedup_window_ms))
             self._schedule_ids(queue)
         if old.paused and views.ready(queue):

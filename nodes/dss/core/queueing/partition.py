@@ -1,7 +1,7 @@
-"""The state of a partition, and what all its commands do with it: lines, counts, what is due.
+"""The state of a partition, and the message state transitions that all commands share.
 
-The parts of the machine stand on it: sends.py, receives.py, endings.py, dead_letters.py. What
-must not live here: any command.
+The command handlers are mixins on top of `Partition`, in sends.py, receives.py, settlements.py and
+dead_letters.py.
 """
 
 from __future__ import annotations
@@ -30,11 +30,12 @@ from dss.core.queueing.records import (
 
 DONE: Final[Result] = (200, Settled())
 GONE_MAX: Final = 1_024
-"""Queues with fewer records that are GONE are not lined up anew."""
+"""A queue's indexes are rebuilt only when they hold more tombstones than this."""
 NEVER_MS: Final = 2**63
 
 
 def problem(status: int, code: str, message: str, **extra: Any) -> Result:
+    """Build an error result from an HTTP status, an error code and a message."""
     return status, {"code": code, "message": message, **extra}
 
 
@@ -43,11 +44,12 @@ def unknown_queue(queue: str) -> Result:
 
 
 class Partition:
-    """See the module.
+    """The queues, totals and timers of one partition. The base class of the command handlers.
 
     Args:
-        prioritized: where it notes the queues in which a message with a priority was ever visible.
-            The partitions of a node share it, and nothing in them depends on it.
+        prioritized: collects the names of queues that have had a visible message with a priority.
+            All partitions of a node share it. It only guides receive balancing and does not affect
+            replicated state.
     """
 
     def __init__(self, partition: int, prioritized: dict[str, None]) -> None:
@@ -55,39 +57,42 @@ class Partition:
         self.level = BASE_LEVEL
         self.partition = partition
         self._sequence = 0
-        """Of the newest message; counts on for ever, over all queues of the partition."""
+        """The newest sequence number. All queues of the partition share it; it is never reused."""
         self._token = 0
-        """Of the newest delivery; likewise."""
+        """The newest delivery's fencing token. All queues of the partition share this counter."""
         self._queues: dict[str, Queue] = {}
         self._messages = 0
-        """Dead letters included."""
+        """The number of messages in all queues, including dead letters."""
         self._bytes = 0
         self._metadata_memory = 0
         """The sum of the queues' `metadata_memory`."""
         self._ids = 0
-        """Of all queues' `ids`."""
+        """The number of dedup ids in all queues."""
         self._ids_due_ms = NEVER_MS
         """When expired dedup ids are next removed. Replicas may differ in this."""
         self._due: list[tuple[int, int, Queue, Sequence[Record | Run]]] = []
-        """(due_ms, tie, queue, records): one entry for all that one command made due at once.
+        """A heap of (due_ms, tie-breaker, queue, records). Records that one command schedules for
+        the same time share an entry.
 
-        A record that was settled or moved since has another `due_ms` and is skipped.
+        Timers are cancelled lazily: a record whose `due_ms` no longer matches the entry is skipped.
         """
         self._due_tie = 0
         self._due_records = 0
         self._became_ready: dict[str, None] = {}
         self._unanswered: dict[int, None] = {}
-        """Marks of receives that this node gave up on; no part of the state."""
+        """The `Receive.mark` of each receive that this node has abandoned. Not replicated."""
         self._late: list[tuple[str, list[Delivered]]] = []
-        """What such receives have leased after all, by queue."""
+        """The messages that abandoned receives have leased, as (queue, messages)."""
         self._log_ms = 0
         self.effort = 0
-        """See core.machine.effort_of."""
+        """A running count of messages leased or acked in bulk, which the applier uses to decide
+        when to yield to the event loop. See core.machine.effort_of.
+        """
 
-    # --- where a record stands -----------------------------------------------------------
+    # --- timers and message states -------------------------------------------------------
 
     def _wait(self, queue: Queue, records: Sequence[Record | Run], state: int, due_ms: int) -> None:
-        """Put records into `state` until `due_ms`. The caller counts."""
+        """Put `records` into `state` with a timer at `due_ms`. The caller updates the counts."""
         for record in records:
             record.state = state
             record.due_ms = due_ms
@@ -98,7 +103,7 @@ class Partition:
             self._compact_due()
 
     def _compact_due(self) -> None:
-        """Drop what is void: acked messages' leases would stay until they would have ended."""
+        """Remove cancelled timers, which would otherwise use memory until they become due."""
         kept: list[tuple[int, int, Queue, Sequence[Record | Run]]] = []
         for due_ms, tie, queue, records in self._due:
             if queue.alive:
@@ -110,8 +115,10 @@ class Partition:
         self._due_records = sum(len(entry[3]) for entry in kept)
 
     def _stay(self, queue: Queue, record: Record, state: int) -> None:
-        """It is in `state` with neither lease nor delay: only its life may end. The caller counts
-        its old state."""
+        """Put `record` into a state without a lease or delay, and set its TTL timer if it has one.
+
+        The caller decrements the count of the previous state.
+        """
         queue.counts[state] += 1
         expires_ms = record.plan.expires_ms if record.plan is not None else 0
         if expires_ms:
@@ -120,7 +127,7 @@ class Partition:
             record.state, record.due_ms = state, 0
 
     def _show(self, queue: Queue, record: Record) -> None:
-        """It is visible. The caller counts its old state."""
+        """Make `record` visible to consumers. The caller decrements its previous state's count."""
         self._stay(queue, record, READY)
         priority = record.plan.priority if record.plan is not None else 0
         if priority:
@@ -131,15 +138,18 @@ class Partition:
         self._became_ready[queue.name] = None
 
     def _hide(self, queue: Queue, record: Record, until_ms: int) -> None:
-        """It is delayed, or gone before. The caller counts its old state."""
+        """Hide `record` until `until_ms`, or until its TTL expires if that is sooner.
+
+        The caller decrements the count of the previous state.
+        """
         queue.counts[DELAYED] += 1
         expires_ms = record.plan.expires_ms if record.plan is not None else 0
         self._wait(queue, [record], DELAYED, min(until_ms, expires_ms or until_ms))
 
-    # --- coming and going ----------------------------------------------------------------
+    # --- adding and removing messages ----------------------------------------------------
 
     def _enter(self, queue: Queue, record: Record) -> None:
-        """A record joins the queue: behind those of its key, or where it can be taken."""
+        """Add `record` to the queue. In an ordered queue it may be blocked behind its key."""
         queue.records[record.sequence] = record
         if record.plan is not None and record.plan.moved:
             queue.note_moved(record)
@@ -158,16 +168,20 @@ class Partition:
         self._step_up(queue, record)
 
     def _line_behind(self, queue: Queue, line: list[tuple[int, Record]], record: Record) -> None:
+        """Block `record` behind the first message of its key."""
         heappush(line, (record.sequence, record))
         self._stay(queue, record, BEHIND)
 
     def _step_back(self, queue: Queue, line: list[tuple[int, Record]], first: Record) -> None:
-        """An earlier message of its key came back, and nobody has `first`: it goes behind that one,
-        with what is left of its delay."""
+        """Block `first`, a key's unleased head, because an earlier message was redriven.
+
+        The message keeps the remainder of its delay.
+        """
         plan = first.plan
         if first.state == DELAYED:
             plan = msgspec.structs.replace(plan or Plan(), not_before_ms=first.due_ms)
-        # Where it stood, its old record is GONE: it must not be visible twice later.
+        # Use a copy and leave the old record as a tombstone. The old record may still be in an
+        # index, and the message would otherwise be visible twice later.
         again = msgspec.structs.replace(first, plan=plan)
         queue.records[first.sequence] = again
         self._count_metadata(queue, first, -1)
@@ -178,7 +192,7 @@ class Partition:
         self._line_behind(queue, line, again)
 
     def _step_up(self, queue: Queue, record: Record) -> None:
-        """Nobody stands before it any more: it is visible, unless it has a delay."""
+        """Make an unblocked message visible, or delay it if its delay has not ended yet."""
         not_before_ms = record.plan.not_before_ms if record.plan is not None else 0
         if not_before_ms > self._log_ms:
             self._hide(queue, record, not_before_ms)
@@ -186,9 +200,11 @@ class Partition:
             self._show(queue, record)
 
     def _leave(self, queue: Queue, record: Record) -> Message:
-        """A record leaves the queue, wherever it stands, and the next one of its key steps up.
+        """Remove `record` from the queue, unblock the next message of its key, and return its
+        message.
 
-        Returns its message. What it held stays in the partition's counts.
+        The partition's message and byte totals are unchanged, because the caller may keep the
+        message as a dead letter.
         """
         message, state = record.message, record.state
         del queue.records[record.sequence]
@@ -207,6 +223,7 @@ class Partition:
         return message
 
     def _next_of(self, queue: Queue, key: str) -> None:
+        """Unblock the next message of `key`, or forget the key if it has no more messages."""
         assert queue.lines is not None
         line = queue.lines[key]
         while line:
@@ -220,12 +237,12 @@ class Partition:
         del queue.lines[key], queue.heads[key]
 
     def _finish(self, queue: Queue, record: Record) -> None:
-        """A record is done with: nothing is kept of it."""
+        """Delete a message permanently, and subtract it from the partition's totals."""
         self._messages -= 1
         self._bytes -= len(self._leave(queue, record).body)
 
     def _count_metadata(self, queue: Queue, record: Record, sign: int) -> None:
-        """Account for the key, headers and plan of a message that enters (1) or leaves (-1)."""
+        """Account for the key, headers and options of a message that enters (1) or leaves (-1)."""
         message = record.message
         if message.key is not None or message.headers is not None or record.plan is not None:
             self._metadata_memory += queue.count_metadata(record, sign)

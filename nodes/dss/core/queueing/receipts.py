@@ -1,4 +1,4 @@
-"""What clients call a message and one delivery of it: ids and receipts."""
+"""The text form of message ids and receipts. A receipt identifies one delivery of a message."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ _decode_deliveries = msgspec.json.Decoder(tuple[tuple[_Number, _Number], ...]).d
 
 
 def message_id(partition: int, sequence: int) -> str:
-    """A message's id: unique for ever, as a partition never counts a sequence twice."""
+    """Format a message id. It is unique because a partition never reuses a sequence number."""
     return f"{partition}-{sequence}"
 
 
 def parse_id(text: str) -> tuple[int, int]:
-    """(partition, sequence) of a message's id.
+    """Parse a message id into (partition, sequence).
 
     Raises:
-        Invalid: it is none.
+        Invalid: `text` is not a message id.
     """
     numbers = _numbers(text, 2)
     if numbers is None:
@@ -34,15 +34,15 @@ def parse_id(text: str) -> tuple[int, int]:
 
 
 def receipt(partition: int, sequence: int, deliveries: int) -> str:
-    """The name of one delivery of one message. Clients that get brief answers write it, too."""
+    """Format a receipt. Clients that use the compact encoding build the same string themselves."""
     return f"{partition}-{sequence}-{deliveries}"
 
 
 def parse_receipt(text: str) -> tuple[int, int, int]:
-    """(partition, sequence, deliveries) of a receipt.
+    """Parse a receipt into (partition, sequence, delivery count).
 
     Raises:
-        Invalid: it is none.
+        Invalid: `text` is not a receipt.
     """
     numbers = _numbers(text, 3)
     if numbers is None:
@@ -51,12 +51,16 @@ def parse_receipt(text: str) -> tuple[int, int, int]:
 
 
 def deliveries_of(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | None:
-    """(partition, deliveries) of receipts, in one pass, if they are all of one partition and as
-    `receipt` wrote them. None: `parse_receipt` has to look at each."""
+    """Parse many receipts of one partition in a single pass, into (partition, deliveries).
+
+    Return None if they span partitions or are not in canonical form. The caller then falls back to
+    `parse_receipt`.
+    """
     first = _numbers(texts[0], 3) if texts else None
     if first is None or "".join(texts).encode("ascii", "replace").translate(None, b"0123456789-"):
         return None
-    # ";3-7-1;3-8-1" becomes "[[7,1],[8,1]]". A ";" that is left is no JSON.
+    # ";3-7-1;3-8-1" becomes "[[7,1],[8,1]]". A receipt of another partition leaves a ";" behind,
+    # which the JSON decoder rejects.
     pairs = f";{';'.join(texts)}".replace(f";{first[0]}-", "],[").replace("-", ",")
     try:
         return first[0], _decode_deliveries(f"[{pairs.removeprefix('],')}]]")
@@ -65,8 +69,11 @@ def deliveries_of(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...
 
 
 def runs_of(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | None:
-    """(partition, AckRuns.runs), if the receipts are of first deliveries in one partition, and
-    mostly count up."""
+    """Compress receipts into (partition, ranges) for `AckRanges`.
+
+    Return None unless all are first deliveries in one partition, with mostly consecutive sequence
+    numbers.
+    """
     runs: list[tuple[int, int]] = []
     partition = at = 0
     while at < len(texts):
@@ -88,7 +95,10 @@ def runs_of(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | N
 
 
 def _counting_up(texts: Sequence[str], at: int, partition: int, first: int) -> int:
-    """How many from `at` on are the receipts of `first` and its followers; 0: it is not known."""
+    """Count the receipts from index `at` whose sequence numbers count up from `first`.
+
+    Return 0 if the binary search does not find a valid range.
+    """
 
     def breaks(step: int) -> bool:
         return texts[at + step] != receipt(partition, first + step, 1)
@@ -101,7 +111,7 @@ def _counting_up(texts: Sequence[str], at: int, partition: int, first: int) -> i
 
 
 def _numbers(text: str, count: int) -> list[int] | None:
-    """The `count` numbers of an id or a receipt."""
+    """Parse `count` dash-separated numbers, or return None if `text` is malformed."""
     parts = text.split("-")
     if len(text) > 64 or len(parts) != count:
         return None

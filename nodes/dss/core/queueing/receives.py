@@ -1,4 +1,4 @@
-"""Messages are leased: the most urgent first, among them the oldest."""
+"""The receive command, which leases messages by priority and then in FIFO order."""
 
 from __future__ import annotations
 
@@ -17,11 +17,13 @@ from dss.core.queueing.runs import Runs
 from dss.core.queueing.sizes import metadata_size
 
 UNANSWERED_MAX: Final = 1_000
-"""Most of them are never applied. An outage leaves one for each poll that was under way."""
+"""The maximum number of abandoned receives to track. An outage leaves one for each long poll in
+progress, and most of them are never applied.
+"""
 
 
 class Receives(DeadLetters, Runs):
-    """See the module."""
+    """The handler for receive, and the tracking of receives that their caller has abandoned."""
 
     def _receive(self, command: Receive) -> Result:
         queue = self._queues.get(command.queue)
@@ -77,19 +79,24 @@ class Receives(DeadLetters, Runs):
         return 200, answer
 
     def give_up(self, mark: int) -> None:
-        """Nobody knows whether this receive will be applied, and nobody waits for it any more:
-        `take_late` tells what it leases."""
+        """Record that the caller no longer waits for the receive with this `mark`.
+
+        The command may still be applied. `take_orphaned` then returns the messages that it leased.
+        """
         self._unanswered[mark] = None
         if len(self._unanswered) > UNANSWERED_MAX:
             del self._unanswered[next(iter(self._unanswered))]
 
     def take_late(self) -> list[tuple[str, list[Delivered]]]:
-        """By queue, what was leased since the last call by receives that were given up."""
+        """Return (queue, messages) for each abandoned receive applied since the last call."""
         late, self._late = self._late, []
         return late
 
     def _take(self, queue: Queue, count: int, room: int) -> list[Record | Run]:
-        """Out of all lines; what is gone stays nowhere, what has lapsed goes now."""
+        """Pop up to `count` messages from all indexes, in delivery order and within `bytes_left`.
+
+        Tombstones are discarded, and messages whose TTL has passed are expired.
+        """
         taken: list[Record | Run] = []
         record: Record | Run
         while count:
@@ -112,7 +119,9 @@ class Receives(DeadLetters, Runs):
                 room -= self._size(record.message)
                 if room < 0 and taken:
                     break
-                record.state = LEASED  # the lines may be made anew while it is in none
+                # Set this now, or an index rebuild during this loop would list the record as
+                # visible again.
+                record.state = LEASED
                 taken.append(record)
                 count -= 1
             else:
@@ -126,7 +135,7 @@ class Receives(DeadLetters, Runs):
         return taken
 
     def _take_fresh(self, queue: Queue, count: int, room: int) -> list[Record | Run]:
-        """The usual case: nothing has come back, and nothing is special."""
+        """Pop messages from `fresh` alone: the fast path when the other indexes are empty."""
         fresh = queue.fresh
         taken: list[Record | Run] = []
         while count and fresh:
@@ -146,7 +155,10 @@ class Receives(DeadLetters, Runs):
     def _take_run(
         self, queue: Queue, run: Run, count: int, room: int, taken: list[Record | Run]
     ) -> tuple[int, int]:
-        """Add to `taken` what fits of the run in front; the count and the room that are left."""
+        """Move the messages of the front batch that fit into `taken`.
+
+        Return the remaining message count and the remaining bytes.
+        """
         fit = min(count, len(run.bodies))
         if run.size > room:
             fit = bisect_right(list(accumulate(map(len, run.bodies[:fit]))), room) or int(not taken)
@@ -172,7 +184,10 @@ class Receives(DeadLetters, Runs):
         return count - fit, room - part.size
 
     def _size(self, message: Message) -> int:
-        """What it takes of an answer's room. Below QUEUES_LEVEL only bodies count."""
+        """Return the bytes that `message` counts towards a receive's `bytes_max`.
+
+        Below QUEUES_LEVEL only the body counts.
+        """
         size = len(message.body)
         if self.level < QUEUES_LEVEL or (message.headers is None and message.key is None):
             return size

@@ -1,6 +1,8 @@
-"""What a partition keeps of a message, of a dead letter and of a queue.
+"""The in-memory form of a message, a dead letter and a queue within one partition.
 
-What must not live here: what commands do to them (the machine's parts), their bytes (snapshots.py).
+`Queue.records` holds the messages. Three indexes give the delivery order of the visible ones:
+`fresh`, `requeued` and `by_priority`. Deletion from these indexes is lazy: a removed record stays
+there as a tombstone (state GONE) until it reaches the front or the indexes are rebuilt.
 """
 
 from __future__ import annotations
@@ -17,8 +19,9 @@ from dss.core.queueing.commands import Message, QueueSettings
 from dss.core.queueing.sizes import PLAN_BYTES, metadata_size, reason_memory
 
 QUEUES_LEVEL: Final = 3
-"""From this feature level on a partition knows all that is here. Below, a snapshot can tell neither
-tries from deliveries nor when and why a dead letter died, and deliveries have no tokens."""
+"""The feature level that adds attempt counts, fencing tokens, and the time and cause of
+dead-lettering. Snapshots below this level cannot store them.
+"""
 BACKLOG_LEVEL: Final = 4
 """From this feature level on, a message that expires after a failed attempt becomes a dead letter,
 and small queues may exceed the partition's limits."""
@@ -27,11 +30,12 @@ READY: Final = 0
 LEASED: Final = 1
 DELAYED: Final = 2
 DEAD: Final = 3
-"""Only in snapshots: a dead letter is a Letter."""
+"""Used only in snapshots. In memory, a dead letter is a `DeadLetter` and has no state."""
 GONE: Final = 4
-"""Done, dead or taken back; only heaps and lines that it stood in still know the record."""
+"""A tombstone: the message has left the queue, but an index or timer may still refer to its record.
+"""
 BEHIND: Final = 5
-"""In an ordered queue: an earlier message of its key is not done yet."""
+"""In an ordered queue, the message is blocked behind an earlier message with the same key."""
 STATES: Final = ("ready", "leased", "delayed", "dead", "gone", "behind")
 
 NACKED: Final = 1
@@ -39,21 +43,23 @@ EXPIRED: Final = 2
 REJECTED: Final = 3
 TTL: Final = 4
 CAUSES: Final = (None, "nacked", "expired", "rejected", "ttl")
-"""How the last try of a dead letter ended. None: it died below QUEUES_LEVEL."""
+"""Why a message was dead-lettered, by cause code. None means that the cause was not recorded, as
+below QUEUES_LEVEL.
+"""
 
 DEAD_QUEUE: Final = "dss-dead-queue"
-"""The header that says where a message died which came to a `dead_letter_queue`."""
+"""The header that names the original queue of a message in a dead-letter queue."""
 
 NO_MESSAGE: Final = Message(b"")
 
 _SPARSE_BYTES: Final = 512
-"""A dict that takes more per entry is at least three quarters empty."""
+"""A dict that uses more bytes per entry than this is at least three quarters empty."""
 _Key = TypeVar("_Key")
 _Value = TypeVar("_Value")
 
 
 class Counters(msgspec.Struct, array_like=True, gc=False):
-    """What has happened to a queue in this partition since it was made (part of the state)."""
+    """Cumulative event counts of one queue in this partition. They are replicated state."""
 
     sent: int = 0
     received: int = 0
@@ -65,35 +71,38 @@ class Counters(msgspec.Struct, array_like=True, gc=False):
     released: int = 0
     rejected: int = 0
     lapsed: int = 0
-    """Messages whose `ttl_ms` was over."""
+    """Messages deleted because their TTL expired. (`expired` counts visibility timeouts.)"""
     withdrawn: int = 0
     redriven: int = 0
-    """Dead letters sent again."""
+    """Dead letters that were requeued."""
     dropped: int = 0
-    """Dead letters forgotten."""
+    """Dead letters that were deleted."""
     duplicates: int = 0
 
 
 class Plan(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What only some messages have."""
+    """The optional delivery attributes of a stored message. Most messages have none."""
 
     not_before_ms: int = 0
-    """A delay that has not begun to count, as an earlier message of the key is not done."""
+    """The log time at which the message's delay ends. A message that is blocked behind its key gets
+    a timer for this only once it is unblocked.
+    """
     expires_ms: int = 0
     priority: int = 0
     moved: bool = False
-    """It died in another queue, and came here as its `dead_letter_queue`."""
+    """True if the message failed in another queue and was moved to this dead-letter queue."""
 
 
 def plan_of(priority: int, moved: bool) -> Plan | None:
-    """Of a message that has neither a delay nor a life."""
+    """Return the options of a message without a delay or TTL, or None if all are defaults."""
     return Plan(priority=priority, moved=moved) if priority or moved else None
 
 
 class Record(msgspec.Struct, gc=False):
-    """One message and where it stands.
+    """One stored message and its delivery state.
 
-    `due_ms` is when its lease or delay ends, or its life while it has neither; 0: never.
+    `due_ms` is the log time at which the lease or delay ends. If the message has neither, it is the
+    end of its TTL. 0 means that there is no timer.
     """
 
     sequence: int
@@ -102,25 +111,30 @@ class Record(msgspec.Struct, gc=False):
     state: int = READY
     due_ms: int = 0
     deliveries: int = 0
-    """Numbers them, and so names each one's receipt: it only rises."""
+    """The number of deliveries so far. It is part of each receipt, so it never decreases."""
     tries: int = 0
-    """Deliveries that were not released: what `max_deliveries` bounds."""
+    """The number of attempts: deliveries that were not released. `max_deliveries` limits it."""
     plan: Plan | None = None
 
     def __lt__(self, other: Record | Run) -> bool:
-        """No order: in heaps a record may meet the one that was here under its sequence before."""
+        """Treat all records as equal, so that a tie in a heap does not raise TypeError.
+
+        A tie occurs when a redriven message meets the tombstone with its own sequence number.
+        """
         return False
 
 
 class Run(msgspec.Struct, gc=False):
-    """Mere bodies with sequences in a row: all READY and never delivered, or all LEASED for the
-    first time. See runs.py."""
+    """Body-only messages with consecutive sequence numbers, stored as one record.
+
+    They are either all READY and never delivered, or all LEASED for the first time. See batches.py.
+    """
 
     sequence: int
-    """Of the first one."""
+    """The sequence number of the first message."""
     bodies: list[bytes]
     size: int
-    """Of all bodies."""
+    """The total length of the bodies."""
     base64: bool
     sent_ms: int
     state: int = READY
@@ -129,7 +143,7 @@ class Run(msgspec.Struct, gc=False):
     plan: ClassVar[None] = None
 
     def __lt__(self, other: Record | Run) -> bool:
-        """As a Record's."""
+        """Treat all records as equal, so that a tie in a heap does not raise TypeError."""
         return False
 
     @property
@@ -140,7 +154,7 @@ class Run(msgspec.Struct, gc=False):
         return range(self.sequence, self.sequence + len(self.bodies))
 
     def record(self, sequence: int) -> Record:
-        """What one of its messages would be by itself."""
+        """Return a new, equivalent `Record` for one message of the batch."""
         message, tries = (
             Message(self.bodies[sequence - self.sequence], self.base64),
             self.deliveries,
@@ -148,7 +162,7 @@ class Run(msgspec.Struct, gc=False):
         return Record(sequence, message, self.sent_ms, self.state, self.due_ms, tries, tries)
 
     def behead(self, count: int) -> Run:
-        """It loses up to `count` messages at its beginning: they are a run of their own."""
+        """Remove up to `count` messages from the front, and return them as a new batch."""
         if count >= len(self.bodies):
             bodies, size, self.bodies = self.bodies, self.size, []
         else:
@@ -162,7 +176,7 @@ class Run(msgspec.Struct, gc=False):
 
 
 class Letter(msgspec.Struct, frozen=True, gc=False):
-    """A dead letter."""
+    """A message that was rejected or ran out of attempts, with the details of its failure."""
 
     sequence: int
     message: Message
@@ -171,11 +185,11 @@ class Letter(msgspec.Struct, frozen=True, gc=False):
     tries: int
     priority: int = 0
     died_ms: int = 0
-    """0: below QUEUES_LEVEL."""
+    """The log time at which the message was dead-lettered. It is 0 below QUEUES_LEVEL."""
     cause: int = 0
     reason: str = ""
     moved: bool = False
-    """As Plan.moved: this is its second death."""
+    """True if the message had already been moved to a dead-letter queue, and failed there too."""
 
 
 class Queue:
@@ -210,47 +224,50 @@ class Queue:
         self.version = version
         self.settings = settings
         self.records: dict[int, Record | Run] = {}
-        """By sequence; those that came back from the dead stand behind younger ones."""
+        """The messages by sequence number, in insertion order. A redriven message comes after newer
+        ones. A record batch appears once for each of its messages.
+        """
         self.counts = [0] * len(STATES)
-        """Of the records, by state."""
+        """The number of messages in each state."""
         self.fresh: deque[Record | Run] = deque()
-        """Visible, without a plan, by sequence: what was never anything else, and what stood so
-        when the queue was last lined up."""
+        """A FIFO of visible messages without options, in sequence order. It holds those that have
+        been visible since they were sent, or since the indexes were last rebuilt.
+        """
         self.returned: list[tuple[int, Record | Run]] = []
-        """A heap of the other visible ones without a priority, by sequence."""
+        """A heap, by sequence number, of all other visible messages without a priority."""
         self.urgent: list[tuple[int, int, Record]] = []
-        """A heap of those with one: (-priority, sequence, record)."""
+        """A heap of the visible messages with a priority, as (-priority, sequence, record)."""
         self.lines: dict[str, list[tuple[int, Record]]] | None = {} if settings.ordered else None
-        """Of an ordered queue: who stands behind the first message of a key, a heap by sequence.
-        Every key that has a message is here."""
+        """For each key that has messages, a heap of those blocked behind its first message. None if
+        the queue is not ordered.
+        """
         self.heads: dict[str, Record] = {}
-        """The first message of each key in `lines`."""
+        """The first message of each key in `key_queues`."""
         self.gone = 0
-        """Records in `fresh`, `returned`, `urgent` and `lines` that are GONE."""
+        """The number of GONE records in `fresh`, `requeued`, `by_priority` and `key_queues`."""
         self.dead: dict[int, Letter] = {}
-        """By sequence, the longest dead first."""
+        """The dead letters by sequence number, in the order in which they were dead-lettered."""
         self.moved: dict[str, dict[int, Record]] = {}
-        """Those of the records whose plan says `moved`: by the queue where they died, in the order
-        in which they came."""
+        """The messages moved here as dead letters, by original queue and in order of arrival."""
         self.ids: dict[str, tuple[int, int]] = {}
-        """dedup_id -> (sequence, log time), the oldest first; some are over."""
+        """dedup_id -> (sequence, log time of the send), oldest first. Some may have expired."""
         self.bytes = 0
-        """Of all bodies, the dead letters' too."""
+        """The total length of all bodies, including those of dead letters."""
         self.metadata_bytes = 0
         """The length of all keys and headers, including those of dead letters."""
         self.metadata_memory = 0
-        """The estimated memory of all keys, headers, plans and dead letters' reasons."""
+        """The estimated memory of all keys, headers, options and dead letters' reasons."""
         self.counters = Counters()
         self.alive = True
-        """False once dropped: what the due heap still holds of it is void."""
+        """False once the queue is deleted. Its remaining timers are then ignored."""
 
     def singly(self, newest: bool = False) -> Iterator[Record]:
-        """A record for each message, to be read only, in the order of `records` or against it."""
+        """Yield a read-only record per message, in insertion order or, if `newest`, in reverse."""
         for sequence, one in reversed(self.records.items()) if newest else self.records.items():
             yield one.record(sequence) if isinstance(one, Run) else one
 
     def distinct(self) -> Iterator[Record | Run]:
-        """Of `records`, each run once."""
+        """Yield each record and each record batch once."""
         return (one for sequence, one in self.records.items() if one.sequence == sequence)
 
     def count_metadata(self, item: Record | Letter, sign: int) -> int:
@@ -283,11 +300,11 @@ class Queue:
         self.lines, self.dead, self.moved, self.ids = None, {}, {}, {}
 
     def note_moved(self, record: Record) -> None:
-        """It comes to the queue, and its plan says `moved`."""
+        """Index a message that was moved to this dead-letter queue under its original queue."""
         self.moved.setdefault(origin_of(record.message), {})[record.sequence] = record
 
     def forget_moved(self, record: Record) -> None:
-        """It leaves the queue, if it is one of them. Its message is still there."""
+        """Remove a record from the `moved` index, if present. Its message must still be set."""
         if record.plan is not None and record.plan.moved:
             origin = origin_of(record.message)
             del self.moved[origin][record.sequence]
@@ -295,7 +312,7 @@ class Queue:
                 del self.moved[origin]
 
     def drop_gone(self) -> None:
-        """Those in front of the lines: what leaves in order needs no new line-up."""
+        """Pop leading tombstones, so that removing messages in order needs no index rebuild."""
         while self.fresh and self.fresh[0].state == GONE:
             self.fresh.popleft()
             self.gone -= 1
@@ -304,7 +321,7 @@ class Queue:
             self.gone -= 1
 
     def line_up(self) -> None:
-        """Who stands where follows from the records alone."""
+        """Rebuild the delivery-order and per-key indexes from `records`, without tombstones."""
         self.gone = 0
         ready = [record for record in self.distinct() if record.state == READY]
         ready.sort(key=_sequence)
@@ -318,7 +335,7 @@ class Queue:
         ]
         heapify(self.urgent)
         if self.lines is not None:
-            self.lines = _lines(self.singly())  # an ordered queue has no runs
+            self.lines = _lines(self.singly())  # An ordered queue has no record batches.
             self.heads = {
                 record.message.key: record
                 for record in self.singly()
@@ -327,7 +344,7 @@ class Queue:
 
 
 def origin_of(message: Message) -> str:
-    """Where a message died that was moved."""
+    """Return the original queue of a message that was moved to a dead-letter queue."""
     return (message.headers or {}).get(DEAD_QUEUE, "")
 
 

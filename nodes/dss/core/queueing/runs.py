@@ -1,8 +1,8 @@
-"""Runs: the mere bodies of a batch are sent, leased and acknowledged under one record.
+"""Record batches: body-only messages that are sent, leased and acknowledged as one record.
 
-A run is a cheaper way to hold its messages and no state of its own: answers, counts and snapshots
-are those of single records. So no other rule knows runs. Before it touches a message of one, it has
-a piece of the run unfolded into records.
+A record batch is only a cheaper representation. Results, counts and snapshots are equivalent to
+those of individual records. Send, receive and ack have fast paths that work on whole batches. Any
+other operation first expands the affected part of a batch into individual records.
 """
 
 from __future__ import annotations
@@ -17,20 +17,26 @@ from dss.core.queueing.partition import Partition
 from dss.core.queueing.records import GONE, LEASED, READY, Queue, Record, Run
 
 PIECE: Final = 16
-"""Unfolded at once. One command may name a message of every run; or all of one run, of which each
-cut has to place the beginning anew."""
+"""The number of messages expanded at a time when one of them needs its own record.
+
+Expanding whole batches would be slow for a command that names one message in each of many batches.
+Expanding single messages would be slow for a command that names all messages of one batch, because
+each split has to index the front part again.
+"""
 
 
 class Runs(Partition):
-    """See the module."""
+    """The operations that split record batches and expand them into individual records."""
 
     def _place(self, queue: Queue, run: Run) -> None:
-        """It is found under the sequence of each of its messages."""
+        """Index `batch` under the sequence number of each of its messages."""
         queue.records.update(zip(run.sequences(), repeat(run)))
 
     def _cut_out(self, queue: Queue, run: Run, first: int, count: int) -> Run:
-        """Up to `count` messages from the sequence `first` on leave a run. Those before and behind
-        them stay as they were."""
+        """Split off up to `count` messages, starting at sequence number `first`, and return them.
+
+        The messages before and after the range keep their state.
+        """
         if first > run.sequence:
             head = run.behead(first - run.sequence)
             self._place(queue, head)
@@ -42,33 +48,38 @@ class Runs(Partition):
         return part
 
     def _stand(self, queue: Queue, parts: Sequence[Record | Run]) -> None:
-        """What was cut from one run is visible or due, as that was."""
+        """Restore the timer (if leased) or the index entries (if visible) of a batch's parts."""
         if parts[0].state == LEASED:
             self._wait(queue, parts, LEASED, parts[0].due_ms)
             return
-        for part in parts:  # a run stands by its last sequence, which never changes
+        # Order a batch by its last sequence number, which does not change when the front is split
+        # off.
+        for part in parts:
             at = part.sequences()[-1] if isinstance(part, Run) else part.sequence
             heappush(queue.returned, (at, part))
 
     def _end_part(self, queue: Queue, run: Run, first: int, count: int) -> Run:
-        """As `_cut_out`, and they leave the queue. The caller counts them."""
+        """Remove up to `count` messages, starting at `first`, from the batch and the queue.
+
+        Return them as a batch. The caller updates the counts.
+        """
         part = self._cut_out(queue, run, first, count)
         deque(map(queue.records.pop, part.sequences()), maxlen=0)
         return part
 
     def _records_for(self, queue: Queue, run: Run) -> list[Record]:
-        """Of a run that stands nowhere: a record for each message, in its place."""
+        """Replace `batch` in `queue.records` with individual records. The caller schedules them."""
         records = list(map(run.record, run.sequences()))
         for record in records:
             queue.records[record.sequence] = record
         return records
 
     def _unfold(self, queue: Queue, run: Run, first: int, count: int) -> None:
-        """As `_cut_out`, and they stay, each by itself."""
+        """Turn up to `count` messages of `batch`, starting at `first`, into individual records."""
         self._stand(queue, self._records_for(queue, self._cut_out(queue, run, first, count)))
 
     def _single(self, queue: Queue, sequence: int) -> Record:
-        """The record of a message that is there."""
+        """Return the individual record of an existing message, expanding its batch if needed."""
         while isinstance(found := queue.records[sequence], Run):
             self._unfold(queue, found, sequence - (sequence - found.sequence) % PIECE, PIECE)
         return found
@@ -76,7 +87,10 @@ class Runs(Partition):
     def _held(
         self, queue: Queue, deliveries: tuple[tuple[int, int], ...]
     ) -> tuple[list[Record], tuple[int, ...]]:
-        """The leased records of `deliveries`, each once, and the positions of the stale ones."""
+        """Return the records leased under `deliveries`, and the positions of stale deliveries.
+
+        A delivery that is listed twice is stale the second time.
+        """
         held: dict[int, Record] = {}
         stale = []
         records = queue.records

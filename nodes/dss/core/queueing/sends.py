@@ -1,8 +1,8 @@
-"""Messages come into a partition, and are taken back by who sent them.
+"""The commands that add messages to a partition, and those that withdraw or purge them.
 
-A repeated `dedup_id` is known by the queue's `ids`. They are forgotten in bulk, and whether one is
-over is asked of its time, so that it does not matter when that happens: a replica that was restored
-from a snapshot may hold fewer of them.
+Duplicates are detected with `Queue.dedup_ids`. Expired ids are removed in bulk, and replicas may do
+so at different times: one that was restored from a snapshot may hold fewer. This is safe because
+each lookup compares the id's timestamp with the deduplication window.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from dss.core.queueing.runs import Runs
 
 
 class Sends(Runs):
-    """See the module."""
+    """The handlers for send, withdraw and purge, including deduplication and capacity checks."""
 
     def _send(self, command: Send) -> Result:
         queue = self._queues.get(command.queue)
@@ -124,7 +124,7 @@ class Sends(Runs):
         sequences: list[int] = []
         duplicates: list[int] = []
         known: dict[str, int] = {}
-        """Of this command."""
+        """The dedup ids that this command adds, with their sequence numbers."""
         new: list[tuple[int, Planned]] = []
         size = 0
         for position, planned in enumerate(command.messages):
@@ -153,7 +153,7 @@ class Sends(Runs):
         return 200, SentPlanned(tuple(sequences), tuple(duplicates))
 
     def _add(self, queue: Queue, record: Record) -> None:
-        """As `_enter`, of the newest message: one like all others takes no more room than they."""
+        """Add a newly sent message. One without options takes the cheaper path through `fresh`."""
         if record.plan is not None or queue.lines is not None:
             self._enter(queue, record)
             return
@@ -176,7 +176,7 @@ class Sends(Runs):
         return Record(sequence, planned.message, now_ms, plan=plan)
 
     def _elsewhere(self, command: Send | SendPlanned) -> Result:
-        """The queue that the producer's node knows is not the one here."""
+        """Return the error for a send whose queue is missing here or has another incarnation."""
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation < command.incarnation:
             return problem(503, "not_configured", f"queue {command.queue!r} is not set up here yet")
@@ -193,10 +193,10 @@ class Sends(Runs):
             resource="partition",
         )
 
-    # --- repeated sends ------------------------------------------------------------------
+    # --- deduplication -------------------------------------------------------------------
 
     def _known(self, queue: Queue, text: str) -> int | None:
-        """The message that was sent with this `dedup_id` within the window."""
+        """Return the sequence number of the message sent with `dedup_id` in the window, if any."""
         found = queue.ids.get(text)
         if found is None or found[1] <= self._log_ms - queue.settings.dedup_window_ms:
             return None
@@ -211,7 +211,8 @@ class Sends(Runs):
     def _remember(self, queue: Queue, sent: dict[str, int]) -> None:
         before = len(queue.ids)
         for text, sequence in sent.items():
-            queue.ids.pop(text, None)  # it is over, and comes last now
+            # Remove an expired entry first, to keep the dict in time order.
+            queue.ids.pop(text, None)
             queue.ids[text] = (sequence, self._log_ms)
         self._ids += len(queue.ids) - before
         if not before:
@@ -237,13 +238,14 @@ class Sends(Runs):
                 self._schedule_ids(queue)
 
     def _forget_ids(self, queue: Queue, window_ms: int) -> None:
-        """Those that are older than `window_ms`: they stand first."""
+        """Remove the queue's dedup ids that are older than `window_ms`."""
         since_ms = self._log_ms - window_ms
         over = [text for text, _ in takewhile(lambda one: one[1][1] <= since_ms, queue.ids.items())]
         for text in over:
             del queue.ids[text]
         if len(over) > len(queue.ids):
-            queue.ids = dict(queue.ids)  # the old one would look for its first past all that went
+            # Copy the dict. Otherwise finding its first entry would scan all the deleted slots.
+            queue.ids = dict(queue.ids)
         self._ids -= len(over)
 
     def _too_many_ids(self, queue: Queue) -> Result:
@@ -256,7 +258,7 @@ class Sends(Runs):
             retry_after_ms=1_000,
         )
 
-    # --- taking back ---------------------------------------------------------------------
+    # --- withdraw and purge --------------------------------------------------------------
 
     def _withdraw(self, command: Withdraw) -> Result:
         queue = self._queues.get(command.queue)

@@ -13,23 +13,23 @@ from typing import Final
 from dss.core.queueing.commands import Message, Planned, Send, SendBodies, SendPlanned
 
 MESSAGE_BYTES: Final = 400
-"""A message's record and index entries, including the timer that it has while leased or delayed."""
+"""The memory of a message's record, its index entries, and its timer while leased or delayed."""
 PLAN_BYTES: Final = 192
-"""What a delay, a TTL or a priority adds."""
+"""The extra memory of a message that has a delay, a TTL or a priority."""
 DEDUP_ID_BYTES: Final = 320
-"""A remembered `dedup_id` of up to 64 ASCII characters."""
+"""The memory of a remembered `dedup_id` of up to 64 ASCII characters."""
 DEATH_HEADERS_BYTES: Final = 512
-"""What a message gains when it moves to a `dead_letter_queue`, apart from the reason."""
+"""The memory of the headers that a message gains in a dead-letter queue, excluding the reason."""
 FREE_REASON_BYTES: Final = 64
 """A dead letter has no timer, so MESSAGE_BYTES covers an ASCII reason of this length."""
 
 _STRING_BYTES: Final = 64
 _HEADERS_BYTES: Final = 192
-"""The dict of a message's headers."""
+"""The fixed overhead of a message's header dict."""
 _HEADER_BYTES: Final = 32
-"""One entry of that dict."""
+"""The overhead of one entry in a message's header dict."""
 _ORDERED_KEY_BYTES: Final = 192
-"""The wait queue of one key in an ordered queue."""
+"""The overhead of the wait queue that an ordered queue keeps for each key."""
 
 
 def text_bytes(text: str) -> int:

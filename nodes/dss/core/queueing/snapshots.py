@@ -1,7 +1,4 @@
-"""A partition's snapshot: its bytes at each feature level, and a queue out of them.
-
-What must not live here: what follows from the records (records.py, machine.py).
-"""
+"""Encoding and decoding of partition snapshots, in the format of each feature level."""
 
 from __future__ import annotations
 
@@ -28,13 +25,13 @@ from dss.core.queueing.records import (
 )
 
 FORMAT: Final = 3
-"""The newest; all from 1 on are read."""
+"""The newest snapshot format. All formats from 1 up to this one can be read."""
 _OLD_COUNTERS: Final = 7
-"""Counters of formats 1 and 2."""
+"""The number of `Counters` fields in formats 1 and 2."""
 
 
 class RecordState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A message, or a dead letter: then with the last three fields."""
+    """A message or dead letter in a snapshot. Only dead letters use the last three fields."""
 
     sequence: int
     message: Message
@@ -43,7 +40,7 @@ class RecordState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     due_ms: int
     deliveries: int
     tries: int | None = None
-    """None: as many as deliveries."""
+    """The number of attempts. None in formats 1 and 2, where it equals `deliveries`."""
     plan: Plan | None = None
     died_ms: int = 0
     cause: int = 0
@@ -61,13 +58,16 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     queue neither holds the interpreter lock for long nor keeps a second object per message."""
     dead: list[msgspec.Raw]
     ids: list[tuple[str, int, int]] = []
-    """(dedup_id, sequence, log time) of those that are not over."""
+    """The unexpired dedup ids, as (dedup_id, sequence, log time)."""
 
 
 class PartitionState(msgspec.Struct, frozen=True, array_like=True):
-    """Format 3. Format 2 ends records before `tries`, counters before `released`, queues before
-    `ids` and itself before `token`; format 1 ends before `level`, too. A new field goes last, with
-    a default."""
+    """The top-level structure of a snapshot in format 3.
+
+    Older formats are prefixes of the same arrays. Format 2 ends a record before `tries`, the
+    counters before `released`, a queue before `ids`, and this struct before `token`. Format 1 also
+    omits `level`. A new field must go last and have a default.
+    """
 
     format: int
     sequence: int
@@ -85,8 +85,10 @@ _decode_row = msgspec.msgpack.Decoder(RecordState).decode
 def state_pieces(
     sequence: int, queues: Collection[Queue], level: int, token: int, log_ms: int
 ) -> Iterator[bytes]:
-    """A partition's snapshot, a bounded piece at a time: a PartitionState, in the format that all
-    nodes of `level` read."""
+    """Yield an encoded `PartitionState` in chunks of bounded size.
+
+    The format is the newest one that all nodes at feature level `level` can read.
+    """
     tail: tuple[int, ...]
     if level >= QUEUES_LEVEL:
         number, tail = FORMAT, (level, token)
@@ -99,7 +101,7 @@ def state_pieces(
 
 
 def decode_state(data: SnapshotData) -> PartitionState:
-    """Raises ValueError when a newer release wrote it."""
+    """Decode a snapshot. Raise ValueError if it has the format of a newer release."""
     state = _decode(data)
     if not 1 <= state.format <= FORMAT:
         raise ValueError(
@@ -109,7 +111,7 @@ def decode_state(data: SnapshotData) -> PartitionState:
 
 
 def _begin(fields: Collection[Any], more: int) -> bytes:
-    """An array of `fields`, and of `more` that follow."""
+    """Encode the start of an array: its header and `fields`. `more` items will follow."""
     return array_header(len(fields) + more) + b"".join(map(_encode, fields))
 
 
@@ -138,7 +140,7 @@ def _messages(
 
 
 def _queue_pieces(queue: Queue, log_ms: int) -> Iterator[bytes]:
-    """A QueueState."""
+    """Yield one encoded `QueueState` in chunks."""
     yield _begin((queue.name, queue.incarnation, queue.version, queue.settings, queue.counters), 3)
     yield from _messages(len(queue.records), queue.distinct(), _record_row)
     yield from _messages(len(queue.dead), queue.dead.values(), _letter_row)
@@ -151,20 +153,20 @@ def _queue_pieces(queue: Queue, log_ms: int) -> Iterator[bytes]:
 
 
 def _record_row(record: Record) -> tuple[Any, ...]:
-    """A RecordState."""
+    """Return the `RecordState` fields of a message as a tuple."""
     row = _old_record_row(record)
     return (*row, record.tries) if record.plan is None else (*row, record.tries, record.plan)
 
 
 def _run_rows(run: Run) -> Iterator[tuple[Any, ...]]:
-    """A RecordState for each message, as `_record_row` would give it."""
+    """Return one row for each message of the batch, identical to what `_record_row` produces."""
     messages = map(Message, run.bodies, repeat(run.base64))
     same = (run.sent_ms, run.state, run.due_ms, run.deliveries, run.deliveries)
     return zip(run.sequences(), messages, *map(repeat, same), strict=False)
 
 
 def _letter_row(letter: Letter) -> tuple[Any, ...]:
-    """A RecordState."""
+    """Return the `RecordState` fields of a dead letter as a tuple."""
     plan = plan_of(letter.priority, letter.moved)
     died = (letter.died_ms, letter.cause, letter.reason)
     return *_old_letter_row(letter), letter.tries, plan, *died
@@ -194,7 +196,7 @@ def _old_letter_row(letter: Letter) -> tuple[Any, ...]:
 
 
 def restore_queue(saved: QueueState) -> Queue:
-    """The queue, lined up. The caller makes its records due again."""
+    """Rebuild a queue and its indexes from a snapshot. The caller restores the timers."""
     queue = Queue(saved.name, saved.incarnation, saved.version, saved.settings)
     queue.counters = saved.counters
     queue.ids = {text: (sequence, at_ms) for text, sequence, at_ms in saved.ids}

@@ -1,4 +1,4 @@
-"""What can be seen of a queue in one partition: counts, and what fills it."""
+"""Queue statistics within one partition, and the explanations in "queue full" errors."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from typing import Final
 from dss.core.queueing.records import BEHIND, DELAYED, LEASED, READY, Counters, Queue
 
 HELD: Final = ("ready", "leased", "delayed", "behind")
-"""The states of messages that count into `max_length`."""
+"""The message states that count towards `max_length`."""
 
 
 def ready(queue: Queue) -> int:
-    """How many messages can be received."""
+    """Return the number of messages that can be received, which is 0 while the queue is paused."""
     return 0 if queue.settings.paused else queue.counts[READY]
 
 
 def stats(queue: Queue) -> dict[str, int]:
-    """Counts, and `oldest_ms`: the oldest message's log time."""
+    """Return the queue's counts, and its oldest message's log time (if any) as `oldest_ms`."""
     counters = queue.counters
     found = {field: getattr(counters, field) for field in Counters.__struct_fields__}
     found.update(
@@ -35,7 +35,7 @@ def stats(queue: Queue) -> dict[str, int]:
 
 
 def what_fills(queues: Iterable[Queue]) -> str:
-    """Of a full partition: which queue takes most room, with what, and what makes room."""
+    """Describe the largest queue of a full partition, and how to free capacity."""
     largest = max(
         queues, key=lambda queue: (queue.bytes, len(queue.records) + len(queue.dead), queue.name)
     )
@@ -47,13 +47,13 @@ def what_fills(queues: Iterable[Queue]) -> str:
 
 
 def in_words(counts: Mapping[str, int]) -> str:
-    """What a queue holds, by state."""
+    """Format a queue's message counts by state, such as "3 ready, 1 leased, 0 dead letters"."""
     found = [f"{counts[state]} {state}" for state in HELD if counts[state]]
     return f"{', '.join(found) or 'no messages'}, {counts['dead']} dead letters"
 
 
 def makes_room(name: str, counts: Mapping[str, int]) -> str:
-    """The next step for who finds the queue full."""
+    """Return advice on freeing capacity in a full queue, for use in an error message."""
     if counts["dead"] > sum(counts[state] for state in HELD):
         return (
             f"Send its dead letters again (dss queue redrive {name}) or drop them "

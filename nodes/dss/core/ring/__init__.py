@@ -1,5 +1,6 @@
-"""Consistent hashing and the placement of partitions. Pure functions of the node ids.
+"""Consistent hashing and partition placement, as pure functions.
 
-* `ring.py`: which node owns which slot of the key space
-* `placement.py`: where partitions should be
+* `ring.py`: the hash ring, which assigns slots of the key space to nodes.
+* `placement.py`: the partition table, which assigns replicas to nodes.
+* `moves.py`: the membership changes that move a partition to its assigned nodes.
 """

@@ -1,7 +1,8 @@
-"""How a partition comes to its place in the table: one change of its members after the other.
+"""The membership changes that move a partition to the nodes that the table assigns it to.
 
-Its own leader carries them out, so there is no plan to keep and nobody to start again: whoever
-leads after a crash sees what is left to do. A change that is under way shows as a learner.
+The partition's own leader makes the changes, one at a time. Each step follows from the desired and
+current members alone, so there is no plan to persist: after a crash the new leader computes the
+remaining steps. A replica that is still being added appears as a learner.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ HAND_OVER: Final = "hand over"
 
 
 class Step(NamedTuple):
-    """What the leader does next; of HAND_OVER `member` is the leader itself."""
+    """The leader's next membership change. For TRANSFER, `member` is the leader itself."""
 
     kind: str
     member: Member
@@ -29,11 +30,12 @@ def next_step(
     leader: str,
     is_here: Callable[[Member], bool],
 ) -> Step | None:
-    """The next change of a group towards its `wanted` voters; None: there is none (now).
+    """Return the next change towards the `desired` voters, or None if there is nothing to do now.
 
-    First goes who is listed with a disk that was lost: it has no vote to give, and cannot come back
-    before. Then the new ones come, one by one, and only when all of them vote the others go: so no
-    partition ever has a copy less for a move. A new one that is away lets the next one pass.
+    A member that has lost its disk is removed first: it cannot vote, and its node cannot rejoin
+    while it is listed. Then new members are added one by one. Surplus members are removed only when
+    all new ones vote, so a move never reduces the number of replicas. An unreachable learner is
+    removed if a reachable node is waiting to be added.
     """
     listed = {member.node_id: member for member in present.voters + present.learners}
     for member in wanted:
@@ -46,7 +48,7 @@ def next_step(
         if member not in wanted or (ready and not is_here(member)):
             return _removal(member, leader)
     if present.learners:
-        return None  # it becomes a voter by itself
+        return None  # Raft promotes the learner once it has caught up.
     if missing:
         return Step(LET_IN, (ready or missing)[0])
     for member in present.voters:
@@ -56,7 +58,7 @@ def next_step(
 
 
 def is_settled(wanted: Sequence[Member], present: Configuration) -> bool:
-    """Whether exactly the wanted ones vote."""
+    """Return True if the voters are exactly the `desired` members and there are no learners."""
     return not present.learners and set(present.voters) == set(wanted)
 
 

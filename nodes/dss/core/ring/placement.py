@@ -1,8 +1,9 @@
-"""Where partitions should be: the first table of a cluster, made from the ring, and the next ones.
+"""The partition table: initial placement from the hash ring, and rebalancing.
 
-Each partition gets its replicas on distinct nodes; the first is the preferred leader. Replicas and
-preferred leaderships keep to the bounded load of the ring. When nodes come or go, as few replicas
-move as can be, and afterwards no node has more than one above another.
+The replicas of a partition are on distinct nodes, and the first is the preferred leader. The
+initial placement applies the ring's load bound to both replicas and leaders. When nodes are added
+or removed, as few replicas as possible move, and afterwards the nodes' replica counts differ by at
+most one.
 """
 
 from __future__ import annotations
@@ -12,17 +13,17 @@ from collections.abc import Iterable, Sequence
 from dss.core.ring.ring import Ring, load_max, point
 
 Table = tuple[tuple[str, ...], ...]
-"""Per partition its replicas' node ids; the first one is the preferred leader."""
+"""For each partition, the node ids of its replicas. The first is the preferred leader."""
 
 
 def place(partitions: int, nodes: Iterable[str], replication_factor: int) -> Table:
-    """The table of `partitions` over `nodes`; the same for every order of `nodes`.
+    """Compute the initial partition table. The order of `nodes` does not affect the result.
 
     Args:
-        replication_factor: replicas a partition; with fewer nodes than that, all of them.
+        replication_factor: the number of replicas per partition, capped at the number of nodes.
 
     Raises:
-        ValueError: no nodes, no partitions or no replicas asked for.
+        ValueError: there are no nodes, or `partitions` or `replication_factor` is below 1.
     """
     if partitions < 1 or replication_factor < 1:
         raise ValueError("a table needs at least one partition and one replica")
@@ -42,10 +43,10 @@ def place(partitions: int, nodes: Iterable[str], replication_factor: int) -> Tab
 
 
 def moved(table: Table, nodes: Iterable[str], replication_factor: int) -> Table:
-    """`table` on other `nodes`: with the fewest new replicas, each of which is a copy to be made.
+    """Adapt `table` to a new set of `nodes`, creating as few new replicas as possible.
 
     Raises:
-        ValueError: no nodes, no partitions or no replicas asked for.
+        ValueError: `table` or `nodes` is empty, or `replication_factor` is below 1.
     """
     names = sorted(dict.fromkeys(nodes))
     if not (names and table and replication_factor > 0):
@@ -66,9 +67,10 @@ def moved(table: Table, nodes: Iterable[str], replication_factor: int) -> Table:
 
 
 def _even_out(table: Table, rows: list[list[str]], load: dict[str, int]) -> bool:
-    """Move one replica from a node that has two more than another one; False: none has.
+    """Move one replica to a node with at least two fewer. Return False if the load is even.
 
-    New ones go first: nobody has made that copy yet, so it costs nothing.
+    Newly assigned replicas are moved first. Their data has not been copied yet, so reassigning them
+    is free.
     """
     new: dict[str, list[list[str]]] = {node: [] for node in load}
     for before, row in zip(table, rows, strict=True):
@@ -88,10 +90,13 @@ def _even_out(table: Table, rows: list[list[str]], load: dict[str, int]) -> bool
 
 
 def _move_new(new: dict[str, list[list[str]]], giver: str, taker: str) -> bool:
-    """A new replica of `giver` to `taker`, or to another node that passes one of its own on.
+    """Shift one newly assigned replica from `source` to `target`. Return False if impossible.
+
+    A breadth-first search also finds chains, in which each intermediate node takes one new replica
+    and passes on another.
 
     Args:
-        new: by node, the rows in which it is new.
+        new: for each node, the table rows to which it was newly assigned.
     """
     came: dict[str, tuple[str, list[str]]] = {}
     reached = [giver]
@@ -111,7 +116,10 @@ def _move_new(new: dict[str, list[list[str]]], giver: str, taker: str) -> bool:
 
 
 def _move_any(rows: list[list[str]], giver: str, taker: str) -> bool:
-    """Any replica: one that it does not lead, if there is one, so that nobody hands over."""
+    """Move any one replica from `source` to `target`. Return False if none can move.
+
+    A follower replica is preferred, to avoid a leadership transfer.
+    """
     fitting = [row for row in rows if giver in row and taker not in row]
     if fitting:
         row = max(fitting, key=lambda row: row.index(giver))
@@ -120,7 +128,10 @@ def _move_any(rows: list[list[str]], giver: str, taker: str) -> bool:
 
 
 def _with_leaders(rows: list[list[str]], names: Sequence[str]) -> Table:
-    """Put the preferred leader first: who is it already, unless another one leads two less."""
+    """Return the table with each partition's preferred leader first.
+
+    The current leader stays unless another replica's node leads at least two fewer partitions.
+    """
     leads = dict.fromkeys(names, 0)
     for row in rows:
         leads[row[0]] += 1
@@ -139,15 +150,15 @@ def _with_leaders(rows: list[list[str]], names: Sequence[str]) -> Table:
 
 
 def _pick(walk: Sequence[str], count: int, load: dict[str, int], bound: int) -> list[str]:
-    """The first `count` nodes of `walk` below `bound`, whose load rises by one.
+    """Choose the first `count` nodes of `walk` whose load is below `bound`, and add to their load.
 
-    When too few are below it (the last partitions of a dense table), the least loaded ones of the
-    others: every partition gets all its replicas, and the bound is passed by as little as can be.
+    If too few qualify, as for the last partitions of a dense table, the least loaded of the others
+    are added. Every partition thus gets all its replicas, and the bound is exceeded minimally.
     """
     chosen = [node for node in walk if load[node] < bound][:count]
     if len(chosen) < count:
         others = [node for node in walk if node not in chosen]
-        others.sort(key=load.__getitem__)  # stable: equal ones stay in ring order
+        others.sort(key=load.__getitem__)  # The sort is stable, so ties stay in ring order.
         chosen += others[: count - len(chosen)]
     for node in chosen:
         load[node] += 1

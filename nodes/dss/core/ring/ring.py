@@ -1,12 +1,12 @@
-"""The consistent-hash ring: which node owns which slot of the key space.
+"""The consistent-hash ring, which assigns each slot of the key space to a node.
 
-128 points a node on a 64-bit circle (BLAKE2b-64), and a bounded load of 1.25: a node that is full
-passes what comes next to its successor. The same nodes give the same ring in every process and in
-whatever order they are named.
+Each node has 128 virtual nodes on a 64-bit circle (BLAKE2b-64). Load is bounded at 1.25 times the
+mean: when a node is full, further slots go to its successor. The same set of nodes produces the
+same ring in every process, in whatever order they are listed.
 
-Source: Karger et al. 1997, consistent hashing; Mirrokni, Thorup, Zadimoghaddam 2016, consistent
-hashing with bounded loads (here over the fixed set of slots, in slot order, so that the result
-depends on the nodes alone).
+Sources: Karger et al. 1997, consistent hashing; Mirrokni, Thorup, Zadimoghaddam 2016, consistent
+hashing with bounded loads. Here the bound is applied to a fixed set of slots, in slot order, so
+that the result depends only on the nodes.
 """
 
 from __future__ import annotations
@@ -17,36 +17,36 @@ from hashlib import blake2b
 from typing import Final
 
 VIRTUAL_NODES: Final = 128
-"""Points a node: the shares of equal nodes differ by about 1/sqrt(128) = 9 %."""
+"""Points on the ring per node. The nodes' shares differ by about 1/sqrt(128) = 9%."""
 SLOTS: Final = 1_024
-"""Parts of the key space that the ring hands out: enough for 9 nodes, few enough to list."""
+"""The number of slots in the key space: enough to balance 9 nodes, and few enough to list."""
 LOAD_PERCENT_MAX: Final = 125
-"""A node's load at most, in percent of the mean."""
+"""The maximum load of a node, as a percentage of the mean."""
 
 
 def point(data: bytes) -> int:
-    """The position of `data` on the circle: BLAKE2b-64, 0 <= position < 2**64."""
+    """Hash `data` to a position on the ring, with 0 <= position < 2**64."""
     return int.from_bytes(blake2b(data, digest_size=8).digest(), "big")
 
 
 def slot_of(key: str) -> int:
-    """The slot of a cache key: BLAKE2b-64 of its UTF-8 modulo SLOTS."""
+    """Return the slot of a cache key: the BLAKE2b-64 hash of its UTF-8 form, modulo SLOTS."""
     return point(key.encode("utf-8", "surrogatepass")) % SLOTS
 
 
 def load_max(items: int, nodes: int) -> int:
-    """How many of `items` one of `nodes` may carry: 1.25 times the mean, rounded up."""
+    """Return the most items that one node may be assigned: 1.25 times the mean, rounded up."""
     return -(-items * LOAD_PERCENT_MAX // (100 * nodes))
 
 
 class Ring:
-    """The ring of a set of nodes; immutable.
+    """An immutable consistent-hash ring over a set of nodes.
 
     Args:
-        nodes: node ids, in any order; repeats count once. At least one.
+        nodes: the node ids, in any order. Duplicates are ignored.
 
     Raises:
-        ValueError: no nodes.
+        ValueError: `nodes` is empty.
     """
 
     __slots__ = ("_owners", "_points", "_positions", "nodes")
@@ -64,15 +64,15 @@ class Ring:
         self._owners = self._share_out()
 
     def owner(self, slot: int) -> str:
-        """The node that owns `slot` (0 <= slot < SLOTS)."""
+        """Return the node that owns `slot` (0 <= slot < SLOTS)."""
         return self._owners[slot]
 
     def home(self, key: str) -> str:
-        """The node that owns `key`: the owner of its slot."""
+        """Return the home node of `key`, which is the owner of the key's slot."""
         return self._owners[slot_of(key)]
 
     def walk(self, position: int) -> Iterator[str]:
-        """Every node once, in the order in which they follow `position` on the circle."""
+        """Yield every node once, in ring order starting after `position`."""
         points = self._points
         start = bisect_right(self._positions, position)
         seen: dict[str, None] = {}

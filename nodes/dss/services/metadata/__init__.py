@@ -1,7 +1,7 @@
-"""The cluster's own data: who is registered, where partitions are, which queues there are.
+"""The services for cluster metadata: registered nodes, the partition table and the queue registry.
 
-* `service.py`: on lock nodes: makes the partition table, answers the others
-* `queue_nodes.py`: there too: queue nodes come, go, and get new disks
-* `view.py`: everywhere else: registers the node, and follows the data
-* `calls.py`: what the two say to each other
+* `service.py`: runs on lock nodes. It creates the partition table and serves the metadata.
+* `queue_nodes.py`: runs on lock nodes. It adds, removes and replaces queue nodes.
+* `view.py`: runs on the other nodes. It registers the node and keeps a copy of the metadata.
+* `calls.py`: the calls between the two sides, and the helpers that they share.
 """

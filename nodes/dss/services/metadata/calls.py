@@ -1,4 +1,4 @@
-"""What nodes say to each other about the metadata."""
+"""The metadata calls between nodes, and helpers for deriving the current set of nodes."""
 
 from __future__ import annotations
 
@@ -14,20 +14,22 @@ from dss.transport.ports import Transport
 WATCH: Final = "meta.watch"
 PROPOSE: Final = "meta.propose"
 REGISTER: Final = "meta.register"
-"""With the node's `Address`; a release before feature level 3 says nothing."""
+"""The call that registers a node. Its body is the node's `Address`, or empty from releases before
+feature level 3.
+"""
 LED: Final = "queue.led"
-"""Lock nodes ask a queue node which partitions it leads, and at which feature level they are."""
+"""The call by which a lock node gets the partitions that a queue node leads, and their levels."""
 WATCH_MS: Final = 10_000
-"""How long a watch waits for news before it is answered with nothing."""
+"""How long a watch waits for a change before it returns an empty response."""
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True):
-    """What `meta.propose` and `meta.register` return: the group's own answer."""
+    """The response to `meta.propose` and `meta.register`: the metadata group's result."""
 
     status: int
     body: Any
     incarnation: str = ""
-    """Of the asking node, as its link proved it (register only)."""
+    """For `meta.register`, the caller's incarnation as authenticated by its link."""
 
 
 def address_of(node: NodeSpec) -> Address:
@@ -35,7 +37,7 @@ def address_of(node: NodeSpec) -> Address:
 
 
 def with_newcomers(config: NodeConfig, members: Iterable[Member]) -> NodeConfig:
-    """`config` as if its peer lists named all `members` that have said where they are."""
+    """Return `config` with its peer lists extended by the `members` that announced an address."""
     found: dict[str, list[NodeSpec]] = {"lock": [], "queue": []}
     for member in members:
         is_new = member.role in found and config.role_of(member.node_id) is None
@@ -50,15 +52,17 @@ def with_newcomers(config: NodeConfig, members: Iterable[Member]) -> NodeConfig:
 
 
 def carriers(table: Iterable[Partition]) -> frozenset[str]:
-    """The queue nodes that should have a copy of some partition."""
+    """Return the ids of the queue nodes that are assigned at least one partition."""
     return frozenset(name for row in table for name in row.nodes)
 
 
 def present(
     config: NodeConfig, members: Iterable[Member], needed: Container[str], transport: Transport
 ) -> NodeConfig:
-    """`with_newcomers`, but for those that are neither `needed` nor linked: they have gone for
-    good."""
+    """Return `config` extended by the discovered members that are `needed` or connected.
+
+    Any other discovered member is assumed to have left the cluster permanently.
+    """
     return with_newcomers(
         config,
         [m for m in members if m.node_id in needed or transport.peer(m.node_id) is not None],

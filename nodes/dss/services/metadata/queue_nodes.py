@@ -1,7 +1,7 @@
-"""Which queue nodes carry partitions: on lock nodes, for those who add, remove and replace them.
+"""Adding, removing and replacing queue nodes. This runs on the lock nodes.
 
-All of it is one change of the partition table; the partitions' leaders then bring the copies to
-their places by themselves (services/queues/moves.py).
+Each operation is a single change to the partition table. The partitions' leaders then move the
+replicas on their own (services/queues/moves.py).
 """
 
 from __future__ import annotations
@@ -25,43 +25,43 @@ from dss.transport.ports import Peer, Transport
 LEVEL: Final = MoveTable.since_level
 CALL_TIMEOUT_MS: Final = 2_000
 CATCH_UP_S: Final = 2.0
-"""For so long this node's copy may lag behind what its leader has committed."""
+"""How long to wait for this node's metadata replica to catch up with the leader."""
 
 _decode_led = msgspec.msgpack.Decoder(dict[int, int]).decode
 
 
 class QueueNodeView(msgspec.Struct):
-    """A queue node as the lock nodes know it."""
+    """The state of a queue node, as seen by the lock nodes."""
 
     node_id: str
     incarnation: str
-    """Of the disk with which it belongs to the cluster."""
+    """The id of the data directory with which the node is registered."""
     partitions: int
-    """Of how many partitions it should have a copy."""
+    """The number of partitions of which the node is assigned a replica."""
     up: bool
     lost_disk: bool
-    """It answers with another disk: replace it."""
+    """True if the node is connected with a different data directory, and needs to be replaced."""
 
 
 class Copy(msgspec.Struct):
-    """A copy that is to be made: of `partition` on `to`."""
+    """A new replica of `partition` that will be created on the node `to`."""
 
     partition: int
     to: str
 
 
 class Plan(msgspec.Struct):
-    """What a change moves."""
+    """The replica movements that a change of the queue nodes causes."""
 
     partitions: int
     copies: int
-    """All copies of all partitions there are."""
+    """The total number of replicas of all partitions."""
     new_copies: list[Copy]
-    """Those that have to be made; a copy that is given up elsewhere costs nothing."""
+    """The replicas that have to be created. Removed replicas cost nothing, and are not listed."""
 
 
 class QueueNodes:
-    """See the module."""
+    """The administrative operations on the set of queue nodes."""
 
     def __init__(self, consensus: Consensus, transport: Transport, config: NodeConfig) -> None:
         self._consensus = consensus
@@ -89,11 +89,12 @@ class QueueNodes:
         return found
 
     async def add(self, node_id: str, *, dry_run: bool) -> Plan:
-        """Give `node_id` its share of the partitions; one that has it is left as it is.
+        """Assign `node_id` its share of the partitions. A node that has its share is unchanged.
 
         Raises:
-            Invalid: it is no queue node. Unavailable: it does not answer.
-            Conflict: `lost_disk`, `feature_level`.
+            Invalid: the node is not a queue node.
+            Unavailable: the node is not connected.
+            Conflict: `lost_disk` or `feature_level`.
         """
         machine = await self._machine()
         member = machine.members.get(node_id)
@@ -118,16 +119,17 @@ class QueueNodes:
         return await self._move(machine, [*carriers(machine.table), node_id], dry_run=dry_run)
 
     async def remove(self, node_id: str, *, dry_run: bool) -> Plan:
-        """Bring the copies of `node_id` to the others; it goes on serving until they are there.
+        """Reassign the replicas of `node_id` to other nodes. It keeps serving until they have
+        moved.
 
         Raises:
             NotFound: there is no such queue node.
-            Conflict: `too_few` would be left, `feature_level`.
+            Conflict: `too_few` nodes would remain, or `feature_level`.
         """
         machine = await self._machine()
         self._member(machine, node_id)
         present = carriers(machine.table)
-        if node_id not in present:  # they may still be on their way
+        if node_id not in present:  # Already unassigned, though the moves may not be finished.
             return Plan(len(machine.table), _copies(machine.table), [])
         left = sorted(present - {node_id})
         copies = max(len(partition.replicas) for partition in machine.table)
@@ -140,11 +142,12 @@ class QueueNodes:
         return await self._move(machine, left, dry_run=dry_run)
 
     async def replace(self, node_id: str) -> Plan:
-        """`node_id` has lost its disk: it gets its partitions anew, from the other copies.
+        """Accept the new disk of `node_id`, so that its replicas are rebuilt from the other nodes.
 
         Raises:
-            NotFound: there is no such queue node. Unavailable: it does not answer.
-            Conflict: `same_disk`, `feature_level`.
+            NotFound: there is no such queue node.
+            Unavailable: the node is not connected.
+            Conflict: `same_disk` or `feature_level`.
         """
         machine = await self._machine()
         member = self._member(machine, node_id)
@@ -164,7 +167,7 @@ class QueueNodes:
         copies = [Copy(p, node_id) for p, row in enumerate(machine.table) if node_id in row.nodes]
         return Plan(len(machine.table), _copies(machine.table), copies)
 
-    # --- inside -------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------
 
     def _member(self, machine: MetaMachine, node_id: str) -> Member:
         member = machine.members.get(node_id)
@@ -173,11 +176,11 @@ class QueueNodes:
         return member
 
     async def _machine(self) -> MetaMachine:
-        """The metadata as of now."""
+        """Return the local metadata machine once it reflects everything committed so far."""
         version = (await self._call(Sync()))["version"]
         machine: MetaMachine = self._consensus.machine(META_GROUP)
         end = asyncio.get_running_loop().time() + CATCH_UP_S
-        while machine.version < version:  # a follower applies it a heartbeat later
+        while machine.version < version:  # A follower applies the entry one heartbeat later.
             if asyncio.get_running_loop().time() > end:
                 raise Unavailable(f"{self._config.node_id} is behind: repeat it")
             await asyncio.sleep(0.01)
@@ -196,7 +199,7 @@ class QueueNodes:
         await self._call(ReplaceDisk(member.node_id, member.incarnation, incarnation))
 
     async def _move(self, machine: MetaMachine, nodes: Sequence[str], *, dry_run: bool) -> Plan:
-        """Only if the table, by which the caller chose `nodes`, is the same still at the end."""
+        """Rebalance the table over `nodes`. This fails if the table has changed in the meantime."""
         version = machine.table_version
         before = tuple(tuple(partition.nodes) for partition in machine.table)
         after = moved(before, nodes, self._config.replication_factor)
@@ -217,8 +220,11 @@ class QueueNodes:
         return Plan(len(after), _copies(machine.table), copies)
 
     async def _check(self, machine: MetaMachine) -> None:
-        """Whether the table may change for the first time: every partition must have its group,
-        which nobody founds afterwards, and all of its members must know that."""
+        """Raise unless it is safe to change the initial partition table.
+
+        No group is bootstrapped after the first change. Every partition must therefore have a
+        leader already, and all its members must run a release that follows this rule.
+        """
         if machine.founded:
             return
         levels: dict[int, int] = {}
@@ -234,7 +240,9 @@ class QueueNodes:
                 f"partition {', '.join(without)} has no leader: bring the queue nodes back first",
                 retry_after_ms=1_000,
             )
-        if min(levels.values()) < LEVEL:  # as it stays while a member is away whose disk is lost
+        # A group's level also stays low while a member with a lost disk is absent, so check the
+        # nodes themselves.
+        if min(levels.values()) < LEVEL:
             peers = {node: self._transport.peer(node) for node in sorted(carriers(machine.table))}
             old = [
                 node for node, peer in peers.items() if peer is None or peer.feature_level < LEVEL
@@ -248,7 +256,10 @@ class QueueNodes:
 
 
 def _check_release(peer: Peer) -> None:
-    """An older release founds what the table names it for, also when nobody may any more."""
+    """Refuse a node whose release is too old to receive partitions.
+
+    It would bootstrap its assigned partitions instead of joining their existing groups.
+    """
     if peer.feature_level < LEVEL:
         raise Conflict(
             "feature_level",

@@ -1,5 +1,7 @@
-"""Metadata on a lock node: says where this node is, makes the partition table once all queue nodes
-have registered, and answers watches and proposals.
+"""The metadata service of a lock node.
+
+It serves other nodes' registrations, watches and proposals, and announces this node's address. On
+the leader, it also creates the partition table once all queue nodes have registered.
 """
 
 from __future__ import annotations
@@ -50,12 +52,15 @@ from dss.transport.ports import Peer, Transport
 log = logging.getLogger("dss.metadata")
 
 _PROPOSABLE: Final = (PutQueue, ChangeQueue, DeleteQueue, ExpireQueue, Sync)
-"""What a peer may propose. It registers by its proven identity; tables are the leader's work."""
+"""The commands that a peer may propose. Registration has its own call, which uses the peer's
+authenticated identity, and only lock nodes change the partition table.
+"""
 
 PLACE_EVERY_S: Final = 1.0
-"""How often a lock node looks whether the metadata says where it is."""
+"""How often a lock node checks that the metadata has its current address."""
 GONE_MS: Final = 3_600_000
-"""Who belongs to nothing and was away for so long does not come back, or comes as a new node."""
+"""A node that is in no Raft group is removed from the metadata after being unreachable this long.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_address = msgspec.msgpack.Decoder(Address).decode
@@ -63,7 +68,7 @@ _decode_since = msgspec.msgpack.Decoder(int).decode
 
 
 class _ReplySink:
-    """Passes the one answer of a proposal on to the peer that asked."""
+    """Sends the result of a proposal to the peer that submitted it."""
 
     __slots__ = ("_incarnation", "_reply")
 
@@ -75,7 +80,7 @@ class _ReplySink:
         self._reply(200, _encode(Answer(status, body, self._incarnation)))
 
     def flush(self) -> None:
-        """Nothing is buffered."""
+        """Do nothing, because responses are not buffered."""
 
 
 class _Watcher(msgspec.Struct):
@@ -85,7 +90,7 @@ class _Watcher(msgspec.Struct):
 
 
 class MetadataService:
-    """Metadata on a lock node. Calls `meta.watch`, `meta.propose`, `meta.register`."""
+    """Serves the `meta.watch`, `meta.propose` and `meta.register` calls on a lock node."""
 
     def __init__(self, consensus: Consensus, transport: Transport, config: NodeConfig) -> None:
         self._consensus = consensus
@@ -93,7 +98,7 @@ class MetadataService:
         self._config = config
         self._codec = meta_codec()
         self._watchers: dict[str, _Watcher] = {}
-        """By node: a node watches with one call at a time, a newer one ends the older."""
+        """The pending watch of each node. A new watch from the same node ends the previous one."""
         self._encoded: tuple[int, bytes] = (0, b"")
         self._making_table = False
         self._waiting_for = ""
@@ -106,7 +111,7 @@ class MetadataService:
         self._transport.on_call(REGISTER, self._on_register)
         self._consensus.on_applied(META_GROUP, self._applied)
         self._consensus.on_role(self._role_changed)
-        self._applied()  # what a snapshot had
+        self._applied()  # Process any state that was restored from a snapshot.
         self._staying = asyncio.get_running_loop().create_task(self._stay_known())
 
     async def stop(self) -> None:
@@ -117,7 +122,7 @@ class MetadataService:
             self._answer_watcher(node_id, b"")
 
     def readiness(self) -> str | None:
-        """None once this node has the metadata group; never a matter of leaders."""
+        """Return None once the metadata group exists on this node, even without a leader."""
         if self._machine() is None:
             return "the metadata group is not founded yet"
         return None
@@ -135,7 +140,7 @@ class MetadataService:
         }
 
     def nodes(self) -> NodeConfig:
-        """All nodes there are: see calls.present."""
+        """Return this node's configuration, extended by the active nodes in the metadata."""
         machine = self._machine()
         if machine is None:
             return self._config
@@ -211,7 +216,10 @@ class MetadataService:
             self._place(PlaceNode(peer.node_id, _decode_address(body)))
 
     async def _stay_known(self) -> None:
-        """A lock node does not register: it says where it is as soon as it belongs to the group."""
+        """Keep this node's address in the metadata, and remove departed nodes.
+
+        Lock nodes do not register, so this announcement is what adds them as members.
+        """
         command = PlaceNode(self._config.node_id, address_of(self._config.me), "lock")
         while True:
             self._place(command)
@@ -219,11 +227,12 @@ class MetadataService:
             await asyncio.sleep(PLACE_EVERY_S)
 
     async def _forget(self) -> None:
-        """The leader's duty: nobody counts, or is dialed, for ever after it has gone."""
+        """On the leader, remove long-absent nodes so that peers stop listing and dialing them."""
         machine = self._machine()
         if machine is None or not self._consensus.is_leader(META_GROUP):
             return
-        waits = self._config.queue_nodes and not machine.table  # for all that it is to be made of
+        # The initial table needs all registrations.
+        waits = self._config.queue_nodes and not machine.table
         if waits or machine.level < ForgetNode.since_level:
             return
         needed, links = self._needed(machine), self._transport.links()
@@ -237,7 +246,11 @@ class MetadataService:
                     log.info("%s carries nothing and was away for long: forgotten", member.node_id)
 
     def _place(self, command: PlaceNode) -> None:
-        """Below its feature level it is refused; the node says it again when that has risen."""
+        """Propose a node's address if the metadata does not have it yet.
+
+        This does nothing while the feature level is too low. The node announces its address again
+        after the level has risen.
+        """
         machine = self._machine()
         if machine is not None and machine.level >= PlaceNode.since_level:
             member = machine.members.get(command.node_id)
@@ -251,7 +264,7 @@ class MetadataService:
             self._make_table()
 
     def _make_table(self) -> None:
-        """The leader's duty: the first table, as soon as every configured queue node is known."""
+        """On the leader, create the initial table once all queue nodes have registered."""
         machine = self._machine()
         if (
             machine is None
@@ -292,7 +305,7 @@ class MetadataService:
 
 
 def make_table(members: dict[str, Member], nodes: list[str], config: NodeConfig) -> SetTable:
-    """The first table over the registered `nodes`, as the ring places it."""
+    """Return the command that sets the initial partition table for the registered `nodes`."""
     rows = place(config.partitions, nodes, config.replication_factor)
     return SetTable(
         expected_version=0,

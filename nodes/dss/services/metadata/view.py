@@ -1,6 +1,7 @@
-"""Metadata everywhere else: registers this node, and keeps a copy by long-polling any lock node.
+"""The metadata client of nodes other than lock nodes.
 
-It retries for ever, so the order in which nodes start never matters.
+It registers this node, and keeps a copy of the metadata by long-polling the lock nodes. It retries
+indefinitely, so nodes can start in any order.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ RETRY_MIN_S: Final = 0.05
 RETRY_MAX_S: Final = 1.0
 LOOK_EVERY_S: Final = 5.0
 CATCH_UP_S: Final = 2.0
-"""How long a proposal waits for this node's own copy to show it; it is committed by then."""
+"""How long `propose` waits for the local copy to reflect a change that is already committed."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_state = msgspec.msgpack.Decoder(State).decode
@@ -57,14 +58,14 @@ _decode_answer = msgspec.msgpack.Decoder(Answer).decode
 
 
 class MetadataView:
-    """This node's copy of the metadata, and its way to change it."""
+    """This node's copy of the cluster metadata, and the means to propose changes to it."""
 
     def __init__(self, transport: Transport, config: NodeConfig) -> None:
         self._transport = transport
         self._config = config
         self._codec = meta_codec()
         self._nodes = config
-        """With all nodes in its lists that are known by now."""
+        """The configuration, with its peer lists extended by the nodes found in the metadata."""
         self._next = 0
         self._tasks: list[asyncio.Task[None]] = []
         self._listeners: list[Callable[[], None]] = []
@@ -76,11 +77,11 @@ class MetadataView:
         self.state = State(version=0)
         self.queues: dict[str, QueueEntry] = {}
         self.incarnation = ""
-        """This node's, as its links prove it; empty until it has registered."""
+        """This node's incarnation, as authenticated by its links. Empty until it has registered."""
         self._registered_at: int | None = None
         self._carriers = frozenset(node.id for node in config.queue_nodes)
         self.problem = "waiting for a lock node to answer"
-        """Why this node is not registered; empty when it is."""
+        """The reason why this node is not registered, or an empty string if it is."""
 
     @property
     def version(self) -> int:
@@ -88,13 +89,15 @@ class MetadataView:
 
     @property
     def table(self) -> tuple[Partition, ...]:
-        """The partition table; empty while there is none, or none is known yet."""
+        """The partition table. It is empty until one has been created and has reached this node."""
         return self.state.table
 
     @property
     def queue_nodes(self) -> list[str]:
-        """All that matter but this one: who should carry partitions, and who is linked. Who carries
-        nothing and is away has gone for good, or nobody can use it."""
+        """The ids of the other queue nodes that are assigned partitions or are connected.
+
+        An unreachable node without partitions is omitted: it has left, or cannot be used anyway.
+        """
         return [
             node.id
             for node in self._nodes.queue_nodes
@@ -107,15 +110,15 @@ class MetadataView:
         return [node.id for node in self._nodes.raft_peers]
 
     def nodes(self) -> NodeConfig:
-        """All nodes there are: see calls.present."""
+        """Return this node's configuration, extended by the active nodes in the metadata."""
         return present(self._config, self.state.members, self._carriers, self._transport)
 
     @property
     def is_current(self) -> bool:
-        """Whether this copy is at least as new as what was committed when this process registered.
+        """True if this copy includes everything that was committed when this process registered.
 
-        Before, it may be that of a lock node which lags by any time: nobody may found a partition
-        by it, or give one up.
+        Until then the copy may come from a lock node that lags arbitrarily, so it must not be used
+        to bootstrap a partition or to delete a replica.
         """
         return self._registered_at is not None and self.version >= self._registered_at
 
@@ -133,15 +136,16 @@ class MetadataView:
         return self.problem or None
 
     def on_change(self, listener: Callable[[], None]) -> None:
-        """listener() after every change of the copy, and once this node has registered."""
+        """Call `listener` after every change of the local copy, and when this node registers."""
         self._listeners.append(listener)
 
     async def propose(
         self, command: PutQueue | ChangeQueue | DeleteQueue | ExpireQueue | Sync
     ) -> tuple[int, Any]:
-        """The metadata group's answer, once this copy shows the change (or after 2 s).
+        """Propose a command, and return its result once the local copy reflects it.
 
-        Errors are answers too: 503 `no_quorum` (nothing was done), 504 `indeterminate`.
+        The wait for the local copy lasts at most CATCH_UP_S. Errors are returned as results: 503
+        `no_quorum` means that nothing changed, and 504 `indeterminate` that the outcome is unknown.
         """
         try:
             answer = await self._ask(PROPOSE, self._codec.encode_item(1, command))
@@ -152,10 +156,10 @@ class MetadataView:
         return answer.status, answer.body
 
     async def refresh(self) -> bool:
-        """Bring the copy up to at least what was committed when this was called.
+        """Update the local copy to include everything that was committed before this call.
 
-        Many callers share one round. False: what is not in the copy may exist, because no lock node
-        with a quorum answered, or because the copy has not caught up within CATCH_UP_S.
+        Concurrent callers share one round trip. Return False if the copy may still be stale,
+        because no lock node with a quorum responded or the copy did not catch up within CATCH_UP_S.
         """
         wanted = self._refreshes + 1
         async with self._refreshing:
@@ -165,14 +169,14 @@ class MetadataView:
                 self._current = status == 200 and self.version >= body["version"]
         return self._current
 
-    # --- inside -------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------
 
     def _on_link(self, node_id: str, up: bool, reason: str) -> None:
         if up and node_id in self._lock_nodes:
             self._link_up.set()
 
     async def _ask(self, method: str, body: bytes) -> Answer:
-        """Ask lock nodes in turn until one has got the question."""
+        """Call the lock nodes in round-robin order, until one may have received the request."""
         error: DssError | None = None
         lock_nodes = self._lock_nodes
         for _ in lock_nodes:
@@ -186,14 +190,14 @@ class MetadataView:
                     break
             else:
                 answer = _decode_answer(response)
-                if answer.status == 503:  # this lock node knows no leader, but another one may
+                if answer.status == 503:  # This lock node knows no leader, but another one may.
                     self._next += 1
                 return answer
         assert error is not None, "the lock nodes' list is never empty"
         raise error
 
     async def _pause(self, delay_s: float) -> float:
-        """Wait `delay_s`, or until a lock node's link comes up; the next delay."""
+        """Sleep for `delay_s` or until a lock node connects. Return the next, doubled delay."""
         self._link_up.clear()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(delay_s):
@@ -201,14 +205,14 @@ class MetadataView:
         return min(delay_s * 2, RETRY_MAX_S)
 
     async def _register(self) -> None:
-        """Until the metadata group knows this node, and where it is."""
+        """Register this node, and do so again whenever the metadata lacks its address."""
         delay_s = RETRY_MIN_S
         address = address_of(self._config.me)
         while True:
             try:
                 answer = await self._ask(REGISTER, _encode(address))
             except DssError as error:
-                if self._registered_at is None:  # else it only says anew where it is
+                if self._registered_at is None:  # Otherwise this was only an address update.
                     self.problem = f"not registered with the lock nodes: {error.message}"
             else:
                 self.incarnation = answer.incarnation
@@ -229,8 +233,11 @@ class MetadataView:
             delay_s = await self._pause(delay_s)
 
     async def _forgotten(self, address: Address) -> None:
-        """Until the metadata could say where this node is, and does not: its level has risen, or
-        the node was cut off for so long that it counted as gone."""
+        """Wait until the metadata could store this node's address, but does not have it.
+
+        That happens when the feature level has risen, or when the node was unreachable for so long
+        that it was removed.
+        """
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             mine = [m.address for m in self.state.members if m.node_id == self._config.node_id]
@@ -239,9 +246,9 @@ class MetadataView:
                 return
 
     async def _let_in_again(self) -> None:
-        """Until the lock nodes know this node by the disk that it has now."""
+        """Wait until this node's new disk has been accepted with `dss members replace`."""
         me = (self._config.node_id, self.incarnation)
-        # It takes a person, so it is looked for once a second.
+        # This needs an administrator's action, so polling once a second is enough.
         while me not in ((m.node_id, m.incarnation) for m in self.state.members):  # noqa: ASYNC110
             await asyncio.sleep(RETRY_MAX_S)
 
@@ -263,10 +270,11 @@ class MetadataView:
             if body:
                 self._adopt(_decode_state(body))
             else:
-                number += 1  # no news: ask another one, this one may be cut off from its leader
+                # No change. Try another lock node, in case this one is cut off from its leader.
+                number += 1
 
     def _adopt(self, state: State) -> None:
-        """Take a newer state; an older one (of a lock node that lags) is ignored."""
+        """Install `state` if it is newer than the local copy. A lagging lock node's is ignored."""
         if state.version <= self.version:
             return
         self.state = state

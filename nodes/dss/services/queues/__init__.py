@@ -1,24 +1,75 @@
-"""The queue service: a queue is spread over partitions, each of them a Raft group.
+"""The queue service. Each queue is spread over all partitions, and each partition is a Raft group.
 
-* `service.py`: what a client asks for, into commands of partitions
-* `base.py`, `settlements.py`, `sweeps.py`: its parts, by job
-* `registry.py`: which queues there are, and their settings
-* `sender.py`: which partition a message goes to
-* `queue_limits.py`: a queue's `max_length` and `max_bytes`
-* `capacity.py`: the memory and disk that this node and its peers have left
-* `admission.py`: which sends a leader refuses
-* `send_window.py`: backpressure for producers
-* `receive_budget.py`: backpressure for consumers
-* `receiver.py`: messages taken here and at other nodes
-* `taken.py`: what they are on their way to who asked
-* `coming.py`: what is being sent, for who waits for it
-* `rides.py`: what waits for the next write of the log
-* `turns.py`: whose messages come first
-* `polls.py`: who waits for messages, and whom to wake
-* `looks.py`: messages and dead letters for people to look at
-* `upkeep.py`: old dead letters dropped, unused queues deleted
-* `partitions.py`: the partitions of this node: founded, opened, reached
-* `repairs.py`: what they lack of the registry
-* `moves.py`: on their way to where the table wants them
-* `metrics.py`: `dss_queue_*`
+Requests:
+
+* `service.py`: `QueueService`, which turns client requests into partition commands.
+* `base.py`: the types and state that the service's mixins share.
+* `settlements.py`: ack, nack, reject, release and extend.
+* `management.py`: withdraw, purge, redrive and dropping dead letters.
+* `peek.py`: reading messages and dead letters without leasing them.
+* `registry.py`: creating, changing, deleting and looking up queues.
+
+Sending:
+
+* `sender.py`: choosing a partition for each message, and retries.
+* `queue_limits.py`: a queue's `max_length` and `max_bytes`.
+* `capacity.py`: the memory and disk that this node and its peers have left.
+* `admission.py`: admission control on a partition's leader.
+* `send_window.py`: backpressure for producers.
+
+Receiving:
+
+* `receiver.py`: leasing messages from local and remote partitions.
+* `leased.py`: the result of a receive.
+* `polls.py`: long polls, and waking them across nodes.
+* `balancing.py`: which partition or node a receive tries first.
+* `in_flight.py`: uncommitted sends that a receive can follow in the log.
+* `piggyback.py`: acks that wait to share the next log write.
+* `receive_budget.py`: backpressure for consumers.
+
+Partitions and background work:
+
+* `partitions.py`: this node's replicas: bootstrap, routing and leader balancing.
+* `reconcile.py`: the commands that bring a partition up to date with the queue registry.
+* `moves.py`: moving replicas to match the partition table.
+* `maintenance.py`: enforcing `max_dead_letters` and `expires_ms`.
+* `metrics.py`: the `dss_queue_*` metrics.
+
+Where requests are batched
+--------------------------
+
+Each log write costs a disk sync, so throughput depends on how many commands share a write. Requests
+are batched in seven places, from the client to the disk:
+
+1. The SDK's consumer sends one ack for all messages finished by its next event-loop iteration. It
+   yields once before receiving, so that the ack and the receive travel together.
+2. The SDK merges body-only sends made in one iteration into a producer batch, if there are at least
+   RECORD_BATCH_MESSAGES_MIN. The partition stores it as one record batch.
+3. The SDK's stream writes the requests of one iteration as one WebSocket message.
+4. The node's stream handler (api/queue_stream.py) merges the requests of one WebSocket message that
+   have the same operation, queue and options into one call of this service.
+5. An ack that arrives together with a long poll is piggybacked: it waits up to 2 ms for another
+   proposal (piggyback.py).
+6. On a queue node, the first proposal delays the next engine cycle by three iterations
+   (consensus/host.py), so that related proposals can join it.
+7. The engine cycle makes one log entry of each partition's pending proposals, and syncs all
+   partitions together (group commit).
+
+How batching depends on event-loop order
+----------------------------------------
+
+In a steady flow, one log entry holds a send, the receive that leases the new message, and the ack
+of the previous message. No lock or timer arranges this. It relies on asyncio running callbacks in
+the order in which they were scheduled:
+
+* The sender proposes through `Receiver.propose_send`, which counts the messages as in flight and
+  wakes the long polls before it submits the send.
+* `Partitions.submit` wakes the piggybacked acks, and then proposes the send, which schedules the
+  engine cycle.
+* The woken tasks run in the next iteration. They propose their receive and ack after the send, but
+  before the cycle starts.
+
+An extra suspension (a task, `gather` or `sleep(0)`) between a wake-up and its proposal can make
+that proposal miss the cycle. The result is still correct, but it costs another log write and
+replication round. Check changes to these paths with `make bench`.
 """

@@ -1,4 +1,4 @@
-"""Admission control: a partition's leader refuses sends that one of the replicas has no room for.
+"""Admission control: a partition's leader refuses a send if a replica lacks the capacity for it.
 
 The check runs before a command is proposed and never in `apply`, because replicas differ in their
 memory and disk. Only sends are checked, so a full node can always be drained.
@@ -46,7 +46,7 @@ _RAISE: Final = {
 
 
 class Admission:
-    """See the module.
+    """Checks sends and partition moves against the memory and disk that the replicas have left.
 
     Attributes:
         refused: how many sends this node has refused as a leader, by resource.
@@ -62,7 +62,7 @@ class Admission:
         self._measured_with: Report | None = None
 
     def __call__(self, group: int, command: Any) -> Result | None:
-        """Implement engine.ports.Admission."""
+        """Return an error if `command` must be refused. Implements engine.ports.Admission."""
         if not isinstance(command, Send | SendBodies | SendPlanned):
             return None
         added = send_memory(command)
@@ -108,16 +108,16 @@ class Admission:
                 )
 
     def _fits(self, report: Report, queue: str, added: int) -> bool:
-        """Check whether the node of `report` has room for `added` more bytes of `queue`."""
+        """Check whether the node of `report` has capacity for `added` more bytes of `queue`."""
         size, reserved = self._measure(queue)
         needed = added + reserved
         return _has_room(report.memory, size, needed) and _has_room(report.disk, size, needed)
 
     def _measure(self, queue: str) -> tuple[int, int]:
-        """Return the queue's memory, and what it would gain if all its messages died.
+        """Return the queue's memory, and the extra memory if all its messages were dead-lettered.
 
-        This node's replicas stand in for those of other nodes. The result is cached for as long as
-        the node's own usage is.
+        This node's replicas serve as an estimate for those of other nodes. The result is cached
+        until this node's usage is measured again.
         """
         own = self._capacity.own()
         if own is not self._measured_with:
@@ -184,7 +184,7 @@ def _is_tight(report: Report, added: int) -> bool:
 
 
 def _is_duplicate(machine: QueueMachine | None, command: Send | SendBodies | SendPlanned) -> bool:
-    """Check whether the send only repeats known dedup ids, and so needs no room."""
+    """Check whether the send contains only known dedup ids, and so needs no capacity."""
     return (
         machine is not None
         and isinstance(command, SendPlanned)

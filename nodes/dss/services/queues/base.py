@@ -1,4 +1,4 @@
-"""What requests to queues share: the queue, its partitions, what became of each item."""
+"""The types and state shared by the parts of the queue service."""
 
 from __future__ import annotations
 
@@ -29,20 +29,20 @@ def partition_key(message: AnyMessage) -> str | None:
 
 
 class Outcome(msgspec.Struct, frozen=True, gc=False):
-    """What became of one message of a batch, or of one receipt or id."""
+    """The result for one item of a batch request: a message, a receipt or a message id."""
 
     status: int
     body: Any = None
-    """From 400 on `{code, message, …}`; of a sent message its (partition, sequence)."""
+    """The error document if `status` >= 400. For a sent message, its (partition, sequence)."""
     duplicate: bool = False
-    """A message with its `dedup_id` was there before: that is the one of `body`."""
+    """True if the message was deduplicated. `body` then identifies the original message."""
 
 
 DONE: Final = Outcome(200)
 
 
 class Bodies(Sequence[Message]):
-    """Messages that have nothing but a body, without an object for each."""
+    """A sequence of body-only messages that creates `Message` objects only on access."""
 
     __slots__ = ("base64", "bodies")
 
@@ -67,7 +67,7 @@ class Bodies(Sequence[Message]):
 
 
 class SentInRow(Sequence[Outcome]):
-    """The outcomes of messages that one partition has all taken, without an object for each."""
+    """The outcomes of a batch that one partition accepted whole, created only on access."""
 
     __slots__ = ("partition", "sequences")
 
@@ -92,11 +92,13 @@ class SentInRow(Sequence[Outcome]):
 
 
 Group = list[tuple[int, tuple[int, ...]]]
-"""Of one partition: (position in the request, the numbers of an id or a receipt behind it)."""
+"""One partition's share of a request, as (position in the request, parsed id or receipt). The
+parsed numbers exclude the partition.
+"""
 
 
 class Counts:
-    """What this node has done for one queue since the process started."""
+    """Operation counts for one queue on this node, since the process started."""
 
     __slots__ = (
         "acked", "extended", "nacked", "received", "redelivered", "rejected", "released", "sent",
@@ -108,7 +110,7 @@ class Counts:
 
 
 class QueueBase:
-    """See the module. The parts of the service stand on it: settlements.py, sweeps.py."""
+    """The state and helpers shared by `QueueService` and its mixins."""
 
     def __init__(
         self,
@@ -125,7 +127,7 @@ class QueueBase:
         self._upkeep = Upkeep(transport, partitions, view, self._registry, lambda: view.queue_nodes)
 
     async def _use(self, name: str) -> None:
-        """Somebody does something with the queue. Raises as Registry.get."""
+        """Check that the queue exists, and reset its idle timer. Raises like `Registry.get`."""
         self._upkeep.used(await self._registry.get(name))
 
     def _count(self, queue: str) -> Counts:
@@ -137,7 +139,10 @@ class QueueBase:
     def _grouped(
         self, names: Sequence[str], parse: Callable[[str], tuple[int, ...]]
     ) -> tuple[list[Outcome], dict[int, Group]]:
-        """Ids or receipts by partition; and the outcomes, already bad where a name is none."""
+        """Parse message ids or receipts, and group them by partition.
+
+        Also return the initial outcomes: an error for each malformed item, and DONE for the rest.
+        """
         outcomes = [DONE] * len(names)
         groups: dict[int, Group] = {}
         count = self.partitions.count
@@ -154,13 +159,13 @@ class QueueBase:
 
 
 def tell_all(outcomes: list[Outcome], group: Group, outcome: Outcome) -> None:
-    """One outcome for everything of a partition."""
+    """Set the outcome of every item in `group`."""
     for position, _ in group:
         outcomes[position] = outcome
 
 
 def done(outcomes: Sequence[Outcome]) -> int:
-    """How many were carried out; a repeated send is not."""
+    """Count the successful outcomes, excluding deduplicated sends."""
     if type(outcomes) is SentInRow or outcomes.count(DONE) == len(outcomes):
         return len(outcomes)
     return len([one for one in outcomes if one.status < 400 and not one.duplicate])

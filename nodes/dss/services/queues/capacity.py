@@ -41,14 +41,14 @@ FRAGMENTATION_REPORTS: Final = 15
 """Unexplained memory counts as fragmentation after this many report intervals: longer than a
 snapshot's copy exists."""
 FRESH_S: Final = 0.01
-"""A measurement of all partitions is reused for this long."""
+"""How long a measurement of this node's usage is cached."""
 HOUSEKEEPING_EVERY_S: Final = 1.0
 CAPACITY_BYTES_MIN: Final = 8 * MIB
-"""The capacity under a limit that is too small for the reserves."""
+"""The minimum capacity, used when the memory limit is too small to cover the reserves."""
 
 
 class Usage(msgspec.Struct, frozen=True):
-    """One resource of one node, in bytes."""
+    """The usage and capacity of one resource (memory or disk) on one node, in bytes."""
 
     used: int
     capacity: int
@@ -59,13 +59,13 @@ class Usage(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What a node tells its peers."""
+    """A node's memory and disk usage, which it sends to its peers."""
 
     node_id: str
     memory: Usage
     disk: Usage
     largest_queue: str = ""
-    """The queue that took most memory a moment ago."""
+    """The queue that used the most memory at the last check."""
 
     @property
     def free(self) -> int:
@@ -87,7 +87,10 @@ def request_budget(memory_limit: int) -> int:
 
 
 class Capacity:
-    """See the module. A peer of an older release reports nothing and counts as having room."""
+    """Measures this node's capacity for messages, and exchanges usage reports with its peers.
+
+    A peer that runs an older release sends no reports, and is assumed to have capacity.
+    """
 
     def __init__(
         self,
@@ -108,7 +111,7 @@ class Capacity:
         self._own: Report | None = None
         self._measured_s = 0.0
         self.largest_partition = 0
-        """Its estimated memory at the last measurement."""
+        """The estimated memory of this node's largest partition, at the last measurement."""
         self._unexplained = 0
         """The resident memory that neither messages nor logs account for."""
         self._unexplained_history = deque([0], maxlen=FRAGMENTATION_REPORTS)

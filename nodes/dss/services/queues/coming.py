@@ -1,7 +1,4 @@
-"""Messages that are being sent to partitions of this node: a receive may follow them in the log.
-
-What must not live here: who waits for them (receiver.py).
-"""
+"""Tracking of in-flight sends, so that a receive can be proposed right behind them in the log."""
 
 from __future__ import annotations
 
@@ -11,7 +8,8 @@ from typing import Final
 from dss.services.queues.partitions import AnswerFuture
 
 COUNTS_S: Final = 0.05
-"""A send that has no answer by then is held up: nothing is written in expectation of it."""
+"""A send with no result after this long is considered stalled, and no longer counts as in flight.
+"""
 
 
 class _Send:
@@ -24,22 +22,24 @@ class _Send:
 
 
 class Coming:
-    """Of one queue and partition. Sends are answered nearly in their order, so that those that
-    count no more are found in front."""
+    """The in-flight sends of one queue and partition.
+
+    Sends complete roughly in FIFO order, so finished ones are removed only from the front.
+    """
 
     def __init__(self) -> None:
         self._sends: deque[_Send] = deque()
         self._total = 0
 
     def expect(self, count: int, now_s: float) -> _Send:
-        """`count` messages are about to be proposed; set `answer` when they are."""
+        """Record a send of `count` messages. The caller sets its `future` after proposing it."""
         send = _Send(count, now_s + COUNTS_S)
         self._sends.append(send)
         self._total += count
         return send
 
     def total(self, now_s: float) -> int:
-        """How many may be there any moment."""
+        """Return the number of messages in sends that have neither completed nor stalled."""
         sends = self._sends
         while sends:
             first = sends[0]

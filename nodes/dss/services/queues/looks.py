@@ -1,8 +1,7 @@
-"""Messages and dead letters as people look at them: read in every partition, taken from none.
+"""Peek: reading the messages and dead letters of all partitions without leasing them.
 
-Each partition is read where it is led, or, when that node does not answer, from this node's
-replica. Log times differ from partition to partition, so everything is told as an age. What must
-not live here: counts (queues.py), what changes anything.
+Each partition is read on its leader, or on this node's replica if the leader does not respond.
+Every partition has its own log time, so times are reported as ages.
 """
 
 from __future__ import annotations
@@ -31,10 +30,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True):
-    """`queue.look`: up to `limit` of each partition that the asked node leads.
+    """The body of the `queue.look` call: read up to `limit` items of each partition led there.
 
-    Dead letters those after the cursor, in order of partition and sequence; of messages the oldest
-    or the newest.
+    With `dead`, the items are the dead letters after the cursor, ordered by partition and sequence
+    number. Otherwise they are the oldest messages, or the newest if `newest` is set.
     """
 
     queue: str
@@ -42,11 +41,11 @@ class Ask(msgspec.Struct, frozen=True, array_like=True):
     dead: bool = False
     newest: bool = False
     after: tuple[int, int] = (-1, 0)
-    """(partition, sequence)."""
+    """The cursor for dead letters, as (partition, sequence)."""
 
 
 class Seen(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A message or dead letter, and where it stands."""
+    """A message or dead letter with its current state, as returned by a peek."""
 
     partition: int
     sequence: int
@@ -54,29 +53,29 @@ class Seen(msgspec.Struct, frozen=True, array_like=True, gc=False):
     deliveries: int
     tries: int
     age_ms: int
-    """Since it was sent."""
+    """The time since the message was sent."""
     body: bytes
     base64: bool = False
     headers: dict[str, str] | None = None
     key: str | None = None
     priority: int = 0
     due_ms: int | None = None
-    """Until its lease or delay ends."""
+    """The time until the message's lease or delay ends, or None if it has neither."""
     dead_ms: int | None = None
-    """Since it died; None: that is not known."""
+    """The time since the message was dead-lettered, or None if that is unknown."""
     cause: str | None = None
     reason: str | None = None
 
 
 Page = tuple[list[Seen], bool]
-"""What was seen of a partition, and whether there is more."""
+"""The items read from one partition, and whether the partition has more."""
 
 _decode_ask = msgspec.msgpack.Decoder(Ask).decode
 _decode_pages = msgspec.msgpack.Decoder(dict[int, Page]).decode
 
 
 class Looks:
-    """See the module. Answers the call `queue.look` of the others."""
+    """Collects messages and dead letters from all partitions, and serves `queue.look` to peers."""
 
     def __init__(self, transport: Transport, partitions: Partitions) -> None:
         self._transport = transport
@@ -86,7 +85,7 @@ class Looks:
         self._transport.on_call(LOOK, self._on_look)
 
     async def peek(self, queue: str, limit: int, newest: bool) -> list[Seen]:
-        """The `limit` oldest messages, or the newest ones; the oldest first."""
+        """Return the `limit` oldest messages, or the newest if `newest`, sorted oldest first."""
         pages = await self._pages(Ask(queue, limit, newest=newest))
         seen = [one for partition in sorted(pages) for one in pages[partition][0]]
         seen.sort(key=lambda one: -one.age_ms)
@@ -95,9 +94,9 @@ class Looks:
     async def dead(
         self, queue: str, limit: int, after: tuple[int, int]
     ) -> tuple[list[Seen], tuple[int, int] | None]:
-        """Up to `limit` dead letters after the cursor, and the cursor to go on with.
+        """Return up to `limit` dead letters after the cursor, and the next cursor or None.
 
-        They are paged by partition, and told in the order of their deaths.
+        Pages advance by partition and sequence number. Within a page, the oldest failure is first.
         """
         pages = await self._pages(Ask(queue, limit, dead=True, after=after))
         seen: list[Seen] = []
@@ -135,7 +134,7 @@ class Looks:
         reply(200, _encode(self._look(_decode_ask(body), self._partitions.led)))
 
     def _look(self, ask: Ask, partitions: Iterable[int]) -> dict[int, Page]:
-        """What does not fit an answer any more is left for the next page."""
+        """Read a page from each local partition, up to RECEIVE_BYTES_MAX of bodies in total."""
         pages: dict[int, Page] = {}
         room = RECEIVE_BYTES_MAX
         for partition in sorted(partitions):
@@ -166,7 +165,7 @@ def _letters(machine: QueueMachine, queue: str, after: int, count: int) -> list[
 
 
 def _within_bytes(seen: Iterable[Seen], room: int = RECEIVE_BYTES_MAX) -> list[Seen]:
-    """The first ones that have room together, one at least."""
+    """Return the leading messages whose bodies fit in `bytes_left`, and always at least one."""
     return list(_fitting(seen, room))
 
 

@@ -1,7 +1,7 @@
-"""`dss_queue_*`: the queue service's figures, read on scrape from plain ints.
+"""The `dss_queue_*` metrics, computed at scrape time from the service's own counters.
 
-Gauges of messages come from the partitions that a node leads, so that the sum over all nodes is
-the cluster's. What must not live here: counting on the hot path (service.py and the machines do).
+Message gauges cover only the partitions that a node leads, so their sum over all nodes is the
+cluster total. Nothing here runs on the request path.
 """
 
 from __future__ import annotations

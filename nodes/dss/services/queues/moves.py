@@ -1,11 +1,13 @@
-"""Partitions on their way to where the table wants them: let in, removed, their data given up.
+"""Partition moves: adding and removing replicas until each partition matches the partition table.
 
-Each leader brings its own partitions there, step by step (core/ring/moves.py), one copy at a time;
-a node takes two at a time. So a move needs no plan that could be lost, and goes on after any crash.
+Each leader moves its own partitions step by step (core/ring/moves.py). It adds one replica at a
+time, and a node accepts at most two at a time. There is no stored plan, so a move resumes after any
+crash.
 
-Who has left a partition gives its data up when both say so: the table, in a copy that is not older
-than this process, and the partition's leader. Whoever is let in again has seen the table by which
-that happens, so that none of what it acknowledges then is given up.
+A removed node deletes its replica only when two sources agree: a copy of the table that is not
+older than this process, and the partition's leader. A node rejoins a group only after it has seen
+the table that assigns it the partition again, so it never deletes entries that it acknowledged
+after rejoining.
 """
 
 from __future__ import annotations
@@ -38,13 +40,15 @@ JOIN: Final = "queue.join"
 IS_MEMBER: Final = "queue.member"
 CALL_TIMEOUT_MS: Final = 2_000
 STEP_S: Final = 0.05
-"""Pause between two looks while something moves."""
+"""The interval between reconcile passes while a move is in progress."""
 REST_S: Final = 1.0
-"""The same while nothing does, or nothing can: how late a failed step is repeated."""
+"""The interval between reconcile passes while idle or blocked, and so the retry delay of a step."""
 PROMISE_S: Final = 2.0
-"""For so long a leader may take until its new member hears from it."""
+"""How long a join reservation is held while the joining node waits for the leader to contact it."""
 JOINS_MAX: Final = 2
-"""Copies that a node takes in at once: more would take the disk and the links from its clients."""
+"""The maximum number of replicas that a node receives at once. More would take too much disk and
+network bandwidth from its clients.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_join = msgspec.msgpack.Decoder(tuple[int, int]).decode
@@ -52,11 +56,11 @@ _decode_partition = msgspec.msgpack.Decoder(int).decode
 
 
 class Moves:
-    """See the module. Answers the calls `queue.join`, `queue.member` and `queue.led`.
+    """Moves replicas to match the table. Serves `queue.join`, `queue.member` and `queue.led`.
 
     Args:
-        check_room: called with a node and a partition. It raises DssError if the node has no room
-            for a replica, and the move is retried later.
+        check_capacity: called with a node and a partition. It raises DssError if the node has no
+            capacity for a replica, and the move is retried later.
     """
 
     def __init__(
@@ -78,9 +82,9 @@ class Moves:
         self._answering: dict[asyncio.Task[None], None] = {}
         self._changed = asyncio.Event()
         self._said: dict[int, str] = {}
-        """Why the next step of a partition failed, as it was logged."""
+        """The last error logged for each partition, so that it is not logged repeatedly."""
         self._promised_s: dict[int, float] = {}
-        """When a partition's leader was told that it may bring it here."""
+        """When this node accepted each partition's join request, which reserves a join slot."""
 
     def start(self) -> None:
         self._transport.on_call(JOIN, self._on_join)
@@ -96,14 +100,14 @@ class Moves:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def wanted(self, partition: int) -> list[Member]:
-        """Who should vote there, the preferred leader first."""
+        """Return the members that the table assigns to `partition`, preferred leader first."""
         row = self._view.table[partition].replicas
         return [Member(replica.node_id, replica.incarnation) for replica in row]
 
     def missing(self, partition: int) -> list[str]:
-        """Of a partition that this node leads: who should have a copy, and has none or is away.
+        """Return the assigned replicas that are not voters or are unreachable.
 
-        Nobody, as long as this node does not know the table.
+        This node must lead `partition`. The result is empty until the table is known.
         """
         if not self._view.table:
             return []
@@ -120,7 +124,7 @@ class Moves:
             peer is not None and peer.incarnation == member.incarnation
         )
 
-    # --- one look after the other -------------------------------------------------------
+    # --- the reconcile loop -------------------------------------------------------------
 
     async def _run(self) -> None:
         while True:
@@ -129,21 +133,21 @@ class Moves:
             if self._view.is_current and self._view.state.founded:
                 try:
                     pause_s = await self._look()
-                except Exception as error:  # a defect in one step must not end all moves
+                except Exception as error:  # A bug in one step must not stop all moves.
                     log_unexpected(log, "moving partitions", error)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await self._changed.wait()
 
     async def _look(self) -> float:
-        """A step for each partition that has one; when to look again."""
+        """Take the next step for each partition, and return the delay until the next pass."""
         moved = False
         coming = [m for p in self._partitions.led for m in self._partitions.members(p).learners]
         takes_in = any(self._is_here(member) for member in coming)
         silent: dict[str, None] = {}
         for partition in list(self._partitions.led):
             if partition not in self._partitions.led:
-                continue  # it was handed over meanwhile
+                continue  # Leadership was lost during this pass.
             present = self._partitions.members(partition)
             step = next_step(self.wanted(partition), present, self._me, self._is_here)
             if step is None:
@@ -153,7 +157,8 @@ class Moves:
             failure = await self._try(partition, step)
             moved |= failure is None
             takes_in |= failure is None and step.kind == LET_IN
-            if isinstance(failure, Indeterminate):  # one wait for it is enough
+            # Wait for this node's timeout only once per pass.
+            if isinstance(failure, Indeterminate):
                 silent[step.member.node_id] = None
         for partition in self._partitions.held():
             leads = partition in self._partitions.led
@@ -163,7 +168,7 @@ class Moves:
         return STEP_S if moved or takes_in else REST_S
 
     async def _try(self, partition: int, step: Step) -> DssError | None:
-        """None: it is done."""
+        """Execute and log one step. Return the error, or None on success."""
         what = f"partition {partition}: {step.kind} {step.member.node_id}"
         try:
             await self._carry_out(partition, step)
@@ -197,8 +202,11 @@ class Moves:
             raise Conflict(code, f"its group refuses ({code})")
 
     async def _heir(self, partition: int) -> str | None:
-        """Who is to lead it next: the preferred leader, or another one that should stay. Not one
-        that is silent: the partition would take nothing until the hand-over is given up."""
+        """Choose the next leader: the first reachable voter that the table assigns.
+
+        An unresponsive target would block the partition until the transfer times out. Return None
+        if no voter is assigned, and raise Unavailable if none of the assigned ones is reachable.
+        """
         voters = self._partitions.members(partition).voters
         heirs = [member.node_id for member in self.wanted(partition) if member in voters]
         for node in heirs:
@@ -208,7 +216,7 @@ class Moves:
             raise Unavailable(f"{', '.join(heirs)} cannot be reached")
         return None
 
-    # --- the new copy's side ------------------------------------------------------------
+    # --- the joining node ---------------------------------------------------------------
 
     def _on_join(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         partition, table_version = _decode_join(body)
@@ -223,9 +231,10 @@ class Moves:
         self._answer(reply, self._joined)
 
     def _is_coming(self, partition: int) -> bool:
-        """Whether a leader brings what was promised to it, or may begin soon.
+        """Return True if a reserved replica is being transferred to this node, or soon may be.
 
-        A large partition comes as a snapshot: until all of it is here, its members are unknown.
+        A large partition arrives as a snapshot, and its members are unknown until that is complete.
+        The check therefore uses the leader instead.
         """
         if self._partitions.votes(partition):
             return False
@@ -235,27 +244,30 @@ class Moves:
         return asyncio.get_running_loop().time() - self._promised_s[partition] < PROMISE_S
 
     async def _forget_promises(self) -> None:
-        """A leader may have changed its mind before this node had any of the data."""
+        """Drop reservations for joins that the leader cancelled before this node had the data."""
         for partition in list(self._promised_s):
             waits = self._is_coming(partition) and not self._is_fresh(partition)
             if waits and await self._left_at(partition) and not self._is_fresh(partition):
                 del self._promised_s[partition]
 
     async def _joined(self) -> bytes:
-        """Its group must be there, durably, before anybody sends it a log."""
+        """Wait until the new group is durable, which it must be before the leader sends entries."""
         await self._consensus.durable()
         return b""
 
-    # --- the former copy's side ---------------------------------------------------------
+    # --- the removed node ---------------------------------------------------------------
 
     async def _leave(self, partition: int) -> bool:
-        """Give its data up if this node is no member any more; True: it has left."""
+        """Delete the local replica if this node is no longer a member. Return True if deleted."""
         log_end = self._consensus.log_end(partition_group(partition))
         left_at = await self._left_at(partition)
         return left_at > 0 and await self._give_up(partition, log_end, left_at)
 
     async def _left_at(self, partition: int) -> int:
-        """What its leader says: see `_outside`. 0: this node is a member, or the leader is away."""
+        """Request from the leader a committed log index at which this node is not a member.
+
+        Return 0 if this node is still a member, or if the leader is unreachable.
+        """
         for node in self._partitions.others(partition):
             with contextlib.suppress(DssError):
                 answer = await self._transport.call(
@@ -268,8 +280,8 @@ class Moves:
         left: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
         def give_up() -> None:
-            # Whoever was let in again meanwhile has seen a table that names it, and may have got an
-            # entry already.
+            # Check again. If this node has rejoined in the meantime, its table lists it, and it may
+            # already have acknowledged an entry.
             wanted = self._me in self._view.table[partition].nodes
             if not left.done():
                 left.set_result(not wanted and self._partitions.leave(partition, log_end, left_at))
@@ -290,8 +302,11 @@ class Moves:
         self._answer(reply, partial(self._outside, partition, peer.node_id))
 
     async def _outside(self, partition: int, node: str) -> bytes:
-        """See Consensus.outside: a change that is not committed yet, and may never be, removes
-        nobody. Nor does a leader that is none any more."""
+        """Return, encoded, a committed log index at which `node` is not a member, or 0.
+
+        An uncommitted removal does not count, because it may never commit. The ReadIndex round
+        ensures that this node is still the leader.
+        """
         group = partition_group(partition)
         await self._consensus.read(group)
         return _encode(self._consensus.non_member_at(group, node))

@@ -1,10 +1,10 @@
-"""The partitions of a queue node: opened, founded, kept at the registry's settings, reached.
+"""The partition replicas of a queue node: bootstrap, routing, reconciliation and leader balancing.
 
-The partition table says where partitions should be; a group is founded from it only where the first
-table names this node with its own incarnation, later it is only joined (moves.py). Whoever leads a
-partition brings it to the queue registry: a PUT or DELETE does it at once, this repairs what that
-missed. What must not live here: what a client asks for (service.py), who waits for messages
-(polls.py).
+A node bootstraps a partition's Raft group only if the initial partition table lists it with its
+current incarnation. After the table has changed, nodes only join existing groups (moves.py).
+
+Creating, changing or deleting a queue updates every partition immediately. In case a partition
+misses that update, its leader also reconciles it with the queue registry.
 """
 
 from __future__ import annotations
@@ -52,12 +52,14 @@ COMMAND_TIMEOUT_MS: Final = 5_000
 NO_REPLICA: Final = "no_replica"
 REACH_TIMEOUT_MS: Final = 1_000
 REPAIR_EVERY_S: Final = 5.0
-"""How often a leader compares its partitions with the registry, besides on every change, and
-hands some of those that another node should lead to it."""
+"""How often a leader reconciles its partitions with the registry, and transfers leaderships to
+preferred leaders. It also reconciles on every metadata change.
+"""
 TRANSFERS_AT_ONCE: Final = 4
-"""Leaderships handed over per turn: each makes its partition wait for a round trip."""
+"""The maximum number of leadership transfers per round. Each stalls its partition for a round trip.
+"""
 TRANSFER_AGAIN_S: Final = 60.0
-"""A hand-over that did not happen, or came back, is not repeated before this time."""
+"""The minimum time before a leadership transfer that failed or was undone is tried again."""
 
 Answers = tuple[int, Any]
 AnswerFuture = asyncio.Future[Answers]
@@ -68,7 +70,7 @@ _decode_answer = msgspec.msgpack.Decoder(tuple[int, Any]).decode
 
 
 async def all_of(asked: Sequence[Awaitable[Answers]]) -> list[Answers]:
-    """Side by side. Mostly there is one, which then costs no turn of the loop."""
+    """Await all results concurrently. A single one is awaited directly, which is faster."""
     return [await asked[0]] if len(asked) == 1 else await asyncio.gather(*asked)
 
 
@@ -82,18 +84,19 @@ class _ReplySink:
         self._reply(200, _encode((status, body)))
 
     def flush(self) -> None:
-        """Nothing is buffered."""
+        """Do nothing, because responses are not buffered."""
 
 
 class Partitions:
-    """This node's replicas, and the way to those it has none of.
+    """Manages this node's partition replicas, and routes commands to remote partitions.
 
     Args:
-        on_ready: called with (queue, partition) when a message became visible in a partition
-            that this node leads, and for each queue with visible ones when it begins to lead.
-        on_late: called with (queue, partition, messages): a receive has leased them that nobody
-            waits for any more.
-        seeds: where `dss restore` has left a backup.
+        on_ready: called with (queue, partition) when a message becomes visible in a partition that
+            this node leads. When the node becomes leader, it is called for each queue with visible
+            messages.
+        on_orphaned: called with (queue, partition, messages) when an abandoned receive has leased
+            messages.
+        seeds: the backup that `dss restore` left in the data directory, if any.
     """
 
     def __init__(
@@ -109,7 +112,7 @@ class Partitions:
         self._seeds = seeds
         self._restoring: asyncio.Task[None] | None = None
         self._unfit = ""
-        """Why this node must not found its partitions."""
+        """The reason why this node must not bootstrap its partitions, or an empty string."""
         self._consensus = consensus
         self._transport = transport
         self._view = view
@@ -118,24 +121,24 @@ class Partitions:
         self._on_late = on_late
         self._codec = queue_codec()
         self.machines: dict[int, QueueMachine] = {}
-        """The replicas of this node, by partition."""
+        """The state machines of this node's replicas, by partition."""
         self.empty: dict[int, QueueMachine] = {}
-        """Partitions that are on their way to this node, or that it has left."""
+        """The state machines of partitions that this node is still joining, or has left."""
         self.led: list[int] = []
-        """Those of them that this node leads, in order."""
+        """The partitions that this node leads, in ascending order."""
         self.prioritized: dict[str, None] = {}
-        """The queues that have or had messages with a priority."""
+        """The queues that have, or have had, messages with a priority."""
         self.rides = Rides()
         self._opened = False
         self._filled = False
-        """Whether all partitions that should be here have been, since this process began."""
+        """True once this process has been a voter in all of its assigned partitions."""
         self._repair_timer: asyncio.TimerHandle | None = None
         self._repairing: dict[tuple[int, str], None] = {}
         self._offered_s: dict[int, float] = {}
         """When a partition's leadership was last offered to its preferred leader."""
 
     async def start(self) -> None:
-        """One partition after another: peers are heard while many messages are read in."""
+        """Open the recovered partitions, yielding after each so that peers are still served."""
         self._transport.on_call(COMMAND, self._on_command)
         self._consensus.on_role(self._role_changed)
         for group in sorted(self._consensus.recovered_groups()):
@@ -155,10 +158,10 @@ class Partitions:
 
     @property
     def count(self) -> int:
-        """The number of partitions of the cluster.
+        """The number of partitions in the cluster.
 
         Raises:
-            Unavailable: the table is not known here yet.
+            Unavailable: this node does not have the partition table yet.
         """
         count = len(self._view.table)
         if not count:
@@ -170,8 +173,10 @@ class Partitions:
         return count
 
     def of(self, queue: str, name: str) -> int:
-        """Where a key or `dedup_id` of a queue belongs: BLAKE2b-64 of `queue NUL name`, modulo the
-        number of partitions."""
+        """Return the partition of a key or `dedup_id`, by hashing it with the queue's name.
+
+        The hash is BLAKE2b-64 of `queue NUL name`, modulo the number of partitions.
+        """
         return point(f"{queue}\0{name}".encode("utf-8", "surrogatepass")) % self.count
 
     def readiness(self) -> str | None:
@@ -196,21 +201,25 @@ class Partitions:
         return None
 
     def _note_filled(self) -> tuple[list[int], int]:
-        """The partitions that should be here, and how many of them are. Who has had them all is
-        ready, whatever else it takes in: with a lost disk the others have a copy less till then."""
+        """Return the partitions assigned to this node, and the number in which it is a voter.
+
+        This also sets `_caught_up`. A node that has caught up once stays ready while it receives
+        further partitions. A node with a replaced disk is not ready before that, because its
+        partitions are one replica short.
+        """
         mine = [p for p, row in enumerate(self._view.table) if self._me in row.nodes]
         here = sum(self.votes(partition) for partition in mine)
         self._filled = self._filled or (bool(mine) and here == len(mine))
         return mine, here
 
     def votes(self, partition: int) -> bool:
-        """Whether this node is one of its voters, as far as it knows."""
+        """Return True if this node is a voter of `partition`, as far as it knows."""
         if partition not in self.machines and partition not in self.empty:
             return False
         return any(member.node_id == self._me for member in self.members(partition).voters)
 
     def held(self) -> list[int]:
-        """The partitions of which this node has any data."""
+        """Return the partitions for which this node stores any data."""
         coming = [partition for partition in self.empty if self.members(partition).voters]
         return [*self.machines, *coming]
 
@@ -224,12 +233,15 @@ class Partitions:
         return {state: sum(part.get(state, 0) for part in parts) for state in (*HELD, "dead")}
 
     def leader(self, partition: int) -> str | None:
-        """The leader's node id, as far as this node knows."""
+        """Return the node id of the partition's leader, or None if it is unknown."""
         return self._consensus.leader_of(partition_group(partition))
 
     def leaders(self) -> dict[str, None]:
-        """The other nodes that lead something, and those that may: any one, where this node lacks a
-        replica. The table does not tell who leads a partition that is on its way."""
+        """Return the other nodes that lead a partition, or that might.
+
+        If this node lacks a replica of some partition, it cannot know that leader, so all other
+        queue nodes are returned. The table does not help, because a partition may be moving.
+        """
         if len(self.machines) < len(self._view.table):
             return dict.fromkeys(self._view.queue_nodes)
         leaders = (self.leader(partition) for partition in self.machines)
@@ -241,9 +253,9 @@ class Partitions:
     # --- commands -----------------------------------------------------------------------
 
     def submit(self, partition: int, command: msgspec.Struct) -> asyncio.Future[Answers]:
-        """(status, body) of `command`, here or at a node that has a replica.
+        """Propose `command` through the local replica, or through a node that has one.
 
-        The future never fails: errors are answers, as consensus gives them.
+        The returned future resolves to (status, body). It never raises: errors are results too.
         """
         if partition in self.led or (partition in self.machines and not self._has_lost(partition)):
             self.rides.leave()
@@ -251,7 +263,9 @@ class Partitions:
         return asyncio.ensure_future(self._elsewhere(partition, command))
 
     def _has_lost(self, partition: int) -> bool:
-        """Whether its group seems to go on without this node, which has not given it up yet."""
+        """Return True if this node seems to have been removed from the group but still has the
+        data.
+        """
         return (
             self.leader(partition) is None
             and bool(self._view.table)
@@ -261,29 +275,32 @@ class Partitions:
     async def release(
         self, partition: int, queue: str, deliveries: tuple[tuple[int, int], ...]
     ) -> Answers:
-        """Give back what nobody has begun with. Below feature level 3 that counts as a try: there
-        is no other way to give something back."""
+        """Release unprocessed messages.
+
+        Below feature level 3 this falls back to a nack, which counts as an attempt.
+        """
         newer, older = Release(queue, deliveries), Nack(queue, deliveries)
         return await self.submit_or(partition, newer, older)
 
     async def submit_or(
         self, partition: int, newer: msgspec.Struct, older: msgspec.Struct | None
     ) -> Answers:
-        """`newer`, or, where the partition is below its feature level, `older`."""
+        """Submit `newer`. If the partition's feature level is too low for it, submit `older`."""
         answer = await self.submit(partition, newer)
         if older is not None and is_too_new(*answer):
             answer = await self.submit(partition, older)
         return answer
 
     def knows_runs(self, partition: int) -> bool:
-        """Whether it takes SendBodies and AckRuns for certain."""
+        """Return True if the partition is known to accept `SendBodies` and `AckRanges`."""
         return partition in self.machines and self.machines[partition].level >= QUEUES_LEVEL
 
     def check_level(self, settings: QueueSettings) -> None:
-        """Every queue node reads every queue's settings: what one of them does not know is refused.
+        """Refuse settings that some queue node may not understand, because every node reads them.
 
         Raises:
-            RemoteError: 409 `feature_level`.
+            RemoteError: 409 `feature_level`, if a partition's feature level is too low.
+            Unavailable: the feature level of a queue node cannot be confirmed.
         """
         need = self._codec.level_of(Configure("", 0, 0, settings))
         if need == BASE_LEVEL:
@@ -305,7 +322,7 @@ class Partitions:
                 )
 
     async def configure(self, entry: QueueEntry) -> None:
-        """Bring all partitions to a registry entry; those that have no quorum follow later."""
+        """Apply a registry entry to all partitions. Any without a quorum are reconciled later."""
         known = (entry.incarnation, entry.version)
         behind = [
             partition
@@ -316,13 +333,16 @@ class Partitions:
         await asyncio.gather(*(self.submit(p, configure(entry)) for p in behind))
 
     def others(self, partition: int) -> list[str]:
-        """The other queue nodes that can be reached, first those that the table names."""
+        """Return the other reachable queue nodes, with the partition's assigned replicas first."""
         named = [replica.node_id for replica in self._view.table[partition].replicas]
         nodes = dict.fromkeys([*named, *self._view.queue_nodes])
         return [n for n in nodes if n != self._me and self._transport.peer(n) is not None]
 
     async def _elsewhere(self, partition: int, command: msgspec.Struct) -> Answers:
-        """Those that the table names come first; while the partition moves, another one has it."""
+        """Forward `command` to a node that has a replica of `partition`.
+
+        The assigned replicas are tried first. During a move, another node may still have the data.
+        """
         named = self._view.table[partition].replicas
         body = _encode((partition, self._codec.encode_item(1, command)))
         refusal: DssError | None = None
@@ -341,7 +361,7 @@ class Partitions:
     def _on_command(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         partition, item = _decode_command(body)
         if partition not in self.machines:
-            # No second hop: the asker goes on to the next one.
+            # Do not forward again. The caller tries the next node.
             error = Unavailable(f"{self._me} has no replica of partition {partition}")
             error.code = NO_REPLICA
             raise error
@@ -359,7 +379,7 @@ class Partitions:
             self._adopt(partition, machine)
 
     def join(self, partition: int) -> None:
-        """Make room for a partition that its leader is about to bring here."""
+        """Create an empty group for `partition`, so that its leader can replicate to this node."""
         if partition in self.machines or partition in self.empty:
             return
         machine = QueueMachine(partition, self.prioritized)
@@ -367,7 +387,7 @@ class Partitions:
         self._adopt(partition, machine)
 
     def leave(self, partition: int, log_end: tuple[int, int], left_at: int) -> bool:
-        """Give up the data of a partition that is elsewhere now: see Consensus.leave_group."""
+        """Delete the local replica of a partition that has moved. See `Consensus.leave_group`."""
         machine = QueueMachine(partition, self.prioritized)
         group = partition_group(partition)
         if not self._consensus.leave_group(group, machine, log_end, left_at):
@@ -379,7 +399,7 @@ class Partitions:
         return True
 
     def members(self, partition: int) -> Configuration:
-        """Of a partition that this node has a replica of: see Consensus.members."""
+        """Return the Raft configuration of a partition, as the local replica knows it."""
         return self._consensus.members(partition_group(partition))
 
     def _adopt(self, partition: int, machine: QueueMachine) -> None:
@@ -390,7 +410,7 @@ class Partitions:
         self._show(partition, machine)
 
     def _show(self, partition: int, machine: QueueMachine) -> None:
-        """It is a replica from when it votes: before, its state is one of long ago."""
+        """Start using the replica if this node is a voter. Before that, its state is too stale."""
         if self.votes(partition):
             del self.empty[partition]
             self.machines[partition] = machine
@@ -398,10 +418,10 @@ class Partitions:
                 self._lead(partition)
 
     def _found(self) -> None:
-        """Found the partitions that the first table puts on this node.
+        """Bootstrap the Raft groups of the partitions that the initial table assigns to this node.
 
-        Once they are founded it only makes room: the others may count it in since the first table,
-        and then nobody asks it to join.
+        If the groups are already bootstrapped, create empty groups instead. This node may have been
+        a member since the initial table, in which case no leader will invite it to join.
         """
         if self._restoring is not None and not self._restoring.done():
             return
@@ -426,7 +446,7 @@ class Partitions:
                 self._adopt(partition, machine)
 
     def _unfounded(self) -> dict[int, Configuration]:
-        """The voters of each partition that the table puts here, and that is not here."""
+        """Return the initial voters of each assigned partition that has no local group yet."""
         me = Replica(self._me, self._view.incarnation)
         found = {}
         for partition, row in enumerate(self._view.table):
@@ -440,8 +460,10 @@ class Partitions:
         return found
 
     async def _restore(self, unfounded: dict[int, Configuration], origin: Origin | None) -> None:
-        """Found them with the backup's messages, one after another. A node that came later has
-        none to found."""
+        """Bootstrap the `missing` partitions from the backup one by one, then discard it.
+
+        A node that was added after the restore has no partitions to bootstrap.
+        """
         assert self._seeds is not None
         for partition, voters in unfounded.items():
             assert origin is not None
@@ -458,10 +480,10 @@ class Partitions:
             return
         if (error := task.exception()) is not None:
             log_unexpected(log, "restoring partitions", error)
-        elif self._view.state.founded:  # the table may have changed meanwhile
+        elif self._view.state.founded:  # The table may have changed in the meantime.
             self._found()
 
-    # --- what changes -------------------------------------------------------------------
+    # --- metadata and role changes ------------------------------------------------------
 
     def _view_changed(self) -> None:
         for queue in [queue for queue in list(self.prioritized) if self._is_gone(queue)]:
@@ -472,7 +494,10 @@ class Partitions:
             self._repair(partition)
 
     def _is_gone(self, queue: str) -> bool:
-        """An empty or old copy of the registry says nothing of queues that are here."""
+        """Return True if neither the registry nor any local partition has `queue`.
+
+        The registry alone is not enough, because this node's copy may be empty or stale.
+        """
         machines = self.machines.values()
         return queue not in self._view.queues and not any(m.configured(queue) for m in machines)
 
@@ -501,7 +526,7 @@ class Partitions:
         for queue, messages in machine.take_late():
             self._on_late(queue, partition, messages)
 
-    # --- the registry -------------------------------------------------------------------
+    # --- reconciliation and leader balancing --------------------------------------------
 
     def _arm(self) -> None:
         loop = asyncio.get_running_loop()
@@ -515,7 +540,7 @@ class Partitions:
         self._arm()
 
     def _hand_over(self) -> None:
-        """Offer partitions to their preferred leaders, where these have a link to this node."""
+        """Start transferring partitions to their preferred leaders, where those are connected."""
         now_s = asyncio.get_running_loop().time()
         offers = 0
         for partition in self.led:
@@ -524,7 +549,7 @@ class Partitions:
                 continue
             voters = [voter.node_id for voter in self.members(partition).voters]
             if row[0].node_id not in voters:
-                continue  # it is still on its way there
+                continue  # The preferred leader is still joining the group.
             peer = self._transport.peer(row[0].node_id)
             if peer is None or peer.incarnation != row[0].incarnation:
                 continue
@@ -537,11 +562,16 @@ class Partitions:
     def _offer(
         self, partition: int, node: str, voters: list[str], told: asyncio.Future[bytes]
     ) -> None:
-        """Not to a node that is silent: the partition would take nothing until it is given up. Nor
-        to one that does not reach all that this node has links to: their clients need a leader."""
+        """Transfer leadership to `node` if the `probe` of its connectivity succeeded.
+
+        An unresponsive target would block the partition until the transfer times out. The target
+        must also reach every voter that this node reaches, or those voters' clients would have no
+        leader.
+        """
         if told.cancelled():
             return
-        refusal = told.exception()  # a node of an older release refuses, and is there
+        # An older release refuses the probe, which shows that it is alive.
+        refusal = told.exception()
         sight = decode_reachable(told.result()) if refusal is None else dict.fromkeys(voters)
         others = [voter for voter in voters if voter not in (self._me, node, *sight)]
         if isinstance(refusal, Indeterminate | Unavailable) or any(
@@ -552,7 +582,7 @@ class Partitions:
             self._consensus.transfer(partition_group(partition), node)
 
     def _repair(self, partition: int) -> None:
-        """Propose what the registry has and this partition has not, and the other way round."""
+        """Propose the commands that make the partition's queues match the registry."""
         for command in repairs(self._view.queues, self._view.version, self.machines[partition]):
             key = (partition, command.queue)
             if key in self._repairing:

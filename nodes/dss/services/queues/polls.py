@@ -1,10 +1,12 @@
-"""Who waits for messages of which queue, here and on other nodes; whom to wake.
+"""Long polls: tracking the receives that wait for messages, and waking them across nodes.
 
-A long poll registers first and looks second, so that no message can come between. The node tells
-the others of its interest (`queue.interest`); where a message becomes visible for an interested
-node, that node gets a hint (`queue.hint`) and one of its polls looks again. Casts may be lost with
-a link: a link that comes up repeats the interest, and once a second one poll of each waiting queue
-looks anyway. What must not live here: looking for messages (service.py).
+A long poll registers before it checks for messages, so that it cannot miss one that arrives in
+between. Its node announces an interest in the queue to the other nodes (`queue.interest`). When a
+message becomes visible on one of them, that node sends a hint (`queue.hint`), which wakes a poll.
+
+Interests and hints are one-way messages, and can be lost when a link fails. Interests are therefore
+announced again when a link comes up, and once a second one poll of each queue rechecks without a
+hint. The check itself is in receiver.py.
 """
 
 from __future__ import annotations
@@ -24,18 +26,24 @@ HINT: Final = "queue.hint"
 LOOK_ANYWAY_S: Final = 1.0
 INTEREST_EVERY_S: Final = 10.0
 INTEREST_LASTS_S: Final = 45.0
-"""Longer than INTEREST_EVERY_S and the longest poll (30 s) together."""
+"""How long a peer's interest is remembered: longer than INTEREST_REFRESH_S plus the longest poll
+(30 s).
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class Interest(msgspec.Struct, frozen=True, array_like=True):
+    """Subscribes the sending node to hints for `queue`, or unsubscribes it if `on` is False."""
+
     queue: str
     on: bool = True
 
 
 class Hint(msgspec.Struct, frozen=True, array_like=True):
-    """`count` messages of `queue` are visible at the sender, beyond what its own polls take."""
+    """A notice that the sender has `count` visible messages of `queue` that its own polls left
+    over.
+    """
 
     queue: str
     count: int
@@ -46,10 +54,10 @@ _decode_hint = msgspec.msgpack.Decoder(Hint).decode
 
 
 class Poll:
-    """One waiting receive. `woken` is done when it should look again.
+    """One waiting receive. The future `woken` completes when it should check for messages again.
 
     Args:
-        gone: whether its asker has gone: it then ends, and takes nothing.
+        disconnected: returns True if the client has gone. The poll then ends without messages.
     """
 
     __slots__ = ("gone", "hinted", "woken")
@@ -58,10 +66,10 @@ class Poll:
         self.gone = gone
         self.woken: asyncio.Future[None] = loop.create_future()
         self.hinted: str | None = None
-        """The node whose hint woke it: the first one to ask."""
+        """The node whose hint woke this poll. It is tried first."""
 
     def arm(self) -> None:
-        """Before a look: what becomes visible from now on will wake this poll."""
+        """Reset `woken` before checking for messages, so that no wake-up is missed."""
         if self.woken.done():
             self.woken = self.woken.get_loop().create_future()
 
@@ -74,10 +82,10 @@ class Poll:
 
 
 class Polls:
-    """The polls of this node and the interests of the others.
+    """The long polls on this node, and the queues in which other nodes are interested.
 
     Args:
-        others: gives the other queue nodes' ids.
+        others: returns the ids of the other queue nodes.
     """
 
     def __init__(self, transport: Transport, others: Callable[[], list[str]]) -> None:
@@ -86,28 +94,27 @@ class Polls:
         self._polls: dict[str, dict[Poll, None]] = {}
         self._count = 0
         self._told_s: dict[str, float] = {}
-        """When the others were last told of a queue's interest, on the loop's clock."""
+        """For each queue, the loop time at which this node last announced its interest."""
         self._interests: dict[str, dict[str, float]] = {}
-        """queue -> node -> until when, on the loop's clock."""
+        """queue -> interested node -> the loop time at which the interest expires."""
         self._timer: asyncio.TimerHandle | None = None
         self._hint_listener: Callable[[str, str], None] | None = None
 
     def on_hint(self, listener: Callable[[str, str], None]) -> None:
-        """listener(queue, node): `node` says that it has messages of `queue`."""
+        """Set the function that is called with (queue, node) when a node sends a hint."""
         self._hint_listener = listener
 
     @property
     def waiting(self) -> int:
-        """Long polls under way on this node."""
+        """The number of long polls in progress on this node."""
         return self._count
 
     def anybody(self, queue: str) -> bool:
-        """Whether somebody may wait for messages of `queue`, here or on another node."""
+        """Return True if a long poll on this or another node may be waiting for `queue`."""
         return queue in self._polls or queue in self._interests
 
     def told_s(self, queue: str) -> float | None:
-        """When the others were last told that this node has polls of `queue`; None: they hint no
-        more."""
+        """Return when this node last announced its interest in `queue`, or None if it has ended."""
         return self._told_s.get(queue)
 
     def start(self) -> None:
@@ -125,7 +132,11 @@ class Polls:
     # --- polls of this node -------------------------------------------------------------
 
     def begin(self, queue: str, gone: Callable[[], bool]) -> Poll:
-        """Register a poll and tell the others. Raises Overloaded beyond LONG_POLLS_MAX."""
+        """Register a long poll, and announce the interest to the other nodes if that is due.
+
+        Raises:
+            Overloaded: LONG_POLLS_MAX polls are already waiting.
+        """
         if self._count >= LONG_POLLS_MAX:
             raise Overloaded(
                 f"{LONG_POLLS_MAX} receives wait on this node already", retry_after_ms=1_000
@@ -168,8 +179,10 @@ class Polls:
             self._timer = loop.call_later(LOOK_ANYWAY_S, self._look_anyway)
 
     def _wake(self, queue: str, count: int, hinted: str | None) -> int:
-        """Wake up to `count` polls, the longest waiting first; how many it were. Those whose askers
-        have gone wake as well, to end, and are not counted."""
+        """Wake up to `count` polls in FIFO order, and return how many were woken.
+
+        Polls of disconnected clients are woken so that they can end, but are not counted.
+        """
         woken = 0
         for poll in self._polls.get(queue, ()):
             if woken == count:
@@ -177,10 +190,10 @@ class Polls:
             woken += poll.wake(hinted) and not poll.gone()
         return woken
 
-    # --- news ---------------------------------------------------------------------------
+    # --- hints and interests ------------------------------------------------------------
 
     def ready(self, queue: str, count: int) -> None:
-        """`count` messages of `queue` can be taken on this node: wake polls, hint at others."""
+        """Wake local polls for `count` available messages, and send hints for any surplus."""
         left = count - self._wake(queue, count, None)
         if left <= 0:
             return
@@ -198,8 +211,11 @@ class Polls:
             del self._interests[queue]
 
     def interested(self, node: str, queue: str) -> None:
-        """`node` has polls that wait for `queue`. Beyond LONG_POLLS_MAX queues it is not noted:
-        that node's polls then look once a second."""
+        """Record that `node` has long polls waiting for `queue`.
+
+        Beyond LONG_POLLS_MAX queues the interest is ignored, and that node's polls rely on their
+        periodic recheck.
+        """
         nodes = self._interests.get(queue)
         if nodes is None:
             if len(self._interests) >= LONG_POLLS_MAX:

@@ -20,7 +20,7 @@ from dss.services.queues.partitions import Partitions
 
 
 def check_limits(partitions: Partitions, entry: QueueEntry, messages: Sequence[AnyMessage]) -> None:
-    """Refuse a batch that would take the queue beyond a limit. Duplicates need no room.
+    """Refuse a batch that would take the queue beyond a limit. Duplicates do not count.
 
     Raises:
         RemoteError: 429 `queue_full`.
@@ -62,7 +62,7 @@ def _check(
         return
     counts = partitions.counts(name)
     message = f"queue {name!r} holds {held} {unit}, its {setting} is {limit}"
-    if new <= limit:  # otherwise even the empty queue has no room
+    if new <= limit:  # Otherwise draining the queue would not help.
         message += f": {views.in_words(counts)}. {views.makes_room(name, counts)}"
     if new > limit or held < limit:
         message += (

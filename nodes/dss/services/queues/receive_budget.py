@@ -17,12 +17,12 @@ from dss.services.queues.capacity import request_budget
 COPIES: Final = 4
 """A byte of a response takes up to this many bytes of memory."""
 SHARE_DIVISOR: Final = 32
-"""One receive may take this fraction of the free memory."""
+"""One receive may use at most the free memory divided by this number."""
 RECEIVE_BYTES_MIN: Final = 64 * KIB
 
 
 class ReceiveBudget:
-    """See the module."""
+    """Limits the size of receive responses according to the node's free memory."""
 
     def __init__(self, resources: Resources, largest_partition: Callable[[], int]) -> None:
         self._resources = resources
@@ -35,7 +35,7 @@ class ReceiveBudget:
         resources = self._resources
         if self._sample != resources.samples:
             self._sample, self._charged = resources.samples, 0
-        # Leave room for the copy that the next snapshot makes, for sends, and for replication.
+        # Reserve memory for the copy that the next snapshot makes, for sends, and for replication.
         reserve = request_budget(resources.memory_limit) + self._largest_partition()
         free = resources.memory_limit - reserve - resources.resident - COPIES * self._charged
         return max(RECEIVE_BYTES_MIN, min(RECEIVE_BYTES_MAX, free // SHARE_DIVISOR))

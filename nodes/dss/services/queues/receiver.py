@@ -1,9 +1,11 @@
-"""Receives: messages taken out of the partitions this node leads, asked of the others, waited for.
+"""The receive path: leasing messages from local partitions and from other nodes.
 
-Order: own partitions first (but see turns.py); then the nodes that lead the rest, taking turns,
-those that had nothing a moment ago last; then a long poll. What must not live here:
-who waits and gets hints (polls.py), queues' existence and everything else a client asks for
-(service.py).
+A receive first tries the partitions that this node leads, unless balancing.py prefers another node.
+It then tries the other leaders in round-robin order, with those that were recently empty last. If
+it finds nothing and may wait, it becomes a long poll (polls.py).
+
+Messages leased for a client that has cancelled or disconnected are released immediately, so they do
+not stay hidden until their visibility timeout.
 """
 
 from __future__ import annotations
@@ -36,17 +38,23 @@ log = logging.getLogger("dss.queues")
 RECEIVE: Final = "queue.receive"
 CALL_TIMEOUT_MS: Final = 5_000
 EMPTY_LASTS_S: Final = 1.0
-"""So long a node that had nothing is asked last, unless it hints; as long as a lost hint can
-delay a poll (polls.LOOK_ANYWAY_S)."""
+"""How long a node that had no messages is tried last, unless it sends a hint. This equals
+polls.RECHECK_INTERVAL_S, the longest that a lost hint can delay a long poll.
+"""
 HINTS_S: Final = 0.5
-"""So long a poll relies on hints alone: less than LOOK_ANYWAY_S, whose look asks everybody."""
+"""How long a long poll skips a node that was empty, relying on its hints instead. This is less than
+polls.RECHECK_INTERVAL_S, so the periodic recheck queries every node.
+"""
 FIRST_S: Final = 0.5
-"""So long own messages wait for another node's that come first: it may have stopped just now."""
+"""How long a receive waits for a preferred peer, which may have just failed, before it tries the
+local partitions.
+"""
 REPLY_S: Final = CALL_TIMEOUT_MS / 1_000 - 1.0
-"""Who asked for another node's messages waits for CALL_TIMEOUT_MS: what would come later than this
-could come too late."""
+"""The deadline for responding to a peer's receive. The peer gives up after CALL_TIMEOUT_MS, so
+messages leased later than this are released instead.
+"""
 GIVE_BACK_PAUSES_S: Final = (0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
-"""Before each try to give back what reached nobody: longer than any election."""
+"""The delay before each attempt to release undelivered messages. The total outlasts an election."""
 
 Kind = TypeVar("Kind")
 
@@ -54,18 +62,22 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True):
-    """`queue.receive`: take from what the asked node leads, and hint when there is more later."""
+    """The parameters of a receive, and the body of the `queue.receive` call between nodes.
+
+    The called node leases from the partitions that it leads. If `interested` is set, it also sends
+    a hint when more messages become visible.
+    """
 
     queue: str
     max: int
     visibility_ms: int | None
     interested: bool
     bytes_max: int = RECEIVE_BYTES_MAX
-    """What the requesting node has memory for. Older releases ignore it."""
+    """The response size that the requesting node has memory for. Older releases ignore it."""
 
 
 class Known(Protocol):
-    """The registry, as far as a poll needs it."""
+    """The part of the metadata view that a long poll needs to detect a deleted queue."""
 
     queues: dict[str, QueueEntry]
 
@@ -75,19 +87,19 @@ _decode_taken = msgspec.msgpack.Decoder(list[Taken]).decode
 
 
 def as_kind(kind: type[Kind], body: Any) -> Kind:
-    """A result of this node's machine as it is, one that came over a link converted."""
+    """Return a result body as `kind`, converting it if it was decoded from a peer's response."""
     return body if isinstance(body, kind) else msgspec.convert(body, kind)
 
 
 def unknown_queue(name: str) -> NotFound:
-    """404 for a queue that nobody has made."""
+    """Return the 404 error for a queue that does not exist."""
     error = NotFound(f"queue {name!r} does not exist: create it with PUT /v1/queues/{name}")
     error.code = "unknown_queue"
     return error
 
 
 class Receiver:
-    """The receives of one node. Answers the call `queue.receive` of the others."""
+    """Serves the receives of this node's clients, and the `queue.receive` calls of its peers."""
 
     def __init__(
         self,
@@ -103,13 +115,13 @@ class Receiver:
         self._polls = polls
         self._me = node_id
         self._claimed: dict[tuple[int, str], int] = {}
-        """Messages that receives under way are about to take, per partition and queue."""
+        """The number of messages reserved by receives in progress, by (partition, queue)."""
         self._coming: dict[tuple[int, str], Coming] = {}
-        """Per partition and queue, what is being sent."""
+        """The sends that are proposed but not yet applied, by (partition, queue)."""
         self._turns = Turns(partitions)
         self._asked = 0
         self._empty_s: dict[str, dict[str, float]] = {}
-        """queue -> node -> when it was asked and had nothing."""
+        """queue -> node -> the time of the last request that found no messages there."""
         self._giving_back: dict[asyncio.Task[None], None] = {}
         polls.on_hint(self._hinted)
 
@@ -123,7 +135,10 @@ class Receiver:
     async def receive(
         self, ask: Ask, wait_ms: int, known: Known, gone: Callable[[], bool]
     ) -> list[Taken]:
-        """See QueueService.receive; `known` tells when the queue is deleted under a poll."""
+        """Lease messages as described in `QueueService.receive`.
+
+        A long poll uses `registry` to detect that its queue was deleted.
+        """
         taken = await self._ask_first(ask) or await self._collect(ask)
         if not taken:
             if wait_ms:
@@ -153,14 +168,14 @@ class Receiver:
             return []
         finally:
             self._polls.end(ask.queue, poll)
-            # A wake that this poll did not use belongs to the next one.
+            # Pass any wake-up that this poll did not use on to the next poll.
             self._pass_on(ask.queue)
 
     def _take(self, ask: Ask) -> list[tuple[int, asyncio.Future[Answers]]]:
-        """Begin to take up to `ask.max` out of partitions that this node leads.
+        """Propose receives for up to `request.max` messages in the partitions that this node leads.
 
-        Each is asked for no more than it can have left once the receives under way are served,
-        so that no log entry is wasted and together they never give more than `ask.max`.
+        Each partition's share is limited to the messages that other receives have not reserved.
+        This avoids wasted log entries, and keeps the total within `request.max`.
         """
         wanted = ask.max
         shares: list[tuple[int, int]] = []
@@ -188,7 +203,7 @@ class Receiver:
         future = self._partitions.submit(partition, command)
 
         def unclaim(answer: asyncio.Future[Answers]) -> None:
-            machine = self._partitions.machines.get(partition)  # it may have moved away
+            machine = self._partitions.machines.get(partition)  # The partition may have moved away.
             unknown = not answer.cancelled() and answer.result()[0] == Indeterminate.status
             if unknown and machine is not None:
                 machine.give_up(mark)
@@ -204,6 +219,7 @@ class Receiver:
         return future
 
     def _available(self, partition: int, queue: str) -> int:
+        """Return the number of visible or in-flight messages that no receive has reserved."""
         ready = self._partitions.machines[partition].ready(queue)
         coming = self._coming.get((partition, queue))
         if coming is not None:
@@ -213,11 +229,11 @@ class Receiver:
     def propose(
         self, queue: str, partition: int, count: int, send: Callable[[], AnswerFuture]
     ) -> AnswerFuture:
-        """`send` proposes `count` messages in `partition`, which this node leads.
+        """Call `send`, which proposes `count` messages to a partition that this node leads.
 
-        Who waits for messages wakes first, and asks for them in the loop's next turn: before the
-        cycle that `send` schedules. So one write of the log has the messages and their leases. If
-        the send fails, the receive finds nothing, and waits on.
+        Long polls are woken first, so that they propose their receives in the next event-loop
+        iteration, before the engine cycle that `send` schedules. One log write then holds both the
+        messages and their leases. If the send fails, the receives find nothing and keep waiting.
         """
         key, clock = (partition, queue), asyncio.get_running_loop().time
         coming = self._coming.get(key)
@@ -235,7 +251,7 @@ class Receiver:
         return answer
 
     async def _collect(self, ask: Ask) -> list[Taken]:
-        """Take out of the partitions that this node leads."""
+        """Lease messages from the partitions that this node leads."""
         takes = self._take(ask)
         if not takes:
             return []
@@ -251,8 +267,10 @@ class Receiver:
     async def _unless_gone(
         self, queue: str, answer: asyncio.Future[Kind], taken: Callable[[Kind], list[Taken]]
     ) -> Kind:
-        """Wait for what takes messages. An asker who goes meanwhile leaves them as they were:
-        they are given back as soon as they come, not at the end of their leases."""
+        """Await a pending lease. If the caller is cancelled, release the messages when they arrive.
+
+        They would otherwise stay hidden until their visibility timeout.
+        """
         try:
             return await asyncio.shield(answer)
         except asyncio.CancelledError:
@@ -266,7 +284,7 @@ class Receiver:
             self.give_back(queue, taken(answer.result()))
 
     def give_back(self, queue: str, taken: Iterable[Taken]) -> None:
-        """Messages that reach nobody: others get them, and that was no try."""
+        """Release undelivered messages in the background, without counting an attempt."""
         deliveries: dict[int, list[tuple[int, int]]] = {}
         for one in singly(taken):
             delivery = (one.delivered.sequence, one.delivered.deliveries)
@@ -280,7 +298,7 @@ class Receiver:
     async def _release(
         self, partition: int, queue: str, deliveries: tuple[tuple[int, int], ...]
     ) -> None:
-        """Until it is done or the leases are over: a second release finds nothing to do."""
+        """Release deliveries, retrying transient errors. A duplicate release has no effect."""
         for pause_s in GIVE_BACK_PAUSES_S:
             await asyncio.sleep(pause_s)
             status, _ = await self._partitions.release(partition, queue, deliveries)
@@ -288,11 +306,12 @@ class Receiver:
                 return
 
     def became_ready(self, queue: str, partition: int) -> None:
-        """A message is visible in `partition`, which this node leads: wake who waits for it."""
+        """Wake the long polls of `queue` for unreserved messages in a partition led here."""
         if self._polls.anybody(queue) and (count := self._available(partition, queue)) > 0:
             self._polls.ready(queue, count)
 
     def _pass_on(self, queue: str) -> None:
+        """Wake the long polls of `queue` for unreserved messages in any partition led here."""
         if not self._polls.anybody(queue):
             return
         count = sum(max(0, self._available(p, queue)) for p in self._partitions.led)
@@ -300,12 +319,13 @@ class Receiver:
             self._polls.ready(queue, count)
 
     async def _ask_others(self, ask: Ask, hinted: str | None) -> list[Taken]:
-        """Ask the nodes that lead the other partitions, one after another, until one has some.
+        """Try the other partition leaders one at a time, until one returns messages.
 
-        A poll passes over those that will hint: what comes here need not wait for their answers.
+        A long poll skips nodes that will send a hint, so that local messages do not wait for those
+        round trips.
 
         Raises:
-            Unavailable: this node leads nothing and nobody answered.
+            Unavailable: this node leads no partition, and no other node responded.
         """
         if ask.interested and hinted is None and self._all_will_hint(ask.queue):
             return []
@@ -327,7 +347,7 @@ class Receiver:
         return []
 
     async def _ask_first(self, ask: Ask) -> list[Taken]:
-        """What comes before this node's own messages, if anything does and is soon here."""
+        """Lease from the peer that receive balancing prefers, if there is one and it is prompt."""
         node = self._turns.elsewhere(ask.queue) or self._turns.fullest(ask.queue, ask.max)
         if node is None:
             return []
@@ -338,7 +358,7 @@ class Receiver:
             return []
 
     async def _ask_one(self, node: str, ask: Ask) -> list[Taken] | None:
-        """None: it did not answer."""
+        """Lease messages from one peer. Return None if the call fails."""
         asked_s = asyncio.get_running_loop().time()
         try:
             request = _encode(msgspec.structs.replace(ask, bytes_max=self._budget.allowance()))
@@ -354,7 +374,7 @@ class Receiver:
         return taken
 
     def _order(self, queue: str, hinted: str | None) -> list[str]:
-        """Whom to ask: who hinted, then in turn who may have some, then who had nothing."""
+        """Order the peers to try: `hinted` first, then round-robin, recently empty ones last."""
         nodes = list(self._partitions.leaders())
         if not nodes:
             return nodes
@@ -370,12 +390,12 @@ class Receiver:
         return nodes
 
     def _all_will_hint(self, queue: str) -> bool:
-        """Then it need not be found out which of them lead something."""
+        """Return True if every peer will send a hint, so that none needs to be queried."""
         others = self._polls.others()
         return bool(others) and all(self._will_hint(queue, node) for node in others)
 
     def _will_hint(self, queue: str, node: str) -> bool:
-        """`node` knew that this one waits for messages, and had none a moment ago."""
+        """Return True if `node` was recently empty and knows that this node has long polls."""
         asked_s = self._empty_s.get(queue, {}).get(node)
         told_s = self._polls.told_s(queue)
         if asked_s is None or told_s is None or asked_s < told_s:
@@ -386,13 +406,14 @@ class Receiver:
         empty_s = self._empty_s.get(queue)
         if empty_s is None:
             if len(self._empty_s) >= QUEUES_MAX:
-                # Of queues that are gone, or asked for seldom: a wrong order only costs time.
+                # Bound the size, as entries of deleted or idle queues pile up. Losing entries only
+                # makes the order of peers less efficient.
                 self._empty_s.clear()
             empty_s = self._empty_s[queue] = {}
         empty_s[node] = asked_s
 
     def _hinted(self, queue: str, node: str) -> None:
-        """`node` has messages again."""
+        """Forget that `node` was empty, because it has sent a hint."""
         empty_s = self._empty_s.get(queue)
         if empty_s is not None:
             empty_s.pop(node, None)
@@ -422,7 +443,7 @@ class Receiver:
 
 
 async def _woken(poll: Poll, wait_s: float) -> bool:
-    """Wait for a wake at most `wait_s`; was there one?"""
+    """Wait up to `wait_s` for the poll to be woken. Return False on timeout."""
     if wait_s <= 0:
         return False
     try:
@@ -438,7 +459,10 @@ def _of_bytes(body: bytes) -> list[Taken]:
 
 
 def _taken(partitions: list[int], answers: list[Answers]) -> list[Taken]:
-    """Those that failed gave nothing: what they may lease yet is given back (Receive.mark)."""
+    """Combine the messages of several partitions' results, skipping the failed ones.
+
+    If a failed receive is applied later after all, its messages are released (see `Receive.mark`).
+    """
     taken: list[Taken] = []
     for partition, answer in zip(partitions, answers, strict=True):
         taken += _taken_from(partition, answer)
@@ -449,6 +473,6 @@ def _taken_from(partition: int, answer: Answers) -> list[Taken]:
     status, body = answer
     if status >= 400 or not body:
         return []
-    if not isinstance(body[0], Delivered):  # it came over a link
+    if not isinstance(body[0], Delivered):  # The result was decoded from a peer's response.
         body = msgspec.convert(body, list[Delivered])
     return list(map(Taken, repeat(partition), body))

@@ -1,5 +1,8 @@
-"""Which queues there are, and their settings: committed by the lock nodes, then set up in all
-partitions."""
+"""The queue registry: creating, changing, deleting and looking up queues.
+
+The metadata group on the lock nodes commits each change first. It is then applied to all
+partitions.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +25,13 @@ from dss.services.queues.partitions import Partitions
 from dss.services.queues.receiver import as_kind, unknown_queue
 
 LASTING: Final = ("ordered", "paused")
-"""Settings that replacing all of them leaves alone, unless it names them: the first cannot change,
-and a program that sets up its queue at its start must not end somebody's pause."""
+"""The settings that `put` preserves unless the caller sets them explicitly. `ordered` cannot
+change, and an application that declares its queue at startup must not resume a paused queue.
+"""
 
 
 class Registry:
-    """See the module."""
+    """Reads and changes the queue registry, and applies the changes to the partitions."""
 
     def __init__(self, view: MetadataView, partitions: Partitions, node_id: str) -> None:
         self._view = view
@@ -37,13 +41,13 @@ class Registry:
     async def put(
         self, name: str, settings: QueueSettings, named: tuple[str, ...] = LASTING
     ) -> tuple[QueueEntry, bool]:
-        """Make a queue or replace its settings; (entry, was it made).
+        """Create a queue or replace its settings. Return (entry, created).
 
-        It is committed in the registry and set up in every partition that has a quorum; the
-        others follow when they have one.
+        On return, the change is committed in the registry and applied in every partition that has a
+        quorum. The other partitions are reconciled later.
 
         Args:
-            named: those of LASTING that are to be replaced, too; others in it do not matter.
+            named: the PRESERVED_SETTINGS to replace as well. Other names in it are ignored.
         """
         left = [field for field in LASTING if field not in named]
         replaced = [field for field in QueueSettings.__struct_fields__ if field not in left]
@@ -57,10 +61,10 @@ class Registry:
     async def change(
         self, name: str, settings: QueueSettings, named: tuple[str, ...]
     ) -> tuple[QueueEntry, bool]:
-        """As `put`, of the `named` settings alone: the others stay as they are.
+        """Update only the `named` settings, creating the queue if needed. Return (entry, created).
 
-        Below feature level 3 this node reads, changes and writes: who changes other settings of the
-        queue in the same moment can lose that.
+        Below feature level 3 this is a non-atomic read-modify-write, which can overwrite a
+        concurrent change to other settings.
         """
         try:
             return await self._set(ChangeQueue(name, settings, named))
@@ -74,7 +78,7 @@ class Registry:
         return await self._set(command)
 
     async def _set(self, command: PutQueue | ChangeQueue) -> tuple[QueueEntry, bool]:
-        self._partitions.count  # noqa: B018 - a cluster without partitions cannot keep messages
+        self._partitions.count  # noqa: B018  # raises if there is no partition table yet
         self._partitions.check_level(command.settings)
         target = command.settings.dead_letter_queue
         if target is not None:
@@ -103,7 +107,7 @@ class Registry:
         await self._delete(DeleteQueue(name))
 
     async def expire(self, entry: QueueEntry) -> None:
-        """Delete a queue that nobody uses. Raises RemoteError 409 when it was changed since."""
+        """Delete an unused queue. Raises RemoteError 409 if `entry` is out of date."""
         await self._delete(ExpireQueue(entry.name, entry.version))
 
     async def _delete(self, command: DeleteQueue | ExpireQueue) -> None:
@@ -113,11 +117,11 @@ class Registry:
         await asyncio.gather(*(self._partitions.submit(each, drop) for each in partitions))
 
     async def get(self, name: str) -> QueueEntry:
-        """A queue's entry; a missing one is looked for again before it counts as missing.
+        """Return a queue's entry. On a miss, refresh this node's metadata and check again.
 
         Raises:
             NotFound: `unknown_queue`.
-            Unavailable: it is not known here, and this node cannot tell whether it exists.
+            Unavailable: the refresh failed, so this node cannot determine whether the queue exists.
         """
         entry = self._view.queues.get(name)
         if entry is None:
@@ -130,7 +134,7 @@ class Registry:
         return entry
 
     async def newest(self, name: str) -> QueueEntry:
-        """As `get`, after a partition has said that it knows another queue of this name."""
+        """Refresh this node's metadata, and then return the queue's entry like `get`."""
         if not await self._view.refresh():
             raise self.behind(name)
         return await self.get(name)
@@ -143,7 +147,7 @@ class Registry:
         )
 
     async def all(self) -> list[QueueEntry]:
-        """All queues, by name, as of now if the lock nodes answer."""
+        """Return all queues, sorted by name. The list may be stale if no lock node responds."""
         await self._view.refresh()
         return sorted(self._view.queues.values(), key=lambda entry: entry.name)
 

@@ -1,4 +1,4 @@
-"""What a partition lacks of the queue registry: the commands that bring it there."""
+"""The commands that reconcile a partition's queues with the queue registry."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from dss.core.queueing.machine import QueueMachine
 def repairs(
     queues: dict[str, QueueEntry], version: int, machine: QueueMachine
 ) -> Iterator[Configure | Drop]:
-    """The commands that bring a partition to the registry as of `version`.
+    """Yield the commands that make a partition match `queues`, the registry at `version`.
 
-    A queue that the registry copy lacks is dropped only if the copy is as new as the queue: an
-    older copy does not know of it yet.
+    A queue that is missing from `queues` is dropped only if `version` is at least the queue's own
+    version. An older copy of the registry may simply predate the queue.
     """
     here = machine.queues()
     for name, entry in queues.items():
@@ -27,5 +27,5 @@ def repairs(
 
 
 def configure(entry: QueueEntry) -> Configure:
-    """The command that brings a partition to a registry entry."""
+    """Return the command that applies a registry entry to a partition."""
     return Configure(entry.name, entry.incarnation, entry.version, entry.settings)

@@ -1,4 +1,4 @@
-"""What is in no hurry waits a moment for the next write of the log, and shares its sync."""
+"""Piggybacked acks: an ack that is not urgent waits for the next log write, to share its sync."""
 
 from __future__ import annotations
 
@@ -6,18 +6,19 @@ import asyncio
 from typing import Final
 
 WAIT_S: Final = 0.002
-"""Where writes are further apart, the disks have time for one more."""
+"""The longest wait for another write. If writes are rarer than this, the disk can afford one more.
+"""
 
 
 class Rides:
-    """See the module."""
+    """Holds back tasks until another command is proposed, or for at most LINGER_S."""
 
     def __init__(self) -> None:
         self._waiting: list[asyncio.Future[None]] = []
         self._timer: asyncio.TimerHandle | None = None
 
     def next(self) -> asyncio.Future[None]:
-        """Done when somebody else proposes something, or after WAIT_S."""
+        """Return a future that completes at the next proposal, or within LINGER_S."""
         loop = asyncio.get_running_loop()
         if self._timer is None:
             self._timer = loop.call_later(WAIT_S, self.leave)
@@ -25,7 +26,11 @@ class Rides:
         return self._waiting[-1]
 
     def leave(self) -> None:
-        """Call it before proposing: who waits goes on before the cycle which that schedules."""
+        """Wake all waiting tasks.
+
+        Call this before proposing, so that they run before the engine cycle that the proposal
+        schedules.
+        """
         if self._timer is None:
             return
         self._timer.cancel()

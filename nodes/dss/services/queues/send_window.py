@@ -37,7 +37,7 @@ class SendWindow:
         self._waiting: deque[asyncio.Event] = deque()
         self._waiting_bytes = 0
         self._sends: Counter[str] = Counter()
-        """The sends of each queue that are waiting or in flight."""
+        """The number of sends that are waiting or in flight, by queue."""
 
     async def acquire(self, queue: str, size: int) -> None:
         """Wait until `size` bytes fit into the window. The caller must `release` them.
@@ -63,7 +63,10 @@ class SendWindow:
         self._wake()
 
     async def _wait(self, size: int) -> None:
-        """Stay in the wait queue until running, so that no later send can overtake this one."""
+        """Wait in FIFO order until `size` bytes fit.
+
+        The task keeps its position until it resumes, so that a later send cannot overtake it.
+        """
         budget = request_budget(self._capacity.resources.memory_limit)
         limit = max(budget // WAITING_DIVISOR, self._capacity.own().memory.free // 4)
         if self._waiting and self._waiting_bytes + size > limit:

@@ -1,12 +1,13 @@
-"""Sends: which partition a message goes to, and what became of it.
+"""The send path: choosing a partition for each message, proposing it, and retrying.
 
-A message with a key goes to partition BLAKE2b-64(queue NUL key) mod P, so one key's messages keep
-their order; one with a `dedup_id` alone goes by that, so that its repeat meets it. The others go to
-a sticky partition, one this node leads when there is any, which changes after STICKY_MESSAGES
-unless it is nearly empty: a batch of them is one command in one partition.
+A message with a key goes to partition BLAKE2b-64(queue NUL key) mod P, so that messages with the
+same key keep their order. A message with only a `dedup_id` is hashed by that, so that a retry
+reaches the same partition. All other messages go to a sticky partition, preferably one that this
+node leads, so that a batch is a single command. The sticky partition changes after STICKY_MESSAGES
+messages, unless it is nearly empty.
 
-Retries: a send that was answered 503 did nothing and may be repeated. After 504 (`indeterminate`)
-the messages may be there: a repeat adds them twice, unless they have a `dedup_id`.
+A send that fails with 503 had no effect and is safe to retry. After 504 (`indeterminate`) the
+messages may have been stored, and a retry duplicates them unless they have a `dedup_id`.
 """
 
 from __future__ import annotations
@@ -40,20 +41,21 @@ from dss.services.queues.repairs import configure
 from dss.services.queues.send_window import SendWindow
 
 STICKY_MESSAGES: Final = 100
-"""Messages without a key that go to one partition before the next one's turn."""
+"""The number of unkeyed messages sent to the sticky partition before another one is chosen."""
 DRAINED_MESSAGES: Final = 2 * BATCH_ITEMS_MAX
 DRAINED_BYTES: Final = BODY_BYTES_MAX
-"""A partition that holds less than both keeps its turn."""
+"""The sticky partition is kept while it holds less than both DRAINED_MESSAGES and DRAINED_BYTES."""
 SEND_ATTEMPTS: Final = 3
-"""Of a send to a partition that has to be told of the queue first, has no leader, or is full."""
+"""The maximum attempts of a send whose partition is not configured yet, has no leader, or is full.
+"""
 
 AnySend = Send | SendBodies | SendPlanned
 Group = tuple[int, Sequence[int]]
-"""A partition, and the positions of its messages."""
+"""A partition, and the positions in the batch of the messages that go to it."""
 
 
 class Sender:
-    """See the module."""
+    """Routes messages to partitions and proposes them, subject to backpressure and queue limits."""
 
     def __init__(
         self, partitions: Partitions, registry: Registry, receiver: Receiver, window: SendWindow
@@ -66,10 +68,10 @@ class Sender:
         self._sticky_left = 0
 
     async def send(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
-        """Send a batch; one outcome per message, in order.
+        """Send a batch, and return one outcome per message, in order.
 
-        Messages of one partition go in together or not at all; 200 means: on the disks of a
-        quorum.
+        The messages for one partition are stored atomically. Status 200 means that a quorum has the
+        message on disk.
         """
         _check_order(entry, messages)
         size = (
@@ -143,7 +145,9 @@ class Sender:
         tried: Iterable[tuple[Group, AnySend, Answers]],
         outcomes: list[Outcome],
     ) -> list[Group]:
-        """Put the partitions' answers into `outcomes`; the groups that another try may help."""
+        """Store the partitions' results in `outcomes`, and return the groups that are worth a
+        retry.
+        """
         again: list[Group] = []
         for (partition, positions), command, (status, body) in tried:
             if status < 400:
@@ -159,7 +163,7 @@ class Sender:
                 await self._partitions.submit(partition, configure(entry))
                 again.append((partition, positions))
             elif status == 404:
-                # The partition has a newer queue of this name than this node knows of.
+                # The queue was deleted and recreated, and this node's registry is stale.
                 try:
                     await self._registry.newest(entry.name)
                     again.append((partition, positions))
@@ -199,7 +203,7 @@ class Sender:
         return submit()
 
     def _sticky_partition(self, count: int) -> int:
-        """Where `count` messages that nothing binds go now."""
+        """Return the partition for `count` messages that have neither a key nor a `dedup_id`."""
         led = self._partitions.led
         if (led and self._sticky not in led) or (self._sticky_left <= 0 and not self._is_drained()):
             self._move_on()
@@ -219,8 +223,11 @@ class Sender:
         self._sticky_left = STICKY_MESSAGES
 
     def _is_drained(self) -> bool:
-        """Whether consumers keep up with the sticky partition. There is nothing to spread then,
-        and each further group that is awake costs writes and heartbeats of its own."""
+        """Return True if consumers keep up with the sticky partition.
+
+        There is then no load to spread, and each additional active group would cost its own writes
+        and heartbeats.
+        """
         if self._sticky not in self._partitions.led:
             return False
         machine = self._partitions.machines[self._sticky]
@@ -235,7 +242,7 @@ def _planned(message: AnyMessage) -> Planned:
 
 
 def _sent(command: AnySend, count: int, body: Any) -> tuple[Sequence[int], Sequence[int]]:
-    """The sequence of each message, and the positions of duplicates."""
+    """Return the sequence number of each sent message, and the positions of the duplicates."""
     if not isinstance(command, SendPlanned):
         first = as_kind(Sent, body).first
         return range(first, first + count), ()

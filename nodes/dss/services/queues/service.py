@@ -1,6 +1,6 @@
-"""The queue service of one node: what a client asks for, turned into partition commands.
+"""The queue service of one node, which turns client requests into partition commands.
 
-Acks are safe to repeat: the second one is stale.
+Acks are safe to retry: a second ack of the same receipt is reported as stale.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _decode_stats = msgspec.msgpack.Decoder(dict[int, dict[str, Stats]]).decode
 
 
 class QueueService(Settlements, Sweeps):
-    """Any queue node answers any request. `start`, `stop`, `readiness` as all services."""
+    """The entry point for all queue operations. Any queue node can serve any request."""
 
     def __init__(
         self,
@@ -93,7 +93,7 @@ class QueueService(Settlements, Sweeps):
         self._view.on_change(self._forget_counts)
 
     async def stop(self) -> None:
-        """End the long polls: they answer what they have, which is nothing."""
+        """Stop the background tasks, and wake all long polls."""
         self.capacity.stop()
         self._upkeep.stop()
         self.polls.stop()
@@ -118,7 +118,7 @@ class QueueService(Settlements, Sweeps):
     async def put(
         self, name: str, settings: QueueSettings, named: tuple[str, ...] = LASTING
     ) -> tuple[QueueEntry, bool]:
-        """Make a queue or replace its settings: see Registry.put."""
+        """Create a queue or replace its settings. Return (entry, created). See `Registry.put`."""
         entry, created = await self._registry.put(name, settings, named)
         self._upkeep.used(entry)
         return entry, created
@@ -126,7 +126,7 @@ class QueueService(Settlements, Sweeps):
     async def change(
         self, name: str, settings: QueueSettings, named: tuple[str, ...]
     ) -> tuple[QueueEntry, bool]:
-        """As `put`, of the `named` settings alone: the others stay as they are."""
+        """Update the `named` settings, creating the queue if needed. Return (entry, created)."""
         entry, created = await self._registry.change(name, settings, named)
         self._upkeep.used(entry)
         return entry, created
@@ -136,17 +136,17 @@ class QueueService(Settlements, Sweeps):
         await self._registry.delete(name)
 
     async def get(self, name: str) -> QueueEntry:
-        """The queue's registry entry: see Registry.get."""
+        """Return the queue's registry entry. Raises like `Registry.get`."""
         return await self._registry.get(name)
 
     async def list_queues(self) -> list[QueueEntry]:
-        """All queues, by name, as of now if the lock nodes answer."""
+        """Return all queues, sorted by name. The list may be stale if no lock node responds."""
         return await self._registry.all()
 
     # --- sending ------------------------------------------------------------------------
 
     async def send(self, queue: str, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
-        """Send a batch; one outcome per message, in order: see Sender.send."""
+        """Send a batch, and return one outcome per message, in order. See `Sender.send`."""
         entry = await self._registry.get(queue)
         self._upkeep.used(entry)
         outcomes = await self._sender.send(entry, messages)
@@ -163,13 +163,14 @@ class QueueService(Settlements, Sweeps):
         visibility_ms: int | None,
         gone: Callable[[], bool] = lambda: False,
     ) -> list[Taken]:
-        """Up to `max_messages`, leased; with `wait_ms` wait so long for the first of them.
+        """Lease up to `max_messages`, waiting up to `wait_ms` for the first one.
 
-        Some may come as runs: see `taken.singly`.
-        Who is cancelled gets none: what was taken goes back, and that was no try.
+        An item of the result may be a record batch; `expand_batches` splits those. If the call is
+        cancelled, any messages that it leased are released without counting an attempt.
 
         Args:
-            gone: whether it is known that nobody can get the answer any more, which ends it, too.
+            disconnected: returns True once the client can no longer get the response. The receive
+                then ends and releases its messages.
         """
         await self._use(queue)
         ask = Ask(queue, max_messages, visibility_ms, wait_ms > 0)
@@ -182,7 +183,7 @@ class QueueService(Settlements, Sweeps):
         return taken
 
     def give_back(self, queue: str, taken: Sequence[Taken]) -> None:
-        """Messages that `receive` gave, and that reach nobody."""
+        """Release messages that `receive` returned but that never reached the client."""
         self._receiver.give_back(queue, taken)
 
     def _became_ready(self, queue: str, partition: int) -> None:
@@ -196,20 +197,23 @@ class QueueService(Settlements, Sweeps):
     async def dead_letters(
         self, queue: str, limit: int, after: tuple[int, int]
     ) -> tuple[list[Seen], tuple[int, int] | None]:
-        """A page of them, and the cursor of the next one: see Looks.dead."""
+        """Return a page of dead letters, and the cursor of the next page or None."""
         await self.get(queue)
         return await self._looks.dead(queue, limit, after)
 
-    # --- looking ------------------------------------------------------------------------
+    # --- inspection ---------------------------------------------------------------------
 
     async def peek(self, queue: str, limit: int, newest: bool) -> list[Seen]:
-        """The oldest messages, or the newest ones; nothing is taken."""
+        """Return the oldest messages, or the newest if `newest` is set, without leasing them."""
         await self.get(queue)
         return await self._looks.peek(queue, limit, newest)
 
     async def stats(self, names: Sequence[str]) -> dict[str, Stats]:
-        """Sums over all partitions, per queue: each from its leader, or, when that does not
-        answer, from this node's replica. `oldest_age_ms` is that of the oldest message kept."""
+        """Return the statistics of each named queue, summed over all partitions.
+
+        Each partition's figures come from its leader, or from this node's replica if the leader
+        does not respond. `oldest_age_ms` is the age of the oldest stored message.
+        """
         nodes = list(self.partitions.leaders())
         body = _encode(list(names))
         answers = await asyncio.gather(
@@ -244,10 +248,10 @@ class QueueService(Settlements, Sweeps):
         reply(200, _encode({p: self._stats_of(p, names) for p in self.partitions.led}))
 
     def placement(self) -> list[dict[str, Any]]:
-        """Per partition: where it should be, and who leads it as far as this node knows.
+        """Return each partition's assigned replicas, and its leader as far as this node knows.
 
-        Its leader also says who votes in it now, and which of the replicas are missing: on their
-        way, or away.
+        For the partitions that this node leads, the row also has the current voters, the size, and
+        the replicas that are unreachable or still being added.
         """
         rows = []
         for partition, row in enumerate(self._view.table):
@@ -281,7 +285,7 @@ def _sum_stats(parts: Any) -> Stats:
         if part is None:
             continue
         for name in _SUMMED:
-            total[name] += part.get(name, 0)  # of an older node
+            total[name] += part.get(name, 0)  # An older node omits some counters.
         age = part.get("oldest_age_ms")
         if age is not None and (oldest is None or age > oldest):
             oldest = age

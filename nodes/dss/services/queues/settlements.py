@@ -1,6 +1,7 @@
-"""What consumers do with the messages that they have: one outcome per receipt.
+"""Settlement of leased messages: ack, nack, reject, release and extend.
 
-409 `stale_receipt`: its lease is over, or it was settled before. So everything may be repeated.
+Each receipt gets its own outcome. It is 409 `stale_receipt` if the lease has expired or the message
+was already settled, so all of these operations are safe to retry.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from dss.services.queues.partitions import Answers, all_of
 from dss.services.queues.receiver import as_kind
 
 Some = tuple[tuple[int, int], ...]
-"""Deliveries of one partition, or runs of them."""
+"""(sequence, delivery count) pairs of one partition or, for `AckRanges`, (first, count) ranges."""
 _Share = tuple[Sequence[tuple[int, int]], Sequence[int]]
-"""The same, and the position of each in the request."""
+"""One partition's deliveries, and the position of each receipt in the request."""
 
 _STALE: Final = Outcome(
     409,
@@ -31,14 +32,15 @@ _STALE: Final = Outcome(
 
 
 class Settlements(QueueBase):
-    """See the module."""
+    """The `QueueService` operations that settle or extend leases."""
 
     async def ack(self, queue: str, receipts: Sequence[str], hurry: bool = True) -> list[Outcome]:
-        """Messages are done.
+        """Acknowledge messages, which deletes them.
 
         Args:
-            hurry: False: its consumer goes on meanwhile, so it may wait for a ride (rides.py). Not
-                in an ordered queue, where the next message of a key waits for it.
+            immediate: False if the consumer does not wait for the response, so the ack may be
+                piggybacked on the next log write. Ordered queues never delay an ack, because it
+                unblocks the next message of the key.
         """
         submit = self.partitions.submit
         rides = not hurry and not (await self._registry.get(queue)).settings.ordered
@@ -55,7 +57,7 @@ class Settlements(QueueBase):
     async def nack(
         self, queue: str, receipts: Sequence[str], delay_ms: int, reason: str = ""
     ) -> list[Outcome]:
-        """A try failed: the messages are visible again after `delay_ms`, or dead letters."""
+        """Report failed attempts: redeliver the messages after `delay_ms`, or dead-letter them."""
         plain = delay_ms <= VISIBILITY_MS_MAX
         reason = self.admission.limit_reason(queue, reason)
 
@@ -71,14 +73,14 @@ class Settlements(QueueBase):
         return outcomes
 
     async def reject(self, queue: str, receipts: Sequence[str], reason: str) -> list[Outcome]:
-        """The messages are dead letters now, whatever tries they have left."""
+        """Dead-letter messages immediately, even if they have attempts left."""
         reason = self.admission.limit_reason(queue, reason)
         outcomes = await self._submit(queue, receipts, lambda some: Reject(queue, some, reason))
         self._count(queue).rejected += done(outcomes)
         return outcomes
 
     async def release(self, queue: str, receipts: Sequence[str]) -> list[Outcome]:
-        """Give messages back that nobody has begun with: visible at once, and no try."""
+        """Make unprocessed messages visible again immediately, without counting an attempt."""
         outcomes = await self._settle(
             queue, receipts, lambda partition, some: self.partitions.release(partition, queue, some)
         )
@@ -88,7 +90,7 @@ class Settlements(QueueBase):
     async def extend(
         self, queue: str, receipts: Sequence[str], visibility_ms: int
     ) -> list[Outcome]:
-        """The leases end `visibility_ms` from now, whatever was left of them."""
+        """Reset the visibility timeout of leased messages to `visibility_ms` from now."""
         outcomes = await self._submit(
             queue, receipts, lambda some: Extend(queue, some, visibility_ms)
         )
@@ -109,6 +111,7 @@ class Settlements(QueueBase):
         rides: bool = False,
         found: tuple[int, Some] | None = None,
     ) -> list[Outcome]:
+        """Call `settle` for each partition's share of `receipts`, and return their outcomes."""
         await self._use(queue)
         outcomes, shares = self._shares(receipts, found or deliveries_of(receipts))
         if rides and all(partition in self.partitions.led for partition in shares):
@@ -126,7 +129,10 @@ class Settlements(QueueBase):
     def _shares(
         self, receipts: Sequence[str], found: tuple[int, Some] | None
     ) -> tuple[list[Outcome], dict[int, _Share]]:
-        """As `_grouped`. `found`: what they all say, where they come as one receive gave them."""
+        """Group receipts by partition, and return the groups with the initial outcomes.
+
+        `parsed` is the result of a fast-path parser if all receipts belong to one partition.
+        """
         if found is not None and found[0] < self.partitions.count:
             return [DONE] * len(receipts), {found[0]: (found[1], range(len(receipts)))}
         outcomes, groups = self._grouped(receipts, parse_receipt)

@@ -1,4 +1,4 @@
-"""What is done with messages that nobody has: taken back by id or all, dead letters sent again."""
+"""Queue management: withdrawing and purging messages, and redriving and dropping dead letters."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ _LEASED: Final = Outcome(
 
 
 class Sweeps(QueueBase):
-    """See the module."""
+    """The `QueueService` operations on messages that are not leased, and on dead letters."""
 
     async def withdraw(self, queue: str, ids: Sequence[str]) -> list[Outcome]:
-        """Take messages back; one outcome per id."""
+        """Delete the given messages unless they are leased. Return one outcome per id."""
         await self._use(queue)
         outcomes, groups = self._grouped(ids, parse_id)
         answers = await asyncio.gather(
@@ -51,12 +51,15 @@ class Sweeps(QueueBase):
         return outcomes
 
     async def purge(self, queue: str) -> int:
-        """Take back everything that nobody has; how many messages it were."""
+        """Delete all messages that are not leased, and return their number."""
         await self._use(queue)
         return await self._everywhere(lambda through: Purge(queue, through))
 
     async def redrive(self, queue: str, ids: Sequence[str] | None, to: str | None) -> int:
-        """Send dead letters again, all for None, also to another queue; how many it were."""
+        """Requeue the given dead letters, or all if `ids` is None, and return their number.
+
+        If `to` is set, they go to that queue.
+        """
         await self._use(queue)
         if to is not None:
             await self._use(to)
@@ -65,7 +68,7 @@ class Sweeps(QueueBase):
         return await self._named(ids, lambda some: Redrive(queue, some, to=to))
 
     async def drop_dead(self, queue: str, ids: Sequence[str] | None) -> int:
-        """Forget dead letters, all for None; how many it were."""
+        """Delete the given dead letters, or all if `ids` is None, and return their number."""
         await self._use(queue)
         if ids is None:
             return await self._everywhere(lambda until_ms: DropDead(queue, (), until_ms))
@@ -87,7 +90,11 @@ class Sweeps(QueueBase):
         return sum(answer.count for answer in answers)
 
     async def _everywhere(self, command: Callable[[int | None], msgspec.Struct]) -> int:
-        """In every partition, some at a time: the first answer says up to where."""
+        """Run a bulk command to completion in every partition, and return the total count.
+
+        Each partition's first result fixes the upper bound for its later rounds, so that the
+        operation ends even while new messages arrive.
+        """
 
         async def one(partition: int) -> int:
             answer = await self._counted(partition, command(None))
@@ -100,7 +107,10 @@ class Sweeps(QueueBase):
         return sum(await asyncio.gather(*map(one, range(self.partitions.count))))
 
     async def _counted(self, partition: int, command: msgspec.Struct) -> Counted:
-        """Raises RemoteError. What other partitions did stays done: the request may be repeated."""
+        """Submit one bulk command, and raise RemoteError if it fails.
+
+        Other partitions' work is not rolled back, but the request is safe to retry.
+        """
         status, body = await self.partitions.submit(partition, command)
         if status >= 400:
             raise RemoteError(status, body)

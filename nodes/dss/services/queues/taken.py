@@ -1,4 +1,4 @@
-"""What a receive has leased, on its way to who asked: messages, and runs of them."""
+"""The result of a receive: leased messages and record batches, with their partitions."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from dss.core.queueing.commands import Delivered
 
 
 class Taken(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A message out of `partition`, or a run of them."""
+    """A message or record batch that was leased from `partition`."""
 
     partition: int
     delivered: Delivered
 
 
 def singly(taken: Iterable[Taken]) -> list[Taken]:
-    """One for each message."""
+    """Expand any record batches, returning one item per message."""
     found: list[Taken] = []
     for one in taken:
         if one.delivered.more:
@@ -30,18 +30,21 @@ def singly(taken: Iterable[Taken]) -> list[Taken]:
 
 
 class Pile:
-    """What several have taken together. True while something is left."""
+    """The messages of one combined receive, to be divided among its requests.
+
+    The buffer is truthy while it has messages left.
+    """
 
     def __init__(self, taken: Iterable[Taken]) -> None:
         self._left = deque(taken)
         self._begin = 0
-        """Messages that are gone of the run in front."""
+        """The number of messages already taken from the batch at the front."""
 
     def __bool__(self) -> bool:
         return bool(self._left)
 
     def take(self, count: int) -> list[Taken]:
-        """The next `count` messages, or what is left."""
+        """Remove and return up to `count` messages, splitting a record batch if necessary."""
         share = []
         while count and self._left:
             one, begin = self._left[0], self._begin

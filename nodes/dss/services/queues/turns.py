@@ -1,6 +1,8 @@
-"""Whose messages a receive takes first: this node's partitions in turn, unless others come before.
+"""Receive balancing: choosing which partition or node a receive tries first.
 
-A node knows by its replicas what waits in the partitions that others lead, as of a moment ago.
+A receive normally takes this node's partitions in round-robin order. It starts at another node if
+that node has a higher priority or a much larger backlog, and occasionally at random for fairness.
+This node's follower replicas provide a slightly stale view of the other nodes' backlogs.
 """
 
 from __future__ import annotations
@@ -11,16 +13,21 @@ from typing import Final
 from dss.services.queues.partitions import Partitions
 
 OTHERS_EVERY: Final = 64
-"""One receive in so many begins at another node that has messages: where more come than are
-handled, a node's own ones would else hold the others' up for ever."""
+"""On average, one receive in this many starts at another node that has messages. Under overload,
+local messages would otherwise starve those of other nodes.
+"""
 FULLER_BY: Final = 2
-"""So many times as much must another node have: asking it costs a way there and back."""
+"""A peer is preferred only if it can supply this many times as many messages as this node, because
+receiving from it costs a round trip.
+"""
 OWN_EVERY: Final = 8
-"""One receive in so many begins here all the same: a few must not wait for another's backlog."""
+"""One receive in this many ignores the peers' backlogs, so that a few local messages do not starve
+behind a large remote backlog.
+"""
 
 
 class Turns:
-    """See the module."""
+    """Orders the partitions and nodes that a receive tries."""
 
     def __init__(self, partitions: Partitions) -> None:
         self._partitions = partitions
@@ -28,8 +35,7 @@ class Turns:
         self._receives = 0
 
     def here(self, queue: str) -> list[int]:
-        """The partitions that this node leads: another one first each time, but that with the most
-        urgent message before all."""
+        """Return the partitions that this node leads, by priority and then round-robin."""
         led = self._partitions.led
         if not led:
             return []
@@ -41,9 +47,9 @@ class Turns:
         return order
 
     def elsewhere(self, queue: str) -> str | None:
-        """The node to ask before this one's own partitions, if there is one."""
+        """Return a peer to try before the local partitions, for priority or fairness, or None."""
         prioritized = queue in self._partitions.prioritized
-        due = random() * OTHERS_EVERY < 1.0  # noqa: S311 - a turn, no secret
+        due = random() * OTHERS_EVERY < 1.0  # noqa: S311  # not used for security
         if not (due or prioritized):
             return None
         machines = self._partitions.machines
@@ -56,10 +62,11 @@ class Turns:
         return None
 
     def fullest(self, queue: str, wanted: int) -> str | None:
-        """The node that has far more for a receive of `wanted` than this one, if there is one.
+        """Return the peer that can fill a receive of `wanted` messages far better than this node.
 
-        A receive costs a write of the log however little it finds. Keys spread their messages over
-        all nodes: who took each few that have come here would leave the others' many waiting.
+        Return None if there is none. Every receive costs a log write, however few messages it gets.
+        Keyed messages are spread over all nodes, so a consumer that always took the few local ones
+        would let the other nodes' backlogs grow.
         """
         if wanted < FULLER_BY or queue in self._partitions.prioritized:
             return None

@@ -1,7 +1,8 @@
-"""What queues need that nobody asks for: old dead letters dropped, unused queues deleted.
+"""Background maintenance: dropping excess dead letters and deleting unused queues.
 
-Both are settings of a queue; one without them costs nothing here. The node that leads partition 0
-decides, and asks all others first: while one of them does not answer, nothing is dropped.
+This enforces the settings `max_dead_letters` and `expires_ms`; queues without them cost nothing.
+The leader of partition 0 does the work. It consults all other queue nodes first, and deletes
+nothing while any of them fails to respond.
 """
 
 from __future__ import annotations
@@ -32,13 +33,13 @@ UNUSED: Final = "queue.unused"
 EVERY_S: Final = 1.0
 EXPIRY_EVERY_S: Final = QUEUE_EXPIRES_MS_MIN / 1_000 / 6
 DROPS_MAX: Final = 5_000
-"""Dead letters of one queue dropped in one turn."""
+"""The maximum number of dead letters dropped from one queue in one pass."""
 CALL_TIMEOUT_MS: Final = 5_000
 
 Death = tuple[int, int]
-"""(for how many ms it has been dead, sequence)."""
+"""A dead letter, as (milliseconds since it was dead-lettered, sequence number)."""
 Deaths = dict[int, tuple[int, list[Death]]]
-"""partition -> (how many dead letters it has, the longest dead of them)."""
+"""partition -> (its number of dead letters, the oldest of them)."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_ask = msgspec.msgpack.Decoder(tuple[str, int]).decode
@@ -48,7 +49,11 @@ _decode_unused = msgspec.msgpack.Decoder(list[int]).decode
 
 
 class Upkeep:
-    """See the module. `others` gives the other queue nodes' ids."""
+    """Enforces `max_dead_letters` and `expires_ms` in a background task.
+
+    Args:
+        others: returns the ids of the other queue nodes.
+    """
 
     def __init__(
         self,
@@ -65,11 +70,14 @@ class Upkeep:
         self._others = others
         self._started_s = self._looked_s = 0.0
         self._used: dict[str, tuple[int, float]] = {}
-        """Of the queues that can expire: the version, and when this node was last asked for it, or
-        has heard of that version. So no queue expires that was made or changed a moment ago."""
+        """For each queue that can expire: its version, and when this node last served a request for
+        it or first saw that version. A queue that was just created or changed therefore does not
+        expire.
+        """
         self._seen_s: dict[str, float] = {}
-        """When each other queue node was last among `others`: those that carry nothing are not,
-        while they are away."""
+        """When each peer was last listed by `others`. A node without partitions is not listed while
+        it is unreachable.
+        """
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -86,7 +94,7 @@ class Upkeep:
             self._task.cancel()
 
     def used(self, entry: QueueEntry) -> None:
-        """Somebody has asked for something of the queue."""
+        """Reset the queue's idle timer, because a client has used the queue."""
         if entry.settings.expires_ms is not None:
             self._used[entry.name] = entry.version, asyncio.get_running_loop().time()
 
@@ -113,7 +121,7 @@ class Upkeep:
                 await self._expire()
 
     async def _ask(self, method: str, question: object) -> list[bytes] | None:
-        """The answers of all other queue nodes; None when one is missing."""
+        """Call `method` on all other queue nodes. Return their responses, or None if any failed."""
         body = _encode(question)
         calls = [
             self._transport.call(node, method, body, CALL_TIMEOUT_MS) for node in self._others()
@@ -130,7 +138,7 @@ class Upkeep:
     # --- dead letters --------------------------------------------------------------------
 
     async def _drop_letters(self, entry: QueueEntry) -> None:
-        """The longest dead ones beyond `max_dead_letters`."""
+        """Drop the queue's oldest dead letters in excess of `max_dead_letters`."""
         machines = self._partitions.machines
         held = sum(machine.dead(entry.name) for machine in machines.values())
         bound = entry.settings.max_dead_letters
@@ -149,7 +157,7 @@ class Upkeep:
             min(excess, DROPS_MAX),
             ((dead_ms, partition, at) for partition, (_, some) in deaths.items()
              for dead_ms, at in some),
-            key=itemgetter(0),  # letters of the same millisecond stay in the order of their deaths
+            key=itemgetter(0),  # Ties keep the order in which they were dead-lettered.
         )  # fmt: skip
         log.info("queue %r: %d dead letters are dropped, beyond %d", entry.name, len(old), bound)
         await self._drop(entry.name, old)
@@ -164,7 +172,7 @@ class Upkeep:
                 await self._partitions.submit(partition, DropDead(queue, some))
 
     def _deaths(self, queue: str, count: int) -> Deaths:
-        """Of the partitions that this node leads."""
+        """Return the count and the oldest dead letters of each partition that this node leads."""
         found: Deaths = {}
         for partition in self._partitions.led:
             machine = self._partitions.machines[partition]
@@ -187,7 +195,7 @@ class Upkeep:
             return
         names = [entry.name for entry in entries]
         here, now_s = self._others(), asyncio.get_running_loop().time()
-        # Until it went, somebody may have asked it for any of them.
+        # An unreachable node may have served any of the queues until it was last seen.
         away = [
             round(1_000 * (now_s - at)) for node, at in self._seen_s.items() if node not in here
         ]
@@ -210,7 +218,7 @@ class Upkeep:
             log.info("queue %r was deleted: unused for %d s", entry.name, seconds)
 
     def _unused_ms(self, names: Iterable[str]) -> list[int]:
-        """For how long nobody has asked this node for them; since its start at most."""
+        """Return how long each queue has been idle on this node, at most since the node started."""
         now_s = asyncio.get_running_loop().time()
         never = (0, self._started_s)
         return [round(1_000 * (now_s - self._used.get(name, never)[1])) for name in names]

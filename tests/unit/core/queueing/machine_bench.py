@@ -1,4 +1,4 @@
-"""A partition's machine for unit tests: every step goes through the codec and keeps invariants."""
+"""A test harness for `QueueMachine` that encodes every command and checks the invariants."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from dss.core.queueing.machine import QueueMachine
 
 
 class Bench:
-    """One queue `jobs`, and a log time of its own.
+    """A partition with one queue, `jobs`, and a log time that the test controls.
 
-    A second machine is restored from the first one's snapshot before every step: its answers and
-    its state must be the same.
+    Before every command, a second machine is restored from the first one's snapshot. Both must
+    produce the same result and the same state.
     """
 
     def __init__(self, level: int = 3, **settings: Any) -> None:
@@ -74,5 +74,5 @@ class Bench:
 
 
 def named(*delivered: Delivered) -> tuple[tuple[int, int], ...]:
-    """What an ack, nack, … calls these deliveries."""
+    """Return the (sequence, delivery count) pairs that identify these deliveries in a command."""
     return tuple((one.sequence, one.deliveries) for one in delivered)
