@@ -31,7 +31,7 @@ from dss.core.meta.machine import MetaMachine
 
 
 def apply(machine: MetaMachine, *commands: Any) -> list[tuple[int, Any]]:
-    """Through the codec, as a log entry would be."""
+    """Apply the commands after a round trip through the codec, like a log entry."""
     payload = join_items(len(commands), [machine.codec.encode_item(1, c) for c in commands])
     results = machine.apply(1, 1, machine.codec.decode(payload))
     machine.check_invariants()
@@ -61,7 +61,7 @@ def test_other_incarnation__recorded_as_lost_disk_once_and_refused() -> None:
     assert apply(machine, RegisterNode("queue-1", "queue", "aa")) == [(200, {"version": 2})]
 
 
-def test_lock_node__is_known_once_it_has_said_where_it_is() -> None:
+def test_lock_node__becomes_a_member_by_announcing_its_address() -> None:
     machine = MetaMachine()
     machine.set_level(1, 1, FEATURE_LEVEL)
     here, there = Address("here", 1, 2), Address("there", 1, 2)
@@ -74,7 +74,7 @@ def test_lock_node__is_known_once_it_has_said_where_it_is() -> None:
     assert apply(machine, PlaceNode("lock-5", here, "lock"))[0][0] == 429
 
 
-def test_node_has_gone__its_place_is_free_unless_it_carries_something() -> None:
+def test_forget_node__frees_its_member_slot_unless_it_is_assigned_partitions() -> None:
     machine = MetaMachine()
     machine.set_level(1, 1, FEATURE_LEVEL)
     for number in range(MEMBERS_MAX):
@@ -98,7 +98,7 @@ def test_set_table__only_at_the_expected_version() -> None:
     assert machine.table == other
 
 
-def test_set_table_with_wrong_shape__refused_and_unchanged() -> None:
+def test_set_table_with_invalid_rows__refused_and_unchanged() -> None:
     machine = MetaMachine()
     assert apply(machine, SetTable(0, (row("a", "a"),)))[0][0] == 422
     assert machine.version == 0
@@ -120,7 +120,7 @@ def test_put_again__same_incarnation_and_new_version_only_on_change() -> None:
     assert changed.settings.visibility_ms == 5
 
 
-def test_change__only_what_is_named_and_makes_what_is_missing() -> None:
+def test_change_queue__updates_only_named_settings_and_creates_a_missing_queue() -> None:
     machine = MetaMachine()
     wanted = QueueSettings(visibility_ms=7, max_length=8)
     [(status, body)] = apply(machine, ChangeQueue("jobs", wanted, ("max_length",)))
@@ -135,7 +135,7 @@ def test_change__only_what_is_named_and_makes_what_is_missing() -> None:
     assert (status, body["created"], body["queue"]) == (200, False, entry), "nothing to change"
 
 
-def test_deleted_and_made_again__higher_incarnation() -> None:
+def test_deleted_and_recreated__higher_incarnation() -> None:
     machine = MetaMachine()
     apply(machine, PutQueue("jobs"))
     first = machine.queues["jobs"].incarnation
@@ -154,7 +154,7 @@ def test_too_many_queues__refused() -> None:
     assert apply(machine, PutQueue("q1", QueueSettings(max_deliveries=2)))[0][0] == 200
 
 
-def test_random_commands_with_restores__copies_stay_equal() -> None:
+def test_random_commands_with_restores__replicas_stay_equal() -> None:
     rng = random.Random(7)
     leader, follower = MetaMachine(), MetaMachine()
     seen = 0
@@ -186,13 +186,13 @@ def test_random_commands_with_restores__copies_stay_equal() -> None:
     assert msgspec.msgpack.decode(leader.snapshot())["version"] == leader.version > 50
 
 
-def test_new_settings__need_their_feature_level_wherever_they_stand() -> None:
+def test_new_settings__raise_the_feature_level_of_their_command() -> None:
     level_of = MetaMachine().codec.level_of
     assert level_of(PutQueue("a", QueueSettings(visibility_ms=5))) == 1
     assert level_of(PutQueue("a", QueueSettings(paused=True))) == 3
 
 
-def test_order__is_fixed_when_a_queue_is_made() -> None:
+def test_ordered_setting__is_fixed_at_creation() -> None:
     machine = MetaMachine()
     apply(machine, PutQueue("a", QueueSettings(ordered=True)), PutQueue("b"))
     for name, ordered in (("a", False), ("b", True)):

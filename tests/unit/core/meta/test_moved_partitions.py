@@ -1,4 +1,4 @@
-"""The metadata machine: another partition table, nodes with new disks, and what follows of it."""
+"""The metadata machine: changes to the partition table, and nodes with replaced disks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NODES = ("queue-1", "queue-2", "queue-3")
 
 
 def apply(machine: MetaMachine, *commands: Any) -> list[tuple[int, Any]]:
-    """Through the codec, as a log entry would be; a restored copy stays equal."""
+    """Apply the commands through the codec, and assert that a restored replica stays equal."""
     copy = MetaMachine()
     copy.restore(machine.snapshot())
     payload = join_items(len(commands), [machine.codec.encode_item(1, c) for c in commands])
@@ -38,7 +38,7 @@ def row(*nodes: str, disk: str = "old") -> Partition:
 
 
 def placed() -> MetaMachine:
-    """Three nodes are registered, two of them carry the only two partitions."""
+    """Return a machine with three registered nodes, two of which hold the two partitions."""
     machine = MetaMachine()
     apply(machine, *(RegisterNode(node, "queue", "old") for node in NODES))
     apply(machine, SetTable(0, (row("queue-1", "queue-2"), row("queue-2", "queue-1"))))
@@ -46,7 +46,7 @@ def placed() -> MetaMachine:
     return machine
 
 
-def test_moved_table__takes_the_place_of_the_expected_one_and_ends_founding() -> None:
+def test_move_table__replaces_the_expected_table_and_ends_bootstrap() -> None:
     machine = placed()
     wanted = (row("queue-1", "queue-3"), row("queue-2", "queue-3"))
     move = MoveTable(machine.table_version, wanted)
@@ -67,7 +67,7 @@ def test_moved_table__takes_the_place_of_the_expected_one_and_ends_founding() ->
         ((row("queue-1"), row("queue-2", disk="new")), 409, "not_registered"),
     ],
 )
-def test_table_that_cannot_be__refused_and_nothing_changes(
+def test_invalid_table__refused_and_nothing_changes(
     partitions: tuple[Partition, ...], status: int, code: str
 ) -> None:
     machine = placed()
@@ -77,7 +77,7 @@ def test_table_that_cannot_be__refused_and_nothing_changes(
     assert machine.snapshot() == before
 
 
-def test_replaced_disk__stands_in_every_row_and_may_register() -> None:
+def test_replaced_disk__updates_every_row_and_may_register() -> None:
     machine = placed()
     assert apply(machine, RegisterNode("queue-2", "queue", "new"))[0][0] == 409
     replace = ReplaceDisk("queue-2", "old", "new")
@@ -102,7 +102,7 @@ def test_disk_of_another_node_or_incarnation__refused_and_nothing_changes() -> N
     assert machine.snapshot() == before
 
 
-def test_spare_node_with_a_new_disk__the_table_is_as_it_was() -> None:
+def test_spare_node_with_a_new_disk__the_table_is_unchanged() -> None:
     machine = placed()
     before = machine.table_version
     assert apply(machine, ReplaceDisk("queue-3", "old", "new"))[0][0] == 200
@@ -110,7 +110,7 @@ def test_spare_node_with_a_new_disk__the_table_is_as_it_was() -> None:
     assert machine.members["queue-3"].incarnation == "new"
 
 
-def test_feature_levels__both_need_the_third_and_until_then_snapshots_are_as_before() -> None:
+def test_move_and_replace__need_level_3_and_snapshots_are_unchanged_until_used() -> None:
     machine = placed()
     level_of = machine.codec.level_of
     assert level_of(MoveTable(4, machine.table)) == level_of(ReplaceDisk("a", "b", "c")) == 3

@@ -1,4 +1,4 @@
-"""Dead letters: why they died, sent again, dropped, moved to another queue."""
+"""Dead letters: their cause, redrive, dropping, and dead-letter queues."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def kill(bench: Bench, *bodies: bytes) -> None:
         bench.do(Reject("jobs", named(*bench.receive()), "bad"))
 
 
-def test_last_try__the_letter_says_how_it_ended() -> None:
+def test_last_attempt_fails__the_dead_letter_records_the_cause() -> None:
     bench = Bench(max_deliveries=1, visibility_ms=100)
     bench.send(b"nacked", b"failed", b"rejected", b"silent")
     nacked, failed, rejected, _ = bench.receive(4)
@@ -59,7 +59,7 @@ def test_last_try__the_letter_says_how_it_ended() -> None:
     assert (stats["dead"], stats["dead_lettered"], stats["rejected"]) == (4, 4, 1)
 
 
-def test_reason_of_a_try_that_was_not_the_last__not_kept() -> None:
+def test_reason_of_an_earlier_attempt__not_kept() -> None:
     bench = Bench(max_deliveries=2)
     bench.send(b"1")
     bench.do(Fail("jobs", named(*bench.receive()), 0, "first"))
@@ -67,7 +67,7 @@ def test_reason_of_a_try_that_was_not_the_last__not_kept() -> None:
     assert letters(bench) == [(b"1", 2, 1_000, 1, "")]
 
 
-def test_redriven__tries_anew_under_the_old_id() -> None:
+def test_redrive__resets_attempts_and_keeps_the_id() -> None:
     bench = Bench(max_deliveries=1)
     kill(bench, b"1", b"2", b"3")
     assert bench.do(Redrive("jobs", (3, 1, 99, 1))) == (200, Counted(2))
@@ -82,7 +82,7 @@ def test_redriven__tries_anew_under_the_old_id() -> None:
     assert bench.stats()["redriven"] == 3
 
 
-def test_all_sent_again_or_dropped__some_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_redrive_or_drop_of_all__proceeds_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dss.core.queueing.dead_letters.SWEEP_ITEMS_MAX", 2)
     bench = Bench()
     kill(bench, b"1", b"2", b"3")
@@ -96,7 +96,7 @@ def test_all_sent_again_or_dropped__some_at_a_time(monkeypatch: pytest.MonkeyPat
     assert (bench.stats()["dropped"], bench.machine._messages) == (1, 2)
 
 
-def test_dead_letter_queue__has_it_at_once_with_its_story() -> None:
+def test_dead_letter_queue__gets_the_message_at_once_with_failure_headers() -> None:
     bench = Bench(max_deliveries=1)
     bench.do(Configure("failed", 2, 2, QueueSettings(max_deliveries=1)))
     bench.change(max_deliveries=1, dead_letter_queue="failed")
@@ -120,13 +120,13 @@ def test_dead_letter_queue__has_it_at_once_with_its_story() -> None:
 
 
 def moved_to_failed(bench: Bench, *bodies: bytes, **settings: Any) -> None:
-    """They died in `jobs`, and are messages of `failed` now."""
+    """Dead-letter `bodies` in `jobs`, which moves them to the queue `failed`."""
     bench.do(Configure("failed", 2, 2, QueueSettings(max_deliveries=1)))
     bench.change(dead_letter_queue="failed", **settings)
     kill(bench, *bodies)
 
 
-def test_redrive_of_a_dead_letter_queue__back_to_where_they_died() -> None:
+def test_redrive_of_a_dead_letter_queue__returns_messages_to_their_origin() -> None:
     bench = Bench()
     moved_to_failed(bench, b"1", b"2", b"3")
     bench.do(Send("failed", 2, (Message(b"own"),)))
@@ -144,7 +144,7 @@ def test_redrive_of_a_dead_letter_queue__back_to_where_they_died() -> None:
     assert bench.bodies() == [b"1"]
 
 
-def test_redrive_of_a_dead_letter_queue__to_another_one_and_some_at_a_time(
+def test_redrive_of_a_dead_letter_queue__to_another_queue_in_chunks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("dss.core.queueing.dead_letters.SWEEP_ITEMS_MAX", 2)
@@ -157,7 +157,7 @@ def test_redrive_of_a_dead_letter_queue__to_another_one_and_some_at_a_time(
     assert bench.bodies(5, "third") == [b"1", b"2", b"3"]
 
 
-def test_redrive_of_a_dead_letter_queue__whose_origin_is_gone__stays() -> None:
+def test_redrive_of_a_dead_letter_queue_whose_origin_is_deleted__messages_stay() -> None:
     bench = Bench()
     moved_to_failed(bench, b"1")
     bench.do(Drop("jobs", 1))
@@ -166,7 +166,7 @@ def test_redrive_of_a_dead_letter_queue__whose_origin_is_gone__stays() -> None:
     assert bench.bodies(5, "failed") == [b"1"]
 
 
-def test_redrive_of_what_died_in_several_queues__restored_replicas_take_the_same(
+def test_redrive_with_several_origins__restored_replicas_select_the_same_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("dss.core.queueing.dead_letters.SWEEP_ITEMS_MAX", 1)
@@ -184,7 +184,7 @@ def test_redrive_of_what_died_in_several_queues__restored_replicas_take_the_same
 
 
 @pytest.mark.parametrize("priority", [0, 5])
-def test_dead_again_after_its_redrive__moves_again(priority: int) -> None:
+def test_message_fails_after_its_redrive__moves_again(priority: int) -> None:
     bench = Bench()
     moved_to_failed(bench, b"0")
     bench.do(Redrive("failed"))
@@ -197,7 +197,7 @@ def test_dead_again_after_its_redrive__moves_again(priority: int) -> None:
     assert bench.bodies(5, "failed") == [b"1", b"2"]
 
 
-def test_headers_that_look_like_a_death__not_believed() -> None:
+def test_producer_sets_dead_letter_headers__message_is_not_treated_as_moved() -> None:
     bench = Bench()
     moved_to_failed(bench, b"1")
     story = {"dss-dead-queue": "jobs"}
@@ -210,7 +210,7 @@ def test_headers_that_look_like_a_death__not_believed() -> None:
     assert bench.bodies(5, "failed") == [b"2"], "its first death"
 
 
-def test_dropped_some_at_a_time__the_longest_dead_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drop_in_chunks__oldest_dead_letter_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dss.core.queueing.dead_letters.SWEEP_ITEMS_MAX", 2)
     bench = Bench()
     bench.send(b"1", b"2", b"3")
@@ -221,7 +221,7 @@ def test_dropped_some_at_a_time__the_longest_dead_first(monkeypatch: pytest.Monk
     assert [letter[0] for letter in letters(bench)] == [b"1"]
 
 
-def test_two_queues_that_name_each_other__nothing_goes_round() -> None:
+def test_two_queues_that_name_each_other__messages_do_not_loop() -> None:
     bench = Bench()
     bench.do(Configure("other", 2, 2, QueueSettings(dead_letter_queue="jobs")))
     bench.change(dead_letter_queue="other")
@@ -232,7 +232,7 @@ def test_two_queues_that_name_each_other__nothing_goes_round() -> None:
 
 
 @pytest.mark.parametrize("target", ["gone", "lined"])
-def test_dead_letter_queue_that_takes_none__the_letter_stays(target: str) -> None:
+def test_unusable_dead_letter_queue__the_dead_letter_stays(target: str) -> None:
     bench = Bench(dead_letter_queue=target)
     bench.do(Configure("lined", 2, 2, QueueSettings(ordered=True)))
     kill(bench, b"1")
@@ -242,7 +242,9 @@ def test_dead_letter_queue_that_takes_none__the_letter_stays(target: str) -> Non
     assert (status, body["code"]) == expected[target]
 
 
-def test_died_below_the_level__the_oldest_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dead_lettered_below_level_3__the_oldest_goes_first(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("dss.core.queueing.dead_letters.SWEEP_ITEMS_MAX", 1)
     bench = Bench(level=2, max_deliveries=1)
     bench.send(b"1", b"2")
@@ -257,7 +259,7 @@ def test_died_below_the_level__the_oldest_goes_first(monkeypatch: pytest.MonkeyP
     assert [letter[0] for letter in letters(bench)] == [b"2"]
 
 
-def test_died_below_the_level__neither_time_nor_cause_afterwards() -> None:
+def test_dead_lettered_below_level_3__has_no_time_or_cause_after_the_upgrade() -> None:
     bench = Bench(level=2, max_deliveries=1)
     bench.send(b"1")
     bench.do(Nack("jobs", named(*bench.receive())))

@@ -22,7 +22,7 @@ def test_keys__one_message_of_each_at_a_time() -> None:
     assert bench.bodies() == [b"a1"]
 
 
-def test_failed_try__holds_its_key_up_until_it_comes_back() -> None:
+def test_failed_attempt__blocks_its_key_until_redelivery() -> None:
     bench = Bench(ordered=True, visibility_ms=500)
     bench.send(b"1", b"2", key="a")
     bench.do(Nack("jobs", named(*bench.receive()), 300))
@@ -35,7 +35,7 @@ def test_failed_try__holds_its_key_up_until_it_comes_back() -> None:
     assert bench.bodies() == [b"1"], "its lease is over"
 
 
-def test_dead_letter__lets_its_key_go_on_and_comes_back_next() -> None:
+def test_dead_letter__unblocks_its_key_and_is_next_after_a_redrive() -> None:
     bench = Bench(ordered=True)
     bench.send(b"1", b"2", b"3", b"4", key="a")
     bench.do(Reject("jobs", named(*bench.receive())))
@@ -49,7 +49,7 @@ def test_dead_letter__lets_its_key_go_on_and_comes_back_next() -> None:
         assert taken.body == expected
 
 
-def test_dead_letter_sent_again__before_what_nobody_has_taken_yet() -> None:
+def test_redriven_message__overtakes_later_messages_that_are_not_leased() -> None:
     bench = Bench(ordered=True)
     bench.send(b"1", b"2", b"3", b"4", key="a")
     for _ in range(2):
@@ -70,7 +70,7 @@ def test_dead_letter_sent_again__before_what_nobody_has_taken_yet() -> None:
         bench.do(Ack("jobs", named(taken)))
 
 
-def test_stepped_back_and_withdrawn__dead_again_all_the_same() -> None:
+def test_head_demoted_by_repeated_redrives__is_delivered_once() -> None:
     bench = Bench(ordered=True)
     bench.send(b"1", b"2", b"3", key="a")
     bench.do(Reject("jobs", named(*bench.receive())))
@@ -80,7 +80,7 @@ def test_stepped_back_and_withdrawn__dead_again_all_the_same() -> None:
     assert bench.bodies() == [b"2"]
 
 
-def test_delays__count_from_the_send_and_hold_the_key_up() -> None:
+def test_delays__count_from_the_send_and_block_the_key() -> None:
     bench = Bench(ordered=True)
     bench.send(b"1", key="a")
     bench.plan(b"2", key="a", delay_ms=100)
@@ -93,7 +93,7 @@ def test_delays__count_from_the_send_and_hold_the_key_up() -> None:
     assert bench.bodies() == [b"2"]
 
 
-def test_taken_back__the_next_one_steps_up() -> None:
+def test_withdrawn_head__unblocks_the_next_message() -> None:
     bench = Bench(ordered=True)
     bench.send(b"1", b"2", b"3", b"4", key="a")
     bench.plan(b"5", key="a", ttl_ms=50)

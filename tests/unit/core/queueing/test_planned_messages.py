@@ -1,4 +1,4 @@
-"""Messages with a dedup_id, a life, a priority, a long delay; withdrawn, purged, paused."""
+"""Message options (dedup_id, TTL, priority, long delays), and withdraw, purge and pause."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from dss.core.queueing.commands import (
 from dss.core.queueing.partition import GONE_MAX
 
 
-def test_repeated_dedup_id__answered_with_the_first_one() -> None:
+def test_duplicate_dedup_id__returns_the_original_sequence() -> None:
     bench = Bench(dedup_window_ms=1_000)
     assert bench.plan(b"1", dedup_id="x").sequences == (1,)
     bench.do(Ack("jobs", named(*bench.receive())))
@@ -40,7 +40,7 @@ def test_repeated_dedup_id__answered_with_the_first_one() -> None:
     assert (bench.stats()["duplicates"], bench.stats()["sent"]) == (3, 4)
 
 
-def test_window_made_longer__what_was_over_stays_so() -> None:
+def test_dedup_window_grows__expired_ids_stay_expired() -> None:
     bench = Bench(dedup_window_ms=1_000)
     bench.plan(b"1", dedup_id="x")
     bench.now_ms += 1_000
@@ -48,7 +48,7 @@ def test_window_made_longer__what_was_over_stays_so() -> None:
     assert bench.plan(b"1", dedup_id="x").duplicates == ()
 
 
-def test_too_many_ids__refused_until_some_are_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_ids__refused_until_some_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dss.core.queueing.sends.DEDUP_IDS_MAX", 2)
     bench = Bench(dedup_window_ms=1_000)
     bench.plan(b"1", dedup_id="x")
@@ -62,7 +62,9 @@ def test_too_many_ids__refused_until_some_are_over(monkeypatch: pytest.MonkeyPat
     assert bench.do(planned)[0] == 200
 
 
-def test_full_of_dedup_ids__room_comes_from_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_of_dedup_ids__the_oldest_expire_to_free_capacity(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("dss.core.queueing.sends.DEDUP_IDS_MAX", 4)
     bench = Bench(dedup_window_ms=9_000)
     for text in ("a", "b"):
@@ -80,7 +82,7 @@ def test_full_of_dedup_ids__room_comes_from_the_oldest(monkeypatch: pytest.Monke
     assert list(remembered) == ["b", "c", "d", "e"]
 
 
-def test_life_over__gone_unless_somebody_works_on_it() -> None:
+def test_ttl_expires__message_is_deleted_unless_leased() -> None:
     bench = Bench(visibility_ms=80)
     bench.plan(b"tried", b"waits", ttl_ms=100)
     bench.plan(b"late", ttl_ms=100, delay_ms=99)
@@ -97,7 +99,7 @@ def test_life_over__gone_unless_somebody_works_on_it() -> None:
     assert (stats["lapsed"], stats["dead"], bench.machine.length("jobs")) == (3, 0, 0)
 
 
-def test_lapsed_in_the_entry_that_receives__not_delivered() -> None:
+def test_ttl_expired_in_the_entry_that_receives__not_delivered() -> None:
     bench = Bench()
     bench.plan(b"1", ttl_ms=100)
     first = bench.receive()
@@ -107,7 +109,7 @@ def test_lapsed_in_the_entry_that_receives__not_delivered() -> None:
     bench.machine.check_invariants()
 
 
-def test_priority__the_most_urgent_first_then_the_oldest() -> None:
+def test_priority__highest_first_then_fifo() -> None:
     bench = Bench()
     for number, priority in enumerate((0, 5, 9, 5, 0)):
         bench.plan(b"%d" % number, priority=priority)
@@ -128,7 +130,7 @@ def test_delays__up_to_a_year() -> None:
     assert b"1" in bench.bodies()
 
 
-def test_withdrawn__unless_somebody_has_it() -> None:
+def test_withdraw__deletes_unless_leased() -> None:
     bench = Bench()
     bench.send(b"1", b"2", b"3")
     bench.plan(b"4", delay_ms=9)
@@ -138,7 +140,7 @@ def test_withdrawn__unless_somebody_has_it() -> None:
     assert bench.stats()["withdrawn"] == 2
 
 
-def test_purged__some_at_a_time_and_nobody_loses_what_he_has(
+def test_purge__proceeds_in_chunks_and_spares_leased_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("dss.core.queueing.sends.SWEEP_ITEMS_MAX", 2)
@@ -152,7 +154,7 @@ def test_purged__some_at_a_time_and_nobody_loses_what_he_has(
     assert bench.bodies() == [b"1", b"5"]
 
 
-def test_many_withdrawn__their_places_in_line_are_given_up() -> None:
+def test_many_withdrawn__tombstones_stay_bounded() -> None:
     bench = Bench()
     for _ in range(3):
         bench.send(*[b"x"] * 500)
@@ -163,7 +165,7 @@ def test_many_withdrawn__their_places_in_line_are_given_up() -> None:
     assert bench.bodies() == [b"x"]
 
 
-def test_paused__nothing_is_delivered_and_all_else_goes_on() -> None:
+def test_paused__nothing_is_delivered_and_other_operations_work() -> None:
     bench = Bench()
     bench.send(b"1", b"2")
     first = bench.receive()
@@ -178,7 +180,7 @@ def test_paused__nothing_is_delivered_and_all_else_goes_on() -> None:
 
 
 @pytest.mark.parametrize("extension_ms", [100, 90_000])
-def test_extend__sets_the_end_of_a_lease_whatever_was_left(extension_ms: int) -> None:
+def test_extend__resets_the_visibility_timeout(extension_ms: int) -> None:
     bench = Bench(visibility_ms=9_000)
     bench.send(b"1")
     bench.do(Extend("jobs", named(*bench.receive()), extension_ms))
@@ -200,7 +202,9 @@ def test_tokens__rise_from_delivery_to_delivery() -> None:
 
 
 @pytest.mark.parametrize(("level", "given"), [(2, 3), (3, 1)])
-def test_room_of_a_receive__headers_and_keys_count_from_level_3_on(level: int, given: int) -> None:
+def test_byte_limit_of_a_receive__counts_headers_and_keys_from_level_3(
+    level: int, given: int
+) -> None:
     bench = Bench(level=level)
     bench.send(b"1", b"2", b"3", headers={"trace": "ü" * 400}, key="k" * 200)
     receive = Receive("jobs", 3, None, 2_000)

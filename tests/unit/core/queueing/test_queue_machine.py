@@ -1,4 +1,4 @@
-"""One partition's machine: what each op does, leases in log time, bounds, snapshots."""
+"""The state machine of one partition: each command, leases in log time, limits and snapshots."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ DONE = (200, Settled())
 
 
 class Bench:
-    """A machine behind its codec, with a log time of its own; every step checks invariants."""
+    """A machine with a controlled log time. Each command is encoded, and invariants are checked."""
 
     def __init__(self, **settings: Any) -> None:
         self.machine = QueueMachine(3)
@@ -82,7 +82,7 @@ def test_sent_messages__received_in_order_and_once() -> None:
     assert bench.bodies(5) == []
 
 
-def test_acked__gone_for_ever_and_second_ack_is_stale() -> None:
+def test_ack__deletes_the_message_and_a_second_ack_is_stale() -> None:
     bench = Bench()
     bench.send(b"1", b"2")
     one, two = bench.receive(2)
@@ -127,7 +127,7 @@ def test_redelivered_message__before_younger_ones_of_its_key() -> None:
     assert bench.bodies(3) == [b"1", b"2", b"3"]
 
 
-def test_extended__stays_hidden_from_now_on() -> None:
+def test_extend__hides_the_message_for_the_new_timeout() -> None:
     bench = Bench(visibility_ms=500)
     bench.send(b"1")
     [first] = bench.receive()
@@ -151,7 +151,7 @@ def test_nack_with_delay__visible_after_it() -> None:
     assert bench.receive()[0].deliveries == 2
 
 
-def test_delayed_send__visible_after_it_in_its_old_place() -> None:
+def test_delayed_send__visible_after_the_delay_in_sequence_order() -> None:
     bench = Bench()
     bench.send(b"late", delay_ms=100)
     bench.send(b"a", b"b")
@@ -175,7 +175,7 @@ def test_too_many_deliveries__dead_in_the_same_entry() -> None:
     assert bench.do(Ack("jobs", (key(nacked),))) == STALE
 
 
-def test_released_message__back_in_its_place_and_no_try() -> None:
+def test_released_message__keeps_its_position_and_counts_no_attempt() -> None:
     bench = Bench(max_deliveries=1, visibility_ms=100)
     bench.send(b"1", b"2", key="k")
     for number in range(1, 6):
@@ -192,7 +192,7 @@ def test_released_message__back_in_its_place_and_no_try() -> None:
     assert bench.stats()["dead"] == 1, "a lease that ends is a try"
 
 
-def test_released_after_enough_tries__not_dead_until_the_next_one_fails() -> None:
+def test_released_on_the_last_attempt__not_dead_until_the_next_one_fails() -> None:
     bench = Bench(max_deliveries=3)
     bench.send(b"1")
     for _ in range(2):
@@ -231,7 +231,7 @@ def test_snapshot__in_the_format_that_nodes_of_its_level_read(
     assert copy.snapshot() == bench.machine.snapshot(), "each delivery so far was a try"
 
 
-def test_due__asks_once_until_an_entry_comes() -> None:
+def test_due__returns_one_expire_until_an_entry_is_applied() -> None:
     bench = Bench(visibility_ms=500)
     machine = bench.machine
     assert machine.next_due_ms() is None
@@ -305,7 +305,7 @@ def test_partition_full__send_refused_as_a_whole(monkeypatch: pytest.MonkeyPatch
     assert bench.send(b"3")[0] == 200
 
 
-def test_queue_not_configured_here__send_says_so_and_receive_404() -> None:
+def test_queue_not_configured_here__send_is_not_configured_and_receive_is_404() -> None:
     bench = Bench()
     assert bench.do(Send("other", 7, (Message(b""),)))[1]["code"] == "not_configured"
     assert bench.do(Send("jobs", 2, (Message(b""),)))[1]["code"] == "not_configured"
@@ -320,7 +320,7 @@ def test_queue_not_configured_here__send_says_so_and_receive_404() -> None:
         assert (status, body["code"]) == (404, "unknown_queue")
 
 
-def test_remade_queue__empty_and_old_producers_refused() -> None:
+def test_recreated_queue__empty_and_old_producers_refused() -> None:
     bench = Bench()
     bench.send(b"old")
     [leased] = bench.receive()
@@ -347,7 +347,7 @@ def test_new_version__new_settings_and_the_messages_stay() -> None:
     assert bench.bodies() == [b"1"]
 
 
-def test_receipt__round_trip_and_refusal_of_others() -> None:
+def test_receipt__round_trips_and_malformed_ones_are_refused() -> None:
     assert parse_receipt(receipt(3, 17, 2)) == (3, 17, 2)
     assert message_id(3, 17) == "3-17"
     for text in ("", "1-2", "1-2-x", "-1-2-3", "1-2-3-4", "1-2-" + "9" * 70, f"1-2-{2**63}"):

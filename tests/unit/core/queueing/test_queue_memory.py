@@ -1,4 +1,4 @@
-"""A partition's memory estimate against real allocations, and what frees the memory again."""
+"""A partition's memory estimate compared with real allocations, and the release of that memory."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BODY = b"x" * 100
 
 @pytest.fixture
 def allocated():
-    """Return a function that tells how much more is allocated than at its first call."""
+    """Return a function that reports the growth in allocated memory since its first call."""
     readings = []
     with traced_allocations() as total:
 
@@ -29,7 +29,7 @@ def allocated():
 
 
 def apply(machine, command, log_ms=10**9):
-    """Apply a command as a follower does, which shares no object with the test."""
+    """Apply an encoded copy of `command`, so that the machine shares no object with the test."""
     codec = machine.codec
     [(status, body)] = machine.apply(
         1, log_ms, codec.decode(join_items(1, [codec.encode_item(1, command)]))
@@ -90,7 +90,7 @@ def test_estimate__covers_dead_letters_and_their_reasons(allocated):
 
 
 @pytest.mark.parametrize("emptied_by", ["acks", "deletion"])
-def test_emptied_queue__gives_its_memory_back(allocated, emptied_by):
+def test_emptied_queue__frees_its_memory(allocated, emptied_by):
     machine = machine_with(ordered=True)
     allocated()
     send_all(machine, KINDS["key"])
@@ -130,7 +130,9 @@ def test_dedup_ids__expire_although_no_further_send_arrives():
     "limit", ["PARTITION_BYTES_MAX", "PARTITION_MESSAGES_MAX", "DEDUP_IDS_MAX"]
 )
 @pytest.mark.parametrize(("level", "fit"), [(3, 0), (4, 2)])
-def test_partition_filled_by_one_queue__takes_a_little_of_others(monkeypatch, limit, level, fit):
+def test_partition_filled_by_one_queue__accepts_a_few_messages_of_others(
+    monkeypatch, limit, level, fit
+):
     monkeypatch.setattr(sends, limit, 64)
     bench = Bench(level)
 

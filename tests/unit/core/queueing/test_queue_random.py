@@ -1,4 +1,4 @@
-"""A seeded random workload against a plain model, with snapshots and restores on the way."""
+"""A seeded random workload, checked against a simple model, with snapshots and restores."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Held:
 
 @dataclass
 class Model:
-    """What a queue owes its users, written without heaps: a list in order of sending."""
+    """A reference model of one queue, which keeps its messages in send order without heaps."""
 
     messages: dict[int, Held] = field(default_factory=dict)
     dead: dict[int, bytes] = field(default_factory=dict)
@@ -64,7 +64,7 @@ class Model:
 
 
 class Run:
-    """Two machines (one of them restored from snapshots now and then) and the model."""
+    """Runs commands on the model and two machines. One machine is restored from time to time."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -171,7 +171,7 @@ class Run:
         self.rng.choice([self.send, self.receive, self.receive, self.settle, self.settle])()
 
     def drain(self) -> None:
-        """Take and acknowledge everything that is left."""
+        """Receive and acknowledge all remaining messages."""
         for _ in range(1_000):
             if not self.model.messages:
                 return

@@ -1,4 +1,4 @@
-"""Nobody can tell a run from its single messages: not by answers, counts or snapshots."""
+"""Record batches behave like individual messages in all results, counts and snapshots."""
 
 import asyncio
 import random
@@ -49,7 +49,7 @@ def any_command(chance, machine):
 
 
 @pytest.mark.parametrize("seed", slow_after(5, range(20)))
-def test_any_commands__as_a_machine_that_never_had_a_run(seed, monkeypatch):
+def test_random_commands__match_a_machine_without_record_batches(seed, monkeypatch):
     monkeypatch.setattr(partition, "GONE_MAX", 0)
     monkeypatch.setattr(sends, "SWEEP_ITEMS_MAX", 7)
     monkeypatch.setattr(sends, "PARTITION_MESSAGES_MAX", 60)
@@ -77,21 +77,21 @@ def test_any_commands__as_a_machine_that_never_had_a_run(seed, monkeypatch):
     assert (runs > 100) == (seed != 0)
 
 
-def test_one_message_fails__only_what_was_leased_with_it_is_unfolded():
+def test_one_message_fails__only_the_messages_leased_with_it_are_expanded():
     machine = Bench().machine
     batch, receive = c.SendBodies("jobs", 1, [b"1"] * 100), c.Receive("jobs", 10)
     machine.apply(1, 1_000, [batch, batch, receive, c.Nack("jobs", ((3, 1),)), receive])
     assert [len(one.bodies) for one in runs_in(machine)] == [9, 81, 100]
 
 
-def test_a_message_of_each_batch_is_withdrawn__the_batches_stay_runs():
+def test_a_message_of_each_batch_is_withdrawn__the_rest_stays_batched():
     machine = Bench().machine
     batches = [c.SendBodies("jobs", 1, [b"1"] * 1_000)] * 3
     machine.apply(1, 1_000, [*batches, c.Withdraw("jobs", (500, 1_500, 2_500))])
     assert [len(one.bodies) for one in runs_in(machine)] == [496, 488] * 3
 
 
-def test_below_level_3__batches_go_message_by_message():
+def test_below_level_3__batches_are_sent_as_individual_messages():
     async def scenario(setting):
         async with connect(setting.urls[0]) as client:
             queue = client.queue("q")
@@ -104,7 +104,7 @@ def test_below_level_3__batches_go_message_by_message():
     run_with_queue_servers(scenario, level=2)
 
 
-def test_commands__of_level_3_and_bounded():
+def test_batch_commands__need_level_3_and_are_bounded():
     codec = c.queue_codec()
     assert codec.level_of(c.SendBodies("q", 1, [b""])) == 3
     assert codec.level_of(c.AckRuns("q", ((1, 1),))) == 3
@@ -121,7 +121,7 @@ def test_numbered(first, count):
     assert format_sequence("3-", first, count, "-1") == " ".join(expected)
 
 
-def test_receipts_as_runs__as_one_by_one_or_not_at_all():
+def test_receipt_ranges__match_individual_parsing_or_return_none():
     chance, taken = random.Random(1), 0
     odd = ["", "{} ", "0{}", "{}0", "4-5-1", "3-5-1", "3-5-2", "3-5-1 3-6-1", f"3-{2**63}-1"]
     for _ in range(3_000):
@@ -136,7 +136,7 @@ def test_receipts_as_runs__as_one_by_one_or_not_at_all():
 
 
 @pytest.mark.parametrize("count", range(1, 13))
-def test_pile__shares_of_any_size_have_each_message_once(count):
+def test_leased_buffer__shares_of_any_size_have_each_message_once(count):
     five = Taken(1, c.Delivered(10, 1, b"a", token=7, more=[b"b", b"c", b"d", b"e"]))
     taken = [five, Taken(2, c.Delivered(3, 2, b"f")), five]
     pile, every = Pile(taken), singly(taken)

@@ -1,4 +1,4 @@
-"""A group's way to its wanted members, from wherever it may be."""
+"""The steps that take a Raft group from any configuration to its desired members."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ NAMES = "abcd"
 
 
 def disk(name: str) -> Member:
-    """The node with the disk that it has now."""
+    """Return node `name` with its current disk."""
     return Member(name, "new")
 
 
@@ -21,7 +21,7 @@ def lost(name: str) -> Member:
 
 
 def configurations() -> Iterator[Configuration]:
-    """All of four nodes, each in or not, with its disk or one that it has lost; one may learn."""
+    """Yield configurations of four nodes: absent, with their disk or a lost one, or a learner."""
     for kinds in product((None, disk, lost), repeat=len(NAMES)):
         listed = [kind(name) for name, kind in zip(NAMES, kinds, strict=True) if kind is not None]
         yield Configuration(tuple(listed))
@@ -34,7 +34,7 @@ def healthy(configuration: Configuration) -> list[str]:
 
 
 def after(step: Step | None, present: Configuration, wanted: tuple[Member, ...]) -> Configuration:
-    """What the group makes of a step; without one, its learner has caught up."""
+    """Return the configuration after `step`. If there is no step, the learner is promoted."""
     voters, learners = present.voters, present.learners
     if step is None:
         assert learners, "it stands still"
@@ -55,7 +55,7 @@ def everybody(member: Member) -> bool:
 
 
 def walk(present: Configuration, wanted: tuple[Member, ...], leader: str) -> int:
-    """Take all steps; how many there were."""
+    """Apply steps until the group is settled, and return their number."""
     least = min(len(healthy(present)), len(wanted))
     for number in range(20):
         step = next_step(wanted, present, leader, everybody)
@@ -74,7 +74,7 @@ def walk(present: Configuration, wanted: tuple[Member, ...], leader: str) -> int
     raise AssertionError(f"{present} never becomes {wanted}")
 
 
-def test_from_any_members_to_any_others__gets_there_and_never_has_a_copy_less() -> None:
+def test_from_any_members_to_any_others__converges_and_never_loses_a_replica() -> None:
     rows = chain.from_iterable(combinations(map(disk, NAMES), size) for size in (1, 2, 3))
     longest = walks = 0
     for wanted, present in product(list(rows), configurations()):
@@ -85,13 +85,13 @@ def test_from_any_members_to_any_others__gets_there_and_never_has_a_copy_less() 
     assert longest > 6, "three come, a hand-over, three go"
 
 
-def test_lost_disk__its_old_self_goes_before_anybody_comes() -> None:
+def test_lost_disk__the_old_member_is_removed_before_any_is_added() -> None:
     wanted = (disk("a"), disk("b"), disk("d"))
     present = Configuration((disk("a"), lost("b"), disk("c")))
     assert next_step(wanted, present, "a", everybody) == (REMOVE, lost("b"))
 
 
-def test_learner_that_is_not_wanted_any_more__goes_and_no_other_one_waits_for_it() -> None:
+def test_learner_that_is_no_longer_desired__is_removed_and_blocks_no_other() -> None:
     present = Configuration((disk("a"), disk("b")), (disk("c"),))
     assert next_step((disk("a"), disk("b"), disk("d")), present, "a", everybody) == (
         REMOVE,
@@ -100,7 +100,7 @@ def test_learner_that_is_not_wanted_any_more__goes_and_no_other_one_waits_for_it
     assert next_step((disk("a"), disk("b"), disk("c")), present, "a", everybody) is None
 
 
-def test_new_one_is_away__the_next_one_comes_before_it() -> None:
+def test_new_member_is_unreachable__the_next_one_is_added_first() -> None:
     wanted = (disk("b"), disk("c"), disk("a"))
 
     def is_here(member: Member) -> bool:
@@ -108,7 +108,7 @@ def test_new_one_is_away__the_next_one_comes_before_it() -> None:
 
     present = Configuration((disk("a"), disk("d")))
     assert next_step(wanted, present, "a", is_here) == (LET_IN, disk("c"))
-    present = Configuration((disk("a"), disk("d")), (disk("b"),))  # it died while it was filled
+    present = Configuration((disk("a"), disk("d")), (disk("b"),))  # It crashed while catching up.
     assert next_step(wanted, present, "a", is_here) == (REMOVE, disk("b"))
     present = Configuration((disk("a"), disk("c"), disk("d")))
     assert next_step(wanted, present, "a", is_here) == (LET_IN, disk("b")), "nobody goes for it yet"

@@ -16,7 +16,7 @@ from dss.core.ring.ring import SLOTS, Ring, load_max, slot_of
 
 
 def replicas_moved(before: Table, after: Table) -> float:
-    """The share of `after`'s replica slots that are on a node that did not have them before."""
+    """Return the fraction of the replicas in `after` that are new on their node."""
     moved = sum(
         node not in before[partition]
         for partition, replicas in enumerate(after)
@@ -62,7 +62,7 @@ def test_other_process_with_other_hash_seed__same_ring() -> None:
 
 
 def test_known_keys__fixed_slots() -> None:
-    # These are on disk and in every running cluster: a change of them is a change of format.
+    # Stored data and running clusters depend on these slots. Changing them changes the format.
     assert [slot_of(key) for key in ("", "a", "price/42", "ключ")] == [692, 559, 573, 32]
 
 
@@ -82,7 +82,7 @@ def test_node_added__about_one_share_of_the_slots_moves(count: int) -> None:
     share = 1 / (count + 1)
     assert 0.6 * share < len(moved) / SLOTS < 1.4 * share
     to_new = sum(after.owner(slot) == f"queue-{count + 1}" for slot in moved)
-    assert to_new / len(moved) > 0.8  # the rest is passed on by full nodes
+    assert to_new / len(moved) > 0.8  # The rest are slots that overflow from full nodes.
 
 
 def test_home_of_key__owner_of_its_slot() -> None:
@@ -114,7 +114,7 @@ def test_place__distinct_replicas_within_bounded_load(
         assert max(leaders.values()) <= load_max(partitions, count) + 1
 
 
-def test_place_32_on_3__everyone_leads_about_a_third() -> None:
+def test_place_32_on_3__each_node_leads_about_a_third() -> None:
     table = place(32, names(3), 3)
     leaders = Counter(row[0] for row in table)
     assert all(8 <= leaders[node] <= 14 for node in names(3))

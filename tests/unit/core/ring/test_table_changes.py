@@ -1,4 +1,4 @@
-"""The table after nodes came and went: balanced, and with the fewest new copies there can be."""
+"""Rebalancing the table after nodes change: balanced, with the fewest possible new replicas."""
 
 from __future__ import annotations
 
@@ -22,9 +22,11 @@ def spread(nodes: list[str], carried: list[str]) -> int:
 
 
 def fewest(before: Table, nodes: list[str], copies: int) -> int:
-    """The least number of new copies of any balanced table: a flow of least cost, from the nodes
-    (each to its fair share, some to one more) to the partitions, where a copy that is there costs
-    nothing and a new one costs 1."""
+    """Return the minimum number of new replicas that any balanced table needs.
+
+    This is a minimum-cost flow from the nodes (each with its fair share, some with one more) to the
+    partitions. An existing replica costs 0 and a new one costs 1.
+    """
     share, over = divmod(len(before) * copies, len(nodes))
     source, extra, sink = "source", "extra", "sink"
     room: dict[object, dict[object, int]] = {sink: {}}
@@ -68,13 +70,13 @@ def check(before: Table, after: Table, nodes: list[str], replication_factor: int
     assert len(after) == len(before)
     assert all(len(row) == len(set(row)) == copies and set(row) <= set(nodes) for row in after)
     assert spread(nodes, [node for row in after for node in row]) <= 1
-    # One more than for the copies: a partition's leader can only be one of its own few nodes.
+    # Leaders may differ by one more than replicas: a leader must be one of its partition's nodes.
     assert spread(nodes, [row[0] for row in after]) <= 2
 
 
 @pytest.mark.parametrize("replication_factor", [1, 2, 3, 5])
 @pytest.mark.parametrize("partitions", [1, 5, 8])
-def test_from_any_nodes_to_any_others__balanced_with_the_fewest_new_copies(
+def test_from_any_nodes_to_any_others__balanced_with_the_fewest_new_replicas(
     partitions: int, replication_factor: int
 ) -> None:
     rng = random.Random(partitions * 10 + replication_factor)
@@ -91,7 +93,7 @@ def test_from_any_nodes_to_any_others__balanced_with_the_fewest_new_copies(
 
 @pytest.mark.parametrize("replication_factor", [1, 2, 3])
 @pytest.mark.parametrize("partitions", [7, 32, 256])
-def test_one_after_another_up_to_nine_and_down_again__each_takes_its_share_alone(
+def test_scaling_to_nine_nodes_and_back__each_step_moves_only_one_nodes_share(
     partitions: int, replication_factor: int
 ) -> None:
     table = moved(place(partitions, NODES[:1], replication_factor), NODES[:1], replication_factor)
@@ -108,7 +110,8 @@ def test_one_after_another_up_to_nine_and_down_again__each_takes_its_share_alone
         check(before, table, left, replication_factor)
         if count >= replication_factor:
             given_up = sum(NODES[8 - count] in row for row in before)
-            # What it had, and seldom more: where those with room have a copy already.
+            # The removed node's replicas move. Rarely one more does, if the least loaded nodes
+            # already have that partition.
             assert given_up <= new_copies(before, table) <= given_up + 1
 
 
@@ -130,7 +133,7 @@ def test_same_nodes_in_any_order_and_number__same_table() -> None:
     assert moved(after, nodes, 3) == after, "once it is balanced nothing moves again"
 
 
-def test_nodes_that_stay__go_on_leading_where_that_is_balanced() -> None:
+def test_nodes_that_stay__keep_leading_where_that_is_balanced() -> None:
     before = moved(place(32, NODES[:3], 3), NODES[:3], 3)
     after = moved(before, NODES[:4], 3)
     others = sum(old[0] != new[0] for old, new in zip(before, after, strict=True))

@@ -77,7 +77,7 @@ def test_full_memory__the_refusal_names_the_resource_the_largest_queue_and_the_r
     run_with_limit(scenario)
 
 
-def test_full_queue__other_queues_work_and_draining_makes_room():
+def test_full_queue__other_queues_work_and_draining_frees_capacity():
     async def scenario(world, services):
         one = services[0]
         await fill(one)
@@ -272,7 +272,7 @@ def test_max_bytes_below_feature_level_4__is_refused():
     run_with_limit(scenario, level=3)
 
 
-def test_move_to_a_node_without_room__waits_until_it_has_some():
+def test_move_to_a_node_without_capacity__waits_until_it_has_some():
     async def scenario(world, services):
         partition, _ = (await send(services[0], "jobs", LARGE)).body
         services[1].capacity.resources.disk_free = DISK_RESERVE_BYTES + 2 * MIB

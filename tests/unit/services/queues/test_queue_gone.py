@@ -1,4 +1,4 @@
-"""Receives whose askers have gone: they take nothing, and what they took was no try."""
+"""Receives whose client has disconnected or cancelled: their messages are released at no cost."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ONE_TRY = QueueSettings(visibility_ms=LONG_MS, max_deliveries=1)
 
 
 async def next_one(setting: Setting) -> tuple[bytes, int, int]:
-    """What the next consumer gets: body, delivery, try."""
+    """Receive one message, and return its body, delivery count and attempt number."""
     [taken] = await setting.services[2].receive("q", 1, 5_000, None)
     one = taken.delivered
     return one.body, one.deliveries, one.tries
@@ -32,7 +32,7 @@ def lead_all(setting: Setting, node: str) -> None:
 
 
 @pytest.mark.parametrize("leader", ["queue-1", "queue-2"])
-def test_http_client_hangs_up_while_it_waits__the_next_message_is_not_taken(
+def test_http_client_disconnects_during_a_long_poll__the_next_message_is_not_leased(
     leader: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
@@ -46,7 +46,7 @@ def test_http_client_hangs_up_while_it_waits__the_next_message_is_not_taken(
                 async with asyncio.timeout(0.05):
                     await setting.post("q/receive", {"wait_ms": LONG_MS})
         assert polls.waiting == 3
-        await asyncio.sleep(0.02)  # the node reads that they have closed
+        await asyncio.sleep(0.02)  # Let the node notice the closed connections.
         await setting.services[1].send("q", [Message(b"1")])
         assert await next_one(setting) == (b"1", 1, 1)
         await until(lambda: polls.waiting == 0)
@@ -54,7 +54,7 @@ def test_http_client_hangs_up_while_it_waits__the_next_message_is_not_taken(
     run_with_queue_servers(scenario)
 
 
-def test_http_client_that_hung_up__its_poll_ends_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_http_client_disconnected__its_poll_ends_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 0.02)
 
     async def scenario(setting: Setting) -> None:
@@ -67,7 +67,7 @@ def test_http_client_that_hung_up__its_poll_ends_by_itself(monkeypatch: pytest.M
     run_with_queue_servers(scenario)
 
 
-def test_asker_gone_when_the_messages_come__they_go_back() -> None:
+def test_client_disconnected_when_the_messages_arrive__they_are_released() -> None:
     async def scenario(setting: Setting) -> None:
         await setting.services[0].put("q", ONE_TRY)
         await setting.services[0].send("q", [Message(b"1")])
@@ -78,13 +78,13 @@ def test_asker_gone_when_the_messages_come__they_go_back() -> None:
 
 
 @pytest.mark.parametrize("other", [False, True])
-def test_cancelled_on_the_stream__the_node_takes_nothing_more(other: bool) -> None:
+def test_cancelled_on_the_stream__the_node_leases_nothing_more(other: bool) -> None:
     async def scenario(setting: Setting) -> None:
         await setting.services[0].put("q", ONE_TRY)
         stream = await setting.stream()
         receive = ("receive", {"queue": "q", "wait_ms": LONG_MS})
         ids = await stream.send(*[receive] * (2 if other else 1))
-        # In the same breath: the node may not have begun with them.
+        # Cancel immediately, possibly before the node has started the receives.
         [cancelled] = await stream.ask(("cancel", {"request": ids[0]}))
         assert cancelled == (200, {})
         assert await stream.take(ids[:1]) == [(200, {"messages": []})]
@@ -100,7 +100,7 @@ def test_cancelled_on_the_stream__the_node_takes_nothing_more(other: bool) -> No
     run_with_queue_servers(scenario)
 
 
-def test_cancelled_in_the_message_that_asks__answered_with_nothing() -> None:
+def test_cancelled_in_the_same_stream_message__the_response_is_empty() -> None:
     async def scenario(setting: Setting) -> None:
         await setting.services[0].put("q", ONE_TRY)
         await setting.services[0].send("q", [Message(b"1")])
@@ -135,7 +135,7 @@ def test_release__over_http_and_the_stream() -> None:
     run_with_queue_servers(scenario)
 
 
-def test_release_below_its_level__back_at_once_and_counted_as_the_old_rules_do() -> None:
+def test_release_below_level_3__requeues_at_once_and_counts_an_attempt() -> None:
     async def scenario(setting: Setting) -> None:
         await setting.services[0].put("q", QueueSettings(visibility_ms=LONG_MS))
         await setting.services[0].send("q", [Message(b"1")])
@@ -148,7 +148,7 @@ def test_release_below_its_level__back_at_once_and_counted_as_the_old_rules_do()
 
 
 @pytest.mark.parametrize("late", [False, True])
-def test_answer_for_another_node_that_cannot_come__the_messages_go_back(
+def test_response_cannot_reach_the_requesting_node__the_messages_are_released(
     late: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(setting: Setting) -> None:
@@ -179,7 +179,7 @@ def test_answer_for_another_node_that_cannot_come__the_messages_go_back(
     run_with_queue_servers(scenario)
 
 
-def test_no_leader_for_a_moment__given_back_when_there_is_one(
+def test_no_leader_for_a_moment__released_after_the_election(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(queue_receiver, "GIVE_BACK_PAUSES_S", (0.0, 0.05, 0.05, 0.05))
@@ -200,8 +200,8 @@ def test_no_leader_for_a_moment__given_back_when_there_is_one(
     run_with_queue_servers(scenario)
 
 
-def test_receive_that_is_carried_out_after_an_outage__what_it_took_goes_back() -> None:
-    """Its node has answered 504 by then: nobody knew whether it ever would be."""
+def test_receive_applied_after_an_outage__its_messages_are_released() -> None:
+    """The receive has already failed with 504, so its outcome was unknown."""
 
     async def scenario(setting: Setting) -> None:
         service, world = setting.services[0], setting.world
@@ -226,8 +226,8 @@ def test_receive_that_is_carried_out_after_an_outage__what_it_took_goes_back() -
     run_with_queue_servers(scenario)
 
 
-def test_connection_that_only_half_closed__is_a_hang_up_too() -> None:
-    """As `curl --max-time` leaves it: the request was read, and then comes the end."""
+def test_half_closed_connection__counts_as_a_disconnect() -> None:
+    """`curl --max-time` does this: the node reads the request and then end-of-file."""
 
     async def scenario(setting: Setting) -> None:
         await setting.services[0].put("q", ONE_TRY)

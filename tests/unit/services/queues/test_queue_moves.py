@@ -1,4 +1,4 @@
-"""Queue nodes that come, go and get new disks: what lock nodes plan and leaders carry out."""
+"""Adding, removing and replacing queue nodes: the table changes, and the moves that follow."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ PARTITIONS = 8
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No second between two looks of a leader that has nothing to do, or of a node without disk."""
+    """Shorten the one-second polling intervals of idle leaders and of nodes with a lost disk."""
     monkeypatch.setattr(view, "RETRY_MAX_S", 0.1)
     monkeypatch.setattr(moves, "REST_S", 0.02)
     monkeypatch.setattr(moves, "STEP_S", 0.0)
@@ -47,7 +47,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 def run_with_filled_queue(
     scenario: Callable[[World], Awaitable[None]], *, queues: int = 4, **settings: Any
 ) -> None:
-    """The scenario over a lock node and three queue nodes with data; `queues` are listed then."""
+    """Run `scenario` on one lock node and three queue nodes with data, listing `queues` nodes."""
 
     async def whole() -> None:
         world = World(**settings)
@@ -86,7 +86,7 @@ def admin(world: World) -> QueueNodes:
 
 
 def rows(world: World) -> list[list[str]]:
-    """The table."""
+    """Return the node ids in each row of the partition table."""
     return [row.nodes for row in world.groups[META_GROUP].machines["lock-1"].table]
 
 
@@ -95,7 +95,7 @@ def group(world: World, partition: int) -> Any:
 
 
 def settled(world: World) -> bool:
-    """Every partition votes where the table wants it, and nobody else keeps any of its data."""
+    """Return True if each partition's voters match the table, and no other node has its data."""
     return all(
         sorted(group(world, partition).machines) == sorted(row)
         and sorted(m.node_id for m in group(world, partition).configuration.voters) == sorted(row)
@@ -115,10 +115,10 @@ async def refused(work: Awaitable[Any], kind: type[DssError], code: str) -> str:
     return found.value.message
 
 
-# --- the whole way --------------------------------------------------------------------------------
+# --- complete moves ------------------------------------------------------------------------------
 
 
-def test_added__it_gets_its_share_with_all_messages_and_the_others_give_theirs_up() -> None:
+def test_node_added__gets_its_share_with_all_messages_and_the_others_delete_theirs() -> None:
     async def scenario(world: World) -> None:
         before = rows(world)
         founded = len(world.founded)
@@ -142,11 +142,11 @@ def world_queues(world: World) -> list[str]:
     return [name for name in world.nodes if name.startswith("queue")]
 
 
-def test_removed__its_partitions_are_elsewhere_then_and_it_may_come_again() -> None:
+def test_node_removed__its_partitions_move_and_it_can_be_added_again() -> None:
     async def scenario(world: World) -> None:
         await admin(world).add("queue-4", dry_run=False)
         await until(lambda: settled(world))
-        for leader in ("queue-2", "queue-4"):  # it leads some of what it gives up
+        for leader in ("queue-2", "queue-4"):  # Make it lead some of the partitions that it loses.
             for number in world.queue_groups():
                 if leader in world.groups[number].machines:
                     world.lead(number, leader)
@@ -167,12 +167,13 @@ def test_removed__its_partitions_are_elsewhere_then_and_it_may_come_again() -> N
     run_with_filled_queue(scenario)
 
 
-def test_node_that_a_partition_has_left__asks_the_others_before_it_gives_it_up() -> None:
+def test_removed_node_still_has_its_replica__forwards_commands_to_the_others() -> None:
     async def scenario(world: World) -> None:
         await admin(world).add("queue-4", dry_run=False)
         await until(lambda: settled(world))
         node = world.nodes["queue-2"]
-        node.consensus.leave_group = lambda *args: False  # something is under way
+        # Simulate a replica that cannot be deleted yet.
+        node.consensus.leave_group = lambda *args: False
         await admin(world).remove("queue-2", dry_run=False)
         await until(lambda: not any("queue-2" in group(world, p).machines for p in range(8)))
         assert len(node.queues.partitions.machines) == 6
@@ -183,7 +184,7 @@ def test_node_that_a_partition_has_left__asks_the_others_before_it_gives_it_up()
     run_with_filled_queue(scenario)
 
 
-def test_spare_node_is_away__a_queue_that_it_was_asked_for_does_not_expire(
+def test_spare_node_is_unreachable__a_queue_that_it_served_does_not_expire(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(upkeep, "EVERY_S", 0.01)
@@ -195,7 +196,7 @@ def test_spare_node_is_away__a_queue_that_it_was_asked_for_does_not_expire(
         await until(lambda: all("used" in node.view.queues for node in carriers))
         await asyncio.sleep(0.1)
         looks = [node.queues._upkeep for node in carriers]
-        for look in looks:  # a minute later
+        for look in looks:  # Simulate that a minute has passed.
             look._started_s -= 61.0
             look._used = {name: (version, at - 61.0) for name, (version, at) in look._used.items()}
         world.link("queue-4", up=False)
@@ -209,7 +210,7 @@ def test_spare_node_is_away__a_queue_that_it_was_asked_for_does_not_expire(
     run_with_filled_queue(scenario)
 
 
-def test_lock_nodes_are_silent_when_a_node_says_anew_where_it_is__it_stays_ready(
+def test_lock_nodes_are_silent_during_an_address_update__the_node_stays_ready(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(view, "LOOK_EVERY_S", 0.02)
@@ -235,7 +236,7 @@ def test_lock_nodes_are_silent_when_a_node_says_anew_where_it_is__it_stays_ready
     run_with_filled_queue(scenario)
 
 
-def test_node_that_carries_nothing_is_away_for_long__forgotten_and_new_when_it_comes_back(
+def test_node_without_partitions_is_long_absent__forgotten_and_new_when_it_returns(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(view, "LOOK_EVERY_S", 0.02)
@@ -249,13 +250,13 @@ def test_node_that_carries_nothing_is_away_for_long__forgotten_and_new_when_it_c
         await until(lambda: "queue-4" not in members)
         assert "queue-3" in members, "it has copies"
         lock.transport.links = dict
-        await until(lambda: "queue-4" in members)  # it had only been cut off
+        await until(lambda: "queue-4" in members)  # It was only disconnected.
         assert len((await admin(world).add("queue-4", dry_run=False)).new_copies) == 6
 
     run_with_filled_queue(scenario)
 
 
-def test_leader_that_shall_go__hands_over_to_one_that_is_there() -> None:
+def test_leader_is_removed__transfers_leadership_to_a_reachable_node() -> None:
     async def scenario(world: World) -> None:
         await admin(world).add("queue-4", dry_run=False)
         await until(lambda: settled(world))
@@ -276,7 +277,7 @@ def test_leader_that_shall_go__hands_over_to_one_that_is_there() -> None:
     run_with_filled_queue(scenario)
 
 
-def test_lost_disk__filled_again_under_its_new_incarnation_and_votes() -> None:
+def test_lost_disk__node_is_rebuilt_under_its_new_incarnation_and_votes() -> None:
     async def scenario(world: World) -> None:
         node = await world.restart("queue-2", new_disk="new")
         await until(lambda: "dss members replace queue-2" in (node.readiness() or ""))
@@ -300,7 +301,7 @@ def test_lost_disk__filled_again_under_its_new_incarnation_and_votes() -> None:
     run_with_filled_queue(scenario, queues=3)
 
 
-def test_table_changes_while_a_change_is_checked__that_undoes_nothing() -> None:
+def test_table_changes_while_a_change_is_checked__the_newer_table_is_kept() -> None:
     async def scenario(world: World) -> None:
         calls = world.nodes["queue-1"].transport.calls
         handler, held = calls[LED], []
@@ -322,7 +323,7 @@ def test_table_changes_while_a_change_is_checked__that_undoes_nothing() -> None:
 # --- while a partition moves ----------------------------------------------------------------------
 
 
-def test_table_names_a_node_that_has_no_copy_yet__the_next_one_is_asked() -> None:
+def test_assigned_node_has_no_replica_yet__the_command_goes_to_the_next_node() -> None:
     async def scenario(world: World) -> None:
         world.slow["queue-4"] = None
         plan = await admin(world).add("queue-4", dry_run=False)
@@ -340,11 +341,11 @@ def test_table_names_a_node_that_has_no_copy_yet__the_next_one_is_asked() -> Non
     run_with_filled_queue(scenario, replication_factor=1)
 
 
-def test_node_takes_in_two_copies_at_a_time__a_third_leader_is_sent_away() -> None:
+def test_node_receives_two_replicas_at_a_time__a_third_join_is_refused() -> None:
     async def scenario(world: World) -> None:
         world.slow["queue-4"] = None
         plan = await admin(world).add("queue-4", dry_run=True)
-        for number, copy in enumerate(plan.new_copies):  # every node leads two of them
+        for number, copy in enumerate(plan.new_copies):  # Each node leads two of them.
             world.lead(partition_group(copy.partition), f"queue-{number % 3 + 1}")
         assert await admin(world).add("queue-4", dry_run=False) == plan
         await until(lambda: learning(world) >= JOINS_MAX)
@@ -355,14 +356,14 @@ def test_node_takes_in_two_copies_at_a_time__a_third_leader_is_sent_away() -> No
         assert "takes in 2 other copies" in await refused(
             ask(world, "queue-1", "queue-4", others[0]), RemoteError, "unavailable"
         )
-        await ask(world, "queue-1", "queue-4", coming[0])  # the next leader asks again
+        await ask(world, "queue-1", "queue-4", coming[0])  # A new leader repeats the request.
         del world.slow["queue-4"]
         await until(lambda: settled(world))
 
     run_with_filled_queue(scenario)
 
 
-def test_leaders_change_their_minds_before_anything_has_come__others_may_bring_theirs(
+def test_leaders_cancel_their_joins_before_sending_data__the_reservations_are_freed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(world: World) -> None:
@@ -379,7 +380,8 @@ def test_leaders_change_their_minds_before_anything_has_come__others_may_bring_t
         plan = await admin(world).add("queue-4", dry_run=False)
         first, second, third, *_ = [copy.partition for copy in plan.new_copies]
         await until(lambda: "queue-4" in node.view.table[third].nodes)
-        monkeypatch.setattr(node.consensus, "leader_of", lambda group: "queue-1")  # heard once
+        # The leader made contact once.
+        monkeypatch.setattr(node.consensus, "leader_of", lambda group: "queue-1")
         for partition in (first, second):
             await ask(world, "lock-1", "queue-4", partition)
         refusal = ask(world, "lock-1", "queue-4", third)
@@ -400,13 +402,13 @@ def learning(world: World) -> int:
 
 
 async def ask(world: World, sender: str, node: str, partition: int, newer: int = 0) -> bytes:
-    """`queue.join`, as the leader `sender` sends it; `newer`: than the node's table."""
+    """Call `queue.join` as leader `sender`, with a table version that is `newer` ahead."""
     version = world.nodes[node].view.state.table_version + newer
     body = msgspec.msgpack.encode((partition, version))
     return await world.nodes[sender].transport.call(node, JOIN, body, 1_000)
 
 
-def test_join__refused_by_a_table_that_is_older_or_has_no_copy_there() -> None:
+def test_join__refused_if_the_local_table_is_older_or_assigns_no_replica() -> None:
     async def scenario(world: World) -> None:
         await admin(world).add("queue-4", dry_run=False)
         await until(lambda: settled(world))
@@ -419,7 +421,7 @@ def test_join__refused_by_a_table_that_is_older_or_has_no_copy_there() -> None:
     run_with_filled_queue(scenario)
 
 
-def test_late_answer_that_it_is_no_member__what_was_brought_back_since_is_kept() -> None:
+def test_late_response_confirms_removal__a_replica_that_rejoined_since_is_kept() -> None:
     async def scenario(world: World) -> None:
         lock = world.nodes["lock-1"].consensus
         machine = lock.machine(META_GROUP)
@@ -436,7 +438,7 @@ def test_late_answer_that_it_is_no_member__what_was_brought_back_since_is_kept()
         await until(lambda: len(late) == 1 and not votes(world, "queue-1"))
         await lock.call(META_GROUP, MoveTable(machine.table_version, with_it))
         await until(lambda: votes(world, "queue-1") == PARTITIONS)
-        # Nobody leads, so that it stays a member; and the newest table is without it once more.
+        # Without a leader the node stays a member, although the newest table omits it again.
         world.outage()
         await lock.call(META_GROUP, MoveTable(machine.table_version, without_it))
         node = world.nodes["queue-1"]
@@ -449,7 +451,7 @@ def test_late_answer_that_it_is_no_member__what_was_brought_back_since_is_kept()
 
 
 def votes(world: World, name: str) -> int:
-    """In how many partitions it has what its vote stands for."""
+    """Return the number of partitions in which node `name` is a voter and has the data."""
     return sum(
         name in group(world, partition).machines
         and name in [member.node_id for member in group(world, partition).configuration.voters]
@@ -458,7 +460,7 @@ def votes(world: World, name: str) -> int:
 
 
 def held_back(node: Node) -> list[Callable[[], None]]:
-    """What it answers to nodes that are no members any more: it leaves when a test calls it."""
+    """Hold back the node's responses that confirm a removal. Calling a list item sends one."""
     answers: list[Callable[[], None]] = []
     handler = node.transport.calls[IS_MEMBER]
 
@@ -479,7 +481,7 @@ def held_back(node: Node) -> list[Callable[[], None]]:
 
 
 async def without_queue_3(world: World) -> None:
-    """The first table names queue-3, which has registered and got no further."""
+    """Create an initial table that includes queue-3, which has registered but never started."""
     for name in ("lock-1", "queue-1", "queue-2", "queue-4"):
         await world.node(name).start()
     lock = world.nodes["lock-1"].consensus
@@ -498,7 +500,7 @@ async def without_queue_3(world: World) -> None:
 
 
 def lagging(world: World, old: bytes) -> Callable[[], None]:
-    """The lock node answers watches with an old state, until what this returns is called."""
+    """Make the lock node serve the `old` state to watches. Return a function that ends the lag."""
     calls = world.nodes["lock-1"].transport.calls
     answer, waiting = calls[WATCH], []
     version = msgspec.msgpack.decode(old)["version"]
@@ -518,7 +520,7 @@ def lagging(world: World, old: bytes) -> Callable[[], None]:
     return end
 
 
-def test_lock_node_lags_with_the_first_table__nothing_is_founded_by_it() -> None:
+def test_lock_node_lags_with_the_initial_table__nothing_is_bootstrapped_from_it() -> None:
     async def whole() -> None:
         world = World(queues=4)
         await without_queue_3(world)
@@ -540,7 +542,7 @@ def test_lock_node_lags_with_the_first_table__nothing_is_founded_by_it() -> None
     asyncio.run(whole())
 
 
-def test_first_member_that_comes_after_the_first_change__is_filled() -> None:
+def test_initial_member_starts_after_the_first_table_change__joins_and_catches_up() -> None:
     async def whole() -> None:
         world = World(queues=4)
         await without_queue_3(world)
@@ -631,7 +633,7 @@ def test_partitions_below_the_feature_level__refused() -> None:
     run_with_filled_queue(scenario, level=2)
 
 
-def test_spare_node_with_another_disk__a_dry_run_lets_nobody_in() -> None:
+def test_spare_node_with_another_disk__a_dry_run_replaces_nothing() -> None:
     async def scenario(world: World) -> None:
         await world.restart("queue-4", new_disk="new")
         machine = world.groups[META_GROUP].machines["lock-1"]
@@ -655,7 +657,7 @@ def test_no_table_known_yet__nothing_is_missing() -> None:
     run_with_filled_queue(scenario, queues=3)
 
 
-def test_copy_that_is_away__is_missing_until_it_is_back() -> None:
+def test_unreachable_replica__is_missing_until_it_is_back() -> None:
     async def scenario(world: World) -> None:
         placed = {row["partition"]: row for row in world.nodes["queue-1"].queues.placement()}
         led = [row for row in placed.values() if "voters" in row]

@@ -34,7 +34,7 @@ Scenario = Callable[[World, list[QueueService]], Awaitable[None]]
 
 
 def run_with_services(scenario: Scenario, **settings: Any) -> None:
-    """The scenario over one lock node and three queue nodes that are ready."""
+    """Run `scenario` on a ready cluster of one lock node and three queue nodes."""
 
     async def whole() -> None:
         world = World(**settings)
@@ -69,7 +69,7 @@ def lead_all(world: World, node: str | None) -> None:
 
 
 def held(world: World, node: str) -> tuple[list[str], asyncio.Event]:
-    """Its proposals from now on, by name; none is carried out before the event is set."""
+    """Record the node's proposals by command name, and hold them until the event is set."""
     consensus = world.nodes[node].consensus
     call, proposed, released = consensus.call, [], asyncio.Event()
 
@@ -86,7 +86,7 @@ def held(world: World, node: str) -> tuple[list[str], asyncio.Event]:
     return proposed, released
 
 
-def test_message_for_who_waits__is_leased_in_the_same_write_as_it_is_sent() -> None:
+def test_message_for_a_long_poll__is_sent_and_leased_in_one_log_write() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         one = services[0]
         lead_all(world, "queue-1")
@@ -104,7 +104,7 @@ def test_message_for_who_waits__is_leased_in_the_same_write_as_it_is_sent() -> N
     run_with_services(scenario)
 
 
-def test_message_that_was_expected_and_is_refused__who_waits_gets_the_next_one() -> None:
+def test_in_flight_send_is_refused__the_long_poll_gets_the_next_message() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         one = services[0]
         lead_all(world, "queue-1")
@@ -127,7 +127,7 @@ def test_message_that_was_expected_and_is_refused__who_waits_gets_the_next_one()
     run_with_services(scenario)
 
 
-def test_sends_under_way__count_until_they_are_answered_or_held_up() -> None:
+def test_in_flight_sends__count_until_they_complete_or_stall() -> None:
     async def scenario() -> None:
         coming, now_s = Coming(), 100.0
         sends = [coming.expect(count, now_s) for count in (1, 2, 4)]
@@ -160,7 +160,7 @@ def test_put_on_one_node__send_and_receive_on_the_others() -> None:
 
 
 @pytest.mark.parametrize("level", [2, 3])
-def test_change__what_is_not_named_stays(level: int) -> None:
+def test_change__keeps_the_settings_that_are_not_named(level: int) -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         one, two, _ = services
         wanted = QueueSettings(visibility_ms=5, max_length=6)
@@ -176,7 +176,7 @@ def test_change__what_is_not_named_stays(level: int) -> None:
     run_with_services(scenario, level=level)
 
 
-def test_changed_side_by_side__nobody_loses_a_setting() -> None:
+def test_concurrent_changes__no_setting_is_lost() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         await asyncio.gather(
             services[0].change("jobs", QueueSettings(visibility_ms=5), ("visibility_ms",)),
@@ -190,7 +190,7 @@ def test_changed_side_by_side__nobody_loses_a_setting() -> None:
     run_with_services(scenario)
 
 
-def test_unknown_queue__404_that_tells_how_to_make_it() -> None:
+def test_unknown_queue__404_that_explains_how_to_create_it() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         for attempt in (
             services[0].send("nope", body(1)),
@@ -283,7 +283,7 @@ def test_long_poll__woken_by_a_hint_of_the_leading_node(
 
 
 def lead_by_two_others(world: World) -> None:
-    """queue-1 leads nothing; the others every second partition."""
+    """Let queue-2 and queue-3 lead alternate partitions, and queue-1 none."""
     for number, group in enumerate(world.queue_groups()):
         world.lead(group, ("queue-2", "queue-3")[number % 2])
 
@@ -295,7 +295,7 @@ def key_led_by(world: World, service: QueueService, node: str) -> str:
     )
 
 
-def test_two_other_nodes_have_messages__they_take_turns() -> None:
+def test_two_other_nodes_have_messages__tried_round_robin() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
         lead_by_two_others(world)
@@ -308,7 +308,7 @@ def test_two_other_nodes_have_messages__they_take_turns() -> None:
     run_with_services(scenario)
 
 
-def test_one_other_node_had_nothing__asked_last_until_it_hints() -> None:
+def test_one_other_node_was_empty__tried_last_until_it_hints() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
         lead_by_two_others(world)
@@ -332,7 +332,7 @@ def test_one_other_node_had_nothing__asked_last_until_it_hints() -> None:
     run_with_services(scenario)
 
 
-def test_polls_one_after_another__others_are_not_asked_again_before_they_hint(
+def test_consecutive_polls__peers_are_not_queried_again_before_they_hint(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
@@ -385,7 +385,7 @@ def test_long_poll__woken_when_a_lease_ends_on_another_node(
     run_with_services(scenario)
 
 
-def test_many_polls_and_messages__each_message_to_one_and_nobody_sleeps_on(
+def test_many_polls_and_messages__each_is_delivered_once_and_no_wake_up_is_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
@@ -411,7 +411,7 @@ def test_many_polls_and_messages__each_message_to_one_and_nobody_sleeps_on(
     run_with_services(scenario)
 
 
-def test_woken_poll_gives_up__the_next_one_gets_the_message(
+def test_woken_poll_is_cancelled__the_next_one_gets_the_message(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
@@ -438,11 +438,11 @@ def test_woken_poll_gives_up__the_next_one_gets_the_message(
     run_with_services(scenario)
 
 
-def test_wrong_leaders__handed_over_to_the_preferred_ones(
+def test_wrong_leaders__leadership_is_transferred_to_the_preferred_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(queue_partitions, "REPAIR_EVERY_S", 0.02)
-    # Some may have been handed over before the test takes them back.
+    # Some leaderships may have been transferred before the test takes them back.
     monkeypatch.setattr(queue_partitions, "TRANSFER_AGAIN_S", 0.1)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
@@ -455,7 +455,7 @@ def test_wrong_leaders__handed_over_to_the_preferred_ones(
 
 
 @pytest.mark.parametrize("answer", [None, ["queue-1"]], ids=["silent", "cut from queue-3"])
-def test_preferred_leader_does_not_reach_all__offered_nothing_before_it_does(
+def test_preferred_leader_does_not_reach_all_voters__no_transfer_until_it_does(
     monkeypatch: pytest.MonkeyPatch, answer: list[str] | None
 ) -> None:
     monkeypatch.setattr(queue_partitions, "REPAIR_EVERY_S", 0.02)
@@ -463,7 +463,7 @@ def test_preferred_leader_does_not_reach_all__offered_nothing_before_it_does(
 
     async def scenario(world: World, services: list[QueueService]) -> None:
         def led(preferred: str) -> dict[str | None, None]:
-            """Who leads what `preferred` should."""
+            """Return the current leaders of the partitions that `preferred` should lead."""
             placed = services[0].placement()
             return {row["leader"]: None for row in placed if row["preferred_leader"] == preferred}
 
@@ -525,19 +525,20 @@ def test_one_partition_without_leader__keyless_messages_go_elsewhere() -> None:
     run_with_services(scenario)
 
 
-def test_partition_missed_the_put__set_up_by_the_first_send() -> None:
+def test_partition_missed_the_put__configured_by_the_first_send() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         lead_all(world, None)
         await services[0].put("jobs", QueueSettings())
         for group in world.queue_groups():
-            world.groups[group].leader = "queue-1"  # nobody is told: no repair on its own
+            # No listener is notified, so the leader does not reconcile.
+            world.groups[group].leader = "queue-1"
         outcomes = await services[1].send("jobs", body(1, key="k"))
         assert ok(outcomes)
 
     run_with_services(scenario)
 
 
-def test_partition_missed_the_put__repaired_by_its_next_leader() -> None:
+def test_partition_missed_the_put__reconciled_by_its_next_leader() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         lead_all(world, None)
         await services[0].put("jobs", QueueSettings())
@@ -550,7 +551,7 @@ def test_partition_missed_the_put__repaired_by_its_next_leader() -> None:
     run_with_services(scenario)
 
 
-def test_deleted_and_remade__old_messages_gone_everywhere() -> None:
+def test_deleted_and_recreated__old_messages_gone_everywhere() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
         await services[0].send("jobs", body(*range(10)))
@@ -565,7 +566,7 @@ def test_deleted_and_remade__old_messages_gone_everywhere() -> None:
 def test_copy_of_the_metadata_lags__an_existing_queue_is_never_called_unknown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """After a start a node's copy may come seconds later than the group's answer to a question."""
+    """After a start, a node's copy can arrive seconds later than the result of its `Sync`."""
     monkeypatch.setattr(view, "CATCH_UP_S", 0.05)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
@@ -602,7 +603,7 @@ def test_max_length__429_queue_full() -> None:
     run_with_services(scenario)
 
 
-def test_batch_without_room__its_size_and_the_next_step_are_named() -> None:
+def test_batch_exceeds_max_length__the_error_names_its_size_and_the_remedy() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings(max_length=3))
         with pytest.raises(DssError, match=r"batch of 4 .* smaller batches, or raise") as caught:
@@ -616,7 +617,7 @@ def test_batch_without_room__its_size_and_the_next_step_are_named() -> None:
     run_with_services(scenario)
 
 
-def test_repeat_to_a_full_queue__is_a_duplicate() -> None:
+def test_retry_to_a_full_queue__is_a_duplicate() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings(max_length=1))
         message = Planned(Message(b"1"), dedup_id="order-7")
@@ -629,7 +630,7 @@ def test_repeat_to_a_full_queue__is_a_duplicate() -> None:
     run_with_services(scenario)
 
 
-def test_copy_of_the_registry_empty_yet__priorities_still_count() -> None:
+def test_copy_of_the_registry_is_still_empty__priorities_still_count() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
         await services[0].send("jobs", [Planned(Message(b"1"), priority=5)])
@@ -698,7 +699,7 @@ def test_queue_nodes_before_lock_nodes__everything_comes_up() -> None:
     asyncio.run(whole())
 
 
-def test_lock_node_that_no_list_names__is_asked_once_it_is_known() -> None:
+def test_lock_node_in_no_peer_list__is_used_once_it_is_discovered() -> None:
     async def whole() -> None:
         world = World(queues=1, partitions=1, replication_factor=1)
         [service] = await world.start(queues=1)
@@ -716,7 +717,7 @@ def test_lock_node_that_no_list_names__is_asked_once_it_is_known() -> None:
     asyncio.run(whole())
 
 
-def test_start_with_data__the_loop_turns_between_partitions_and_it_is_not_ready_before_the_last(
+def test_start_with_data__yields_between_partitions_and_is_ready_only_after_the_last(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
@@ -742,7 +743,7 @@ def test_start_with_data__the_loop_turns_between_partitions_and_it_is_not_ready_
     run_with_services(scenario)
 
 
-def test_node_with_another_disk__not_ready_and_founds_nothing() -> None:
+def test_node_with_another_disk__not_ready_and_bootstraps_nothing() -> None:
     async def whole() -> None:
         world = World(queues=3)
         await world.start(queues=3)
@@ -762,7 +763,7 @@ def test_node_with_another_disk__not_ready_and_founds_nothing() -> None:
     asyncio.run(whole())
 
 
-def test_priorities_in_partitions_of_all_nodes__the_most_urgent_first() -> None:
+def test_priorities_in_partitions_of_all_nodes__highest_first() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
         sent = [(number, service) for number in range(9) for service in services]
@@ -776,7 +777,7 @@ def test_priorities_in_partitions_of_all_nodes__the_most_urgent_first() -> None:
     run_with_services(scenario)
 
 
-def test_never_empty_here__messages_of_other_nodes_get_their_turn() -> None:
+def test_local_partitions_never_empty__messages_of_other_nodes_do_not_starve() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
         await services[1].send("jobs", body(7))
@@ -792,7 +793,7 @@ def test_never_empty_here__messages_of_other_nodes_get_their_turn() -> None:
 @pytest.mark.parametrize(
     ("there", "wanted", "first"), [(10, 20, range(10, 20)), (5, 20, range(3)), (10, 4, range(3))]
 )
-def test_three_here__another_node_comes_first_if_it_gives_far_more(
+def test_three_local_messages__a_peer_is_preferred_if_it_has_far_more(
     monkeypatch: pytest.MonkeyPatch, there: int, wanted: int, first: range
 ) -> None:
     monkeypatch.setattr("dss.services.queues.turns.random", lambda: 1.0)
@@ -806,10 +807,10 @@ def test_three_here__another_node_comes_first_if_it_gives_far_more(
     run_with_services(scenario)
 
 
-def test_backlog_at_another_node__the_one_message_here_gets_its_turn(
+def test_backlog_at_another_node__a_single_local_message_does_not_starve(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    # Turn off the random choice of another node, which can hit the receive that is due here.
+    # Disable the random choice of a peer, which could hit the receive that must stay local.
     monkeypatch.setattr("dss.services.queues.turns.random", lambda: 1.0)
 
     async def scenario(world: World, services: list[QueueService]) -> None:

@@ -1,4 +1,4 @@
-"""What makes batches cheap gives what the long way gives."""
+"""The fast paths for batches give the same results as the general paths."""
 
 import asyncio
 import random
@@ -14,7 +14,7 @@ from dss.core.queueing.receipts import deliveries_of, parse_receipt
 from dss.services.queues import rides
 
 
-def test_receipts_in_one_pass__as_one_by_one_or_not_at_all():
+def test_parse_receipts__matches_individual_parsing_or_returns_none():
     chance, taken = random.Random(1), 0
     odd = ["", "4", "33", "03", "-", ";3", ",", "],[", " ", "1.0", "1e3", "\u0663", str(2**63)]
 
@@ -39,7 +39,7 @@ def test_receipts_in_one_pass__as_one_by_one_or_not_at_all():
         [NewMessage(n, key=str(n), headers={"h": "1"}) for n in range(8)],
     ],
 )
-def test_brief_answers__say_what_http_says(bodies):
+def test_compact_responses__match_the_http_responses(bodies):
     async def scenario(setting):
         async with connect(setting.urls) as client:
             queue = client.queue("q")
@@ -66,7 +66,7 @@ def test_brief_answers__say_what_http_says(bodies):
     run_with_queue_servers(scenario)
 
 
-def test_brief_is_asked_for__a_failure_is_told_item_by_item():
+def test_compact_encoding_requested__a_failure_is_reported_per_item():
     async def scenario(setting):
         stream = Stream(setting.urls, path=PATH, brief=True)
         await stream.request("queue.put", {"queue": "q"})
@@ -91,7 +91,7 @@ def test_brief_is_asked_for__a_failure_is_told_item_by_item():
         ({"bodies_bytes": [b"1"] * 1_001}, "bodies_bytes"),
     ],
 )
-def test_wrong_bodies__named_and_nothing_is_sent(args, field):
+def test_invalid_bodies__the_error_names_the_field_and_nothing_is_sent(args, field):
     async def scenario(setting):
         stream = await setting.stream()
         await stream.one("queue.put", queue="q")
@@ -103,7 +103,7 @@ def test_wrong_bodies__named_and_nothing_is_sent(args, field):
 
 
 async def ack_and_go_on(setting, **settings):
-    """(stream, the ack's id): as a consumer does it."""
+    """Send an ack with the next receive, as a consumer does. Return (stream, the ack's id)."""
     stream = await setting.stream()
     await stream.one("queue.put", queue="q", settings=settings)
     await stream.one("send", queue="q", body_json=b"1")
@@ -115,7 +115,7 @@ async def ack_and_go_on(setting, **settings):
     return stream, ack
 
 
-def test_ack_of_a_consumer_that_goes_on__leaves_with_the_next_write(monkeypatch):
+def test_ack_sent_with_a_receive__is_piggybacked_on_the_next_write(monkeypatch):
     monkeypatch.setattr(rides, "WAIT_S", 3_600)
 
     async def scenario(setting):
@@ -129,7 +129,9 @@ def test_ack_of_a_consumer_that_goes_on__leaves_with_the_next_write(monkeypatch)
 
 
 @pytest.mark.parametrize(("ordered", "wait_s"), [(False, rides.WAIT_S), (True, 3_600)])
-def test_no_next_write__the_ack_goes_alone_and_at_once_if_ordered(monkeypatch, ordered, wait_s):
+def test_no_next_write__the_ack_is_proposed_alone_and_at_once_if_ordered(
+    monkeypatch, ordered, wait_s
+):
     monkeypatch.setattr(rides, "WAIT_S", wait_s)
 
     async def scenario(setting):
