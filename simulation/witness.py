@@ -29,7 +29,7 @@ def _expand_batches(result: Result) -> Result:
     """
     status, body = result
     if isinstance(body, list) and body and isinstance(body[0], Delivered):
-        return status, [one for batch in body for one in batch.singly()]
+        return status, [one for batch in body for one in batch.expand()]
     return result
 
 

@@ -17,16 +17,16 @@ from dss.base.levels import BASE_LEVEL
 from dss.core.machine import Result, Wake
 from dss.core.queueing.commands import (
     Ack,
-    AckRuns,
+    AckRanges,
+    BulkResult,
     Configure,
-    Counted,
     Delivered,
     DropDead,
     Expire,
     Extend,
     Fail,
+    MessageWithOptions,
     Nack,
-    Planned,
     Purge,
     Receive,
     Redrive,
@@ -34,9 +34,9 @@ from dss.core.queueing.commands import (
     Release,
     Send,
     SendBodies,
-    SendPlanned,
+    SendWithOptions,
     Sent,
-    SentPlanned,
+    SentWithOptions,
     Settled,
     Withdraw,
     Withdrawn,
@@ -161,7 +161,7 @@ class Account:
             settings = msgspec.structs.replace(command.settings, ordered=ordered)
             book.version, book.settings = command.version, settings
 
-    def _add(self, book: Book, planned: Planned) -> int:
+    def _add(self, book: Book, planned: MessageWithOptions) -> int:
         self._newest += 1
         message, now_ms = planned.message, self._now_ms
         delay_ms = planned.delay_ms or message.delay_ms
@@ -178,10 +178,10 @@ class Account:
     def _send(self, book: Book, command: Send) -> Sent:
         first = self._newest + 1
         for message in command.messages:
-            self._add(book, Planned(message))
+            self._add(book, MessageWithOptions(message))
         return Sent(first)
 
-    def _send_planned(self, book: Book, command: SendPlanned) -> SentPlanned:
+    def _send_planned(self, book: Book, command: SendWithOptions) -> SentWithOptions:
         sequences, duplicates = [], []
         for position, planned in enumerate(command.messages):
             known = book.ids.get(planned.dedup_id or "")
@@ -193,7 +193,7 @@ class Account:
             if planned.dedup_id is not None:
                 book.ids[planned.dedup_id] = (sequences[-1], self._now_ms)
         self.counts["duplicates"] += len(duplicates)
-        return SentPlanned(tuple(sequences), tuple(duplicates))
+        return SentWithOptions(tuple(sequences), tuple(duplicates))
 
     def _receive(self, book: Book, command: Receive) -> list[Delivered]:
         """Lease visible messages, highest priority first and then oldest first."""
@@ -263,20 +263,22 @@ class Account:
                 self.counts["withdrawn"] += 1
         return Withdrawn(tuple(missing), tuple(leased))
 
-    def _purge(self, book: Book, command: Purge) -> Counted:
+    def _purge(self, book: Book, command: Purge) -> BulkResult:
         found = [sequence for sequence, kept in book.kept.items() if not kept.leased]
         for sequence in found:
             self._give_up(book, sequence)
-        return Counted(len(found), False, self._newest)
+        return BulkResult(len(found), False, self._newest)
 
-    def _letters(self, book: Book, command: Redrive | DropDead) -> tuple[dict[int, Dead], Counted]:
+    def _letters(
+        self, book: Book, command: Redrive | DropDead
+    ) -> tuple[dict[int, Dead], BulkResult]:
         if command.sequences:
             found = {at: book.dead.pop(at) for at in command.sequences if at in book.dead}
-            return found, Counted(len(found))
+            return found, BulkResult(len(found))
         found, book.dead = book.dead, {}
-        return found, Counted(len(found), False, self._now_ms)
+        return found, BulkResult(len(found), False, self._now_ms)
 
-    def _redrive(self, book: Book, command: Redrive) -> Counted:
+    def _redrive(self, book: Book, command: Redrive) -> BulkResult:
         """Requeue dead letters, and return messages in a dead-letter queue to their origin."""
         letters, answer = self._letters(book, command)
         again = {sequence: letter.kept for sequence, letter in letters.items()}
@@ -290,14 +292,14 @@ class Account:
             kept.story = kept.story if target is book else None
             self._again(target, sequence, kept)
             self.counts["redriven"] += 1
-        return Counted(len(again), False, answer.until)
+        return BulkResult(len(again), False, answer.until)
 
     def _goes_to(self, book: Book, command: Redrive, kept: Kept) -> Book:
         if command.to is not None:
             return self.books[command.to]
         return self.books[kept.story["dss-dead-queue"]] if kept.story is not None else book
 
-    def _drop_dead(self, book: Book, command: DropDead) -> Counted:
+    def _drop_dead(self, book: Book, command: DropDead) -> BulkResult:
         letters, answer = self._letters(book, command)
         self.given_up.update({at: letter.kept.body for at, letter in letters.items()})
         return answer
@@ -305,9 +307,9 @@ class Account:
 
 _RIGHT: Final[dict[type[msgspec.Struct], Callable[[Account, Book, Any], Any]]] = {
     Send: Account._send,
-    SendBodies: lambda account, book, command: account._send(book, command.spelled_out()),
-    AckRuns: lambda account, book, command: account._settle(book, command.spelled_out()),
-    SendPlanned: Account._send_planned,
+    SendBodies: lambda account, book, command: account._send(book, command.expand()),
+    AckRanges: lambda account, book, command: account._settle(book, command.expand()),
+    SendWithOptions: Account._send_planned,
     Receive: Account._receive,
     Withdraw: Account._withdraw,
     Purge: Account._purge,

@@ -23,7 +23,7 @@ from dss.core.queueing.commands import (
     Message,
     QueueSettings,
     Send,
-    SendPlanned,
+    SendWithOptions,
 )
 from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.records import CAUSES
@@ -134,7 +134,7 @@ class QueueWorkload:
         self._numbers += 1
         return b"%d" % self._numbers
 
-    def is_promised(self, command: Send | SendPlanned, body: Any) -> None:
+    def is_promised(self, command: Send | SendWithOptions, body: Any) -> None:
         self.acknowledged += 1
         if isinstance(command, Send):
             for sequence, message in enumerate(command.messages, body.first):

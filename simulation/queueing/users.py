@@ -14,15 +14,15 @@ import msgspec
 
 from dss.core.queueing.commands import (
     Ack,
-    AckRuns,
+    AckRanges,
     Configure,
     Delivered,
     DropDead,
     Extend,
     Fail,
     Message,
+    MessageWithOptions,
     Nack,
-    Planned,
     Purge,
     QueueSettings,
     Receive,
@@ -31,7 +31,7 @@ from dss.core.queueing.commands import (
     Release,
     Send,
     SendBodies,
-    SendPlanned,
+    SendWithOptions,
     Withdraw,
 )
 
@@ -101,9 +101,9 @@ def producer(load: QueueWorkload) -> Part:
             Message(load.next_body(), key=rng.choice(KEYS), delay_ms=rng.choice([0, 0, 0, 300]))
             for _ in range(rng.choice([1, 1, 3]))
         )
-        command: Send | SendPlanned = Send(queue, 1, messages)
+        command: Send | SendWithOptions = Send(queue, 1, messages)
         if rng.random() < 0.5:
-            command = SendPlanned(queue, 1, tuple(_planned(load, one) for one in messages))
+            command = SendWithOptions(queue, 1, tuple(_planned(load, one) for one in messages))
         for _ in range(3):  # A retry after a timeout may duplicate messages that have no dedup_id.
             status, body = yield command
             if status == 200:
@@ -117,9 +117,9 @@ def producer(load: QueueWorkload) -> Part:
             yield rng.uniform(5.0, 100.0)
 
 
-def _planned(load: QueueWorkload, message: Message) -> Planned:
+def _planned(load: QueueWorkload, message: Message) -> MessageWithOptions:
     rng = load.rng
-    return Planned(
+    return MessageWithOptions(
         msgspec.structs.replace(message, delay_ms=0),
         delay_ms=message.delay_ms,
         ttl_ms=rng.choice([None, None, 400, 3_000]),
@@ -217,7 +217,7 @@ def batcher(load: QueueWorkload) -> Part:
             )
             status, body = yield command
             if status == 200:
-                load.is_promised(command.spelled_out(), body)
+                load.is_promised(command.expand(), body)
                 if rng.random() < 0.1:
                     yield Withdraw(queue, (body.first + 1,))
         asked = load.now
@@ -227,10 +227,10 @@ def batcher(load: QueueWorkload) -> Part:
         load.has_received(asked, taken)
         for _ in range(3):
             rows = tuple((one.sequence, rng.randint(1, 5)) for one in rng.choices(taken, k=2))
-            ack = AckRuns(queue, rows)
+            ack = AckRanges(queue, rows)
             status, body = yield ack
             if status == 200:
-                named = ack.spelled_out().deliveries
+                named = ack.expand().deliveries
                 load.is_acked([one for at, one in enumerate(named) if at not in body.stale])
 
 

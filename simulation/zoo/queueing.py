@@ -13,7 +13,7 @@ from dss.core.machine import Result
 from dss.core.queueing import snapshots
 from dss.core.queueing.commands import Ack, Nack, Release, Withdraw
 from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.records import LEASED, READY, Letter, Queue, Record, Run
+from dss.core.queueing.records import LEASED, READY, DeadLetter, Queue, Record, RecordBatch
 
 
 @contextlib.contextmanager
@@ -84,42 +84,46 @@ def old_receipt_is_good() -> Iterator[None]:
 @contextlib.contextmanager
 def one_try_too_few() -> Iterator[None]:
     """Dead-letter a message one attempt too early."""
-    original = QueueMachine._return
+    original = QueueMachine._requeue
 
-    def broken(self: QueueMachine, queue: Queue, record: Record, *how: Any) -> None:
+    def broken(self: QueueMachine, queue: Queue, record: Record, *args: Any) -> None:
         record.tries += 1
-        original(self, queue, record, *how)
+        original(self, queue, record, *args)
         record.tries -= 1
 
-    with mock.patch.object(QueueMachine, "_return", broken):
+    with mock.patch.object(QueueMachine, "_requeue", broken):
         yield
 
 
 @contextlib.contextmanager
 def retry_lets_its_key_go_on() -> Iterator[None]:
     """Let later messages of a key overtake a failed message that is waiting for its retry."""
-    original = QueueMachine._hide
+    original = QueueMachine._delay
 
     def broken(self: QueueMachine, queue: Queue, record: Record, until_ms: int) -> None:
         original(self, queue, record, until_ms)
-        if queue.lines is not None and record.tries and queue.lines.get(record.message.key or ""):
-            self._next_of(queue, record.message.key or "")
+        if (
+            queue.key_queues is not None
+            and record.tries
+            and queue.key_queues.get(record.message.key or "")
+        ):
+            self._advance_key(queue, record.message.key or "")
 
-    with mock.patch.object(QueueMachine, "_hide", broken):
+    with mock.patch.object(QueueMachine, "_delay", broken):
         yield
 
 
 @contextlib.contextmanager
 def key_order_lost_in_a_snapshot() -> Iterator[None]:
     """Reverse each key's wait queue on restore, so that its newest message is delivered first."""
-    original = Queue.line_up
+    original = Queue.rebuild_indexes
 
     def broken(self: Queue) -> None:
         original(self)
-        for line in (self.lines or {}).values():
+        for line in (self.key_queues or {}).values():
             line.reverse()
 
-    with mock.patch.object(Queue, "line_up", broken):
+    with mock.patch.object(Queue, "rebuild_indexes", broken):
         yield
 
 
@@ -151,13 +155,13 @@ def dedup_ids_lost_in_a_snapshot() -> Iterator[None]:
 @contextlib.contextmanager
 def acked_message_frees_its_dedup_id() -> Iterator[None]:
     """Ignore a dedup id once its message is acknowledged, so that a late retry is stored again."""
-    original = QueueMachine._known
+    original = QueueMachine._find_duplicate
 
-    def broken(self: QueueMachine, queue: Queue, text: str) -> int | None:
-        found = original(self, queue, text)
+    def broken(self: QueueMachine, queue: Queue, dedup_id: str) -> int | None:
+        found = original(self, queue, dedup_id)
         return found if found in queue.records else None
 
-    with mock.patch.object(QueueMachine, "_known", broken):
+    with mock.patch.object(QueueMachine, "_find_duplicate", broken):
         yield
 
 
@@ -168,9 +172,9 @@ def lapsed_message_is_delivered() -> Iterator[None]:
     def broken(self: QueueMachine, queue: Queue, record: Record, state: int) -> None:
         queue.counts[state] += 1
         record.state, record.due_ms = state, 0
-        record.plan = None
+        record.options = None
 
-    with mock.patch.object(QueueMachine, "_stay", broken):
+    with mock.patch.object(QueueMachine, "_set_state", broken):
         yield
 
 
@@ -179,9 +183,9 @@ def failed_message_expires_without_a_dead_letter() -> Iterator[None]:
     """Delete a message whose TTL expires after a failed attempt, instead of dead-lettering it."""
 
     def broken(self: QueueMachine, queue: Queue, record: Record) -> None:
-        self._finish(queue, record)
+        self._delete(queue, record)
 
-    with mock.patch.object(QueueMachine, "_lapse", broken):
+    with mock.patch.object(QueueMachine, "_expire_message", broken):
         yield
 
 
@@ -197,7 +201,7 @@ def withdrawn_from_who_works_on_it() -> Iterator[None]:
             if queue is not None and record is not None and record.state == LEASED:
                 queue.counts[LEASED] -= 1
                 queue.counts[READY] += 1
-                queue.gone -= 1
+                queue.tombstones -= 1
                 record.state = READY
         return original(self, command)
 
@@ -208,15 +212,15 @@ def withdrawn_from_who_works_on_it() -> Iterator[None]:
 @contextlib.contextmanager
 def redriven_message_keeps_its_tries() -> Iterator[None]:
     """Keep the attempt count on redrive, so that the next failure dead-letters the message."""
-    original = QueueMachine._revive
+    original = QueueMachine._enqueue_letter
 
     def broken(
-        self: QueueMachine, queue: Queue, letter: Letter, message: Any, *, moved: bool
+        self: QueueMachine, queue: Queue, letter: DeadLetter, message: Any, *, moved: bool
     ) -> None:
         original(self, queue, letter, message, moved=moved)
-        self._single(queue, letter.sequence).tries = letter.tries
+        self._single_record(queue, letter.sequence).tries = letter.tries
 
-    with mock.patch.object(QueueMachine, "_revive", broken):
+    with mock.patch.object(QueueMachine, "_enqueue_letter", broken):
         yield
 
 
@@ -236,7 +240,7 @@ def cause_of_death_lost_in_a_snapshot() -> Iterator[None]:
     """Lose the cause and reason of dead letters on restore."""
     original = snapshots._letter
 
-    def broken(item: snapshots.RecordState) -> Letter:
+    def broken(item: snapshots.RecordState) -> DeadLetter:
         return original(msgspec.structs.replace(item, cause=0, reason=""))
 
     with mock.patch.object(snapshots, "_letter", broken):
@@ -246,13 +250,13 @@ def cause_of_death_lost_in_a_snapshot() -> Iterator[None]:
 @contextlib.contextmanager
 def delivery_token_lost_in_a_snapshot() -> Iterator[None]:
     """Reset the fencing token on restore, so that an old consumer's token can be the larger one."""
-    original = QueueMachine._fill
+    original = QueueMachine._load
 
     def broken(self: QueueMachine, data: bytes) -> None:
         original(self, data)
         self._token = 0
 
-    with mock.patch.object(QueueMachine, "_fill", broken):
+    with mock.patch.object(QueueMachine, "_load", broken):
         yield
 
 
@@ -263,7 +267,7 @@ def paused_queue_delivers() -> Iterator[None]:
 
     def broken(self: QueueMachine, command: Any) -> Result:
         queue = self._queues.get(command.queue)
-        if queue is None or not queue.returned:
+        if queue is None or not queue.requeued:
             return original(self, command)
         settings = queue.settings
         queue.settings = msgspec.structs.replace(settings, paused=False)
@@ -278,24 +282,26 @@ def paused_queue_delivers() -> Iterator[None]:
 @contextlib.contextmanager
 def ack_in_a_run_ends_those_before() -> Iterator[None]:
     """Acknowledge a range from the start of its batch, which deletes other consumers' messages."""
-    original = QueueMachine._end_part
+    original = QueueMachine._remove_range
 
-    def broken(self: QueueMachine, queue: Queue, run: Run, first: int, count: int) -> Run:
-        return original(self, queue, run, run.sequence, count)
+    def broken(
+        self: QueueMachine, queue: Queue, batch: RecordBatch, first: int, count: int
+    ) -> RecordBatch:
+        return original(self, queue, batch, batch.sequence, count)
 
-    with mock.patch.object(QueueMachine, "_end_part", broken):
+    with mock.patch.object(QueueMachine, "_remove_range", broken):
         yield
 
 
 @contextlib.contextmanager
 def try_of_a_run_does_not_count() -> Iterator[None]:
     """Lose the attempt when a leased batch is expanded, so that a message gets one too many."""
-    original = Run.record
+    original = RecordBatch.record
 
-    def broken(self: Run, sequence: int) -> Record:
+    def broken(self: RecordBatch, sequence: int) -> Record:
         return msgspec.structs.replace(original(self, sequence), tries=0)
 
-    with mock.patch.object(Run, "record", broken):
+    with mock.patch.object(RecordBatch, "record", broken):
         yield
 
 

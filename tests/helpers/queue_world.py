@@ -107,8 +107,10 @@ class World:
                     known.pop(node_id, None)
             if group.leader == node_id and number != META_GROUP:
                 voters = [member.node_id for member in group.configuration.voters]
-                heirs = [name for name in voters if name in group.machines and name in self.nodes]
-                self.lead(number, heirs[0] if heirs else None)
+                successors = [
+                    name for name in voters if name in group.machines and name in self.nodes
+                ]
+                self.lead(number, successors[0] if successors else None)
         node = self.node(node_id, new_disk or before.peer.incarnation)
         await node.start()
         for number, group in self.groups.items():

@@ -98,10 +98,10 @@ def test_expired_message_released_and_receive_in_one_entry__its_key_is_unblocked
     machine, account = QueueMachine(0), Account()
     machine.set_level(0, 0, 3)
     account.level_raised(0, 0, 3)
-    short, long = (c.Planned(c.Message(b"1", key="k"), ttl_ms=ms) for ms in (5, None))
+    short, long = (c.MessageWithOptions(c.Message(b"1", key="k"), ttl_ms=ms) for ms in (5, None))
     made = c.Configure("q", 1, 1, c.QueueSettings(ordered=True))
     for log_ms, entry in (
-        (1, [made, c.SendPlanned("q", 1, (short, long)), c.Receive("q")]),
+        (1, [made, c.SendWithOptions("q", 1, (short, long)), c.Receive("q")]),
         (9, [c.Release("q", ((1, 1),)), c.Receive("q")]),
     ):
         results = machine.apply(1, log_ms, entry)

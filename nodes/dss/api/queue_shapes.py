@@ -30,18 +30,18 @@ from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import (
     BatchSize,
     DedupId,
-    KeptHeaders,
     Key,
     LongDelayMs,
     Message,
-    Planned,
+    MessageWithOptions,
     Priority,
     QueueSettings,
     Reason,
+    StoredHeaders,
     TtlMs,
     VisibilityMs,
 )
-from dss.core.queueing.dead_letters import DEATH_STORY
+from dss.core.queueing.dead_letters import DEAD_LETTER_HEADERS
 from dss.core.queueing.receipts import message_id, receipt
 from dss.services.queues.base import Outcome
 from dss.services.queues.taken import Taken
@@ -54,7 +54,7 @@ Receipts = Annotated[list[Receipt], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
 class MessageFields(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """What a producer says of a message, besides its body."""
 
-    headers: KeptHeaders | None = None
+    headers: StoredHeaders | None = None
     """Up to 32. The four of a death may be there besides, and are not kept: so a message from a
     `dead_letter_queue` can be forwarded as it came."""
     key: Key | None = None
@@ -249,7 +249,7 @@ def detail(entry: QueueEntry) -> QueueDetail:
     return QueueDetail(name=entry.name, version=entry.version, **settings)
 
 
-def messages_of(body: SendRequest) -> list[Message | Planned]:
+def messages_of(body: SendRequest) -> list[Message | MessageWithOptions]:
     """The one message, or those of the batch. Raises Invalid, naming the field."""
     if body.messages is None:
         return [message_of(body, "")]
@@ -262,7 +262,7 @@ def batch_alone(field: str = "messages") -> Invalid:
     return Invalid(f"a batch has nothing but {field!r}", field=field)
 
 
-def message_of(new: NewMessage, place: str) -> Message | Planned:
+def message_of(new: NewMessage, place: str) -> Message | MessageWithOptions:
     """Raises Invalid, naming the field, unless there is exactly one body."""
     if new.body is not msgspec.UNSET and new.body_base64 is msgspec.UNSET:
         return planned(Message(bytes(new.body), False, new.headers, new.key), new, place)
@@ -280,7 +280,7 @@ def message_of(new: NewMessage, place: str) -> Message | Planned:
     )
 
 
-def planned(message: Message, new: MessageFields, place: str) -> Message | Planned:
+def planned(message: Message, new: MessageFields, place: str) -> Message | MessageWithOptions:
     """`message` with what else its producer said of it. Raises Invalid, naming the field."""
     if message.headers:
         message = _with_own_headers(message, message.headers, place)
@@ -296,13 +296,13 @@ def planned(message: Message, new: MessageFields, place: str) -> Message | Plann
             f"field {field!r}: the message would be over before its delay of {delay_ms} ms is",
             field=field,
         )
-    return Planned(message, delay_ms, new.ttl_ms, new.priority, new.dedup_id)
+    return MessageWithOptions(message, delay_ms, new.ttl_ms, new.priority, new.dedup_id)
 
 
 def _with_own_headers(message: Message, headers: dict[str, str], place: str) -> Message:
     """Without those that tell of a death: only the queue itself can say that."""
-    if not headers.keys().isdisjoint(DEATH_STORY):
-        headers = {name: text for name, text in headers.items() if name not in DEATH_STORY}
+    if not headers.keys().isdisjoint(DEAD_LETTER_HEADERS):
+        headers = {name: text for name, text in headers.items() if name not in DEAD_LETTER_HEADERS}
         message = msgspec.structs.replace(message, headers=headers or None)
     if len(headers) > HEADERS_MAX:
         field, count = f"{place}headers", len(headers)

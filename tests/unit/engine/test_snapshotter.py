@@ -15,7 +15,7 @@ from dss.core.locks.commands import LOG_CODEC, Acquire, SessionCreate
 from dss.core.locks.machine import LockMachine
 from dss.core.machine import join_items
 from dss.core.queueing.commands import (
-    AckRuns,
+    AckRanges,
     Configure,
     Message,
     QueueSettings,
@@ -499,7 +499,7 @@ def test_small_entries_that_touch_many_messages__applying_yields_between_them():
     group = loop.group
     group.machine = machine
     for at in range(12):
-        both = (Receive("q", 1_000), AckRuns("q", ((1_000 * at + 1, 1_000),)))
+        both = (Receive("q", 1_000), AckRanges("q", ((1_000 * at + 1, 1_000),)))
         payload = join_items(2, [machine.codec.encode_item(1, one) for one in both])
         index = group.applied_index + 1 + at
         group.to_apply.append(

@@ -81,7 +81,7 @@ class RegisterNode(msgspec.Struct, frozen=True, omit_defaults=True):
     incarnation: Incarnation
 
 
-class PlaceNode(msgspec.Struct, frozen=True, omit_defaults=True):
+class AnnounceAddress(msgspec.Struct, frozen=True, omit_defaults=True):
     """Record a node's address, so that nodes whose peer lists omit it can still reach it.
 
     Lock nodes do not register. They set `role`, and this command adds them as members.
@@ -206,7 +206,7 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
 
 META_OPS: dict[str, type[msgspec.Struct]] = {
     "register_node": RegisterNode,
-    "place_node": PlaceNode,
+    "place_node": AnnounceAddress,
     "forget_node": ForgetNode,
     "set_table": SetTable,
     "move_table": MoveTable,
@@ -222,8 +222,8 @@ MEMBERS_MAX = 3 * NODES_PER_ROLE_MAX
 LOST_DISKS_MAX = 8
 
 
-def changed(
-    settings: QueueSettings | None, wanted: QueueSettings, named: tuple[str, ...]
+def merge_settings(
+    settings: QueueSettings | None, requested: QueueSettings, named: tuple[str, ...]
 ) -> QueueSettings:
     """Return `settings` with the `named` fields taken from `requested`.
 
@@ -231,7 +231,7 @@ def changed(
     """
     known = [name for name in QueueSettings.__struct_fields__ if name in named]
     return msgspec.structs.replace(
-        settings or QueueSettings(), **{name: getattr(wanted, name) for name in known}
+        settings or QueueSettings(), **{name: getattr(requested, name) for name in known}
     )
 
 

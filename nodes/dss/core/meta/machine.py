@@ -20,6 +20,7 @@ from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
 from dss.core.meta.commands import (
     LOST_DISKS_MAX,
     MEMBERS_MAX,
+    AnnounceAddress,
     ChangeQueue,
     DeleteQueue,
     ExpireQueue,
@@ -28,7 +29,6 @@ from dss.core.meta.commands import (
     MoveTable,
     Origin,
     Partition,
-    PlaceNode,
     PutQueue,
     QueueEntry,
     RegisterNode,
@@ -37,7 +37,7 @@ from dss.core.meta.commands import (
     SetTable,
     State,
     Sync,
-    changed,
+    merge_settings,
     meta_codec,
 )
 
@@ -66,14 +66,14 @@ class MetaMachine:
         self.table_version = 0
         """The `version` at which the table last changed, or 0 if there is no table."""
         self.table: tuple[Partition, ...] = ()
-        self.founded = False
+        self.bootstrapped = False
         self.origin: Origin | None = None
         self.members: dict[str, Member] = {}
         self.queues: dict[str, QueueEntry] = {}
         self._state: State | None = None
         self._handlers: dict[type, Callable[[Any], Result]] = {
             RegisterNode: self._register_node,
-            PlaceNode: self._place_node,
+            AnnounceAddress: self._announce_address,
             ForgetNode: self._forget_node,
             SetTable: self._set_table,
             MoveTable: self._move_table,
@@ -117,7 +117,7 @@ class MetaMachine:
         self.version = state.version
         self.table_version = state.table_version
         self.table = state.table
-        self.founded = state.founded
+        self.bootstrapped = state.founded
         self.origin = state.origin
         self.members = {member.node_id: member for member in state.members}
         self.queues = {queue.name: queue for queue in state.queues}
@@ -127,22 +127,22 @@ class MetaMachine:
         """Prepare state from a backup for a new cluster: keep the queues, drop nodes and table."""
         self.origin = origin
         self.members = {}
-        self.table, self.table_version, self.founded = (), 0, False
-        self._changed()
+        self.table, self.table_version, self.bootstrapped = (), 0, False
+        self._bump_version()
 
     def check_invariants(self) -> None:
-        story = f"metadata at version {self.version}"
-        assert 0 <= self.table_version <= self.version, story
-        assert bool(self.table) == (self.table_version > 0), story
-        assert len(self.queues) <= QUEUES_MAX, story
-        assert len(self.members) <= MEMBERS_MAX, story
+        context = f"metadata at version {self.version}"
+        assert 0 <= self.table_version <= self.version, context
+        assert bool(self.table) == (self.table_version > 0), context
+        assert len(self.queues) <= QUEUES_MAX, context
+        assert len(self.members) <= MEMBERS_MAX, context
         for partition in self.table:
             ids = [replica.node_id for replica in partition.replicas]
-            assert len(ids) == len(dict.fromkeys(ids)), f"{story}: {partition}"
+            assert len(ids) == len(dict.fromkeys(ids)), f"{context}: {partition}"
         incarnations = [queue.incarnation for queue in self.queues.values()]
-        assert len(incarnations) == len(dict.fromkeys(incarnations)), story
+        assert len(incarnations) == len(dict.fromkeys(incarnations)), context
         for queue in self.queues.values():
-            assert queue.incarnation <= queue.version <= self.version, f"{story}: {queue}"
+            assert queue.incarnation <= queue.version <= self.version, f"{context}: {queue}"
 
     # --- reads ---
 
@@ -156,14 +156,14 @@ class MetaMachine:
                 members=tuple(self.members[key] for key in sorted(self.members)),
                 queues=tuple(self.queues[key] for key in sorted(self.queues)),
                 level=self.level,
-                founded=self.founded,
+                founded=self.bootstrapped,
                 origin=self.origin,
             )
         return self._state
 
     # --- ops ---
 
-    def _changed(self) -> int:
+    def _bump_version(self) -> int:
         self.version += 1
         self._state = None
         return self.version
@@ -176,13 +176,13 @@ class MetaMachine:
             self.members[command.node_id] = Member(
                 command.node_id, command.role, command.incarnation
             )
-            self._changed()
+            self._bump_version()
         elif member.incarnation != command.incarnation:
             if command.incarnation not in member.lost_disks:
                 # Keep the newest entries, which are the most useful for diagnosis.
                 lost = (*member.lost_disks, command.incarnation)[-LOST_DISKS_MAX:]
                 self.members[command.node_id] = msgspec.structs.replace(member, lost_disks=lost)
-                self._changed()
+                self._bump_version()
             return _error(
                 409,
                 "lost_disk",
@@ -193,7 +193,7 @@ class MetaMachine:
             )
         return 200, {"version": self.version}
 
-    def _place_node(self, command: PlaceNode) -> Result:
+    def _announce_address(self, command: AnnounceAddress) -> Result:
         member = self.members.get(command.node_id)
         if member is None:
             if not command.role:
@@ -204,16 +204,16 @@ class MetaMachine:
         if member.address != command.address:
             placed = msgspec.structs.replace(member, address=command.address)
             self.members[command.node_id] = placed
-            self._changed()
+            self._bump_version()
         return 200, {"version": self.version}
 
     def _forget_node(self, command: ForgetNode) -> Result:
         member = self.members.get(command.node_id)
-        carries = any(command.node_id in partition.nodes for partition in self.table)
-        if member is None or member.incarnation != command.incarnation or carries:
+        assigned = any(command.node_id in partition.nodes for partition in self.table)
+        if member is None or member.incarnation != command.incarnation or assigned:
             return _error(409, "needed", f"{command.node_id} belongs to the cluster")
         del self.members[command.node_id]
-        return 200, {"version": self._changed()}
+        return 200, {"version": self._bump_version()}
 
     def _set_table(self, command: SetTable) -> Result:
         if command.expected_version != self.table_version:
@@ -234,23 +234,23 @@ class MetaMachine:
                 f"the number of partitions is fixed at {len(self.table)} (keys are placed by it)",
             )
         self.table = command.partitions
-        self.table_version = self._changed()
+        self.table_version = self._bump_version()
         return 200, {"version": self.version, "table_version": self.table_version}
 
     def _move_table(self, command: MoveTable) -> Result:
-        strangers = {
+        unregistered = {
             replica.node_id: None
             for partition in command.partitions
             for replica in partition.replicas
             if replica.node_id not in self.members
             or self.members[replica.node_id].incarnation != replica.incarnation
         }
-        if strangers:
+        if unregistered:
             return _error(
-                409, "not_registered", f"{', '.join(strangers)} came with another disk, or never"
+                409, "not_registered", f"{', '.join(unregistered)} came with another disk, or never"
             )
         result = self._set_table(SetTable(command.expected_version, command.partitions))
-        self.founded = self.founded or result[0] == 200
+        self.bootstrapped = self.bootstrapped or result[0] == 200
         return result
 
     def _replace_disk(self, command: ReplaceDisk) -> Result:
@@ -267,7 +267,7 @@ class MetaMachine:
         self.version += 1
         old, new = (Replica(command.node_id, i) for i in (command.lost, command.incarnation))
         if any(old in partition.replicas for partition in self.table):
-            self.founded = True
+            self.bootstrapped = True
             self.table_version = self.version
             self.table = tuple(
                 Partition(tuple(new if each == old else each for each in partition.replicas))
@@ -289,7 +289,7 @@ class MetaMachine:
                 "ordered_fixed",
                 f"queue {command.name!r} was made {was}, and stays so: make another queue",
             )
-        version = self._changed()
+        version = self._bump_version()
         # Versions are never reused, so the creation version identifies the queue uniquely.
         incarnation = version if queue is None else queue.incarnation
         entry = QueueEntry(command.name, incarnation, version, command.settings)
@@ -299,14 +299,16 @@ class MetaMachine:
 
     def _change_queue(self, command: ChangeQueue) -> Result:
         queue = self.queues.get(command.name)
-        settings = changed(queue.settings if queue else None, command.settings, command.named)
+        settings = merge_settings(
+            queue.settings if queue else None, command.settings, command.named
+        )
         return self._put_queue(PutQueue(command.name, settings))
 
     def _delete_queue(self, command: DeleteQueue) -> Result:
         queue = self.queues.pop(command.name, None)
         if queue is None:
             return _error(404, "unknown_queue", f"queue {command.name!r} does not exist")
-        return 200, {"version": self._changed(), "queue": queue}
+        return 200, {"version": self._bump_version(), "queue": queue}
 
     def _expire_queue(self, command: ExpireQueue) -> Result:
         queue = self.queues.get(command.name)

@@ -42,7 +42,7 @@ Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 Body = Annotated[bytes, msgspec.Meta(max_length=BODY_BYTES_MAX)]
 Key = Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)]
 HeaderText = Annotated[str, msgspec.Meta(max_length=HEADER_CHARS_MAX)]
-KeptHeaders = Annotated[
+StoredHeaders = Annotated[
     dict[HeaderText, HeaderText], msgspec.Meta(max_length=HEADERS_MAX + DEAD_LETTER_HEADERS_ADDED)
 ]
 """The producer's headers, plus those added when the message moves to a dead-letter queue."""
@@ -112,12 +112,12 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
     body: Body
     base64: bool = False
-    headers: KeptHeaders | None = None
+    headers: StoredHeaders | None = None
     key: Key | None = None
     delay_ms: DelayMs = 0
 
 
-class Planned(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+class MessageWithOptions(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """A message with delivery options: a long delay, a TTL, a priority or a deduplication id.
 
     The delay is in `delay_ms`; `message.delay_ms` is always 0.
@@ -168,13 +168,13 @@ class SendBodies(msgspec.Struct, frozen=True, omit_defaults=True):
     bodies: Annotated[list[Body], msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
     base64: bool = False
 
-    def spelled_out(self) -> Send:
+    def expand(self) -> Send:
         """Return the equivalent `Send`."""
         messages = map(Message, self.bodies, repeat(self.base64))
         return Send(self.queue, self.incarnation, tuple(messages))
 
 
-class SendPlanned(msgspec.Struct, frozen=True, omit_defaults=True):
+class SendWithOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     """Append messages that have delivery options.
 
     A message whose `dedup_id` was already used within the queue's deduplication window is skipped.
@@ -184,7 +184,9 @@ class SendPlanned(msgspec.Struct, frozen=True, omit_defaults=True):
 
     queue: Name
     incarnation: Counter
-    messages: Annotated[tuple[Planned, ...], msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
+    messages: Annotated[
+        tuple[MessageWithOptions, ...], msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX)
+    ]
 
 
 Sequences = Annotated[tuple[Counter, ...], msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
@@ -241,7 +243,7 @@ class Ack(msgspec.Struct, frozen=True, omit_defaults=True):
     deliveries: Deliveries
 
 
-class AckRuns(msgspec.Struct, frozen=True, omit_defaults=True):
+class AckRanges(msgspec.Struct, frozen=True, omit_defaults=True):
     """A compact form of `Ack` for first deliveries with consecutive sequence numbers.
 
     Each item of `runs` is a range, given as (first sequence number, count).
@@ -259,10 +261,10 @@ class AckRuns(msgspec.Struct, frozen=True, omit_defaults=True):
         if sum(count for _, count in self.runs) > BATCH_ITEMS_MAX:
             raise ValueError(f"more than {BATCH_ITEMS_MAX} deliveries")
 
-    def spelled_out(self) -> Ack:
+    def expand(self) -> Ack:
         """Return the equivalent `Ack`."""
-        rows = (range(first, first + count) for first, count in self.runs)
-        return Ack(self.queue, tuple((sequence, 1) for row in rows for sequence in row))
+        ranges = (range(first, first + count) for first, count in self.runs)
+        return Ack(self.queue, tuple((sequence, 1) for row in ranges for sequence in row))
 
 
 class Nack(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -355,12 +357,12 @@ QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
     "drop": Drop,
     "send": Send,
     "send_bodies": SendBodies,
-    "send_planned": SendPlanned,
+    "send_planned": SendWithOptions,
     "withdraw": Withdraw,
     "purge": Purge,
     "receive": Receive,
     "ack": Ack,
-    "ack_runs": AckRuns,
+    "ack_runs": AckRanges,
     "nack": Nack,
     "fail": Fail,
     "reject": Reject,
@@ -386,7 +388,7 @@ class Sent(msgspec.Struct, frozen=True, gc=False):
     first: int
 
 
-class SentPlanned(msgspec.Struct, frozen=True, gc=False):
+class SentWithOptions(msgspec.Struct, frozen=True, gc=False):
     """The result of `SendWithOptions`: each message's sequence number, in request order.
 
     A duplicate gets the sequence number of the original message.
@@ -419,7 +421,7 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
     this message's, and their other fields are the same.
     """
 
-    def part(self, begin: int, end: int) -> Delivered:
+    def subrange(self, begin: int, end: int) -> Delivered:
         """Return the non-empty range of the batch's messages from index `begin` up to `end`."""
         return msgspec.structs.replace(
             self,
@@ -429,7 +431,7 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
             more=self.more[begin : end - 1] or (),
         )
 
-    def singly(self) -> list[Delivered]:
+    def expand(self) -> list[Delivered]:
         """Return a separate `Delivered` for each message of the batch."""
         return [
             Delivered(
@@ -456,7 +458,7 @@ class Withdrawn(msgspec.Struct, frozen=True, gc=False):
     leased: tuple[int, ...] = ()
 
 
-class Counted(msgspec.Struct, frozen=True, gc=False):
+class BulkResult(msgspec.Struct, frozen=True, gc=False):
     """The result of a purge, redrive or dead-letter drop: `count` messages were affected.
 
     If `more` is True, the caller continues by sending the command again with `until` as its bound.

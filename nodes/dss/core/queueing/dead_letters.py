@@ -17,7 +17,7 @@ import msgspec
 
 from dss.base.limits import SWEEP_ITEMS_MAX
 from dss.core.machine import Result
-from dss.core.queueing.commands import Counted, DropDead, Message, Redrive
+from dss.core.queueing.commands import BulkResult, DropDead, Message, Redrive
 from dss.core.queueing.partition import Partition, problem, unknown_queue
 from dss.core.queueing.records import (
     BACKLOG_LEVEL,
@@ -26,18 +26,18 @@ from dss.core.queueing.records import (
     LEASED,
     QUEUES_LEVEL,
     TTL,
-    Letter,
-    Plan,
+    DeadLetter,
+    DeliveryOptions,
     Queue,
     Record,
+    options_for,
     origin_of,
-    plan_of,
 )
 
 DEAD_CAUSE: Final = "dss-dead-cause"
 DEAD_REASON: Final = "dss-dead-reason"
 DEAD_TRIES: Final = "dss-dead-tries"
-DEATH_STORY: Final = (DEAD_QUEUE, DEAD_CAUSE, DEAD_REASON, DEAD_TRIES)
+DEAD_LETTER_HEADERS: Final = (DEAD_QUEUE, DEAD_CAUSE, DEAD_REASON, DEAD_TRIES)
 """The headers added to a message in a dead-letter queue. limits.DEATH_HEADERS is their number."""
 TTL_REASON: Final = "expired after a failed attempt"
 
@@ -45,68 +45,79 @@ TTL_REASON: Final = "expired after a failed attempt"
 class DeadLetters(Partition):
     """Dead-lettering, and the handlers for redriving and dropping dead letters."""
 
-    def _die(self, queue: Queue, record: Record, cause: int, reason: str) -> None:
+    def _dead_letter(self, queue: Queue, record: Record, cause: int, reason: str) -> None:
         """Dead-letter a message after its final failure, and unblock its key."""
         queue.counters.dead_lettered += 1
         now_ms = self._log_ms
         if self.level < QUEUES_LEVEL:
             now_ms, cause, reason = 0, 0, ""
-        letter = self._letter_of(queue, record, now_ms, cause, reason)
+        letter = self._to_dead_letter(queue, record, now_ms, cause, reason)
         target = self._queues.get(queue.settings.dead_letter_queue or "")
         # A message is moved at most once, so dead-letter queues cannot form a loop.
-        if target is not None and target is not queue and target.lines is None and not letter.moved:
-            self._revive(target, letter, _headed(letter, queue.name), moved=True)
+        if (
+            target is not None
+            and target is not queue
+            and target.key_queues is None
+            and not letter.moved
+        ):
+            self._enqueue_letter(target, letter, _with_dead_headers(letter, queue.name), moved=True)
         else:
             queue.dead[letter.sequence] = letter
             queue.bytes += len(letter.message.body)
             self._metadata_memory += queue.count_metadata(letter, 1)
 
-    def _lapse(self, queue: Queue, record: Record) -> None:
+    def _expire_message(self, queue: Queue, record: Record) -> None:
         """Remove a message whose TTL has expired while it was not leased.
 
         After a failed attempt it becomes a dead letter, so that the failure is not lost.
         """
         if record.tries and self.level >= BACKLOG_LEVEL:
-            self._die(queue, record, TTL, TTL_REASON)
+            self._dead_letter(queue, record, TTL, TTL_REASON)
         else:
             queue.counters.lapsed += 1
-            self._finish(queue, record)
+            self._delete(queue, record)
 
-    def _revive(self, queue: Queue, letter: Letter, message: Message, *, moved: bool) -> None:
+    def _enqueue_letter(
+        self, queue: Queue, letter: DeadLetter, message: Message, *, moved: bool
+    ) -> None:
         """Add a dead letter to `queue` as an ordinary message, with its attempt count reset."""
-        plan = plan_of(letter.priority if queue.lines is None else 0, moved)
+        options = options_for(letter.priority if queue.key_queues is None else 0, moved)
         sequence, sent_ms, deliveries = letter.sequence, letter.sent_ms, letter.deliveries
-        self._enter(queue, Record(sequence, message, sent_ms, deliveries=deliveries, plan=plan))
+        self._enqueue(
+            queue, Record(sequence, message, sent_ms, deliveries=deliveries, options=options)
+        )
 
     def _redrive(self, command: Redrive) -> Result:
         queue = self._queues.get(command.queue)
         target = self._queues.get(command.to) if command.to is not None else None
         if queue is None or (target is None and command.to is not None):
             return unknown_queue(command.queue if queue is None else str(command.to))
-        if target is not None and target is not queue and target.lines is not None:
+        if target is not None and target is not queue and target.key_queues is not None:
             return problem(
                 409,
                 "ordered_target",
                 f"queue {target.name!r} is ordered: dead letters of other queues have no place in "
                 "it. Receive them and send them there",
             )
-        letters, answer = self._named(queue, command)
-        room = max(0, SWEEP_ITEMS_MAX - len(letters))
-        moved = list(islice(self._moved_here(queue, command, target), room + 1))
-        more = answer.more or len(moved) > room
+        letters, result = self._select_letters(queue, command)
+        slots_left = max(0, SWEEP_ITEMS_MAX - len(letters))
+        moved = list(islice(self._redrivable_records(queue, command, target), slots_left + 1))
+        more = result.more or len(moved) > slots_left
         for letter in letters:
-            self._take_out(queue, letter)
-        letters += [self._letter_of(queue, record) for record in moved[:room]]
+            self._remove_letter(queue, letter)
+        letters += [self._to_dead_letter(queue, record) for record in moved[:slots_left]]
         # In sequence order, to keep each key's messages in FIFO order.
         for letter in sorted(letters, key=lambda one: one.sequence):
             origin = self._queues.get(origin_of(letter.message)) if letter.moved else None
             to = target or origin or queue
-            message = letter.message if to is queue else _as_sent(letter.message)
-            self._revive(to, letter, message, moved=letter.moved and to is queue)
+            message = letter.message if to is queue else _without_dead_headers(letter.message)
+            self._enqueue_letter(to, letter, message, moved=letter.moved and to is queue)
         queue.counters.redriven += len(letters)
-        return 200, Counted(len(letters), more, answer.until)
+        return 200, BulkResult(len(letters), more, result.until)
 
-    def _moved_here(self, queue: Queue, command: Redrive, target: Queue | None) -> Iterator[Record]:
+    def _redrivable_records(
+        self, queue: Queue, command: Redrive, target: Queue | None
+    ) -> Iterator[Record]:
         """Yield the unleased messages of a dead-letter queue that have a redrive destination."""
         if target is queue:
             return iter(())
@@ -119,82 +130,86 @@ class DeadLetters(Partition):
         return (
             record
             for name in origins
-            for record in _named_of(queue.moved[name], command.sequences)
+            for record in _select_records(queue.moved[name], command.sequences)
             if record.state != LEASED
         )
 
-    def _letter_of(
+    def _to_dead_letter(
         self, queue: Queue, record: Record, died_ms: int = 0, cause: int = 0, reason: str = ""
-    ) -> Letter:
+    ) -> DeadLetter:
         """Remove `record` from the queue and return it as a dead letter."""
-        plan = record.plan or Plan()
-        return Letter(
+        options = record.options or DeliveryOptions()
+        return DeadLetter(
             record.sequence,
-            self._leave(queue, record),
+            self._dequeue(queue, record),
             record.sent_ms,
             record.deliveries,
             record.tries,
-            plan.priority,
+            options.priority,
             died_ms,
             cause,
             reason,
-            plan.moved,
+            options.moved,
         )
 
     def _drop_dead(self, command: DropDead) -> Result:
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
-        letters, answer = self._named(queue, command)
+        letters, result = self._select_letters(queue, command)
         for letter in letters:
-            self._take_out(queue, letter)
+            self._remove_letter(queue, letter)
             self._messages -= 1
             self._bytes -= len(letter.message.body)
         queue.counters.dropped += len(letters)
-        return 200, answer
+        return 200, result
 
-    def _take_out(self, queue: Queue, letter: Letter) -> None:
+    def _remove_letter(self, queue: Queue, letter: DeadLetter) -> None:
         del queue.dead[letter.sequence]
         queue.bytes -= len(letter.message.body)
         self._metadata_memory += queue.count_metadata(letter, -1)
 
-    def _named(self, queue: Queue, command: Redrive | DropDead) -> tuple[list[Letter], Counted]:
+    def _select_letters(
+        self, queue: Queue, command: Redrive | DropDead
+    ) -> tuple[list[DeadLetter], BulkResult]:
         """Return the dead letters that `command` selects, and the command's result."""
         if command.sequences:
             sequences = dict.fromkeys(command.sequences)
             letters = [queue.dead[each] for each in sequences if each in queue.dead]
-            return letters, Counted(len(letters))
+            return letters, BulkResult(len(letters))
         until_ms = self._log_ms if command.until_ms is None else command.until_ms
         due = takewhile(lambda letter: letter.died_ms <= until_ms, queue.dead.values())
         found = list(islice(due, SWEEP_ITEMS_MAX + 1))
         letters = found[:SWEEP_ITEMS_MAX]
-        return letters, Counted(len(letters), len(found) > len(letters), until_ms)
+        return letters, BulkResult(len(letters), len(found) > len(letters), until_ms)
 
 
-def _named_of(records: dict[int, Record], sequences: tuple[int, ...]) -> Iterable[Record]:
+def _select_records(records: dict[int, Record], sequences: tuple[int, ...]) -> Iterable[Record]:
     """Return the records with the given sequence numbers, or all if `sequences` is empty."""
     if not sequences:
         return records.values()
     return [records[each] for each in dict.fromkeys(sequences) if each in records]
 
 
-def _headed(letter: Letter, queue: str) -> Message:
+def _with_dead_headers(letter: DeadLetter, queue: str) -> Message:
     """Return the message with headers that record where and why it was dead-lettered."""
-    story = {
+    details = {
         DEAD_QUEUE: queue,
         DEAD_CAUSE: CAUSES[letter.cause] or "",
         DEAD_REASON: letter.reason,
         DEAD_TRIES: str(letter.tries),
     }
     message = letter.message
-    return msgspec.structs.replace(message, headers={**(message.headers or {}), **story})
+    return msgspec.structs.replace(message, headers={**(message.headers or {}), **details})
 
 
-def _as_sent(message: Message) -> Message:
+def _without_dead_headers(message: Message) -> Message:
     """Return the message without the headers that dead-lettering added."""
     if DEAD_QUEUE not in (message.headers or ()):
         return message
     headers = {
-        name: text for name, text in (message.headers or {}).items() if name not in DEATH_STORY
+        name: text
+        for name, text in (message.headers or {}).items()
+        if name not in DEAD_LETTER_HEADERS
     }
     return msgspec.structs.replace(message, headers=headers or None)

@@ -25,10 +25,9 @@ import msgspec
 from dss.base.limits import EXPIRY_RETRY_MS, KIB, QUEUES_MAX
 from dss.core.machine import CommandCodec, Result, SnapshotData, Wake, swap_state
 from dss.core.queueing import views
-from dss.core.queueing.checks import check_queue, sequences_of
 from dss.core.queueing.commands import (
     Ack,
-    AckRuns,
+    AckRanges,
     Configure,
     Drop,
     DropDead,
@@ -43,21 +42,23 @@ from dss.core.queueing.commands import (
     Release,
     Send,
     SendBodies,
-    SendPlanned,
+    SendWithOptions,
     Withdraw,
     queue_codec,
 )
-from dss.core.queueing.endings import Endings
+from dss.core.queueing.invariants import check_queue, sequences_of
 from dss.core.queueing.partition import DONE, problem
 from dss.core.queueing.receives import Receives
-from dss.core.queueing.records import LEASED, QUEUES_LEVEL, Letter, Queue, Record
+from dss.core.queueing.records import LEASED, QUEUES_LEVEL, DeadLetter, Queue, Record
 from dss.core.queueing.sends import Sends
+from dss.core.queueing.settlements import Settlements
 from dss.core.queueing.sizes import DEDUP_ID_BYTES, MESSAGE_BYTES
 from dss.core.queueing.snapshots import QueueState, decode_state, restore_queue, state_pieces
 
 _REPLACED: Final = (
-    "level", "_sequence", "_token", "_queues", "_messages", "_bytes", "_ids", "_due", "_due_tie",
-    "_due_records", "_asked_ms", "_became_ready", "_metadata_memory", "_ids_due_ms",
+    "level", "_sequence", "_token", "_queues", "_messages", "_bytes", "_dedup_id_count", "_timers",
+    "_timer_serial", "_timer_records", "_expire_proposed_ms", "_became_ready", "_metadata_memory",
+    "_dedup_sweep_ms",
 )  # fmt: skip
 """The attributes that are replaced when a snapshot is restored."""
 
@@ -66,13 +67,13 @@ def _memory(payload: int, messages: int, ids: int) -> int:
     return payload + messages * MESSAGE_BYTES + ids * DEDUP_ID_BYTES
 
 
-class QueueMachine(Sends, Receives, Endings):
+class QueueMachine(Sends, Receives, Settlements):
     """The state machine of one queue partition. Implements `core.machine.Machine`."""
 
     def __init__(self, partition: int, prioritized: dict[str, None] | None = None) -> None:
         super().__init__(partition, {} if prioritized is None else prioritized)
         self.codec: CommandCodec = queue_codec()
-        self._asked_ms: int | None = None
+        self._expire_proposed_ms: int | None = None
         """When `due` last returned an `Expire`, or None if an entry has been applied since."""
         self._shrunk_at_ms = 0
         self._handlers: dict[type, Callable[[Any], Result]] = {
@@ -80,12 +81,12 @@ class QueueMachine(Sends, Receives, Endings):
             Drop: self._drop,
             Send: self._send,
             SendBodies: self._send_bodies,
-            SendPlanned: self._send_planned,
+            SendWithOptions: self._send_with_options,
             Withdraw: self._withdraw,
             Purge: self._purge,
             Receive: self._receive,
             Ack: self._ack,
-            AckRuns: self._ack_runs,
+            AckRanges: self._ack_ranges,
             Nack: self._nack,
             Fail: self._nack,
             Reject: self._reject,
@@ -100,10 +101,10 @@ class QueueMachine(Sends, Receives, Endings):
 
     def apply(self, index: int, log_ms: int, commands: Sequence[Any]) -> list[Result]:
         self._log_ms = log_ms
-        self._asked_ms = None
-        if self._due and self._due[0][0] <= log_ms:
-            self._ripen()
-        if self._ids_due_ms <= log_ms:
+        self._expire_proposed_ms = None
+        if self._timers and self._timers[0][0] <= log_ms:
+            self._fire_timers()
+        if self._dedup_sweep_ms <= log_ms:
             self._expire_ids()
         handlers = self._handlers
         return [handlers[type(command)](command) for command in commands]
@@ -124,22 +125,22 @@ class QueueMachine(Sends, Receives, Endings):
         self.level = level
 
     def next_due_ms(self) -> int | None:
-        if self._asked_ms is not None:
-            return self._asked_ms + EXPIRY_RETRY_MS
-        due = self._due
+        if self._expire_proposed_ms is not None:
+            return self._expire_proposed_ms + EXPIRY_RETRY_MS
+        due = self._timers
         while due:
             due_ms, _, queue, records = due[0]
             if queue.alive and any(record.due_ms == due_ms for record in records):
-                return min(due_ms, self._ids_due_ms)
-            self._due_records -= len(records)
+                return min(due_ms, self._dedup_sweep_ms)
+            self._timer_records -= len(records)
             heappop(due)
-        return self._ids_due_ms if self._ids else None
+        return self._dedup_sweep_ms if self._dedup_id_count else None
 
     def due(self, log_ms: int) -> list[Any]:
         at_ms = self.next_due_ms()
         if at_ms is None or at_ms > log_ms:
             return []
-        self._asked_ms = log_ms
+        self._expire_proposed_ms = log_ms
         return [Expire()]
 
     def snapshot(self) -> bytes:
@@ -147,7 +148,7 @@ class QueueMachine(Sends, Receives, Endings):
 
     def snapshot_rows(self) -> int:
         """Estimate the work of a snapshot in rows. A KiB of payload costs about one row."""
-        return self._messages + self._ids + (self._bytes + self._metadata_memory) // KIB
+        return self._messages + self._dedup_id_count + (self._bytes + self._metadata_memory) // KIB
 
     def snapshot_pieces(self) -> Iterator[bytes]:
         """Encode a snapshot incrementally. See core.machine.PiecewiseMachine."""
@@ -160,12 +161,12 @@ class QueueMachine(Sends, Receives, Endings):
     def prepare(self, data: SnapshotData) -> Callable[[], None]:
         """Decode a snapshot into a separate machine, and return a function that swaps it in."""
         fresh = QueueMachine(self.partition, self._prioritized)
-        fresh._fill(data)
+        fresh._load(data)
         # Break the reference cycle, so that the replaced state is freed without a collection.
         fresh._handlers = {}
         return partial(swap_state, self, fresh, _REPLACED)
 
-    def _fill(self, data: SnapshotData) -> None:
+    def _load(self, data: SnapshotData) -> None:
         """Load a snapshot into this machine, which must be empty."""
         state = decode_state(data)
         self.level = state.level
@@ -189,7 +190,7 @@ class QueueMachine(Sends, Receives, Endings):
         self._log_ms = log_ms
         self._token = self._sequence = floor
         for queue in self._queues.values():
-            leased = [record for record in queue.singly() if record.state == LEASED]
+            leased = [record for record in queue.expanded() if record.state == LEASED]
             self._release(Release(queue.name, tuple((r.sequence, r.deliveries) for r in leased)))
 
     def check_invariants(self) -> None:
@@ -198,18 +199,18 @@ class QueueMachine(Sends, Receives, Endings):
             waiting += check_queue(queue, self._sequence)
             messages += len(queue.records) + len(queue.dead)
             size += queue.bytes
-            ids += len(queue.ids)
-        assert (self._messages, self._bytes) == (messages, size), self._story()
-        assert self._ids == ids, self._story()
+            ids += len(queue.dedup_ids)
+        assert (self._messages, self._bytes) == (messages, size), self._describe()
+        assert self._dedup_id_count == ids, self._describe()
         memory = sum(queue.metadata_memory for queue in self._queues.values())
-        assert self._metadata_memory == memory, self._story()
+        assert self._metadata_memory == memory, self._describe()
         held: dict[int, None] = {}
-        for due_ms, _, queue, records in self._due:
+        for due_ms, _, queue, records in self._timers:
             for record in records:
                 if queue.alive and record.due_ms == due_ms:
                     held.update(dict.fromkeys(sequences_of(record)))
-        assert len(held) == waiting, f"{self._story()}: {len(held)} due, {waiting} wait"
-        assert self._due_records == sum(len(entry[3]) for entry in self._due), self._story()
+        assert len(held) == waiting, f"{self._describe()}: {len(held)} timers, expected {waiting}"
+        assert self._timer_records == sum(len(entry[3]) for entry in self._timers), self._describe()
 
     # --- reads: may be stale, except on the leader after a ReadIndex round ---
 
@@ -218,15 +219,15 @@ class QueueMachine(Sends, Receives, Endings):
         found = self._queues.get(queue)
         return views.ready(found) if found is not None else 0
 
-    def urgency(self, queue: str) -> int:
+    def top_priority(self, queue: str) -> int:
         """Return the highest priority among the visible messages of `queue`, or 0.
 
         The result can be too high, because the top of the heap may be a tombstone.
         """
         found = self._queues.get(queue)
-        if found is None or not found.urgent or found.settings.paused:
+        if found is None or not found.by_priority or found.settings.paused:
             return 0
-        return -found.urgent[0][0]
+        return -found.by_priority[0][0]
 
     @property
     def messages_held(self) -> int:
@@ -241,7 +242,7 @@ class QueueMachine(Sends, Receives, Endings):
     @property
     def memory_bytes(self) -> int:
         """The estimated memory of all messages, dead letters and dedup ids."""
-        return _memory(self._bytes + self._metadata_memory, self._messages, self._ids)
+        return _memory(self._bytes + self._metadata_memory, self._messages, self._dedup_id_count)
 
     def memory_of(self, queue: str) -> int:
         """Return the part of `memory_bytes` that belongs to `queue`."""
@@ -249,11 +250,11 @@ class QueueMachine(Sends, Receives, Endings):
         if found is None:
             return 0
         messages = len(found.records) + len(found.dead)
-        return _memory(found.bytes + found.metadata_memory, messages, len(found.ids))
+        return _memory(found.bytes + found.metadata_memory, messages, len(found.dedup_ids))
 
     def memory_by_queue(self) -> dict[str, int]:
         """Return `memory_of` for each queue that holds anything."""
-        used = (q for q in self._queues.values() if q.records or q.dead or q.ids)
+        used = (q for q in self._queues.values() if q.records or q.dead or q.dedup_ids)
         return {queue.name: self.memory_of(queue.name) for queue in used}
 
     def size(self, queue: str) -> int:
@@ -268,7 +269,7 @@ class QueueMachine(Sends, Receives, Endings):
     def dedup_ids(self, queue: str) -> int:
         """Return how many dedup ids this partition remembers for `queue`."""
         found = self._queues.get(queue)
-        return len(found.ids) if found else 0
+        return len(found.dedup_ids) if found else 0
 
     def shrink(self) -> None:
         """Free the index memory that drained queues no longer need. The state does not change."""
@@ -285,7 +286,7 @@ class QueueMachine(Sends, Receives, Endings):
     def remembers(self, queue: str, dedup_id: str) -> bool:
         """Return True if a message with this `dedup_id` would be a duplicate."""
         found = self._queues.get(queue)
-        return found is not None and self._known(found, dedup_id) is not None
+        return found is not None and self._find_duplicate(found, dedup_id) is not None
 
     def dead(self, queue: str) -> int:
         """Return the number of dead letters of `queue` in this partition."""
@@ -318,7 +319,7 @@ class QueueMachine(Sends, Receives, Endings):
         found = self._queues.get(queue)
         return views.stats(found) if found is not None else None
 
-    def letters(self, queue: str) -> Iterator[Letter]:
+    def letters(self, queue: str) -> Iterator[DeadLetter]:
         """Iterate over the dead letters of `queue` in this partition, oldest failure first."""
         found = self._queues.get(queue)
         return iter(found.dead.values() if found is not None else ())
@@ -326,7 +327,7 @@ class QueueMachine(Sends, Receives, Endings):
     def messages(self, queue: str, newest: bool = False) -> Iterator[Record]:
         """Iterate over the messages of `queue` in this partition, oldest first unless `newest`."""
         found = self._queues.get(queue)
-        return found.singly(newest) if found is not None else iter(())
+        return found.expanded(newest) if found is not None else iter(())
 
     # --- queues ---
 
@@ -337,18 +338,18 @@ class QueueMachine(Sends, Receives, Endings):
                 return problem(429, "too_many_queues", f"there are {QUEUES_MAX} queues, the limit")
         elif command.incarnation == queue.incarnation:
             if command.version > queue.version:
-                self._change(queue, command)
+                self._update_settings(queue, command)
             return DONE
         elif command.incarnation < queue.incarnation:
             return DONE
         else:
-            self._forget(queue)
+            self._delete_queue(queue)
         self._queues[command.queue] = Queue(
             command.queue, command.incarnation, command.version, command.settings
         )
         return DONE
 
-    def _change(self, queue: Queue, command: Configure) -> None:
+    def _update_settings(self, queue: Queue, command: Configure) -> None:
         old = queue.settings
         # `ordered` cannot change: the per-key indexes depend on it, both here and on replicas
         # restored from a snapshot.
@@ -364,15 +365,15 @@ class QueueMachine(Sends, Receives, Endings):
     def _drop(self, command: Drop) -> Result:
         queue = self._queues.get(command.queue)
         if queue is not None and queue.incarnation <= command.incarnation:
-            self._forget(queue)
+            self._delete_queue(queue)
         return DONE
 
-    def _forget(self, queue: Queue) -> None:
+    def _delete_queue(self, queue: Queue) -> None:
         queue.alive = False
         self._messages -= len(queue.records) + len(queue.dead)
         self._bytes -= queue.bytes
         self._metadata_memory -= queue.metadata_memory
-        self._ids -= len(queue.ids)
+        self._dedup_id_count -= len(queue.dedup_ids)
         del self._queues[queue.name]
         queue.free()
         self._became_ready.pop(queue.name, None)
@@ -383,16 +384,16 @@ class QueueMachine(Sends, Receives, Endings):
         self._messages += len(queue.records) + len(queue.dead)
         self._bytes += queue.bytes
         self._metadata_memory += queue.metadata_memory
-        self._ids += len(queue.ids)
+        self._dedup_id_count += len(queue.dedup_ids)
         self._schedule_ids(queue)
-        if queue.urgent:
+        if queue.by_priority:
             self._prioritized[queue.name] = None
         for record in queue.records.values():
             if record.due_ms:
-                self._wait(queue, [record], record.state, record.due_ms)
+                self._set_timer(queue, [record], record.state, record.due_ms)
 
-    def _story(self) -> str:
+    def _describe(self) -> str:
         return (
             f"partition {self.partition} at sequence {self._sequence}: {self._messages} messages, "
-            f"{self._bytes} bytes, {self._due_records} records in {len(self._due)} due entries"
+            f"{self._bytes} bytes, {self._timer_records} records in {len(self._timers)} timers"
         )

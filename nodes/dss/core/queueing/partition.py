@@ -22,14 +22,14 @@ from dss.core.queueing.records import (
     LEASED,
     NO_MESSAGE,
     READY,
-    Plan,
+    DeliveryOptions,
     Queue,
     Record,
-    Run,
+    RecordBatch,
 )
 
 DONE: Final[Result] = (200, Settled())
-GONE_MAX: Final = 1_024
+TOMBSTONES_MAX: Final = 1_024
 """A queue's indexes are rebuilt only when they hold more tombstones than this."""
 NEVER_MS: Final = 2**63
 
@@ -66,22 +66,22 @@ class Partition:
         self._bytes = 0
         self._metadata_memory = 0
         """The sum of the queues' `metadata_memory`."""
-        self._ids = 0
+        self._dedup_id_count = 0
         """The number of dedup ids in all queues."""
-        self._ids_due_ms = NEVER_MS
+        self._dedup_sweep_ms = NEVER_MS
         """When expired dedup ids are next removed. Replicas may differ in this."""
-        self._due: list[tuple[int, int, Queue, Sequence[Record | Run]]] = []
+        self._timers: list[tuple[int, int, Queue, Sequence[Record | RecordBatch]]] = []
         """A heap of (due_ms, tie-breaker, queue, records). Records that one command schedules for
         the same time share an entry.
 
         Timers are cancelled lazily: a record whose `due_ms` no longer matches the entry is skipped.
         """
-        self._due_tie = 0
-        self._due_records = 0
+        self._timer_serial = 0
+        self._timer_records = 0
         self._became_ready: dict[str, None] = {}
-        self._unanswered: dict[int, None] = {}
+        self._abandoned: dict[int, None] = {}
         """The `Receive.mark` of each receive that this node has abandoned. Not replicated."""
-        self._late: list[tuple[str, list[Delivered]]] = []
+        self._orphaned: list[tuple[str, list[Delivered]]] = []
         """The messages that abandoned receives have leased, as (queue, messages)."""
         self._log_ms = 0
         self.effort = 0
@@ -91,115 +91,119 @@ class Partition:
 
     # --- timers and message states -------------------------------------------------------
 
-    def _wait(self, queue: Queue, records: Sequence[Record | Run], state: int, due_ms: int) -> None:
+    def _set_timer(
+        self, queue: Queue, records: Sequence[Record | RecordBatch], state: int, due_ms: int
+    ) -> None:
         """Put `records` into `state` with a timer at `due_ms`. The caller updates the counts."""
         for record in records:
             record.state = state
             record.due_ms = due_ms
-        self._due_tie += 1
-        heappush(self._due, (due_ms, self._due_tie, queue, records))
-        self._due_records += len(records)
-        if self._due_records > 1_024 and self._due_records > 2 * self._messages:
-            self._compact_due()
+        self._timer_serial += 1
+        heappush(self._timers, (due_ms, self._timer_serial, queue, records))
+        self._timer_records += len(records)
+        if self._timer_records > 1_024 and self._timer_records > 2 * self._messages:
+            self._compact_timers()
 
-    def _compact_due(self) -> None:
+    def _compact_timers(self) -> None:
         """Remove cancelled timers, which would otherwise use memory until they become due."""
-        kept: list[tuple[int, int, Queue, Sequence[Record | Run]]] = []
-        for due_ms, tie, queue, records in self._due:
+        kept: list[tuple[int, int, Queue, Sequence[Record | RecordBatch]]] = []
+        for due_ms, tie, queue, records in self._timers:
             if queue.alive:
                 valid = [record for record in records if record.due_ms == due_ms]
                 if valid:
                     kept.append((due_ms, tie, queue, valid))
         heapify(kept)
-        self._due = kept
-        self._due_records = sum(len(entry[3]) for entry in kept)
+        self._timers = kept
+        self._timer_records = sum(len(entry[3]) for entry in kept)
 
-    def _stay(self, queue: Queue, record: Record, state: int) -> None:
+    def _set_state(self, queue: Queue, record: Record, state: int) -> None:
         """Put `record` into a state without a lease or delay, and set its TTL timer if it has one.
 
         The caller decrements the count of the previous state.
         """
         queue.counts[state] += 1
-        expires_ms = record.plan.expires_ms if record.plan is not None else 0
+        expires_ms = record.options.expires_ms if record.options is not None else 0
         if expires_ms:
-            self._wait(queue, [record], state, expires_ms)
+            self._set_timer(queue, [record], state, expires_ms)
         else:
             record.state, record.due_ms = state, 0
 
-    def _show(self, queue: Queue, record: Record) -> None:
+    def _make_ready(self, queue: Queue, record: Record) -> None:
         """Make `record` visible to consumers. The caller decrements its previous state's count."""
-        self._stay(queue, record, READY)
-        priority = record.plan.priority if record.plan is not None else 0
+        self._set_state(queue, record, READY)
+        priority = record.options.priority if record.options is not None else 0
         if priority:
-            heappush(queue.urgent, (-priority, record.sequence, record))
+            heappush(queue.by_priority, (-priority, record.sequence, record))
             self._prioritized[queue.name] = None
         else:
-            heappush(queue.returned, (record.sequence, record))
+            heappush(queue.requeued, (record.sequence, record))
         self._became_ready[queue.name] = None
 
-    def _hide(self, queue: Queue, record: Record, until_ms: int) -> None:
+    def _delay(self, queue: Queue, record: Record, until_ms: int) -> None:
         """Hide `record` until `until_ms`, or until its TTL expires if that is sooner.
 
         The caller decrements the count of the previous state.
         """
         queue.counts[DELAYED] += 1
-        expires_ms = record.plan.expires_ms if record.plan is not None else 0
-        self._wait(queue, [record], DELAYED, min(until_ms, expires_ms or until_ms))
+        expires_ms = record.options.expires_ms if record.options is not None else 0
+        self._set_timer(queue, [record], DELAYED, min(until_ms, expires_ms or until_ms))
 
     # --- adding and removing messages ----------------------------------------------------
 
-    def _enter(self, queue: Queue, record: Record) -> None:
+    def _enqueue(self, queue: Queue, record: Record) -> None:
         """Add `record` to the queue. In an ordered queue it may be blocked behind its key."""
         queue.records[record.sequence] = record
-        if record.plan is not None and record.plan.moved:
-            queue.note_moved(record)
+        if record.options is not None and record.options.moved:
+            queue.index_moved(record)
         queue.bytes += len(record.message.body)
         self._count_metadata(queue, record, 1)
         key = record.message.key
-        if queue.lines is not None and key is not None:
-            line = queue.lines.setdefault(key, [])
-            first = queue.heads.get(key)
+        if queue.key_queues is not None and key is not None:
+            blocked = queue.key_queues.setdefault(key, [])
+            first = queue.key_heads.get(key)
             if first is not None:
                 if first.state == LEASED or first.sequence < record.sequence:
-                    self._line_behind(queue, line, record)
+                    self._block(queue, blocked, record)
                     return
-                self._step_back(queue, line, first)
-            queue.heads[key] = record
-        self._step_up(queue, record)
+                self._demote_head(queue, blocked, first)
+            queue.key_heads[key] = record
+        self._activate(queue, record)
 
-    def _line_behind(self, queue: Queue, line: list[tuple[int, Record]], record: Record) -> None:
+    def _block(self, queue: Queue, blocked: list[tuple[int, Record]], record: Record) -> None:
         """Block `record` behind the first message of its key."""
-        heappush(line, (record.sequence, record))
-        self._stay(queue, record, BEHIND)
+        heappush(blocked, (record.sequence, record))
+        self._set_state(queue, record, BEHIND)
 
-    def _step_back(self, queue: Queue, line: list[tuple[int, Record]], first: Record) -> None:
+    def _demote_head(self, queue: Queue, blocked: list[tuple[int, Record]], first: Record) -> None:
         """Block `first`, a key's unleased head, because an earlier message was redriven.
 
         The message keeps the remainder of its delay.
         """
-        plan = first.plan
+        options = first.options
         if first.state == DELAYED:
-            plan = msgspec.structs.replace(plan or Plan(), not_before_ms=first.due_ms)
+            options = msgspec.structs.replace(
+                options or DeliveryOptions(), not_before_ms=first.due_ms
+            )
         # Use a copy and leave the old record as a tombstone. The old record may still be in an
         # index, and the message would otherwise be visible twice later.
-        again = msgspec.structs.replace(first, plan=plan)
-        queue.records[first.sequence] = again
+        demoted = msgspec.structs.replace(first, options=options)
+        queue.records[first.sequence] = demoted
         self._count_metadata(queue, first, -1)
-        self._count_metadata(queue, again, 1)
+        self._count_metadata(queue, demoted, 1)
         queue.counts[first.state] -= 1
-        queue.gone += first.state == READY
+        queue.tombstones += first.state == READY
         first.state, first.due_ms, first.message = GONE, 0, NO_MESSAGE
-        self._line_behind(queue, line, again)
+        self._block(queue, blocked, demoted)
 
-    def _step_up(self, queue: Queue, record: Record) -> None:
+    def _activate(self, queue: Queue, record: Record) -> None:
         """Make an unblocked message visible, or delay it if its delay has not ended yet."""
-        not_before_ms = record.plan.not_before_ms if record.plan is not None else 0
+        not_before_ms = record.options.not_before_ms if record.options is not None else 0
         if not_before_ms > self._log_ms:
-            self._hide(queue, record, not_before_ms)
+            self._delay(queue, record, not_before_ms)
         else:
-            self._show(queue, record)
+            self._make_ready(queue, record)
 
-    def _leave(self, queue: Queue, record: Record) -> Message:
+    def _dequeue(self, queue: Queue, record: Record) -> Message:
         """Remove `record` from the queue, unblock the next message of its key, and return its
         message.
 
@@ -208,41 +212,41 @@ class Partition:
         """
         message, state = record.message, record.state
         del queue.records[record.sequence]
-        queue.forget_moved(record)
+        queue.unindex_moved(record)
         queue.counts[state] -= 1
         queue.bytes -= len(message.body)
         self._count_metadata(queue, record, -1)
         record.state, record.due_ms, record.message = GONE, 0, NO_MESSAGE
-        if queue.lines is not None and message.key is not None and state != BEHIND:
-            self._next_of(queue, message.key)
+        if queue.key_queues is not None and message.key is not None and state != BEHIND:
+            self._advance_key(queue, message.key)
         if state in (READY, BEHIND):
-            queue.gone += 1
-            queue.drop_gone()
-            if queue.gone > GONE_MAX and queue.gone > len(queue.records):
-                queue.line_up()
+            queue.tombstones += 1
+            queue.drop_tombstones()
+            if queue.tombstones > TOMBSTONES_MAX and queue.tombstones > len(queue.records):
+                queue.rebuild_indexes()
         return message
 
-    def _next_of(self, queue: Queue, key: str) -> None:
+    def _advance_key(self, queue: Queue, key: str) -> None:
         """Unblock the next message of `key`, or forget the key if it has no more messages."""
-        assert queue.lines is not None
-        line = queue.lines[key]
-        while line:
-            _, record = heappop(line)
+        assert queue.key_queues is not None
+        blocked = queue.key_queues[key]
+        while blocked:
+            _, record = heappop(blocked)
             if record.state == BEHIND:
                 queue.counts[BEHIND] -= 1
-                queue.heads[key] = record
-                self._step_up(queue, record)
+                queue.key_heads[key] = record
+                self._activate(queue, record)
                 return
-            queue.gone -= 1
-        del queue.lines[key], queue.heads[key]
+            queue.tombstones -= 1
+        del queue.key_queues[key], queue.key_heads[key]
 
-    def _finish(self, queue: Queue, record: Record) -> None:
+    def _delete(self, queue: Queue, record: Record) -> None:
         """Delete a message permanently, and subtract it from the partition's totals."""
         self._messages -= 1
-        self._bytes -= len(self._leave(queue, record).body)
+        self._bytes -= len(self._dequeue(queue, record).body)
 
     def _count_metadata(self, queue: Queue, record: Record, sign: int) -> None:
         """Account for the key, headers and options of a message that enters (1) or leaves (-1)."""
         message = record.message
-        if message.key is not None or message.headers is not None or record.plan is not None:
+        if message.key is not None or message.headers is not None or record.options is not None:
             self._metadata_memory += queue.count_metadata(record, sign)

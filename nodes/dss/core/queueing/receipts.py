@@ -50,7 +50,7 @@ def parse_receipt(text: str) -> tuple[int, int, int]:
     return numbers[0], numbers[1], numbers[2]
 
 
-def deliveries_of(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | None:
+def parse_receipts(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | None:
     """Parse many receipts of one partition in a single pass, into (partition, deliveries).
 
     Return None if they span partitions or are not in canonical form. The caller then falls back to
@@ -68,33 +68,33 @@ def deliveries_of(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...
         return None
 
 
-def runs_of(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | None:
+def receipt_ranges(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | None:
     """Compress receipts into (partition, ranges) for `AckRanges`.
 
     Return None unless all are first deliveries in one partition, with mostly consecutive sequence
     numbers.
     """
-    runs: list[tuple[int, int]] = []
+    ranges: list[tuple[int, int]] = []
     partition = at = 0
     while at < len(texts):
         if (
-            len(runs)
+            len(ranges)
             >= min(len(texts), 2 * RECORD_BATCH_MESSAGES_MIN + at) // RECORD_BATCH_MESSAGES_MIN
         ):
             return None
         numbers = _numbers(texts[at], 3)
-        if numbers is None or (runs and numbers[0] != partition):
+        if numbers is None or (ranges and numbers[0] != partition):
             return None
         partition, first, _ = numbers
-        count = _counting_up(texts, at, partition, first)
+        count = _consecutive_count(texts, at, partition, first)
         if not count or first + count > 2**63:
             return None
-        runs.append((first, count))
+        ranges.append((first, count))
         at += count
-    return (partition, tuple(runs)) if runs else None
+    return (partition, tuple(ranges)) if ranges else None
 
 
-def _counting_up(texts: Sequence[str], at: int, partition: int, first: int) -> int:
+def _consecutive_count(texts: Sequence[str], at: int, partition: int, first: int) -> int:
     """Count the receipts from index `at` whose sequence numbers count up from `first`.
 
     Return 0 if the binary search does not find a valid range.
@@ -106,8 +106,8 @@ def _counting_up(texts: Sequence[str], at: int, partition: int, first: int) -> i
     count = len(texts) - at
     if breaks(count - 1):
         count = bisect_left(range(count), True, key=breaks)
-    right = format_sequence(f"{partition}-", first, count, "-1")
-    return count if " ".join(texts[at : at + count]) == right else 0
+    expected = format_sequence(f"{partition}-", first, count, "-1")
+    return count if " ".join(texts[at : at + count]) == expected else 0
 
 
 def _numbers(text: str, count: int) -> list[int] | None:

@@ -9,20 +9,20 @@ from typing import Final
 
 from dss.base.limits import RECORD_BATCH_MESSAGES_MIN
 from dss.core.machine import Result
+from dss.core.queueing.batches import RecordBatches
 from dss.core.queueing.commands import Delivered, Message, Receive
 from dss.core.queueing.dead_letters import DeadLetters
 from dss.core.queueing.partition import unknown_queue
-from dss.core.queueing.records import LEASED, QUEUES_LEVEL, READY, Queue, Record, Run
-from dss.core.queueing.runs import Runs
+from dss.core.queueing.records import LEASED, QUEUES_LEVEL, READY, Queue, Record, RecordBatch
 from dss.core.queueing.sizes import metadata_size
 
-UNANSWERED_MAX: Final = 1_000
+ABANDONED_MAX: Final = 1_000
 """The maximum number of abandoned receives to track. An outage leaves one for each long poll in
 progress, and most of them are never applied.
 """
 
 
-class Receives(DeadLetters, Runs):
+class Receives(DeadLetters, RecordBatches):
     """The handler for receive, and the tracking of receives that their caller has abandoned."""
 
     def _receive(self, command: Receive) -> Result:
@@ -32,20 +32,20 @@ class Receives(DeadLetters, Runs):
         if queue.settings.paused:
             return 200, []
         visibility_ms = command.visibility_ms or queue.settings.visibility_ms
-        if queue.returned or queue.urgent or queue.gone:
+        if queue.requeued or queue.by_priority or queue.tombstones:
             taken = self._take(queue, command.max, command.bytes_max)
         else:
             taken = self._take_fresh(queue, command.max, command.bytes_max)
         if not taken:
             return 200, []
         token, step = (self._token, 1) if self.level >= QUEUES_LEVEL else (0, 0)
-        answer: list[Delivered] = []
+        delivered: list[Delivered] = []
         count = len(taken)
         for record in taken:
-            if isinstance(record, Run):
+            if isinstance(record, RecordBatch):
                 body, more = record.bodies[0], record.bodies[1:]
                 first, base64 = record.sequence, record.base64
-                answer.append(Delivered(first, 1, body, base64, None, None, 1, token + 1, more))
+                delivered.append(Delivered(first, 1, body, base64, None, None, 1, token + 1, more))
                 token += 1 + len(more)
                 count += len(more)
                 continue
@@ -55,7 +55,7 @@ class Receives(DeadLetters, Runs):
             token += step
             if deliveries > 1:
                 queue.counters.redelivered += 1
-            answer.append(
+            delivered.append(
                 Delivered(
                     record.sequence,
                     deliveries,
@@ -68,56 +68,56 @@ class Receives(DeadLetters, Runs):
                 )
             )
         self._token = token
-        self._wait(queue, taken, LEASED, self._log_ms + visibility_ms)
+        self._set_timer(queue, taken, LEASED, self._log_ms + visibility_ms)
         queue.counts[READY] -= count
         queue.counts[LEASED] += count
         queue.counters.received += count
         self.effort += count
-        if command.mark in self._unanswered:
-            del self._unanswered[command.mark]
-            self._late.append((queue.name, answer))
-        return 200, answer
+        if command.mark in self._abandoned:
+            del self._abandoned[command.mark]
+            self._orphaned.append((queue.name, delivered))
+        return 200, delivered
 
-    def give_up(self, mark: int) -> None:
+    def abandon_receive(self, mark: int) -> None:
         """Record that the caller no longer waits for the receive with this `mark`.
 
         The command may still be applied. `take_orphaned` then returns the messages that it leased.
         """
-        self._unanswered[mark] = None
-        if len(self._unanswered) > UNANSWERED_MAX:
-            del self._unanswered[next(iter(self._unanswered))]
+        self._abandoned[mark] = None
+        if len(self._abandoned) > ABANDONED_MAX:
+            del self._abandoned[next(iter(self._abandoned))]
 
-    def take_late(self) -> list[tuple[str, list[Delivered]]]:
+    def take_orphaned(self) -> list[tuple[str, list[Delivered]]]:
         """Return (queue, messages) for each abandoned receive applied since the last call."""
-        late, self._late = self._late, []
-        return late
+        orphaned, self._orphaned = self._orphaned, []
+        return orphaned
 
-    def _take(self, queue: Queue, count: int, room: int) -> list[Record | Run]:
+    def _take(self, queue: Queue, count: int, bytes_left: int) -> list[Record | RecordBatch]:
         """Pop up to `count` messages from all indexes, in delivery order and within `bytes_left`.
 
         Tombstones are discarded, and messages whose TTL has passed are expired.
         """
-        taken: list[Record | Run] = []
-        record: Record | Run
+        taken: list[Record | RecordBatch] = []
+        record: Record | RecordBatch
         while count:
-            fresh, returned, urgent = queue.fresh, queue.returned, queue.urgent
-            if urgent:
-                record = urgent[0][2]
-            elif returned and (not fresh or returned[0][0] < fresh[0].sequence):
-                record = returned[0][1]
+            fresh, requeued, by_priority = queue.fresh, queue.requeued, queue.by_priority
+            if by_priority:
+                record = by_priority[0][2]
+            elif requeued and (not fresh or requeued[0][0] < fresh[0].sequence):
+                record = requeued[0][1]
             elif fresh:
                 record = fresh[0]
             else:
                 break
             if record.state == READY:
-                if isinstance(record, Run):
-                    count, room = self._take_run(queue, record, count, room, taken)
+                if isinstance(record, RecordBatch):
+                    count, bytes_left = self._take_batch(queue, record, count, bytes_left, taken)
                     continue
                 if 0 < record.due_ms <= self._log_ms:
-                    self._lapse(queue, record)
+                    self._expire_message(queue, record)
                     continue
-                room -= self._size(record.message)
-                if room < 0 and taken:
+                bytes_left -= self._size(record.message)
+                if bytes_left < 0 and taken:
                     break
                 # Set this now, or an index rebuild during this loop would list the record as
                 # visible again.
@@ -125,63 +125,70 @@ class Receives(DeadLetters, Runs):
                 taken.append(record)
                 count -= 1
             else:
-                queue.gone -= 1
-            if urgent:
-                heappop(urgent)
-            elif returned and returned[0][1] is record:
-                heappop(returned)
+                queue.tombstones -= 1
+            if by_priority:
+                heappop(by_priority)
+            elif requeued and requeued[0][1] is record:
+                heappop(requeued)
             else:
                 fresh.popleft()
         return taken
 
-    def _take_fresh(self, queue: Queue, count: int, room: int) -> list[Record | Run]:
+    def _take_fresh(self, queue: Queue, count: int, bytes_left: int) -> list[Record | RecordBatch]:
         """Pop messages from `fresh` alone: the fast path when the other indexes are empty."""
         fresh = queue.fresh
-        taken: list[Record | Run] = []
+        taken: list[Record | RecordBatch] = []
         while count and fresh:
             record = fresh[0]
-            if isinstance(record, Run):
-                count, room = self._take_run(queue, record, count, room, taken)
+            if isinstance(record, RecordBatch):
+                count, bytes_left = self._take_batch(queue, record, count, bytes_left, taken)
                 continue
             message = record.message
             bare = message.headers is None and message.key is None
-            room -= len(message.body) if bare else self._size(message)
-            if room < 0 and taken:
+            bytes_left -= len(message.body) if bare else self._size(message)
+            if bytes_left < 0 and taken:
                 break
             taken.append(fresh.popleft())
             count -= 1
         return taken
 
-    def _take_run(
-        self, queue: Queue, run: Run, count: int, room: int, taken: list[Record | Run]
+    def _take_batch(
+        self,
+        queue: Queue,
+        batch: RecordBatch,
+        count: int,
+        bytes_left: int,
+        taken: list[Record | RecordBatch],
     ) -> tuple[int, int]:
         """Move the messages of the front batch that fit into `taken`.
 
         Return the remaining message count and the remaining bytes.
         """
-        fit = min(count, len(run.bodies))
-        if run.size > room:
-            fit = bisect_right(list(accumulate(map(len, run.bodies[:fit]))), room) or int(not taken)
+        fit = min(count, len(batch.bodies))
+        if batch.size > bytes_left:
+            fit = bisect_right(list(accumulate(map(len, batch.bodies[:fit]))), bytes_left) or int(
+                not taken
+            )
             if not fit:
                 return 0, 0
-        if fit < len(run.bodies):
-            part = run.behead(fit)
+        if fit < len(batch.bodies):
+            part = batch.split_front(fit)
         else:
-            part = run
-            if queue.fresh and queue.fresh[0] is run:
+            part = batch
+            if queue.fresh and queue.fresh[0] is batch:
                 queue.fresh.popleft()
             else:
-                heappop(queue.returned)
+                heappop(queue.requeued)
         if fit < RECORD_BATCH_MESSAGES_MIN:
-            for record in self._records_for(queue, part):
+            for record in self._to_records(queue, part):
                 record.state = LEASED
                 taken.append(record)
         else:
-            if part is not run:
-                self._place(queue, part)
+            if part is not batch:
+                self._index_batch(queue, part)
             part.state = LEASED
             taken.append(part)
-        return count - fit, room - part.size
+        return count - fit, bytes_left - part.size
 
     def _size(self, message: Message) -> int:
         """Return the bytes that `message` counts towards a receive's `bytes_max`.

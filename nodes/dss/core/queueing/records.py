@@ -16,7 +16,7 @@ from typing import ClassVar, Final, TypeVar
 import msgspec
 
 from dss.core.queueing.commands import Message, QueueSettings
-from dss.core.queueing.sizes import PLAN_BYTES, metadata_size, reason_memory
+from dss.core.queueing.sizes import OPTIONS_BYTES, metadata_size, reason_memory
 
 QUEUES_LEVEL: Final = 3
 """The feature level that adds attempt counts, fencing tokens, and the time and cause of
@@ -36,7 +36,7 @@ GONE: Final = 4
 """
 BEHIND: Final = 5
 """In an ordered queue, the message is blocked behind an earlier message with the same key."""
-STATES: Final = ("ready", "leased", "delayed", "dead", "gone", "behind")
+STATES: Final = ("ready", "leased", "delayed", "dead", "tombstones", "behind")
 
 NACKED: Final = 1
 EXPIRED: Final = 2
@@ -80,7 +80,7 @@ class Counters(msgspec.Struct, array_like=True, gc=False):
     duplicates: int = 0
 
 
-class Plan(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class DeliveryOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The optional delivery attributes of a stored message. Most messages have none."""
 
     not_before_ms: int = 0
@@ -93,9 +93,9 @@ class Plan(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """True if the message failed in another queue and was moved to this dead-letter queue."""
 
 
-def plan_of(priority: int, moved: bool) -> Plan | None:
+def options_for(priority: int, moved: bool) -> DeliveryOptions | None:
     """Return the options of a message without a delay or TTL, or None if all are defaults."""
-    return Plan(priority=priority, moved=moved) if priority or moved else None
+    return DeliveryOptions(priority=priority, moved=moved) if priority or moved else None
 
 
 class Record(msgspec.Struct, gc=False):
@@ -114,9 +114,9 @@ class Record(msgspec.Struct, gc=False):
     """The number of deliveries so far. It is part of each receipt, so it never decreases."""
     tries: int = 0
     """The number of attempts: deliveries that were not released. `max_deliveries` limits it."""
-    plan: Plan | None = None
+    options: DeliveryOptions | None = None
 
-    def __lt__(self, other: Record | Run) -> bool:
+    def __lt__(self, other: Record | RecordBatch) -> bool:
         """Treat all records as equal, so that a tie in a heap does not raise TypeError.
 
         A tie occurs when a redriven message meets the tombstone with its own sequence number.
@@ -124,7 +124,7 @@ class Record(msgspec.Struct, gc=False):
         return False
 
 
-class Run(msgspec.Struct, gc=False):
+class RecordBatch(msgspec.Struct, gc=False):
     """Body-only messages with consecutive sequence numbers, stored as one record.
 
     They are either all READY and never delivered, or all LEASED for the first time. See batches.py.
@@ -140,9 +140,9 @@ class Run(msgspec.Struct, gc=False):
     state: int = READY
     due_ms: int = 0
 
-    plan: ClassVar[None] = None
+    options: ClassVar[None] = None
 
-    def __lt__(self, other: Record | Run) -> bool:
+    def __lt__(self, other: Record | RecordBatch) -> bool:
         """Treat all records as equal, so that a tie in a heap does not raise TypeError."""
         return False
 
@@ -161,7 +161,7 @@ class Run(msgspec.Struct, gc=False):
         )
         return Record(sequence, message, self.sent_ms, self.state, self.due_ms, tries, tries)
 
-    def behead(self, count: int) -> Run:
+    def split_front(self, count: int) -> RecordBatch:
         """Remove up to `count` messages from the front, and return them as a new batch."""
         if count >= len(self.bodies):
             bodies, size, self.bodies = self.bodies, self.size, []
@@ -169,13 +169,15 @@ class Run(msgspec.Struct, gc=False):
             bodies = self.bodies[:count]
             size = sum(map(len, bodies))
             del self.bodies[:count]
-        head = Run(self.sequence, bodies, size, self.base64, self.sent_ms, self.state, self.due_ms)
+        head = RecordBatch(
+            self.sequence, bodies, size, self.base64, self.sent_ms, self.state, self.due_ms
+        )
         self.sequence += len(bodies)
         self.size -= size
         return head
 
 
-class Letter(msgspec.Struct, frozen=True, gc=False):
+class DeadLetter(msgspec.Struct, frozen=True, gc=False):
     """A message that was rejected or ran out of attempts, with the details of its failure."""
 
     sequence: int
@@ -197,24 +199,24 @@ class Queue:
 
     __slots__ = (
         "alive",
+        "by_priority",
         "bytes",
         "counters",
         "counts",
         "dead",
+        "dedup_ids",
         "fresh",
-        "gone",
-        "heads",
-        "ids",
         "incarnation",
-        "lines",
+        "key_heads",
+        "key_queues",
         "metadata_bytes",
         "metadata_memory",
         "moved",
         "name",
         "records",
-        "returned",
+        "requeued",
         "settings",
-        "urgent",
+        "tombstones",
         "version",
     )
 
@@ -223,33 +225,35 @@ class Queue:
         self.incarnation = incarnation
         self.version = version
         self.settings = settings
-        self.records: dict[int, Record | Run] = {}
+        self.records: dict[int, Record | RecordBatch] = {}
         """The messages by sequence number, in insertion order. A redriven message comes after newer
         ones. A record batch appears once for each of its messages.
         """
         self.counts = [0] * len(STATES)
         """The number of messages in each state."""
-        self.fresh: deque[Record | Run] = deque()
+        self.fresh: deque[Record | RecordBatch] = deque()
         """A FIFO of visible messages without options, in sequence order. It holds those that have
         been visible since they were sent, or since the indexes were last rebuilt.
         """
-        self.returned: list[tuple[int, Record | Run]] = []
+        self.requeued: list[tuple[int, Record | RecordBatch]] = []
         """A heap, by sequence number, of all other visible messages without a priority."""
-        self.urgent: list[tuple[int, int, Record]] = []
+        self.by_priority: list[tuple[int, int, Record]] = []
         """A heap of the visible messages with a priority, as (-priority, sequence, record)."""
-        self.lines: dict[str, list[tuple[int, Record]]] | None = {} if settings.ordered else None
+        self.key_queues: dict[str, list[tuple[int, Record]]] | None = (
+            {} if settings.ordered else None
+        )
         """For each key that has messages, a heap of those blocked behind its first message. None if
         the queue is not ordered.
         """
-        self.heads: dict[str, Record] = {}
+        self.key_heads: dict[str, Record] = {}
         """The first message of each key in `key_queues`."""
-        self.gone = 0
+        self.tombstones = 0
         """The number of GONE records in `fresh`, `requeued`, `by_priority` and `key_queues`."""
-        self.dead: dict[int, Letter] = {}
+        self.dead: dict[int, DeadLetter] = {}
         """The dead letters by sequence number, in the order in which they were dead-lettered."""
         self.moved: dict[str, dict[int, Record]] = {}
         """The messages moved here as dead letters, by original queue and in order of arrival."""
-        self.ids: dict[str, tuple[int, int]] = {}
+        self.dedup_ids: dict[str, tuple[int, int]] = {}
         """dedup_id -> (sequence, log time of the send), oldest first. Some may have expired."""
         self.bytes = 0
         """The total length of all bodies, including those of dead letters."""
@@ -261,22 +265,22 @@ class Queue:
         self.alive = True
         """False once the queue is deleted. Its remaining timers are then ignored."""
 
-    def singly(self, newest: bool = False) -> Iterator[Record]:
+    def expanded(self, newest: bool = False) -> Iterator[Record]:
         """Yield a read-only record per message, in insertion order or, if `newest`, in reverse."""
         for sequence, one in reversed(self.records.items()) if newest else self.records.items():
-            yield one.record(sequence) if isinstance(one, Run) else one
+            yield one.record(sequence) if isinstance(one, RecordBatch) else one
 
-    def distinct(self) -> Iterator[Record | Run]:
+    def distinct(self) -> Iterator[Record | RecordBatch]:
         """Yield each record and each record batch once."""
         return (one for sequence, one in self.records.items() if one.sequence == sequence)
 
-    def count_metadata(self, item: Record | Letter, sign: int) -> int:
+    def count_metadata(self, item: Record | DeadLetter, sign: int) -> int:
         """Add (`sign` 1) or remove (-1) a message's metadata. Return the change in memory."""
-        size, memory = metadata_size(item.message, ordered=self.lines is not None)
-        if isinstance(item, Letter):
+        size, memory = metadata_size(item.message, ordered=self.key_queues is not None)
+        if isinstance(item, DeadLetter):
             memory += reason_memory(item.reason)
-        elif item.plan is not None:
-            memory += PLAN_BYTES
+        elif item.options is not None:
+            memory += OPTIONS_BYTES
         memory *= sign
         self.metadata_bytes += sign * size
         self.metadata_memory += memory
@@ -285,60 +289,74 @@ class Queue:
     def shrink(self) -> None:
         """Copy the dicts that have become sparse: a dict keeps its table when entries leave."""
         self.records, self.dead = _shrunk(self.records), _shrunk(self.dead)
-        if self.lines is not None:
-            self.lines, self.heads = _shrunk(self.lines), _shrunk(self.heads)
+        if self.key_queues is not None:
+            self.key_queues, self.key_heads = _shrunk(self.key_queues), _shrunk(self.key_heads)
 
     def free(self) -> None:
         """Free the messages of a deleted queue, which the partition's timers still refer to."""
         for record in self.distinct():
-            if isinstance(record, Run):
+            if isinstance(record, RecordBatch):
                 record.bodies = []
             else:
                 record.message = NO_MESSAGE
-        for container in (self.records, self.fresh, self.returned, self.urgent, self.heads):
+        for container in (
+            self.records,
+            self.fresh,
+            self.requeued,
+            self.by_priority,
+            self.key_heads,
+        ):
             container.clear()
-        self.lines, self.dead, self.moved, self.ids = None, {}, {}, {}
+        self.key_queues, self.dead, self.moved, self.dedup_ids = None, {}, {}, {}
 
-    def note_moved(self, record: Record) -> None:
+    def index_moved(self, record: Record) -> None:
         """Index a message that was moved to this dead-letter queue under its original queue."""
         self.moved.setdefault(origin_of(record.message), {})[record.sequence] = record
 
-    def forget_moved(self, record: Record) -> None:
+    def unindex_moved(self, record: Record) -> None:
         """Remove a record from the `moved` index, if present. Its message must still be set."""
-        if record.plan is not None and record.plan.moved:
+        if record.options is not None and record.options.moved:
             origin = origin_of(record.message)
             del self.moved[origin][record.sequence]
             if not self.moved[origin]:
                 del self.moved[origin]
 
-    def drop_gone(self) -> None:
+    def drop_tombstones(self) -> None:
         """Pop leading tombstones, so that removing messages in order needs no index rebuild."""
         while self.fresh and self.fresh[0].state == GONE:
             self.fresh.popleft()
-            self.gone -= 1
-        while self.returned and self.returned[0][1].state == GONE:
-            heappop(self.returned)
-            self.gone -= 1
+            self.tombstones -= 1
+        while self.requeued and self.requeued[0][1].state == GONE:
+            heappop(self.requeued)
+            self.tombstones -= 1
 
-    def line_up(self) -> None:
+    def rebuild_indexes(self) -> None:
         """Rebuild the delivery-order and per-key indexes from `records`, without tombstones."""
-        self.gone = 0
+        self.tombstones = 0
         ready = [record for record in self.distinct() if record.state == READY]
         ready.sort(key=_sequence)
-        self.fresh = deque(record for record in ready if record.plan is None)
-        planned = [
-            (one, one.plan) for one in ready if one.plan is not None and isinstance(one, Record)
+        self.fresh = deque(record for record in ready if record.options is None)
+        with_options = [
+            (one, one.options)
+            for one in ready
+            if one.options is not None and isinstance(one, Record)
         ]
-        self.returned = [(one.sequence, one) for one, plan in planned if not plan.priority]
-        self.urgent = [
-            (-plan.priority, one.sequence, one) for one, plan in planned if plan.priority
+        self.requeued = [
+            (one.sequence, one) for one, options in with_options if not options.priority
         ]
-        heapify(self.urgent)
-        if self.lines is not None:
-            self.lines = _lines(self.singly())  # An ordered queue has no record batches.
-            self.heads = {
+        self.by_priority = [
+            (-options.priority, one.sequence, one)
+            for one, options in with_options
+            if options.priority
+        ]
+        heapify(self.by_priority)
+        if self.key_queues is not None:
+            self.key_queues = _build_key_queues(
+                self.expanded()
+            )  # An ordered queue has no record batches.
+            self.key_heads = {
                 record.message.key: record
-                for record in self.singly()
+                for record in self.expanded()
                 if record.message.key is not None and record.state != BEHIND
             }
 
@@ -352,17 +370,17 @@ def _shrunk(table: dict[_Key, _Value]) -> dict[_Key, _Value]:
     return dict(table) if getsizeof(table) > _SPARSE_BYTES * (len(table) + 8) else table
 
 
-def _sequence(record: Record | Run) -> int:
+def _sequence(record: Record | RecordBatch) -> int:
     return record.sequence
 
 
-def _lines(records: Iterable[Record]) -> dict[str, list[tuple[int, Record]]]:
-    lines: dict[str, list[tuple[int, Record]]] = {}
+def _build_key_queues(records: Iterable[Record]) -> dict[str, list[tuple[int, Record]]]:
+    key_queues: dict[str, list[tuple[int, Record]]] = {}
     for record in records:
         if record.message.key is not None:
-            line = lines.setdefault(record.message.key, [])
+            blocked = key_queues.setdefault(record.message.key, [])
             if record.state == BEHIND:
-                line.append((record.sequence, record))
-    for line in lines.values():
-        heapify(line)
-    return lines
+                blocked.append((record.sequence, record))
+    for blocked in key_queues.values():
+        heapify(blocked)
+    return key_queues

@@ -20,39 +20,47 @@ from dss.base.limits import (
 )
 from dss.core.machine import Result
 from dss.core.queueing import views
+from dss.core.queueing.batches import RecordBatches
 from dss.core.queueing.commands import (
-    Counted,
-    Planned,
+    BulkResult,
+    MessageWithOptions,
     Purge,
     Send,
     SendBodies,
-    SendPlanned,
+    SendWithOptions,
     Sent,
-    SentPlanned,
+    SentWithOptions,
     Withdraw,
     Withdrawn,
 )
 from dss.core.queueing.partition import NEVER_MS, problem, unknown_queue
-from dss.core.queueing.records import BACKLOG_LEVEL, LEASED, READY, Plan, Queue, Record, Run
-from dss.core.queueing.runs import Runs
+from dss.core.queueing.records import (
+    BACKLOG_LEVEL,
+    LEASED,
+    READY,
+    DeliveryOptions,
+    Queue,
+    Record,
+    RecordBatch,
+)
 
 
-class Sends(Runs):
+class Sends(RecordBatches):
     """The handlers for send, withdraw and purge, including deduplication and capacity checks."""
 
     def _send(self, command: Send) -> Result:
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation != command.incarnation:
-            return self._elsewhere(command)
+            return self._wrong_incarnation(command)
         messages = command.messages
         size = 0
         for message in messages:
             size += len(message.body)
-        if not self._has_room(queue, len(messages), size):
-            return self._full(queue)
+        if not self._has_capacity(queue, len(messages), size):
+            return self._partition_full(queue)
         first = sequence = self._sequence + 1
         now_ms = self._log_ms
-        if queue.lines is None:
+        if queue.key_queues is None:
             records, fresh = queue.records, queue.fresh
             visible = len(fresh)
             for message in messages:
@@ -61,7 +69,7 @@ class Sends(Runs):
                 self._count_metadata(queue, record, 1)
                 sequence += 1
                 if message.delay_ms:
-                    self._hide(queue, record, now_ms + message.delay_ms)
+                    self._delay(queue, record, now_ms + message.delay_ms)
                 else:
                     fresh.append(record)
             queue.bytes += size
@@ -72,29 +80,35 @@ class Sends(Runs):
         else:
             for message in messages:
                 delay_ms = message.delay_ms
-                plan = Plan(not_before_ms=now_ms + delay_ms) if delay_ms else None
-                self._enter(queue, Record(sequence, message, now_ms, plan=plan))
+                options = DeliveryOptions(not_before_ms=now_ms + delay_ms) if delay_ms else None
+                self._enqueue(queue, Record(sequence, message, now_ms, options=options))
                 sequence += 1
         self._count_sent(queue, len(messages), size)
         return 200, Sent(first)
 
     def _send_bodies(self, command: SendBodies) -> Result:
         queue = self._queues.get(command.queue)
-        if queue is None or queue.incarnation != command.incarnation or queue.lines is not None:
-            return self._send(command.spelled_out())
+        if (
+            queue is None
+            or queue.incarnation != command.incarnation
+            or queue.key_queues is not None
+        ):
+            return self._send(command.expand())
         count, size = len(command.bodies), sum(map(len, command.bodies))
-        if not self._has_room(queue, count, size):
-            return self._full(queue)
-        run = Run(self._sequence + 1, list(command.bodies), size, command.base64, self._log_ms)
-        self._place(queue, run)
-        queue.fresh.append(run)
+        if not self._has_capacity(queue, count, size):
+            return self._partition_full(queue)
+        batch = RecordBatch(
+            self._sequence + 1, list(command.bodies), size, command.base64, self._log_ms
+        )
+        self._index_batch(queue, batch)
+        queue.fresh.append(batch)
         queue.bytes += size
         queue.counts[READY] += count
         self._became_ready[queue.name] = None
         self._count_sent(queue, count, size)
-        return 200, Sent(run.sequence)
+        return 200, Sent(batch.sequence)
 
-    def _has_room(self, queue: Queue, count: int, size: int) -> bool:
+    def _has_capacity(self, queue: Queue, count: int, size: int) -> bool:
         held = len(queue.records) + len(queue.dead)
         fits = self._fits(count, held, self._messages, PARTITION_MESSAGES_MAX)
         return fits and self._fits(size, queue.bytes, self._bytes, PARTITION_BYTES_MAX)
@@ -117,45 +131,45 @@ class Sends(Runs):
         self._bytes += size
         queue.counters.sent += count
 
-    def _send_planned(self, command: SendPlanned) -> Result:
+    def _send_with_options(self, command: SendWithOptions) -> Result:
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation != command.incarnation:
-            return self._elsewhere(command)
+            return self._wrong_incarnation(command)
         sequences: list[int] = []
         duplicates: list[int] = []
-        known: dict[str, int] = {}
+        new_ids: dict[str, int] = {}
         """The dedup ids that this command adds, with their sequence numbers."""
-        new: list[tuple[int, Planned]] = []
+        new: list[tuple[int, MessageWithOptions]] = []
         size = 0
-        for position, planned in enumerate(command.messages):
-            text = planned.dedup_id
+        for position, item in enumerate(command.messages):
+            dedup_id = item.dedup_id
             first = None
-            if text is not None:
-                first = known.get(text) or self._known(queue, text)
+            if dedup_id is not None:
+                first = new_ids.get(dedup_id) or self._find_duplicate(queue, dedup_id)
             if first is None:
                 first = self._sequence + len(new) + 1
-                new.append((first, planned))
-                size += len(planned.message.body)
-                if text is not None:
-                    known[text] = first
+                new.append((first, item))
+                size += len(item.message.body)
+                if dedup_id is not None:
+                    new_ids[dedup_id] = first
             else:
                 duplicates.append(position)
             sequences.append(first)
-        if new and not self._has_room(queue, len(new), size):
-            return self._full(queue)
-        if known and not self._has_room_for_ids(queue, len(known)):
+        if new and not self._has_capacity(queue, len(new), size):
+            return self._partition_full(queue)
+        if new_ids and not self._has_dedup_capacity(queue, len(new_ids)):
             return self._too_many_ids(queue)
-        for sequence, planned in new:
-            self._add(queue, self._record(sequence, planned))
-        self._remember(queue, known)
+        for sequence, item in new:
+            self._append(queue, self._new_record(sequence, item))
+        self._remember_ids(queue, new_ids)
         self._count_sent(queue, len(new), size)
         queue.counters.duplicates += len(duplicates)
-        return 200, SentPlanned(tuple(sequences), tuple(duplicates))
+        return 200, SentWithOptions(tuple(sequences), tuple(duplicates))
 
-    def _add(self, queue: Queue, record: Record) -> None:
+    def _append(self, queue: Queue, record: Record) -> None:
         """Add a newly sent message. One without options takes the cheaper path through `fresh`."""
-        if record.plan is not None or queue.lines is not None:
-            self._enter(queue, record)
+        if record.options is not None or queue.key_queues is not None:
+            self._enqueue(queue, record)
             return
         queue.records[record.sequence] = record
         queue.fresh.append(record)
@@ -164,57 +178,57 @@ class Sends(Runs):
         queue.counts[READY] += 1
         self._became_ready[queue.name] = None
 
-    def _record(self, sequence: int, planned: Planned) -> Record:
+    def _new_record(self, sequence: int, item: MessageWithOptions) -> Record:
         now_ms = self._log_ms
-        plan = None
-        if planned.delay_ms or planned.ttl_ms or planned.priority:
-            plan = Plan(
-                now_ms + planned.delay_ms if planned.delay_ms else 0,
-                now_ms + planned.ttl_ms if planned.ttl_ms else 0,
-                planned.priority,
+        options = None
+        if item.delay_ms or item.ttl_ms or item.priority:
+            options = DeliveryOptions(
+                now_ms + item.delay_ms if item.delay_ms else 0,
+                now_ms + item.ttl_ms if item.ttl_ms else 0,
+                item.priority,
             )
-        return Record(sequence, planned.message, now_ms, plan=plan)
+        return Record(sequence, item.message, now_ms, options=options)
 
-    def _elsewhere(self, command: Send | SendPlanned) -> Result:
+    def _wrong_incarnation(self, command: Send | SendWithOptions) -> Result:
         """Return the error for a send whose queue is missing here or has another incarnation."""
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation < command.incarnation:
             return problem(503, "not_configured", f"queue {command.queue!r} is not set up here yet")
         return problem(404, "unknown_queue", f"queue {command.queue!r} was deleted and remade")
 
-    def _full(self, queue: Queue) -> Result:
+    def _partition_full(self, queue: Queue) -> Result:
         return problem(
             429,
             "queue_full",
             f"partition {self.partition} is full: {self._messages} messages, {self._bytes} bytes "
             f"(at most {PARTITION_MESSAGES_MAX}, {PARTITION_BYTES_MAX}). "
-            + views.what_fills(self._queues.values()),
+            + views.describe_largest(self._queues.values()),
             retry_after_ms=1_000,
             resource="partition",
         )
 
     # --- deduplication -------------------------------------------------------------------
 
-    def _known(self, queue: Queue, text: str) -> int | None:
+    def _find_duplicate(self, queue: Queue, dedup_id: str) -> int | None:
         """Return the sequence number of the message sent with `dedup_id` in the window, if any."""
-        found = queue.ids.get(text)
+        found = queue.dedup_ids.get(dedup_id)
         if found is None or found[1] <= self._log_ms - queue.settings.dedup_window_ms:
             return None
         return found[0]
 
-    def _has_room_for_ids(self, queue: Queue, count: int) -> bool:
+    def _has_dedup_capacity(self, queue: Queue, count: int) -> bool:
         """Check whether the partition may remember `count` more dedup ids for `queue`."""
-        if self._ids + count > DEDUP_IDS_MAX:
+        if self._dedup_id_count + count > DEDUP_IDS_MAX:
             self._expire_ids()
-        return self._fits(count, len(queue.ids), self._ids, DEDUP_IDS_MAX)
+        return self._fits(count, len(queue.dedup_ids), self._dedup_id_count, DEDUP_IDS_MAX)
 
-    def _remember(self, queue: Queue, sent: dict[str, int]) -> None:
-        before = len(queue.ids)
-        for text, sequence in sent.items():
+    def _remember_ids(self, queue: Queue, sent: dict[str, int]) -> None:
+        before = len(queue.dedup_ids)
+        for dedup_id, sequence in sent.items():
             # Remove an expired entry first, to keep the dict in time order.
-            queue.ids.pop(text, None)
-            queue.ids[text] = (sequence, self._log_ms)
-        self._ids += len(queue.ids) - before
+            queue.dedup_ids.pop(dedup_id, None)
+            queue.dedup_ids[dedup_id] = (sequence, self._log_ms)
+        self._dedup_id_count += len(queue.dedup_ids) - before
         if not before:
             self._schedule_ids(queue)
 
@@ -223,30 +237,33 @@ class Sends(Runs):
 
         Removal does not wait for the next send: a node that is full of ids accepts none.
         """
-        oldest = next(iter(queue.ids.values()), None)
+        oldest = next(iter(queue.dedup_ids.values()), None)
         if oldest is not None:
             window_ms = queue.settings.dedup_window_ms
             due_ms = oldest[1] + window_ms + min(window_ms // 4, DEDUP_SWEEP_MS_MAX)
-            self._ids_due_ms = min(self._ids_due_ms, due_ms)
+            self._dedup_sweep_ms = min(self._dedup_sweep_ms, due_ms)
 
     def _expire_ids(self) -> None:
         """Remove the expired dedup ids of all queues."""
-        self._ids_due_ms = NEVER_MS
+        self._dedup_sweep_ms = NEVER_MS
         for queue in self._queues.values():
-            if queue.ids:
+            if queue.dedup_ids:
                 self._forget_ids(queue, queue.settings.dedup_window_ms)
                 self._schedule_ids(queue)
 
     def _forget_ids(self, queue: Queue, window_ms: int) -> None:
         """Remove the queue's dedup ids that are older than `window_ms`."""
         since_ms = self._log_ms - window_ms
-        over = [text for text, _ in takewhile(lambda one: one[1][1] <= since_ms, queue.ids.items())]
-        for text in over:
-            del queue.ids[text]
-        if len(over) > len(queue.ids):
+        expired = [
+            dedup_id
+            for dedup_id, _ in takewhile(lambda one: one[1][1] <= since_ms, queue.dedup_ids.items())
+        ]
+        for dedup_id in expired:
+            del queue.dedup_ids[dedup_id]
+        if len(expired) > len(queue.dedup_ids):
             # Copy the dict. Otherwise finding its first entry would scan all the deleted slots.
-            queue.ids = dict(queue.ids)
-        self._ids -= len(over)
+            queue.dedup_ids = dict(queue.dedup_ids)
+        self._dedup_id_count -= len(expired)
 
     def _too_many_ids(self, queue: Queue) -> Result:
         return problem(
@@ -273,7 +290,7 @@ class Sends(Runs):
             elif record.state == LEASED:
                 leased.append(position)
             else:
-                self._finish(queue, self._single(queue, sequence))
+                self._delete(queue, self._single_record(queue, sequence))
         queue.counters.withdrawn += len(command.sequences) - len(missing) - len(leased)
         return 200, Withdrawn(tuple(missing), tuple(leased))
 
@@ -290,7 +307,7 @@ class Sends(Runs):
         found = list(islice(waiting, SWEEP_ITEMS_MAX + 1))
         more = len(found) > SWEEP_ITEMS_MAX
         for sequence in found[:SWEEP_ITEMS_MAX]:
-            self._finish(queue, self._single(queue, sequence))
+            self._delete(queue, self._single_record(queue, sequence))
         count = len(found) - more
         queue.counters.withdrawn += count
-        return 200, Counted(count, more, through)
+        return 200, BulkResult(count, more, through)

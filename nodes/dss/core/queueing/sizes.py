@@ -10,15 +10,21 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from dss.core.queueing.commands import Message, Planned, Send, SendBodies, SendPlanned
+from dss.core.queueing.commands import (
+    Message,
+    MessageWithOptions,
+    Send,
+    SendBodies,
+    SendWithOptions,
+)
 
 MESSAGE_BYTES: Final = 400
 """The memory of a message's record, its index entries, and its timer while leased or delayed."""
-PLAN_BYTES: Final = 192
+OPTIONS_BYTES: Final = 192
 """The extra memory of a message that has a delay, a TTL or a priority."""
 DEDUP_ID_BYTES: Final = 320
 """The memory of a remembered `dedup_id` of up to 64 ASCII characters."""
-DEATH_HEADERS_BYTES: Final = 512
+DEAD_LETTER_HEADERS_BYTES: Final = 512
 """The memory of the headers that a message gains in a dead-letter queue, excluding the reason."""
 FREE_REASON_BYTES: Final = 64
 """A dead letter has no timer, so MESSAGE_BYTES covers an ASCII reason of this length."""
@@ -72,25 +78,25 @@ def bodies_memory(bodies: list[bytes]) -> int:
     return sum(map(len, bodies)) + len(bodies) * MESSAGE_BYTES
 
 
-def messages_memory(messages: Iterable[Message | Planned]) -> int:
+def messages_memory(messages: Iterable[Message | MessageWithOptions]) -> int:
     """Estimate the memory that messages would occupy."""
     memory = 0
     for item in messages:
         message = item if isinstance(item, Message) else item.message
-        memory += MESSAGE_BYTES + len(message.body) + (0 if item is message else PLAN_BYTES)
+        memory += MESSAGE_BYTES + len(message.body) + (0 if item is message else OPTIONS_BYTES)
         if message.key is not None or message.headers is not None:
             memory += metadata_size(message, ordered=False)[1]
     return memory
 
 
-def send_memory(command: Send | SendBodies | SendPlanned) -> int:
+def send_memory(command: Send | SendBodies | SendWithOptions) -> int:
     """Estimate the memory that a send would add to a partition."""
     if isinstance(command, SendBodies):
         return bodies_memory(command.bodies)
     return messages_memory(command.messages)
 
 
-def payload_bytes(item: Message | Planned) -> int:
+def payload_bytes(item: Message | MessageWithOptions) -> int:
     """Return what a message counts towards its queue's `max_bytes`."""
     message = item if isinstance(item, Message) else item.message
     return len(message.body) + metadata_size(message, ordered=False)[0]

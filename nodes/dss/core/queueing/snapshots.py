@@ -16,12 +16,12 @@ from dss.core.queueing.records import (
     DEAD,
     QUEUES_LEVEL,
     Counters,
-    Letter,
-    Plan,
+    DeadLetter,
+    DeliveryOptions,
     Queue,
     Record,
-    Run,
-    plan_of,
+    RecordBatch,
+    options_for,
 )
 
 FORMAT: Final = 3
@@ -41,7 +41,7 @@ class RecordState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     deliveries: int
     tries: int | None = None
     """The number of attempts. None in formats 1 and 2, where it equals `deliveries`."""
-    plan: Plan | None = None
+    options: DeliveryOptions | None = None
     died_ms: int = 0
     cause: int = 0
     reason: str = ""
@@ -76,7 +76,7 @@ class PartitionState(msgspec.Struct, frozen=True, array_like=True):
     token: int = 0
 
 
-_Kept = TypeVar("_Kept", Record, Letter)
+_Stored = TypeVar("_Stored", Record, DeadLetter)
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(PartitionState).decode
 _decode_row = msgspec.msgpack.Decoder(RecordState).decode
@@ -120,14 +120,14 @@ def _items(rows: Collection[Any]) -> bytes:
 
 
 def _messages(
-    count: int, kept: Iterable[_Kept | Run], row_of: Callable[[_Kept], Any]
+    count: int, items: Iterable[_Stored | RecordBatch], row_of: Callable[[_Stored], Any]
 ) -> Iterator[bytes]:
     yield array_header(count)
     rows: list[Any] = []
     size = 0
-    for each in kept:
-        if isinstance(each, Run):
-            rows += _run_rows(each)
+    for each in items:
+        if isinstance(each, RecordBatch):
+            rows += _batch_rows(each)
             size += each.size
         else:
             rows.append(row_of(each))
@@ -145,8 +145,8 @@ def _queue_pieces(queue: Queue, log_ms: int) -> Iterator[bytes]:
     yield from _messages(len(queue.records), queue.distinct(), _record_row)
     yield from _messages(len(queue.dead), queue.dead.values(), _letter_row)
     since_ms = log_ms - queue.settings.dedup_window_ms
-    newest = takewhile(lambda one: one[1][1] > since_ms, reversed(queue.ids.items()))
-    ids = [(text, *sent) for text, sent in newest][::-1]
+    newest = takewhile(lambda one: one[1][1] > since_ms, reversed(queue.dedup_ids.items()))
+    ids = [(dedup_id, *sent) for dedup_id, sent in newest][::-1]
     yield array_header(len(ids))
     for start in range(0, len(ids), SNAPSHOT_PIECE_ROWS):
         yield _items(ids[start : start + SNAPSHOT_PIECE_ROWS])
@@ -155,27 +155,27 @@ def _queue_pieces(queue: Queue, log_ms: int) -> Iterator[bytes]:
 def _record_row(record: Record) -> tuple[Any, ...]:
     """Return the `RecordState` fields of a message as a tuple."""
     row = _old_record_row(record)
-    return (*row, record.tries) if record.plan is None else (*row, record.tries, record.plan)
+    return (*row, record.tries) if record.options is None else (*row, record.tries, record.options)
 
 
-def _run_rows(run: Run) -> Iterator[tuple[Any, ...]]:
+def _batch_rows(batch: RecordBatch) -> Iterator[tuple[Any, ...]]:
     """Return one row for each message of the batch, identical to what `_record_row` produces."""
-    messages = map(Message, run.bodies, repeat(run.base64))
-    same = (run.sent_ms, run.state, run.due_ms, run.deliveries, run.deliveries)
-    return zip(run.sequences(), messages, *map(repeat, same), strict=False)
+    messages = map(Message, batch.bodies, repeat(batch.base64))
+    same = (batch.sent_ms, batch.state, batch.due_ms, batch.deliveries, batch.deliveries)
+    return zip(batch.sequences(), messages, *map(repeat, same), strict=False)
 
 
-def _letter_row(letter: Letter) -> tuple[Any, ...]:
+def _letter_row(letter: DeadLetter) -> tuple[Any, ...]:
     """Return the `RecordState` fields of a dead letter as a tuple."""
-    plan = plan_of(letter.priority, letter.moved)
+    options = options_for(letter.priority, letter.moved)
     died = (letter.died_ms, letter.cause, letter.reason)
-    return *_old_letter_row(letter), letter.tries, plan, *died
+    return *_old_letter_row(letter), letter.tries, options, *died
 
 
 def _old_queue_pieces(queue: Queue) -> Iterator[bytes]:
     counters = msgspec.structs.astuple(queue.counters)[:_OLD_COUNTERS]
     yield _begin((queue.name, queue.incarnation, queue.version, queue.settings, counters), 2)
-    yield from _messages(len(queue.records), queue.singly(), _old_record_row)
+    yield from _messages(len(queue.records), queue.expanded(), _old_record_row)
     letters = [queue.dead[sequence] for sequence in sorted(queue.dead)]
     yield from _messages(len(letters), letters, _old_letter_row)
 
@@ -191,7 +191,7 @@ def _old_record_row(record: Record) -> tuple[Any, ...]:
     )
 
 
-def _old_letter_row(letter: Letter) -> tuple[Any, ...]:
+def _old_letter_row(letter: DeadLetter) -> tuple[Any, ...]:
     return letter.sequence, letter.message, letter.sent_ms, DEAD, 0, letter.deliveries
 
 
@@ -199,19 +199,19 @@ def restore_queue(saved: QueueState) -> Queue:
     """Rebuild a queue and its indexes from a snapshot. The caller restores the timers."""
     queue = Queue(saved.name, saved.incarnation, saved.version, saved.settings)
     queue.counters = saved.counters
-    queue.ids = {text: (sequence, at_ms) for text, sequence, at_ms in saved.ids}
+    queue.dedup_ids = {dedup_id: (sequence, at_ms) for dedup_id, sequence, at_ms in saved.ids}
     for item in map(_decode_row, saved.dead):
         letter = queue.dead[item.sequence] = _letter(item)
         queue.count_metadata(letter, 1)
         queue.bytes += len(item.message.body)
     for item in map(_decode_row, saved.records):
         record = queue.records[item.sequence] = _record(item)
-        if record.plan is not None and record.plan.moved:
-            queue.note_moved(record)
+        if record.options is not None and record.options.moved:
+            queue.index_moved(record)
         queue.bytes += len(item.message.body)
         queue.count_metadata(record, 1)
         queue.counts[item.state] += 1
-    queue.line_up()
+    queue.rebuild_indexes()
     return queue
 
 
@@ -224,20 +224,20 @@ def _record(item: RecordState) -> Record:
         item.due_ms,
         item.deliveries,
         item.deliveries if item.tries is None else item.tries,
-        item.plan,
+        item.options,
     )
 
 
-def _letter(item: RecordState) -> Letter:
-    return Letter(
+def _letter(item: RecordState) -> DeadLetter:
+    return DeadLetter(
         item.sequence,
         item.message,
         item.sent_ms,
         item.deliveries,
         item.deliveries if item.tries is None else item.tries,
-        item.plan.priority if item.plan is not None else 0,
+        item.options.priority if item.options is not None else 0,
         item.died_ms,
         item.cause,
         item.reason,
-        item.plan is not None and item.plan.moved,
+        item.options is not None and item.options.moved,
     )

@@ -34,25 +34,25 @@ def stats(queue: Queue) -> dict[str, int]:
     return found
 
 
-def what_fills(queues: Iterable[Queue]) -> str:
+def describe_largest(queues: Iterable[Queue]) -> str:
     """Describe the largest queue of a full partition, and how to free capacity."""
     largest = max(
         queues, key=lambda queue: (queue.bytes, len(queue.records) + len(queue.dead), queue.name)
     )
     counts = stats(largest)
     return (
-        f"Queue {largest.name!r} takes most room: {in_words(counts)}. "
-        f"{makes_room(largest.name, counts)}"
+        f"Queue {largest.name!r} takes most room: {describe_counts(counts)}. "
+        f"{suggest_remedy(largest.name, counts)}"
     )
 
 
-def in_words(counts: Mapping[str, int]) -> str:
+def describe_counts(counts: Mapping[str, int]) -> str:
     """Format a queue's message counts by state, such as "3 ready, 1 leased, 0 dead letters"."""
     found = [f"{counts[state]} {state}" for state in HELD if counts[state]]
     return f"{', '.join(found) or 'no messages'}, {counts['dead']} dead letters"
 
 
-def makes_room(name: str, counts: Mapping[str, int]) -> str:
+def suggest_remedy(name: str, counts: Mapping[str, int]) -> str:
     """Return advice on freeing capacity in a full queue, for use in an error message."""
     if counts["dead"] > sum(counts[state] for state in HELD):
         return (

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 
 from dss.core.raft.messages import Configuration, Member
 
-LET_IN: Final = "let in"
+ADD: Final = "add"
 REMOVE: Final = "remove"
-HAND_OVER: Final = "hand over"
+TRANSFER: Final = "transfer leadership from"
 
 
 class Step(NamedTuple):
@@ -25,10 +25,10 @@ class Step(NamedTuple):
 
 
 def next_step(
-    wanted: Sequence[Member],
-    present: Configuration,
+    desired: Sequence[Member],
+    current: Configuration,
     leader: str,
-    is_here: Callable[[Member], bool],
+    is_reachable: Callable[[Member], bool],
 ) -> Step | None:
     """Return the next change towards the `desired` voters, or None if there is nothing to do now.
 
@@ -37,30 +37,30 @@ def next_step(
     all new ones vote, so a move never reduces the number of replicas. An unreachable learner is
     removed if a reachable node is waiting to be added.
     """
-    listed = {member.node_id: member for member in present.voters + present.learners}
-    for member in wanted:
+    listed = {member.node_id: member for member in current.voters + current.learners}
+    for member in desired:
         known = listed.get(member.node_id, member)
         if known != member:
             return _removal(known, leader)
-    missing = [member for member in wanted if member.node_id not in listed]
-    ready = [member for member in missing if is_here(member)]
-    for member in present.learners:
-        if member not in wanted or (ready and not is_here(member)):
+    missing = [member for member in desired if member.node_id not in listed]
+    ready = [member for member in missing if is_reachable(member)]
+    for member in current.learners:
+        if member not in desired or (ready and not is_reachable(member)):
             return _removal(member, leader)
-    if present.learners:
+    if current.learners:
         return None  # Raft promotes the learner once it has caught up.
     if missing:
-        return Step(LET_IN, (ready or missing)[0])
-    for member in present.voters:
-        if member not in wanted:
+        return Step(ADD, (ready or missing)[0])
+    for member in current.voters:
+        if member not in desired:
             return _removal(member, leader)
     return None
 
 
-def is_settled(wanted: Sequence[Member], present: Configuration) -> bool:
+def is_settled(desired: Sequence[Member], current: Configuration) -> bool:
     """Return True if the voters are exactly the `desired` members and there are no learners."""
-    return not present.learners and set(present.voters) == set(wanted)
+    return not current.learners and set(current.voters) == set(desired)
 
 
 def _removal(member: Member, leader: str) -> Step:
-    return Step(HAND_OVER if member.node_id == leader else REMOVE, member)
+    return Step(TRANSFER if member.node_id == leader else REMOVE, member)

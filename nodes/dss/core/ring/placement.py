@@ -42,7 +42,7 @@ def place(partitions: int, nodes: Iterable[str], replication_factor: int) -> Tab
     return tuple(table)
 
 
-def moved(table: Table, nodes: Iterable[str], replication_factor: int) -> Table:
+def rebalance(table: Table, nodes: Iterable[str], replication_factor: int) -> Table:
     """Adapt `table` to a new set of `nodes`, creating as few new replicas as possible.
 
     Raises:
@@ -78,18 +78,18 @@ def _even_out(table: Table, rows: list[list[str]], load: dict[str, int]) -> bool
             if node not in before:
                 new[node].append(row)
     for only_new in (True, False):
-        for giver in sorted(load, key=load.__getitem__, reverse=True):
-            for taker in sorted(load, key=load.__getitem__):
-                if load[giver] - load[taker] < 2:
+        for source in sorted(load, key=load.__getitem__, reverse=True):
+            for target in sorted(load, key=load.__getitem__):
+                if load[source] - load[target] < 2:
                     break
-                if _move_new(new, giver, taker) if only_new else _move_any(rows, giver, taker):
-                    load[giver] -= 1
-                    load[taker] += 1
+                if _move_new(new, source, target) if only_new else _move_any(rows, source, target):
+                    load[source] -= 1
+                    load[target] += 1
                     return True
     return False
 
 
-def _move_new(new: dict[str, list[list[str]]], giver: str, taker: str) -> bool:
+def _move_new(new: dict[str, list[list[str]]], source: str, target: str) -> bool:
     """Shift one newly assigned replica from `source` to `target`. Return False if impossible.
 
     A breadth-first search also finds chains, in which each intermediate node takes one new replica
@@ -98,32 +98,32 @@ def _move_new(new: dict[str, list[list[str]]], giver: str, taker: str) -> bool:
     Args:
         new: for each node, the table rows to which it was newly assigned.
     """
-    came: dict[str, tuple[str, list[str]]] = {}
-    reached = [giver]
+    parents: dict[str, tuple[str, list[str]]] = {}
+    reached = [source]
     for node in reached:
         for row in new[node]:
             for other in new:
-                if other not in row and other not in came and other != giver:
-                    came[other] = (node, row)
+                if other not in row and other not in parents and other != source:
+                    parents[other] = (node, row)
                     reached.append(other)
-    if taker not in came:
+    if target not in parents:
         return False
-    while taker != giver:
-        node, row = came[taker]
-        row[row.index(node)] = taker
-        taker = node
+    while target != source:
+        node, row = parents[target]
+        row[row.index(node)] = target
+        target = node
     return True
 
 
-def _move_any(rows: list[list[str]], giver: str, taker: str) -> bool:
+def _move_any(rows: list[list[str]], source: str, target: str) -> bool:
     """Move any one replica from `source` to `target`. Return False if none can move.
 
     A follower replica is preferred, to avoid a leadership transfer.
     """
-    fitting = [row for row in rows if giver in row and taker not in row]
+    fitting = [row for row in rows if source in row and target not in row]
     if fitting:
-        row = max(fitting, key=lambda row: row.index(giver))
-        row[row.index(giver)] = taker
+        row = max(fitting, key=lambda row: row.index(source))
+        row[row.index(source)] = target
     return bool(fitting)
 
 

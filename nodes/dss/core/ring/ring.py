@@ -61,7 +61,7 @@ class Ring:
             for number in range(VIRTUAL_NODES)
         )
         self._positions = [position for position, _ in self._points]
-        self._owners = self._share_out()
+        self._owners = self._assign_slots()
 
     def owner(self, slot: int) -> str:
         """Return the node that owns `slot` (0 <= slot < SLOTS)."""
@@ -84,7 +84,7 @@ class Ring:
                 if len(seen) == len(self.nodes):
                     return
 
-    def _share_out(self) -> tuple[str, ...]:
+    def _assign_slots(self) -> tuple[str, ...]:
         bound = load_max(SLOTS, len(self.nodes))
         load = dict.fromkeys(self.nodes, 0)
         owners = []

@@ -16,7 +16,7 @@ from dss.base.errors import Conflict, DssError, Invalid, NotFound, RemoteError, 
 from dss.base.ids import META_GROUP
 from dss.core.meta.commands import Member, MoveTable, Partition, ReplaceDisk, Replica, Sync
 from dss.core.meta.machine import MetaMachine
-from dss.core.ring.placement import moved
+from dss.core.ring.placement import rebalance
 from dss.engine.ports import Consensus
 from dss.services.metadata.calls import LED, carriers
 from dss.topology.nodes import NodeConfig
@@ -202,7 +202,7 @@ class QueueNodes:
         """Rebalance the table over `nodes`. This fails if the table has changed in the meantime."""
         version = machine.table_version
         before = tuple(tuple(partition.nodes) for partition in machine.table)
-        after = moved(before, nodes, self._config.replication_factor)
+        after = rebalance(before, nodes, self._config.replication_factor)
         copies = [
             Copy(partition, node)
             for partition, (old, new) in enumerate(zip(before, after, strict=True))
@@ -225,7 +225,7 @@ class QueueNodes:
         No group is bootstrapped after the first change. Every partition must therefore have a
         leader already, and all its members must run a release that follows this rule.
         """
-        if machine.founded:
+        if machine.bootstrapped:
             return
         levels: dict[int, int] = {}
         for node in sorted(carriers(machine.table)):

@@ -18,13 +18,13 @@ from dss.base.ids import META_GROUP
 from dss.core.machine import join_items
 from dss.core.meta.commands import (
     Address,
+    AnnounceAddress,
     ChangeQueue,
     DeleteQueue,
     ExpireQueue,
     ForgetNode,
     Member,
     Partition,
-    PlaceNode,
     PutQueue,
     RegisterNode,
     Replica,
@@ -213,14 +213,14 @@ class MetadataService:
         sink = _ReplySink(reply, peer.incarnation)
         self._consensus.submit(META_GROUP, (1,), item, (command,), sink)
         if body:
-            self._place(PlaceNode(peer.node_id, _decode_address(body)))
+            self._place(AnnounceAddress(peer.node_id, _decode_address(body)))
 
     async def _stay_known(self) -> None:
         """Keep this node's address in the metadata, and remove departed nodes.
 
         Lock nodes do not register, so this announcement is what adds them as members.
         """
-        command = PlaceNode(self._config.node_id, address_of(self._config.me), "lock")
+        command = AnnounceAddress(self._config.node_id, address_of(self._config.me), "lock")
         while True:
             self._place(command)
             await self._forget()
@@ -245,14 +245,14 @@ class MetadataService:
                 if status == 200:
                     log.info("%s carries nothing and was away for long: forgotten", member.node_id)
 
-    def _place(self, command: PlaceNode) -> None:
+    def _place(self, command: AnnounceAddress) -> None:
         """Propose a node's address if the metadata does not have it yet.
 
         This does nothing while the feature level is too low. The node announces its address again
         after the level has risen.
         """
         machine = self._machine()
-        if machine is not None and machine.level >= PlaceNode.since_level:
+        if machine is not None and machine.level >= AnnounceAddress.since_level:
             member = machine.members.get(command.node_id)
             if member is None or member.address != command.address:
                 self._placing = asyncio.ensure_future(self._consensus.call(META_GROUP, command))

@@ -17,11 +17,11 @@ import msgspec
 from dss.base.errors import DssError
 from dss.core.meta.commands import (
     Address,
+    AnnounceAddress,
     ChangeQueue,
     DeleteQueue,
     ExpireQueue,
     Partition,
-    PlaceNode,
     PutQueue,
     QueueEntry,
     State,
@@ -241,7 +241,7 @@ class MetadataView:
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             mine = [m.address for m in self.state.members if m.node_id == self._config.node_id]
-            can_say = self.state.level >= PlaceNode.since_level
+            can_say = self.state.level >= AnnounceAddress.since_level
             if self.is_current and can_say and mine != [address]:
                 return
 

@@ -24,10 +24,10 @@ from dss.base.limits import (
 )
 from dss.core.machine import Result
 from dss.core.queueing import views
-from dss.core.queueing.commands import Send, SendBodies, SendPlanned
+from dss.core.queueing.commands import Send, SendBodies, SendWithOptions
 from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.sizes import (
-    DEATH_HEADERS_BYTES,
+    DEAD_LETTER_HEADERS_BYTES,
     DEDUP_ID_BYTES,
     FREE_REASON_BYTES,
     send_memory,
@@ -63,7 +63,7 @@ class Admission:
 
     def __call__(self, group: int, command: Any) -> Result | None:
         """Return an error if `command` must be refused. Implements engine.ports.Admission."""
-        if not isinstance(command, Send | SendBodies | SendPlanned):
+        if not isinstance(command, Send | SendBodies | SendWithOptions):
             return None
         added = send_memory(command)
         tight = [report for report in self._capacity.reports() if _is_tight(report, added)]
@@ -126,7 +126,7 @@ class Admission:
             machines = self._partitions.machines.values()
             entry, reserved = self._view.queues.get(queue), 0
             if entry is not None and entry.settings.dead_letter_queue is not None:
-                reserved = DEATH_HEADERS_BYTES * sum(each.length(queue) for each in machines)
+                reserved = DEAD_LETTER_HEADERS_BYTES * sum(each.length(queue) for each in machines)
             self._measured[queue] = sum(each.memory_of(queue) for each in machines), reserved
         return self._measured[queue]
 
@@ -163,7 +163,7 @@ class Admission:
             contents = f"{ids} dedup_ids. Wait until they expire, shorten its dedup_window_ms"
         else:
             counts = self._partitions.counts(largest)
-            contents = f"{views.in_words(counts)}. {views.makes_room(largest, counts)}"
+            contents = f"{views.describe_counts(counts)}. {views.suggest_remedy(largest, counts)}"
         return f"The largest queue is {largest!r}, with {contents}, or {raise_limit}"
 
 
@@ -183,11 +183,13 @@ def _is_tight(report: Report, added: int) -> bool:
     return report.free - added < 2 * report.disk.used
 
 
-def _is_duplicate(machine: QueueMachine | None, command: Send | SendBodies | SendPlanned) -> bool:
+def _is_duplicate(
+    machine: QueueMachine | None, command: Send | SendBodies | SendWithOptions
+) -> bool:
     """Check whether the send contains only known dedup ids, and so needs no capacity."""
     return (
         machine is not None
-        and isinstance(command, SendPlanned)
+        and isinstance(command, SendWithOptions)
         and all(
             planned.dedup_id is not None and machine.remembers(command.queue, planned.dedup_id)
             for planned in command.messages

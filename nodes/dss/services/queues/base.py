@@ -9,7 +9,7 @@ from typing import Any, Final, overload
 import msgspec
 
 from dss.base.errors import Invalid
-from dss.core.queueing.commands import Message, Planned
+from dss.core.queueing.commands import Message, MessageWithOptions
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.admission import Admission
 from dss.services.queues.partitions import Partitions
@@ -18,7 +18,7 @@ from dss.services.queues.upkeep import Upkeep
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Transport
 
-AnyMessage = Message | Planned
+AnyMessage = Message | MessageWithOptions
 
 
 def partition_key(message: AnyMessage) -> str | None:

@@ -17,7 +17,7 @@ import msgspec
 from dss.base.errors import DssError
 from dss.base.limits import RECEIVE_BYTES_MAX
 from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.records import CAUSES, STATES, Letter, Record
+from dss.core.queueing.records import CAUSES, STATES, DeadLetter, Record
 from dss.services.queues.partitions import Partitions
 from dss.transport.ports import Peer, Transport
 
@@ -159,7 +159,7 @@ class Looks:
         return seen[: ask.limit], len(seen) > ask.limit
 
 
-def _letters(machine: QueueMachine, queue: str, after: int, count: int) -> list[Letter]:
+def _letters(machine: QueueMachine, queue: str, after: int, count: int) -> list[DeadLetter]:
     later = (letter for letter in machine.letters(queue) if letter.sequence > after)
     return nsmallest(count, later, key=lambda letter: letter.sequence)
 
@@ -177,7 +177,7 @@ def _fitting(seen: Iterable[Seen], room: int) -> Iterator[Seen]:
         yield one
 
 
-def _seen_letter(partition: int, letter: Letter, log_ms: int) -> Seen:
+def _seen_letter(partition: int, letter: DeadLetter, log_ms: int) -> Seen:
     message = letter.message
     return Seen(
         partition,
@@ -212,6 +212,6 @@ def _seen_message(partition: int, record: Record, log_ms: int) -> Seen:
         message.base64,
         message.headers,
         message.key,
-        record.plan.priority if record.plan is not None else 0,
+        record.options.priority if record.options is not None else 0,
         due_ms=max(0, record.due_ms - log_ms) if waits else None,
     )

@@ -25,7 +25,7 @@ from dss.base.errors import Conflict, DssError, Indeterminate, Unavailable
 from dss.base.ids import partition_group
 from dss.base.levels import BASE_LEVEL
 from dss.core.raft.messages import Member
-from dss.core.ring.moves import HAND_OVER, LET_IN, Step, next_step
+from dss.core.ring.moves import ADD, TRANSFER, Step, next_step
 from dss.engine.ports import Consensus
 from dss.observe.logs import log_unexpected
 from dss.services.metadata.calls import LED
@@ -148,15 +148,15 @@ class Moves:
         for partition in list(self._partitions.led):
             if partition not in self._partitions.led:
                 continue  # Leadership was lost during this pass.
-            present = self._partitions.members(partition)
-            step = next_step(self.wanted(partition), present, self._me, self._is_here)
+            current = self._partitions.members(partition)
+            step = next_step(self.wanted(partition), current, self._me, self._is_here)
             if step is None:
                 continue
-            if step.kind == LET_IN and (takes_in or step.member.node_id in silent):
+            if step.kind == ADD and (takes_in or step.member.node_id in silent):
                 continue
             failure = await self._try(partition, step)
             moved |= failure is None
-            takes_in |= failure is None and step.kind == LET_IN
+            takes_in |= failure is None and step.kind == ADD
             # Wait for this node's timeout only once per pass.
             if isinstance(failure, Indeterminate):
                 silent[step.member.node_id] = None
@@ -183,11 +183,11 @@ class Moves:
 
     async def _carry_out(self, partition: int, step: Step) -> None:
         group, member = partition_group(partition), step.member
-        if step.kind == HAND_OVER:
+        if step.kind == TRANSFER:
             self._consensus.transfer(group, await self._heir(partition))
             return
         level = BASE_LEVEL
-        if step.kind == LET_IN:
+        if step.kind == ADD:
             peer = self._transport.peer(member.node_id)
             if peer is None or peer.incarnation != member.incarnation:
                 raise Unavailable(f"{member.node_id} cannot be reached")
@@ -196,7 +196,7 @@ class Moves:
             body = _encode((partition, self._view.state.table_version))
             await self._transport.call(member.node_id, JOIN, body, CALL_TIMEOUT_MS)
         code = await self._consensus.change_member(
-            group, member, remove=step.kind != LET_IN, feature_level=level
+            group, member, remove=step.kind != ADD, feature_level=level
         )
         if code:
             raise Conflict(code, f"its group refuses ({code})")

@@ -523,7 +523,7 @@ class Partitions:
         if partition in self.led:
             for queue in machine.take_ready():
                 self._on_ready(queue, partition)
-        for queue, messages in machine.take_late():
+        for queue, messages in machine.take_orphaned():
             self._on_late(queue, partition, messages)
 
     # --- reconciliation and leader balancing --------------------------------------------

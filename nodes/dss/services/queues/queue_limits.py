@@ -63,7 +63,7 @@ def _check(
     counts = partitions.counts(name)
     message = f"queue {name!r} holds {held} {unit}, its {setting} is {limit}"
     if new <= limit:  # Otherwise draining the queue would not help.
-        message += f": {views.in_words(counts)}. {views.makes_room(name, counts)}"
+        message += f": {views.describe_counts(counts)}. {views.suggest_remedy(name, counts)}"
     if new > limit or held < limit:
         message += (
             f". A batch of {new} new {unit} does not fit: send smaller batches, or raise "

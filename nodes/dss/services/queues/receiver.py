@@ -206,7 +206,7 @@ class Receiver:
             machine = self._partitions.machines.get(partition)  # The partition may have moved away.
             unknown = not answer.cancelled() and answer.result()[0] == Indeterminate.status
             if unknown and machine is not None:
-                machine.give_up(mark)
+                machine.abandon_receive(mark)
             left = self._claimed[key] - share
             if left:
                 self._claimed[key] = left

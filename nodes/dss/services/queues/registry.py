@@ -16,7 +16,7 @@ from dss.core.meta.commands import (
     ExpireQueue,
     PutQueue,
     QueueEntry,
-    changed,
+    merge_settings,
 )
 from dss.core.queueing.commands import Drop, QueueSettings
 from dss.engine.levels import is_too_new
@@ -74,7 +74,7 @@ class Registry:
         if not await self._view.refresh():
             raise Unavailable("no lock node with a quorum answers", retry_after_ms=1_000)
         found = self._view.queues.get(name)
-        command = PutQueue(name, changed(found.settings if found else None, settings, named))
+        command = PutQueue(name, merge_settings(found.settings if found else None, settings, named))
         return await self._set(command)
 
     async def _set(self, command: PutQueue | ChangeQueue) -> tuple[QueueEntry, bool]:

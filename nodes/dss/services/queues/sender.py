@@ -24,12 +24,12 @@ from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, RECORD_BATCH_MESSAG
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import (
     Message,
-    Planned,
+    MessageWithOptions,
     Send,
     SendBodies,
-    SendPlanned,
+    SendWithOptions,
     Sent,
-    SentPlanned,
+    SentWithOptions,
 )
 from dss.core.queueing.sizes import bodies_memory, messages_memory
 from dss.services.queues.base import AnyMessage, Bodies, Outcome, SentInRow, partition_key
@@ -49,7 +49,7 @@ SEND_ATTEMPTS: Final = 3
 """The maximum attempts of a send whose partition is not configured yet, has no leader, or is full.
 """
 
-AnySend = Send | SendBodies | SendPlanned
+AnySend = Send | SendBodies | SendWithOptions
 Group = tuple[int, Sequence[int]]
 """A partition, and the positions in the batch of the messages that go to it."""
 
@@ -136,7 +136,7 @@ class Sender:
         plain = tuple([message for message in messages if type(message) is Message])
         if len(plain) == len(messages):
             return Send(entry.name, entry.incarnation, plain)
-        return SendPlanned(entry.name, entry.incarnation, tuple(map(_planned, messages)))
+        return SendWithOptions(entry.name, entry.incarnation, tuple(map(_planned, messages)))
 
     async def _note(
         self,
@@ -190,7 +190,7 @@ class Sender:
         submit = partial(self._partitions.submit, partition, command)
         settings = entry.settings
         if (
-            not isinstance(command, SendPlanned)
+            not isinstance(command, SendWithOptions)
             and partition in self._partitions.led
             and not (settings.ordered or settings.paused)
         ):
@@ -234,19 +234,19 @@ class Sender:
         return machine.messages_held < DRAINED_MESSAGES and machine.bytes_held < DRAINED_BYTES
 
 
-def _planned(message: AnyMessage) -> Planned:
-    if isinstance(message, Planned):
+def _planned(message: AnyMessage) -> MessageWithOptions:
+    if isinstance(message, MessageWithOptions):
         return message
     delay_ms = message.delay_ms
-    return Planned(msgspec.structs.replace(message, delay_ms=0), delay_ms=delay_ms)
+    return MessageWithOptions(msgspec.structs.replace(message, delay_ms=0), delay_ms=delay_ms)
 
 
 def _sent(command: AnySend, count: int, body: Any) -> tuple[Sequence[int], Sequence[int]]:
     """Return the sequence number of each sent message, and the positions of the duplicates."""
-    if not isinstance(command, SendPlanned):
+    if not isinstance(command, SendWithOptions):
         first = as_kind(Sent, body).first
         return range(first, first + count), ()
-    sent = as_kind(SentPlanned, body)
+    sent = as_kind(SentWithOptions, body)
     return sent.sequences, sent.duplicates
 
 
@@ -254,7 +254,7 @@ def _check_order(entry: QueueEntry, messages: Sequence[AnyMessage]) -> None:
     if not entry.settings.ordered:
         return
     for message in messages:
-        if isinstance(message, Planned) and message.priority:
+        if isinstance(message, MessageWithOptions) and message.priority:
             raise Invalid(
                 f"field 'priority': queue {entry.name!r} is ordered, its messages cannot pass each "
                 "other",

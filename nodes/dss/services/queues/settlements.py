@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from dss.base.limits import RECORD_BATCH_MESSAGES_MIN, VISIBILITY_MS_MAX
-from dss.core.queueing.commands import Ack, AckRuns, Extend, Fail, Nack, Reject, Settled
-from dss.core.queueing.receipts import deliveries_of, parse_receipt, runs_of
+from dss.core.queueing.commands import Ack, AckRanges, Extend, Fail, Nack, Reject, Settled
+from dss.core.queueing.receipts import parse_receipt, parse_receipts, receipt_ranges
 from dss.services.queues.base import DONE, Outcome, QueueBase, done
 from dss.services.queues.partitions import Answers, all_of
 from dss.services.queues.receiver import as_kind
@@ -44,10 +44,10 @@ class Settlements(QueueBase):
         """
         submit = self.partitions.submit
         rides = not hurry and not (await self._registry.get(queue)).settings.ordered
-        found = runs_of(receipts) if len(receipts) >= RECORD_BATCH_MESSAGES_MIN else None
+        found = receipt_ranges(receipts) if len(receipts) >= RECORD_BATCH_MESSAGES_MIN else None
         if found is not None and not self.partitions.knows_runs(found[0]):
             found = None
-        kind = Ack if found is None else AckRuns
+        kind = Ack if found is None else AckRanges
         outcomes = await self._settle(
             queue, receipts, lambda p, some: submit(p, kind(queue, some)), rides, found
         )
@@ -113,7 +113,7 @@ class Settlements(QueueBase):
     ) -> list[Outcome]:
         """Call `settle` for each partition's share of `receipts`, and return their outcomes."""
         await self._use(queue)
-        outcomes, shares = self._shares(receipts, found or deliveries_of(receipts))
+        outcomes, shares = self._shares(receipts, found or parse_receipts(receipts))
         if rides and all(partition in self.partitions.led for partition in shares):
             await self.partitions.rides.next()
         answers = await all_of([settle(p, tuple(some)) for p, (some, _) in shares.items()])

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import RemoteError
-from dss.core.queueing.commands import Counted, DropDead, Purge, Redrive, Withdraw, Withdrawn
+from dss.core.queueing.commands import BulkResult, DropDead, Purge, Redrive, Withdraw, Withdrawn
 from dss.core.queueing.receipts import parse_id
 from dss.services.queues.base import Outcome, QueueBase, tell_all
 from dss.services.queues.receiver import as_kind
@@ -106,7 +106,7 @@ class Sweeps(QueueBase):
 
         return sum(await asyncio.gather(*map(one, range(self.partitions.count))))
 
-    async def _counted(self, partition: int, command: msgspec.Struct) -> Counted:
+    async def _counted(self, partition: int, command: msgspec.Struct) -> BulkResult:
         """Submit one bulk command, and raise RemoteError if it fails.
 
         Other partitions' work is not rolled back, but the request is safe to retry.
@@ -114,4 +114,4 @@ class Sweeps(QueueBase):
         status, body = await self.partitions.submit(partition, command)
         if status >= 400:
             raise RemoteError(status, body)
-        return as_kind(Counted, body)
+        return as_kind(BulkResult, body)

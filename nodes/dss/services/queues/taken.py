@@ -23,7 +23,7 @@ def singly(taken: Iterable[Taken]) -> list[Taken]:
     found: list[Taken] = []
     for one in taken:
         if one.delivered.more:
-            found += map(Taken, repeat(one.partition), one.delivered.singly())
+            found += map(Taken, repeat(one.partition), one.delivered.expand())
         else:
             found.append(one)
     return found
@@ -52,7 +52,7 @@ class Pile:
             end = self._begin = min(length, begin + count)
             count -= end - begin
             if end - begin < length:
-                one = Taken(one.partition, one.delivered.part(begin, end))
+                one = Taken(one.partition, one.delivered.subrange(begin, end))
             share.append(one)
             if end == length:
                 self._left.popleft()

@@ -43,7 +43,7 @@ class Turns:
         order = led[self._turn :] + led[: self._turn]
         if queue in self._partitions.prioritized:
             machines = self._partitions.machines
-            order.sort(key=lambda partition: -machines[partition].urgency(queue))
+            order.sort(key=lambda partition: -machines[partition].top_priority(queue))
         return order
 
     def elsewhere(self, queue: str) -> str | None:
@@ -53,7 +53,7 @@ class Turns:
         if not (due or prioritized):
             return None
         machines = self._partitions.machines
-        urgency = {p: one.urgency(queue) for p, one in machines.items() if one.ready(queue)}
+        urgency = {p: one.top_priority(queue) for p, one in machines.items() if one.ready(queue)}
         here = max((urgency.pop(partition, -1) for partition in self._partitions.led), default=-1)
         most = max(urgency.values(), default=-1)
         if (prioritized and most > here) or (due and most == here >= 0):

@@ -13,13 +13,13 @@ from dss.core.machine import join_items
 from dss.core.meta.commands import (
     MEMBERS_MAX,
     Address,
+    AnnounceAddress,
     ChangeQueue,
     DeleteQueue,
     ExpireQueue,
     ForgetNode,
     Member,
     Partition,
-    PlaceNode,
     PutQueue,
     QueueSettings,
     RegisterNode,
@@ -65,13 +65,15 @@ def test_lock_node__becomes_a_member_by_announcing_its_address() -> None:
     machine = MetaMachine()
     machine.set_level(1, 1, FEATURE_LEVEL)
     here, there = Address("here", 1, 2), Address("there", 1, 2)
-    assert apply(machine, PlaceNode("queue-1", here))[0][0] == 404
+    assert apply(machine, AnnounceAddress("queue-1", here))[0][0] == 404
     for version, address in ((1, here), (1, here), (2, there)):
-        assert apply(machine, PlaceNode("lock-4", address, "lock")) == [(200, {"version": version})]
+        assert apply(machine, AnnounceAddress("lock-4", address, "lock")) == [
+            (200, {"version": version})
+        ]
         assert machine.members == {"lock-4": Member("lock-4", "lock", "", address=address)}
     for number in range(MEMBERS_MAX - 1):
         apply(machine, RegisterNode(f"queue-{number}", "queue", "aa"))
-    assert apply(machine, PlaceNode("lock-5", here, "lock"))[0][0] == 429
+    assert apply(machine, AnnounceAddress("lock-5", here, "lock"))[0][0] == 429
 
 
 def test_forget_node__frees_its_member_slot_unless_it_is_assigned_partitions() -> None:

@@ -42,7 +42,7 @@ def placed() -> MetaMachine:
     machine = MetaMachine()
     apply(machine, *(RegisterNode(node, "queue", "old") for node in NODES))
     apply(machine, SetTable(0, (row("queue-1", "queue-2"), row("queue-2", "queue-1"))))
-    assert not machine.founded
+    assert not machine.bootstrapped
     return machine
 
 
@@ -51,7 +51,7 @@ def test_move_table__replaces_the_expected_table_and_ends_bootstrap() -> None:
     wanted = (row("queue-1", "queue-3"), row("queue-2", "queue-3"))
     move = MoveTable(machine.table_version, wanted)
     assert apply(machine, move) == [(200, {"version": 5, "table_version": 5})]
-    assert (machine.table, machine.founded) == (wanted, True)
+    assert (machine.table, machine.bootstrapped) == (wanted, True)
     [(status, body)] = apply(machine, move)
     assert (status, body["code"]) == (409, "table_changed")
     assert (machine.version, machine.table) == (5, wanted)
@@ -72,8 +72,8 @@ def test_invalid_table__refused_and_nothing_changes(
 ) -> None:
     machine = placed()
     before = machine.snapshot()
-    [(answered, body)] = apply(machine, MoveTable(machine.table_version, partitions))
-    assert (answered, body["code"]) == (status, code)
+    [(got_status, body)] = apply(machine, MoveTable(machine.table_version, partitions))
+    assert (got_status, body["code"]) == (status, code)
     assert machine.snapshot() == before
 
 
@@ -85,7 +85,7 @@ def test_replaced_disk__updates_every_row_and_may_register() -> None:
     one, two = Replica("queue-1", "old"), Replica("queue-2", "new")
     assert machine.table == (Partition((one, two)), Partition((two, one)))
     assert machine.table_version == machine.version == 6
-    assert machine.founded
+    assert machine.bootstrapped
     assert machine.members["queue-2"].lost_disks == ()
     assert apply(machine, replace) == [(200, {"version": 6})], "repeated, it changes nothing"
     assert apply(machine, RegisterNode("queue-2", "queue", "new")) == [(200, {"version": 6})]
@@ -106,7 +106,7 @@ def test_spare_node_with_a_new_disk__the_table_is_unchanged() -> None:
     machine = placed()
     before = machine.table_version
     assert apply(machine, ReplaceDisk("queue-3", "old", "new"))[0][0] == 200
-    assert (machine.table_version, machine.founded) == (before, False)
+    assert (machine.table_version, machine.bootstrapped) == (before, False)
     assert machine.members["queue-3"].incarnation == "new"
 
 

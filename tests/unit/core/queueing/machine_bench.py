@@ -9,12 +9,12 @@ from dss.core.queueing.commands import (
     Configure,
     Delivered,
     Message,
-    Planned,
+    MessageWithOptions,
     QueueSettings,
     Receive,
     Send,
-    SendPlanned,
-    SentPlanned,
+    SendWithOptions,
+    SentWithOptions,
 )
 from dss.core.queueing.machine import QueueMachine
 
@@ -52,11 +52,13 @@ class Bench:
     def send(self, *bodies: bytes, **fields: Any) -> Any:
         return self.do(Send("jobs", 1, tuple(Message(body, **fields) for body in bodies)))
 
-    def plan(self, *bodies: bytes, key: str | None = None, **fields: Any) -> SentPlanned:
-        messages = tuple(Planned(Message(body, key=key), **fields) for body in bodies)
-        status, answer = self.do(SendPlanned("jobs", 1, messages))
+    def send_with_options(
+        self, *bodies: bytes, key: str | None = None, **fields: Any
+    ) -> SentWithOptions:
+        messages = tuple(MessageWithOptions(Message(body, key=key), **fields) for body in bodies)
+        status, answer = self.do(SendWithOptions("jobs", 1, messages))
         assert status == 200, answer
-        assert isinstance(answer, SentPlanned)
+        assert isinstance(answer, SentWithOptions)
         return answer
 
     def receive(self, count: int = 1, queue: str = "jobs") -> list[Delivered]:
@@ -73,6 +75,6 @@ class Bench:
         return stats
 
 
-def named(*delivered: Delivered) -> tuple[tuple[int, int], ...]:
+def deliveries_of(*delivered: Delivered) -> tuple[tuple[int, int], ...]:
     """Return the (sequence, delivery count) pairs that identify these deliveries in a command."""
     return tuple((one.sequence, one.deliveries) for one in delivered)

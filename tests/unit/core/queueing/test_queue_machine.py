@@ -284,7 +284,7 @@ def test_settled_leases__do_not_pile_up_in_the_heap() -> None:
     for _ in range(20):
         bench.send(*[b"x"] * 500)
         bench.do(Ack("jobs", tuple(key(one) for one in bench.receive(500))))
-    assert bench.machine._due_records <= 1_024 + 500
+    assert bench.machine._timer_records <= 1_024 + 500
 
 
 def test_large_bodies__receive_stops_at_its_byte_limit_but_gives_one() -> None:

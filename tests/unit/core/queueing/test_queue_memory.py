@@ -47,7 +47,7 @@ def machine_with(**settings):
 
 def send_all(machine, make):
     for first in range(0, COUNT, 500):
-        apply(machine, c.SendPlanned("q", 1, tuple(map(make, range(first, first + 500)))))
+        apply(machine, c.SendWithOptions("q", 1, tuple(map(make, range(first, first + 500)))))
 
 
 def leases(machine):
@@ -56,13 +56,17 @@ def leases(machine):
 
 
 KINDS = {
-    "plain": lambda at: c.Planned(c.Message(BODY)),
-    "key": lambda at: c.Planned(c.Message(BODY, key=f"customer-{at}")),
-    "headers": lambda at: c.Planned(c.Message(BODY, headers={f"a{at}": f"{at}", "b": "x" * 50})),
-    "non-ASCII": lambda at: c.Planned(c.Message(BODY, headers={"a": "😀" + "x" * 500})),
-    "dedup_id": lambda at: c.Planned(c.Message(BODY), dedup_id=f"{at:036}"),
-    "delayed": lambda at: c.Planned(c.Message(BODY), delay_ms=60_000 + at),
-    "priority and TTL": lambda at: c.Planned(c.Message(BODY), ttl_ms=60_000 + at, priority=3),
+    "plain": lambda at: c.MessageWithOptions(c.Message(BODY)),
+    "key": lambda at: c.MessageWithOptions(c.Message(BODY, key=f"customer-{at}")),
+    "headers": lambda at: c.MessageWithOptions(
+        c.Message(BODY, headers={f"a{at}": f"{at}", "b": "x" * 50})
+    ),
+    "non-ASCII": lambda at: c.MessageWithOptions(c.Message(BODY, headers={"a": "😀" + "x" * 500})),
+    "dedup_id": lambda at: c.MessageWithOptions(c.Message(BODY), dedup_id=f"{at:036}"),
+    "delayed": lambda at: c.MessageWithOptions(c.Message(BODY), delay_ms=60_000 + at),
+    "priority and TTL": lambda at: c.MessageWithOptions(
+        c.Message(BODY), ttl_ms=60_000 + at, priority=3
+    ),
 }
 
 
@@ -116,7 +120,7 @@ def test_deleted_queue__frees_its_bodies_although_other_timers_are_pending(alloc
 
 def test_dedup_ids__expire_although_no_further_send_arrives():
     bench = Bench(dedup_window_ms=4_000)
-    bench.plan(b"1", dedup_id="a")
+    bench.send_with_options(b"1", dedup_id="a")
     bench.do(c.Purge("jobs"))
     assert bench.machine.memory_bytes > 0
     bench.now_ms = bench.machine.next_due_ms()
@@ -138,8 +142,8 @@ def test_partition_filled_by_one_queue__accepts_a_few_messages_of_others(
 
     def count_accepted(queue):
         bench.do(c.Configure(queue, 1, 1, c.QueueSettings()))
-        messages = (c.Planned(c.Message(b"1"), dedup_id=str(at)) for at in range(70))
-        return sum(bench.do(c.SendPlanned(queue, 1, (one,)))[0] == 200 for one in messages)
+        messages = (c.MessageWithOptions(c.Message(b"1"), dedup_id=str(at)) for at in range(70))
+        return sum(bench.do(c.SendWithOptions(queue, 1, (one,)))[0] == 200 for one in messages)
 
     assert [count_accepted(queue) for queue in ["jobs", *"abcde"]] == [64, *[fit] * 4, 0]
-    assert bench.plan(b"1", dedup_id="0").duplicates == (0,), "a retry needs no room"
+    assert bench.send_with_options(b"1", dedup_id="0").duplicates == (0,), "a retry needs no room"

@@ -46,7 +46,7 @@ class Model:
     dead: dict[int, bytes] = field(default_factory=dict)
     acked: dict[int, bytes] = field(default_factory=dict)
 
-    def ripen(self, now_ms: int) -> None:
+    def fire_timers(self, now_ms: int) -> None:
         for sequence, held in list(self.messages.items()):
             if held.visible_ms <= now_ms and held.leased:
                 held.leased = False
@@ -164,7 +164,7 @@ class Run:
 
     def step(self) -> None:
         self.now_ms += self.rng.choice([0, 0, 1, 10, 60])
-        self.model.ripen(self.now_ms)
+        self.model.fire_timers(self.now_ms)
         for machine in self.machines:
             for command in machine.due(self.now_ms):
                 assert machine.codec.encode_item(1, command)
@@ -176,7 +176,7 @@ class Run:
             if not self.model.messages:
                 return
             self.now_ms += VISIBILITY_MS
-            self.model.ripen(self.now_ms)
+            self.model.fire_timers(self.now_ms)
             answer = self.do(Receive("q", 100))
             keys = tuple((one.sequence, one.deliveries) for one in answer)
             if keys:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import chain, combinations, product
 
 from dss.core.raft.messages import Configuration, Member
-from dss.core.ring.moves import HAND_OVER, LET_IN, REMOVE, Step, is_settled, next_step
+from dss.core.ring.moves import ADD, REMOVE, TRANSFER, Step, is_settled, next_step
 
 NAMES = "abcd"
 
@@ -33,16 +33,16 @@ def healthy(configuration: Configuration) -> list[str]:
     return [member.node_id for member in configuration.voters if member.incarnation == "new"]
 
 
-def after(step: Step | None, present: Configuration, wanted: tuple[Member, ...]) -> Configuration:
+def after(step: Step | None, current: Configuration, desired: tuple[Member, ...]) -> Configuration:
     """Return the configuration after `step`. If there is no step, the learner is promoted."""
-    voters, learners = present.voters, present.learners
+    voters, learners = current.voters, current.learners
     if step is None:
         assert learners, "it stands still"
         assert learners[0].incarnation == "new", "it waits for a disk that is lost"
         return Configuration(voters + learners)
-    if step.kind == LET_IN:
+    if step.kind == ADD:
         assert not learners, "two learners"
-        assert step.member in wanted
+        assert step.member in desired
         return Configuration(voters, (step.member,))
     assert step.kind == REMOVE
     return Configuration(
@@ -50,67 +50,69 @@ def after(step: Step | None, present: Configuration, wanted: tuple[Member, ...])
     )
 
 
-def everybody(member: Member) -> bool:
+def all_reachable(member: Member) -> bool:
     return True
 
 
-def walk(present: Configuration, wanted: tuple[Member, ...], leader: str) -> int:
+def walk(current: Configuration, desired: tuple[Member, ...], leader: str) -> int:
     """Apply steps until the group is settled, and return their number."""
-    least = min(len(healthy(present)), len(wanted))
+    least = min(len(healthy(current)), len(desired))
     for number in range(20):
-        step = next_step(wanted, present, leader, everybody)
-        assert (step is None) >= is_settled(wanted, present)
-        if is_settled(wanted, present):
+        step = next_step(desired, current, leader, all_reachable)
+        assert (step is None) >= is_settled(desired, current)
+        if is_settled(desired, current):
             return number
-        if step is not None and step.kind == HAND_OVER:
+        if step is not None and step.kind == TRANSFER:
             assert step.member.node_id == leader
-            heirs = [member.node_id for member in wanted if member in present.voters]
-            assert heirs, "nobody is there who could lead from now on"
-            leader = heirs[0]
+            successors = [member.node_id for member in desired if member in current.voters]
+            assert successors, "nobody is there who could lead from now on"
+            leader = successors[0]
             continue
-        assert step is None or step.kind == LET_IN or step.member.node_id != leader
-        present = after(step, present, wanted)
-        assert len(healthy(present)) >= least, "a copy less than before, for a move"
-    raise AssertionError(f"{present} never becomes {wanted}")
+        assert step is None or step.kind == ADD or step.member.node_id != leader
+        current = after(step, current, desired)
+        assert len(healthy(current)) >= least, "a copy less than before, for a move"
+    raise AssertionError(f"{current} never becomes {desired}")
 
 
 def test_from_any_members_to_any_others__converges_and_never_loses_a_replica() -> None:
     rows = chain.from_iterable(combinations(map(disk, NAMES), size) for size in (1, 2, 3))
     longest = walks = 0
-    for wanted, present in product(list(rows), configurations()):
-        for leader in healthy(present):
-            longest = max(longest, walk(present, wanted, leader))
+    for desired, current in product(list(rows), configurations()):
+        for leader in healthy(current):
+            longest = max(longest, walk(current, desired, leader))
             walks += 1
     assert walks > 4_000
     assert longest > 6, "three come, a hand-over, three go"
 
 
 def test_lost_disk__the_old_member_is_removed_before_any_is_added() -> None:
-    wanted = (disk("a"), disk("b"), disk("d"))
-    present = Configuration((disk("a"), lost("b"), disk("c")))
-    assert next_step(wanted, present, "a", everybody) == (REMOVE, lost("b"))
+    desired = (disk("a"), disk("b"), disk("d"))
+    current = Configuration((disk("a"), lost("b"), disk("c")))
+    assert next_step(desired, current, "a", all_reachable) == (REMOVE, lost("b"))
 
 
 def test_learner_that_is_no_longer_desired__is_removed_and_blocks_no_other() -> None:
-    present = Configuration((disk("a"), disk("b")), (disk("c"),))
-    assert next_step((disk("a"), disk("b"), disk("d")), present, "a", everybody) == (
+    current = Configuration((disk("a"), disk("b")), (disk("c"),))
+    assert next_step((disk("a"), disk("b"), disk("d")), current, "a", all_reachable) == (
         REMOVE,
         disk("c"),
     )
-    assert next_step((disk("a"), disk("b"), disk("c")), present, "a", everybody) is None
+    assert next_step((disk("a"), disk("b"), disk("c")), current, "a", all_reachable) is None
 
 
 def test_new_member_is_unreachable__the_next_one_is_added_first() -> None:
-    wanted = (disk("b"), disk("c"), disk("a"))
+    desired = (disk("b"), disk("c"), disk("a"))
 
-    def is_here(member: Member) -> bool:
+    def is_reachable(member: Member) -> bool:
         return member.node_id != "b"
 
-    present = Configuration((disk("a"), disk("d")))
-    assert next_step(wanted, present, "a", is_here) == (LET_IN, disk("c"))
-    present = Configuration((disk("a"), disk("d")), (disk("b"),))  # It crashed while catching up.
-    assert next_step(wanted, present, "a", is_here) == (REMOVE, disk("b"))
-    present = Configuration((disk("a"), disk("c"), disk("d")))
-    assert next_step(wanted, present, "a", is_here) == (LET_IN, disk("b")), "nobody goes for it yet"
-    present = Configuration((disk("a"), disk("c"), disk("d")), (disk("b"),))
-    assert next_step(wanted, present, "a", is_here) is None
+    current = Configuration((disk("a"), disk("d")))
+    assert next_step(desired, current, "a", is_reachable) == (ADD, disk("c"))
+    current = Configuration((disk("a"), disk("d")), (disk("b"),))  # It crashed while catching up.
+    assert next_step(desired, current, "a", is_reachable) == (REMOVE, disk("b"))
+    current = Configuration((disk("a"), disk("c"), disk("d")))
+    assert next_step(desired, current, "a", is_reachable) == (ADD, disk("b")), (
+        "nobody goes for it yet"
+    )
+    current = Configuration((disk("a"), disk("c"), disk("d")), (disk("b"),))
+    assert next_step(desired, current, "a", is_reachable) is None

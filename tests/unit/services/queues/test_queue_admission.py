@@ -10,7 +10,7 @@ from waiting import run
 
 from dss.base.errors import DssError, Overloaded
 from dss.base.limits import DISK_RESERVE_BYTES, MIB
-from dss.core.queueing.commands import Message, Planned, QueueSettings
+from dss.core.queueing.commands import Message, MessageWithOptions, QueueSettings
 from dss.core.queueing.receipts import receipt
 from dss.observe.metrics import Registry
 from dss.services.queues import metrics
@@ -105,7 +105,7 @@ def test_headers_and_dedup_ids__count_although_the_bodies_are_empty():
         before = one.capacity.own().memory.used
         headers = {f"h{at}": "v" * 1_000 for at in range(32)}
         await send(one, "jobs", Message(b"", headers=headers))
-        await one.send("other", [Planned(SMALL, dedup_id=str(at)) for at in range(100)])
+        await one.send("other", [MessageWithOptions(SMALL, dedup_id=str(at)) for at in range(100)])
         await one.purge("other")
         await asyncio.sleep(1)
         assert one.capacity.own().memory.used - before > 32_000 + 100 * 200
@@ -172,12 +172,14 @@ def test_full_node_without_a_replica__messages_without_a_key_go_to_other_partiti
 
 def test_full_node__a_retried_send_is_still_recognized_as_a_duplicate():
     async def scenario(world, services):
-        message = Planned(SMALL, dedup_id="order-1")
+        message = MessageWithOptions(SMALL, dedup_id="order-1")
         first = await send(services[0], "jobs", message)
         services[0].capacity.resources.disk_free = 0
         again = await send(services[0], "jobs", message)
         assert (again.body, again.duplicate) == (first.body, True)
-        assert (await send(services[0], "jobs", Planned(SMALL, dedup_id="order-2"))).status == 429
+        assert (
+            await send(services[0], "jobs", MessageWithOptions(SMALL, dedup_id="order-2"))
+        ).status == 429
 
     run_with_limit(scenario)
 

@@ -17,9 +17,9 @@ from dss.base.errors import Conflict, DssError, NotFound, RemoteError, Unavailab
 from dss.base.ids import META_GROUP, partition_group
 from dss.core.meta.commands import (
     Address,
+    AnnounceAddress,
     MoveTable,
     Partition,
-    PlaceNode,
     RegisterNode,
     Replica,
 )
@@ -226,7 +226,9 @@ def test_lock_nodes_are_silent_during_an_address_update__the_node_stays_ready(
             reply(200, msgspec.msgpack.encode(Answer(503, Unavailable("no quorum").body(), "disk")))
 
         lock.transport.calls[REGISTER] = silent
-        await lock.consensus.call(META_GROUP, PlaceNode("queue-2", Address("elsewhere", 1, 1)))
+        await lock.consensus.call(
+            META_GROUP, AnnounceAddress("queue-2", Address("elsewhere", 1, 1))
+        )
         await until(lambda: len(asked) >= 3)
         assert node.readiness() is None
         lock.transport.calls[REGISTER] = register
@@ -616,7 +618,7 @@ def test_node_of_an_older_release__gets_nothing_before_it_is_upgraded() -> None:
         node = await world.restart("queue-3", new_disk="new")
         node.transport.me = msgspec.structs.replace(node.transport.me, feature_level=2)
         await refused(admin(world).replace("queue-3"), Conflict, "feature_level")
-        assert not world.nodes["lock-1"].consensus.machine(META_GROUP).founded
+        assert not world.nodes["lock-1"].consensus.machine(META_GROUP).bootstrapped
 
     run_with_filled_queue(scenario)
 

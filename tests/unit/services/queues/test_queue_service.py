@@ -13,7 +13,7 @@ from waiting import run, until
 
 from dss.base.errors import DssError, NotFound, Unavailable
 from dss.base.ids import META_GROUP, partition_group
-from dss.core.queueing.commands import Message, Planned, QueueSettings
+from dss.core.queueing.commands import Message, MessageWithOptions, QueueSettings
 from dss.core.queueing.receipts import receipt
 from dss.services.metadata import view
 from dss.services.metadata.calls import REGISTER
@@ -620,7 +620,7 @@ def test_batch_exceeds_max_length__the_error_names_its_size_and_the_remedy() -> 
 def test_retry_to_a_full_queue__is_a_duplicate() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings(max_length=1))
-        message = Planned(Message(b"1"), dedup_id="order-7")
+        message = MessageWithOptions(Message(b"1"), dedup_id="order-7")
         [first] = await services[0].send("jobs", [message])
         [again] = await services[1].send("jobs", [message])
         assert (again.status, again.duplicate, again.body) == (200, True, first.body)
@@ -633,7 +633,7 @@ def test_retry_to_a_full_queue__is_a_duplicate() -> None:
 def test_copy_of_the_registry_is_still_empty__priorities_still_count() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
-        await services[0].send("jobs", [Planned(Message(b"1"), priority=5)])
+        await services[0].send("jobs", [MessageWithOptions(Message(b"1"), priority=5)])
         partitions, view = services[0].partitions, services[0]._view
         queues, view.queues = view.queues, {}
         partitions._view_changed()
@@ -768,7 +768,9 @@ def test_priorities_in_partitions_of_all_nodes__highest_first() -> None:
         await services[0].put("jobs", QueueSettings())
         sent = [(number, service) for number in range(9) for service in services]
         for priority, service in sorted(sent, key=lambda one: one[0] * 5 % 9):
-            await service.send("jobs", [Planned(Message(b"%d" % priority), priority=priority)])
+            await service.send(
+                "jobs", [MessageWithOptions(Message(b"%d" % priority), priority=priority)]
+            )
         taken = []
         for number in range(len(sent)):
             taken += bodies(await services[number % 2].receive("jobs", 1, 0, None))

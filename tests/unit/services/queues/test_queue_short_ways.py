@@ -10,7 +10,7 @@ from waiting import until
 from dss.api.queue_stream import PATH
 from dss.client import NewMessage, connect
 from dss.client.transport.stream import Stream
-from dss.core.queueing.receipts import deliveries_of, parse_receipt
+from dss.core.queueing.receipts import parse_receipt, parse_receipts
 from dss.services.queues import rides
 
 
@@ -24,7 +24,7 @@ def test_parse_receipts__matches_individual_parsing_or_returns_none():
 
     for _ in range(20_000):
         texts = [text() for _ in range(chance.randrange(4))]
-        if (found := deliveries_of(texts)) is not None:
+        if (found := parse_receipts(texts)) is not None:
             assert [(found[0], *one) for one in found[1]] == [parse_receipt(one) for one in texts]
             taken += 1
     assert 2_000 < taken < 18_000

@@ -14,9 +14,9 @@ from itertools import repeat
 from typing import Final
 
 from dss.core.queueing.partition import Partition
-from dss.core.queueing.records import GONE, LEASED, READY, Queue, Record, Run
+from dss.core.queueing.records import GONE, LEASED, READY, Queue, Record, RecordBatch
 
-PIECE: Final = 16
+EXPAND_CHUNK: Final = 16
 """The number of messages expanded at a time when one of them needs its own record.
 
 Expanding whole batches would be slow for a command that names one message in each of many batches.
@@ -25,73 +25,77 @@ each split has to index the front part again.
 """
 
 
-class Runs(Partition):
+class RecordBatches(Partition):
     """The operations that split record batches and expand them into individual records."""
 
-    def _place(self, queue: Queue, run: Run) -> None:
+    def _index_batch(self, queue: Queue, batch: RecordBatch) -> None:
         """Index `batch` under the sequence number of each of its messages."""
-        queue.records.update(zip(run.sequences(), repeat(run)))
+        queue.records.update(zip(batch.sequences(), repeat(batch)))
 
-    def _cut_out(self, queue: Queue, run: Run, first: int, count: int) -> Run:
+    def _extract(self, queue: Queue, batch: RecordBatch, first: int, count: int) -> RecordBatch:
         """Split off up to `count` messages, starting at sequence number `first`, and return them.
 
         The messages before and after the range keep their state.
         """
-        if first > run.sequence:
-            head = run.behead(first - run.sequence)
-            self._place(queue, head)
-            self._stand(queue, [head])
-        part = run.behead(count)
-        if not run.bodies:
-            queue.gone += run.state == READY
-            run.state, run.due_ms = GONE, 0
+        if first > batch.sequence:
+            head = batch.split_front(first - batch.sequence)
+            self._index_batch(queue, head)
+            self._reinsert(queue, [head])
+        part = batch.split_front(count)
+        if not batch.bodies:
+            queue.tombstones += batch.state == READY
+            batch.state, batch.due_ms = GONE, 0
         return part
 
-    def _stand(self, queue: Queue, parts: Sequence[Record | Run]) -> None:
+    def _reinsert(self, queue: Queue, parts: Sequence[Record | RecordBatch]) -> None:
         """Restore the timer (if leased) or the index entries (if visible) of a batch's parts."""
         if parts[0].state == LEASED:
-            self._wait(queue, parts, LEASED, parts[0].due_ms)
+            self._set_timer(queue, parts, LEASED, parts[0].due_ms)
             return
         # Order a batch by its last sequence number, which does not change when the front is split
         # off.
         for part in parts:
-            at = part.sequences()[-1] if isinstance(part, Run) else part.sequence
-            heappush(queue.returned, (at, part))
+            at = part.sequences()[-1] if isinstance(part, RecordBatch) else part.sequence
+            heappush(queue.requeued, (at, part))
 
-    def _end_part(self, queue: Queue, run: Run, first: int, count: int) -> Run:
+    def _remove_range(
+        self, queue: Queue, batch: RecordBatch, first: int, count: int
+    ) -> RecordBatch:
         """Remove up to `count` messages, starting at `first`, from the batch and the queue.
 
         Return them as a batch. The caller updates the counts.
         """
-        part = self._cut_out(queue, run, first, count)
+        part = self._extract(queue, batch, first, count)
         deque(map(queue.records.pop, part.sequences()), maxlen=0)
         return part
 
-    def _records_for(self, queue: Queue, run: Run) -> list[Record]:
+    def _to_records(self, queue: Queue, batch: RecordBatch) -> list[Record]:
         """Replace `batch` in `queue.records` with individual records. The caller schedules them."""
-        records = list(map(run.record, run.sequences()))
+        records = list(map(batch.record, batch.sequences()))
         for record in records:
             queue.records[record.sequence] = record
         return records
 
-    def _unfold(self, queue: Queue, run: Run, first: int, count: int) -> None:
+    def _expand_range(self, queue: Queue, batch: RecordBatch, first: int, count: int) -> None:
         """Turn up to `count` messages of `batch`, starting at `first`, into individual records."""
-        self._stand(queue, self._records_for(queue, self._cut_out(queue, run, first, count)))
+        self._reinsert(queue, self._to_records(queue, self._extract(queue, batch, first, count)))
 
-    def _single(self, queue: Queue, sequence: int) -> Record:
+    def _single_record(self, queue: Queue, sequence: int) -> Record:
         """Return the individual record of an existing message, expanding its batch if needed."""
-        while isinstance(found := queue.records[sequence], Run):
-            self._unfold(queue, found, sequence - (sequence - found.sequence) % PIECE, PIECE)
+        while isinstance(found := queue.records[sequence], RecordBatch):
+            self._expand_range(
+                queue, found, sequence - (sequence - found.sequence) % EXPAND_CHUNK, EXPAND_CHUNK
+            )
         return found
 
-    def _held(
+    def _leased_records(
         self, queue: Queue, deliveries: tuple[tuple[int, int], ...]
     ) -> tuple[list[Record], tuple[int, ...]]:
         """Return the records leased under `deliveries`, and the positions of stale deliveries.
 
         A delivery that is listed twice is stale the second time.
         """
-        held: dict[int, Record] = {}
+        leased: dict[int, Record] = {}
         stale = []
         records = queue.records
         for position, (sequence, number) in enumerate(deliveries):
@@ -100,9 +104,9 @@ class Runs(Partition):
                 record is None
                 or record.state != LEASED
                 or record.deliveries != number
-                or sequence in held
+                or sequence in leased
             ):
                 stale.append(position)
             else:
-                held[sequence] = self._single(queue, sequence)
-        return list(held.values()), tuple(stale)
+                leased[sequence] = self._single_record(queue, sequence)
+        return list(leased.values()), tuple(stale)

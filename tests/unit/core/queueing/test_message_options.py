@@ -3,61 +3,63 @@
 from __future__ import annotations
 
 import pytest
-from machine_bench import Bench, named
+from machine_bench import Bench, deliveries_of
 
 from dss.base.limits import DELAY_MS_MAX
 from dss.core.queueing.commands import (
     Ack,
-    Counted,
+    BulkResult,
     Expire,
     Extend,
     Fail,
     Message,
+    MessageWithOptions,
     Nack,
-    Planned,
     Purge,
     Receive,
-    SendPlanned,
-    SentPlanned,
+    SendWithOptions,
+    SentWithOptions,
     Withdraw,
     Withdrawn,
 )
-from dss.core.queueing.partition import GONE_MAX
+from dss.core.queueing.partition import TOMBSTONES_MAX
 
 
 def test_duplicate_dedup_id__returns_the_original_sequence() -> None:
     bench = Bench(dedup_window_ms=1_000)
-    assert bench.plan(b"1", dedup_id="x").sequences == (1,)
-    bench.do(Ack("jobs", named(*bench.receive())))
-    messages = [Planned(Message(name.encode()), dedup_id=name) for name in ("y", "x", "y")]
-    _, again = bench.do(SendPlanned("jobs", 1, (*messages, Planned(Message(b"z")))))
+    assert bench.send_with_options(b"1", dedup_id="x").sequences == (1,)
+    bench.do(Ack("jobs", deliveries_of(*bench.receive())))
+    messages = [
+        MessageWithOptions(Message(name.encode()), dedup_id=name) for name in ("y", "x", "y")
+    ]
+    _, again = bench.do(SendWithOptions("jobs", 1, (*messages, MessageWithOptions(Message(b"z")))))
     assert (again.sequences, again.duplicates) == ((2, 1, 2, 3), (1, 2))
     assert bench.bodies() == [b"y", b"z"]
     bench.now_ms += 999
-    assert bench.plan(b"1", dedup_id="x") == SentPlanned((1,), (0,))
+    assert bench.send_with_options(b"1", dedup_id="x") == SentWithOptions((1,), (0,))
     bench.now_ms += 1
-    assert bench.plan(b"1", dedup_id="x") == SentPlanned((4,))
+    assert bench.send_with_options(b"1", dedup_id="x") == SentWithOptions((4,))
     assert (bench.stats()["duplicates"], bench.stats()["sent"]) == (3, 4)
 
 
 def test_dedup_window_grows__expired_ids_stay_expired() -> None:
     bench = Bench(dedup_window_ms=1_000)
-    bench.plan(b"1", dedup_id="x")
+    bench.send_with_options(b"1", dedup_id="x")
     bench.now_ms += 1_000
     bench.change(dedup_window_ms=9_000)
-    assert bench.plan(b"1", dedup_id="x").duplicates == ()
+    assert bench.send_with_options(b"1", dedup_id="x").duplicates == ()
 
 
 def test_too_many_ids__refused_until_some_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dss.core.queueing.sends.DEDUP_IDS_MAX", 2)
     bench = Bench(dedup_window_ms=1_000)
-    bench.plan(b"1", dedup_id="x")
+    bench.send_with_options(b"1", dedup_id="x")
     bench.now_ms += 500
-    bench.plan(b"2", dedup_id="y")
-    planned = SendPlanned("jobs", 1, (Planned(Message(b"3"), dedup_id="z"),))
+    bench.send_with_options(b"2", dedup_id="y")
+    planned = SendWithOptions("jobs", 1, (MessageWithOptions(Message(b"3"), dedup_id="z"),))
     status, body = bench.do(planned)
     assert (status, body["code"], bench.stats()["ready"]) == (429, "dedup_full", 2)
-    assert bench.plan(b"2", dedup_id="y").duplicates == (0,), "a repeat needs no room"
+    assert bench.send_with_options(b"2", dedup_id="y").duplicates == (0,), "a repeat needs no room"
     bench.now_ms += 500
     assert bench.do(planned)[0] == 200
 
@@ -68,25 +70,25 @@ def test_full_of_dedup_ids__the_oldest_expire_to_free_capacity(
     monkeypatch.setattr("dss.core.queueing.sends.DEDUP_IDS_MAX", 4)
     bench = Bench(dedup_window_ms=9_000)
     for text in ("a", "b"):
-        bench.plan(b"1", dedup_id=text)
+        bench.send_with_options(b"1", dedup_id=text)
         bench.now_ms += 600
     bench.change(dedup_window_ms=2_000)
-    bench.plan(b"2", b"3", dedup_id="c")
-    bench.plan(b"4", dedup_id="d")
-    remembered = bench.machine._queues["jobs"].ids
-    refused = SendPlanned("jobs", 1, (Planned(Message(b"5"), dedup_id="e"),))
+    bench.send_with_options(b"2", b"3", dedup_id="c")
+    bench.send_with_options(b"4", dedup_id="d")
+    remembered = bench.machine._queues["jobs"].dedup_ids
+    refused = SendWithOptions("jobs", 1, (MessageWithOptions(Message(b"5"), dedup_id="e"),))
     assert bench.do(refused)[0] == 429
-    assert bench.machine._queues["jobs"].ids is remembered, "copied for nothing"
+    assert bench.machine._queues["jobs"].dedup_ids is remembered, "copied for nothing"
     bench.now_ms += 800
-    assert bench.do(refused) == (200, SentPlanned((5,)))
+    assert bench.do(refused) == (200, SentWithOptions((5,)))
     assert list(remembered) == ["b", "c", "d", "e"]
 
 
 def test_ttl_expires__message_is_deleted_unless_leased() -> None:
     bench = Bench(visibility_ms=80)
-    bench.plan(b"tried", b"waits", ttl_ms=100)
-    bench.plan(b"late", ttl_ms=100, delay_ms=99)
-    bench.do(Nack("jobs", named(*bench.receive())))
+    bench.send_with_options(b"tried", b"waits", ttl_ms=100)
+    bench.send_with_options(b"late", ttl_ms=100, delay_ms=99)
+    bench.do(Nack("jobs", deliveries_of(*bench.receive())))
     bench.now_ms += 50
     [held] = bench.receive()
     bench.now_ms += 50
@@ -94,17 +96,17 @@ def test_ttl_expires__message_is_deleted_unless_leased() -> None:
     assert (bench.stats()["lapsed"], bench.stats()["leased"]) == (2, 1)
     bench.now_ms += 30
     assert bench.bodies() == []
-    assert bench.do(Ack("jobs", named(held)))[1].stale == (0,)
+    assert bench.do(Ack("jobs", deliveries_of(held)))[1].stale == (0,)
     stats = bench.stats()
     assert (stats["lapsed"], stats["dead"], bench.machine.length("jobs")) == (3, 0, 0)
 
 
 def test_ttl_expired_in_the_entry_that_receives__not_delivered() -> None:
     bench = Bench()
-    bench.plan(b"1", ttl_ms=100)
+    bench.send_with_options(b"1", ttl_ms=100)
     first = bench.receive()
     bench.now_ms += 200
-    commands = [Nack("jobs", named(*first)), Receive("jobs", 5)]
+    commands = [Nack("jobs", deliveries_of(*first)), Receive("jobs", 5)]
     assert bench.machine.apply(2, bench.now_ms, commands)[1] == (200, [])
     bench.machine.check_invariants()
 
@@ -112,18 +114,18 @@ def test_ttl_expired_in_the_entry_that_receives__not_delivered() -> None:
 def test_priority__highest_first_then_fifo() -> None:
     bench = Bench()
     for number, priority in enumerate((0, 5, 9, 5, 0)):
-        bench.plan(b"%d" % number, priority=priority)
+        bench.send_with_options(b"%d" % number, priority=priority)
     first, second = bench.receive(2)
     assert (first.body, second.body) == (b"2", b"1")
-    bench.do(Nack("jobs", named(first)))
+    bench.do(Nack("jobs", deliveries_of(first)))
     assert bench.bodies() == [b"2", b"3", b"0", b"4"]
 
 
 def test_delays__up_to_a_year() -> None:
     bench = Bench()
-    bench.plan(b"1", delay_ms=DELAY_MS_MAX)
+    bench.send_with_options(b"1", delay_ms=DELAY_MS_MAX)
     bench.send(b"2")
-    bench.do(Fail("jobs", named(*bench.receive(5)), DELAY_MS_MAX - 1))
+    bench.do(Fail("jobs", deliveries_of(*bench.receive(5)), DELAY_MS_MAX - 1))
     bench.now_ms += DELAY_MS_MAX - 1
     assert bench.bodies() == [b"2"]
     bench.now_ms += 1
@@ -133,7 +135,7 @@ def test_delays__up_to_a_year() -> None:
 def test_withdraw__deletes_unless_leased() -> None:
     bench = Bench()
     bench.send(b"1", b"2", b"3")
-    bench.plan(b"4", delay_ms=9)
+    bench.send_with_options(b"4", delay_ms=9)
     bench.receive()
     assert bench.do(Withdraw("jobs", (1, 2, 4, 2, 77))) == (200, Withdrawn((3, 4), (0,)))
     assert bench.bodies() == [b"3"]
@@ -147,10 +149,10 @@ def test_purge__proceeds_in_chunks_and_spares_leased_messages(
     bench = Bench()
     bench.send(b"1", b"2", b"3", b"4")
     first = bench.receive()
-    assert bench.do(Purge("jobs")) == (200, Counted(2, True, 4))
+    assert bench.do(Purge("jobs")) == (200, BulkResult(2, True, 4))
     bench.send(b"5")
-    assert bench.do(Purge("jobs", 4)) == (200, Counted(1, False, 4))
-    bench.do(Nack("jobs", named(*first)))
+    assert bench.do(Purge("jobs", 4)) == (200, BulkResult(1, False, 4))
+    bench.do(Nack("jobs", deliveries_of(*first)))
     assert bench.bodies() == [b"1", b"5"]
 
 
@@ -161,7 +163,7 @@ def test_many_withdrawn__tombstones_stay_bounded() -> None:
     for first in (1, 501, 1_001):
         bench.do(Withdraw("jobs", tuple(range(first, first + 499 + (first < 1_000)))))
     queue = bench.machine._queues["jobs"]
-    assert (len(queue.records), queue.gone <= GONE_MAX) == (1, True)
+    assert (len(queue.records), queue.tombstones <= TOMBSTONES_MAX) == (1, True)
     assert bench.bodies() == [b"x"]
 
 
@@ -171,7 +173,7 @@ def test_paused__nothing_is_delivered_and_other_operations_work() -> None:
     first = bench.receive()
     bench.change(paused=True)
     bench.send(b"3")
-    bench.do(Ack("jobs", named(*first)))
+    bench.do(Ack("jobs", deliveries_of(*first)))
     assert (bench.machine.ready("jobs"), bench.bodies(), bench.stats()["ready"]) == (0, [], 2)
     bench.machine.take_ready()
     bench.change()
@@ -183,7 +185,7 @@ def test_paused__nothing_is_delivered_and_other_operations_work() -> None:
 def test_extend__resets_the_visibility_timeout(extension_ms: int) -> None:
     bench = Bench(visibility_ms=9_000)
     bench.send(b"1")
-    bench.do(Extend("jobs", named(*bench.receive()), extension_ms))
+    bench.do(Extend("jobs", deliveries_of(*bench.receive()), extension_ms))
     assert bench.machine.next_due_ms() == bench.now_ms + extension_ms
 
 
@@ -194,7 +196,11 @@ def test_tokens__rise_from_delivery_to_delivery() -> None:
     for _ in range(3):
         [one] = bench.receive()
         tokens.append(one.token)
-        bench.do(Nack("jobs", named(one)) if len(tokens) == 1 else Ack("jobs", named(one)))
+        bench.do(
+            Nack("jobs", deliveries_of(one))
+            if len(tokens) == 1
+            else Ack("jobs", deliveries_of(one))
+        )
     assert tokens == [1, 2, 3]
     old = Bench(level=2)
     old.send(b"1")
@@ -210,5 +216,5 @@ def test_byte_limit_of_a_receive__counts_headers_and_keys_from_level_3(
     receive = Receive("jobs", 3, None, 2_000)
     status, taken = bench.do(receive)
     assert (status, len(taken)) == (200, given)
-    bench.do(Nack("jobs", named(*taken)))
+    bench.do(Nack("jobs", deliveries_of(*taken)))
     assert len(bench.do(receive)[1]) == given
