@@ -14,7 +14,7 @@ from dss.base.errors import NoQuorum
 from dss.base.levels import FEATURE_LEVEL
 from dss.core.meta.commands import RegisterNode
 from dss.core.meta.machine import MetaMachine
-from dss.services.metadata.calls import REGISTER, WATCH, Answer
+from dss.services.metadata.calls import REGISTER, WATCH, Response
 from dss.services.metadata.service import make_table
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Peer
@@ -49,7 +49,7 @@ class LockNodes:
     def asked(self, name: str, peer: Peer, method: str, body: bytes, reply: Reply) -> None:
         if method == REGISTER:
             status, answer = self._change(RegisterNode(peer.node_id, "queue", peer.incarnation))
-            reply(200, _encode(Answer(status, answer, peer.incarnation)))
+            reply(200, _encode(Response(status, answer, peer.incarnation)))
             self._make_table()
         elif method == WATCH:
             self._watch(name, msgspec.msgpack.decode(body), reply)

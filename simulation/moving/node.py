@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 class _Partitions(Partitions):
     """`Partitions` without reconciliation, because the workload configures its queues directly."""
 
-    def _repair(self, partition: int) -> None:
+    def _reconcile(self, partition: int) -> None:
         """Do nothing, because the simulation has no queue registry."""
 
 
@@ -55,7 +55,7 @@ class QueueNode(SimNode):
         self.partitions = _Partitions(
             self.consensus, self.transport, self.view, config,
             on_ready=lambda queue, partition: None,
-            on_late=lambda queue, partition, messages: None,
+            on_orphaned=lambda queue, partition, messages: None,
         )  # fmt: skip
         moves = Moves(self.consensus, self.transport, self.view, self.partitions, self.node_id)
 

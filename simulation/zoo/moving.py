@@ -20,7 +20,7 @@ from dss.services.queues.partitions import Partitions
 @contextlib.contextmanager
 def founds_a_group_again() -> Iterator[None]:
     """Bootstrap a newly assigned partition although its group already exists."""
-    original = Partitions._found
+    original = Partitions._bootstrap
 
     def broken(self: Partitions) -> None:
         state = self._view.state
@@ -28,7 +28,7 @@ def founds_a_group_again() -> Iterator[None]:
         original(self)
         self._view.state = state
 
-    with mock.patch.object(Partitions, "_found", broken):
+    with mock.patch.object(Partitions, "_bootstrap", broken):
         yield
 
 

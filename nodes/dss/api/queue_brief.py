@@ -12,15 +12,15 @@ import msgspec
 
 from dss.api import queue_shapes
 from dss.core.machine import Result
-from dss.services.queues.base import DONE, Outcome, SentInRow
-from dss.services.queues.taken import Taken
+from dss.services.queues.base import DONE, Outcome, SentRange
+from dss.services.queues.leased import Leased
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def sent(outcomes: Sequence[Outcome], single: bool) -> Result:
     """`{done, partition, first}`: their sequences follow each other."""
-    if single or type(outcomes) is not SentInRow:
+    if single or type(outcomes) is not SentRange:
         return queue_shapes.sent(outcomes, single)
     first = outcomes.sequences.start
     return 200, {"done": len(outcomes), "partition": outcomes.partition, "first": first}
@@ -33,6 +33,6 @@ def settled(outcomes: Sequence[Outcome], single: bool) -> Result:
     return 200, {"done": len(outcomes)}
 
 
-def received(taken: Sequence[Taken]) -> dict[str, bytes]:
+def received(taken: Sequence[Leased]) -> dict[str, bytes]:
     """`{packed}`: msgpack once more, so that a client can decode it straight to its own types."""
     return {"packed": _encode(taken)}

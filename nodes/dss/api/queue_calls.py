@@ -24,8 +24,8 @@ from dss.base.limits import BATCH_ITEMS_MAX, LIST_ITEMS_DEFAULT, LIST_ITEMS_MAX
 from dss.core.machine import Result
 from dss.core.queueing.commands import Name
 from dss.core.queueing.receipts import message_id, parse_id
-from dss.services.queues.looks import Seen
-from dss.services.queues.registry import LASTING
+from dss.services.queues.peek import PeekedItem
+from dss.services.queues.registry import PRESERVED_SETTINGS
 from dss.services.queues.service import QueueService
 
 Id = Annotated[str, msgspec.Meta(max_length=64)]
@@ -118,7 +118,7 @@ async def put(
 ) -> Result:
     """See queue_shapes.change_of for the args."""
     settings, named = change_of(given, inside=inside)
-    lasting = tuple(name for name in LASTING if name in named)
+    lasting = tuple(name for name in PRESERVED_SETTINGS if name in named)
     entry, created = await service.put(queue, settings, lasting)
     return 201 if created else 200, detail(entry)
 
@@ -193,7 +193,7 @@ def _letters(args: DropDeadRequest) -> list[str] | None:
     return args.ids
 
 
-def _shown(seen: Seen, bodies: Bodies) -> dict[str, Any]:
+def _shown(seen: PeekedItem, bodies: Bodies) -> dict[str, Any]:
     """A PeekedMessage or a DeadLetter."""
     shown: dict[str, Any] = {
         "id": message_id(seen.partition, seen.sequence),

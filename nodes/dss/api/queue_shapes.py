@@ -44,7 +44,7 @@ from dss.core.queueing.commands import (
 from dss.core.queueing.dead_letters import DEAD_LETTER_HEADERS
 from dss.core.queueing.receipts import message_id, receipt
 from dss.services.queues.base import Outcome
-from dss.services.queues.taken import Taken
+from dss.services.queues.leased import Leased
 
 WaitMs = Annotated[int, msgspec.Meta(ge=0, le=WAIT_MS_MAX)]
 Receipt = Annotated[str, msgspec.Meta(max_length=64)]
@@ -328,7 +328,7 @@ def _delay_until(at_ms: int, new: MessageFields, place: str) -> int:
     return delay_ms
 
 
-def received(taken: Taken) -> ReceivedMessage:
+def received(taken: Leased) -> ReceivedMessage:
     one = taken.delivered
     message = ReceivedMessage(
         message_id(taken.partition, one.sequence),

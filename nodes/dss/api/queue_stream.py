@@ -53,8 +53,8 @@ from dss.base.errors import Invalid, Overloaded, RemoteError, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.core.machine import Result
 from dss.services.queues.base import AnyMessage, Bodies, Outcome
+from dss.services.queues.leased import Leased, LeasedBuffer
 from dss.services.queues.service import QueueService
-from dss.services.queues.taken import Pile, Taken
 
 PATH: Final = "/v1/queues:stream"
 
@@ -295,14 +295,14 @@ class QueueStream(StreamCalls):
             over = cancelled[part.request_id] or not part.wait_ms
             self._poll(queue, visibility_ms, part, over=over)
 
-    def _share(self, queue: str, waiting: deque[_Part], taken: Sequence[Taken]) -> None:
-        left = Pile(taken)
+    def _share(self, queue: str, waiting: deque[_Part], taken: Sequence[Leased]) -> None:
+        left = LeasedBuffer(taken)
         while waiting and left:
             part = waiting.popleft()
             wanted = 0 if self._looking[part.request_id] else len(part.items)
             self._finish_receive(part, left.take(wanted))
         if left:
-            self._service.give_back(queue, left.take(BATCH_ITEMS_MAX))
+            self._service.release_undelivered(queue, left.take(BATCH_ITEMS_MAX))
 
     def _poll(self, queue: str, visibility_ms: int | None, part: _Part, *, over: bool) -> None:
         if over:
@@ -312,7 +312,7 @@ class QueueStream(StreamCalls):
         self._polls[part.request_id] = self.spawn([part.request_id], work, cancel=True)
 
     async def _run_one(self, queue: str, visibility_ms: int | None, part: _Part) -> None:
-        taken: Sequence[Taken] = []
+        taken: Sequence[Leased] = []
         try:
             taken = await self._service.receive(queue, len(part.items), part.wait_ms, visibility_ms)
         except asyncio.CancelledError:
@@ -322,7 +322,7 @@ class QueueStream(StreamCalls):
             del self._polls[part.request_id]
         self._finish_receive(part, taken)
 
-    def _finish_receive(self, part: _Part, taken: Sequence[Taken]) -> None:
+    def _finish_receive(self, part: _Part, taken: Sequence[Leased]) -> None:
         self.finish(part.request_id, 200, self._received(taken))
 
 

@@ -26,7 +26,7 @@ from dss.base.limits import BATCH_ITEMS_MAX
 from dss.core.queueing.commands import Message
 from dss.core.queueing.receipts import message_id, receipt
 from dss.services.queues.base import AnyMessage, Bodies
-from dss.services.queues.taken import Taken, singly
+from dss.services.queues.leased import Leased, expand_batches
 
 _Bodies = Annotated[list[bytes], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
 _check_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
@@ -146,10 +146,10 @@ def body_of(body: bytes, base64: bool) -> dict[str, Any]:
     return {"body_bytes" if base64 else "body_json": body}
 
 
-def received(taken: Sequence[Taken]) -> StreamReceivedMessages:
+def received(taken: Sequence[Leased]) -> StreamReceivedMessages:
     """As `receive` answers them."""
     messages = []
-    for each in singly(taken):
+    for each in expand_batches(taken):
         one = each.delivered
         deliveries = one.deliveries
         messages.append(

@@ -59,8 +59,8 @@ from dss.api.queue_stream import stream_route
 from dss.api.routes import Route
 from dss.core.queueing.commands import QueueSettings
 from dss.core.ring.ring import LOAD_PERCENT_MAX, VIRTUAL_NODES
+from dss.services.queues.leased import expand_batches
 from dss.services.queues.service import QueueService
-from dss.services.queues.taken import singly
 
 
 class _Handlers:
@@ -116,7 +116,9 @@ class _Handlers:
         taken = await self._service.receive(
             name, body.max, body.wait_ms, body.visibility_ms, partial(has_gone, request)
         )
-        return result_response(200, ReceivedMessages([received(one) for one in singly(taken)]))
+        return result_response(
+            200, ReceivedMessages([received(one) for one in expand_batches(taken)])
+        )
 
     async def ack(self, request: web.Request) -> web.Response:
         name = path_name(request)

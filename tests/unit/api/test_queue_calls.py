@@ -11,7 +11,7 @@ from waiting import until
 
 from dss.base.limits import DELAY_MS_MAX
 from dss.core.queueing.commands import QueueSettings
-from dss.services.queues import upkeep
+from dss.services.queues import maintenance
 
 
 async def made(setting: Setting, **settings: Any) -> Any:
@@ -81,7 +81,7 @@ def test_dead_letters__read_sent_again_and_dropped() -> None:
 def test_dead_letters_beyond_the_bound__the_longest_dead_go(
     at_once: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upkeep, "EVERY_S", 0.02)
+    monkeypatch.setattr(maintenance, "INTERVAL_S", 0.02)
 
     async def scenario(setting: Setting) -> None:
         stream = await made(setting, max_dead_letters=2)
@@ -103,14 +103,14 @@ def test_dead_letters_beyond_the_bound__the_longest_dead_go(
 def a_minute_later(setting: Setting) -> None:
     """For all that looks whether a queue is used."""
     for service in setting.services:
-        looks = service._upkeep
+        looks = service._maintenance
         looks._started_s -= 61.0
         looks._used = {name: (version, at - 61.0) for name, (version, at) in looks._used.items()}
 
 
 def test_queue_made_a_moment_ago__does_not_expire(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upkeep, "EVERY_S", 0.02)
-    monkeypatch.setattr(upkeep, "EXPIRY_EVERY_S", 0.02)
+    monkeypatch.setattr(maintenance, "INTERVAL_S", 0.02)
+    monkeypatch.setattr(maintenance, "EXPIRY_INTERVAL_S", 0.02)
 
     async def scenario(setting: Setting) -> None:
         await made(setting, expires_ms=60_000)
@@ -125,8 +125,8 @@ def test_queue_made_a_moment_ago__does_not_expire(monkeypatch: pytest.MonkeyPatc
 
 
 def test_unused_queue__is_deleted_and_a_used_one_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upkeep, "EVERY_S", 0.02)
-    monkeypatch.setattr(upkeep, "EXPIRY_EVERY_S", 3_600.0)
+    monkeypatch.setattr(maintenance, "INTERVAL_S", 0.02)
+    monkeypatch.setattr(maintenance, "EXPIRY_INTERVAL_S", 3_600.0)
 
     async def scenario(setting: Setting) -> None:
         stream = await made(setting, expires_ms=60_000)
@@ -134,7 +134,7 @@ def test_unused_queue__is_deleted_and_a_used_one_is_not(monkeypatch: pytest.Monk
         await stream.one("queue.put", queue="lasts")
         a_minute_later(setting)
         assert (await stream.one("send", queue="used", body_json=b"1"))[0] == 201
-        monkeypatch.setattr(upkeep, "EXPIRY_EVERY_S", 0.02)
+        monkeypatch.setattr(maintenance, "EXPIRY_INTERVAL_S", 0.02)
         await until(lambda: "jobs" not in setting.services[2]._view.queues)
         queues = (await stream.one("queue.list"))[1]["items"]
         assert [queue["name"] for queue in queues] == ["lasts", "used"]

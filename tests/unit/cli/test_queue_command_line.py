@@ -186,7 +186,7 @@ def test_withdraw_and_drop__delete_only_the_given_ids(capsys: pytest.CaptureFixt
         assert await dss(setting, "withdraw", "jobs", one, three) == 1
         output = capsys.readouterr()
         assert output.out == "withdrawn 1 of 2\n"
-        assert "somebody works on it" in output.err
+        assert "a consumer has leased it" in output.err
 
         await dss(setting, "reject", "jobs", *(each["receipt"] for each in leased["messages"]))
         assert await dss(setting, "drop", "jobs", one) == 0

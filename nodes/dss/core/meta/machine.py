@@ -186,9 +186,9 @@ class MetaMachine:
             return _error(
                 409,
                 "lost_disk",
-                f"{command.node_id} is registered with the data of incarnation "
-                f"{member.incarnation} and came with {command.incarnation}: its disk was lost or "
-                "exchanged. Give it back its old data directory; if that is lost, let it in again: "
+                f"{command.node_id} is registered with incarnation "
+                f"{member.incarnation} but started with {command.incarnation}: its disk was lost "
+                "or swapped. Restore its old data directory or, if that is lost, replace it: "
                 f"dss members replace {command.node_id}",
             )
         return 200, {"version": self.version}
@@ -211,7 +211,7 @@ class MetaMachine:
         member = self.members.get(command.node_id)
         assigned = any(command.node_id in partition.nodes for partition in self.table)
         if member is None or member.incarnation != command.incarnation or assigned:
-            return _error(409, "needed", f"{command.node_id} belongs to the cluster")
+            return _error(409, "needed", f"{command.node_id} is still part of the cluster")
         del self.members[command.node_id]
         return 200, {"version": self._bump_version()}
 
@@ -247,7 +247,9 @@ class MetaMachine:
         }
         if unregistered:
             return _error(
-                409, "not_registered", f"{', '.join(unregistered)} came with another disk, or never"
+                409,
+                "not_registered",
+                f"not registered, or registered with another disk: {', '.join(unregistered)}",
             )
         result = self._set_table(SetTable(command.expected_version, command.partitions))
         self.bootstrapped = self.bootstrapped or result[0] == 200
@@ -257,7 +259,9 @@ class MetaMachine:
         """Switch a node to its new incarnation. The partition leaders then rebuild its replicas."""
         member = self.members.get(command.node_id)
         if member is None or member.incarnation not in (command.lost, command.incarnation):
-            return _error(409, "other_incarnation", f"{command.node_id} has another disk by now")
+            return _error(
+                409, "other_incarnation", f"{command.node_id} is now registered with another disk"
+            )
         if member.incarnation == command.incarnation:
             return 200, {"version": self.version}
         others = tuple(lost for lost in member.lost_disks if lost != command.incarnation)
@@ -287,7 +291,7 @@ class MetaMachine:
             return _error(
                 409,
                 "ordered_fixed",
-                f"queue {command.name!r} was made {was}, and stays so: make another queue",
+                f"queue {command.name!r} is {was}, which cannot be changed: create another queue",
             )
         version = self._bump_version()
         # Versions are never reused, so the creation version identifies the queue uniquely.
@@ -313,7 +317,7 @@ class MetaMachine:
     def _expire_queue(self, command: ExpireQueue) -> Result:
         queue = self.queues.get(command.name)
         if queue is None or queue.version != command.version:
-            return _error(409, "queue_changed", f"queue {command.name!r} was changed since")
+            return _error(409, "queue_changed", f"queue {command.name!r} has been changed")
         return self._delete_queue(DeleteQueue(command.name))
 
     def _sync(self, command: Sync) -> Result:

@@ -96,8 +96,8 @@ class DeadLetters(Partition):
             return problem(
                 409,
                 "ordered_target",
-                f"queue {target.name!r} is ordered: dead letters of other queues have no place in "
-                "it. Receive them and send them there",
+                f"queue {target.name!r} is ordered and cannot take the dead letters of other "
+                "queues. Receive them and send them to it instead",
             )
         letters, result = self._select_letters(queue, command)
         slots_left = max(0, SWEEP_ITEMS_MAX - len(letters))

@@ -41,7 +41,7 @@ def check_queue(queue: Queue, newest: int) -> int:
         size += len(record.message.body)
         due += record.due_ms > 0
     assert (counts[DEAD], counts[GONE]) == (0, 0), context
-    assert queue.counts == counts, f"{context}: {queue.counts} are {counts}"
+    assert queue.counts == counts, f"{context}: counts are {queue.counts}, expected {counts}"
     moved: dict[str, list[Record]] = {}
     for one in queue.expanded():
         if one.options is not None and one.options.moved:
@@ -106,12 +106,12 @@ def _check_indexes(queue: Queue, context: str) -> None:
             if record.message.key is not None and record.state != BEHIND:
                 heads[record.message.key] += 1
                 assert record is queue.key_heads[record.message.key], context
-        assert all(count == 1 for count in heads.values()), f"{context}: first ones {heads}"
+        assert all(count == 1 for count in heads.values()), f"{context}: heads per key: {heads}"
         assert len(queue.key_heads) == len(heads), context
         behind = [record for key_queue in queue.key_queues.values() for _, record in key_queue]
         alive = sum(record.state == BEHIND for record in behind)
         assert alive == queue.counts[BEHIND], context
         tombstones += len(behind) - alive
     assert tombstones == queue.tombstones, (
-        f"{context}: {tombstones} gone, {queue.tombstones} counted"
+        f"{context}: {tombstones} tombstones, {queue.tombstones} counted"
     )

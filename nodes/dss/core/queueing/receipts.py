@@ -29,7 +29,7 @@ def parse_id(text: str) -> tuple[int, int]:
     """
     numbers = _numbers(text, 2)
     if numbers is None:
-        raise Invalid(f"{text[:64]!r} is not a message's id: use the one that send gave")
+        raise Invalid(f"{text[:64]!r} is not a message id: use the id returned by send")
     return numbers[0], numbers[1]
 
 
@@ -46,7 +46,7 @@ def parse_receipt(text: str) -> tuple[int, int, int]:
     """
     numbers = _numbers(text, 3)
     if numbers is None:
-        raise Invalid(f"{text[:64]!r} is not a receipt: use the one that receive gave")
+        raise Invalid(f"{text[:64]!r} is not a receipt: use the one returned by receive")
     return numbers[0], numbers[1], numbers[2]
 
 

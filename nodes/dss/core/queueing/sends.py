@@ -193,8 +193,10 @@ class Sends(RecordBatches):
         """Return the error for a send whose queue is missing here or has another incarnation."""
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation < command.incarnation:
-            return problem(503, "not_configured", f"queue {command.queue!r} is not set up here yet")
-        return problem(404, "unknown_queue", f"queue {command.queue!r} was deleted and remade")
+            return problem(
+                503, "not_configured", f"queue {command.queue!r} is not configured here yet"
+            )
+        return problem(404, "unknown_queue", f"queue {command.queue!r} was deleted and recreated")
 
     def _partition_full(self, queue: Queue) -> Result:
         return problem(
@@ -269,7 +271,7 @@ class Sends(RecordBatches):
         return problem(
             429,
             "dedup_full",
-            f"partition {self.partition} remembers {DEDUP_IDS_MAX} dedup_ids, the limit. Repeat "
+            f"partition {self.partition} remembers {DEDUP_IDS_MAX} dedup_ids, the limit. Retry "
             f"later, or shorten dedup_window_ms ({queue.settings.dedup_window_ms}) of the queues "
             "that have many",
             retry_after_ms=1_000,

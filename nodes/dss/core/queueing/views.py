@@ -41,7 +41,7 @@ def describe_largest(queues: Iterable[Queue]) -> str:
     )
     counts = stats(largest)
     return (
-        f"Queue {largest.name!r} takes most room: {describe_counts(counts)}. "
+        f"Queue {largest.name!r} is the largest: {describe_counts(counts)}. "
         f"{suggest_remedy(largest.name, counts)}"
     )
 
@@ -56,7 +56,7 @@ def suggest_remedy(name: str, counts: Mapping[str, int]) -> str:
     """Return advice on freeing capacity in a full queue, for use in an error message."""
     if counts["dead"] > sum(counts[state] for state in HELD):
         return (
-            f"Send its dead letters again (dss queue redrive {name}) or drop them "
+            f"Redrive its dead letters (dss queue redrive {name}) or drop them "
             f"(dss queue purge --dead {name})"
         )
-    return f"Receive and acknowledge them, or drop what waits (dss queue purge {name})"
+    return f"Receive and acknowledge them, or purge the queue (dss queue purge {name})"

@@ -23,7 +23,7 @@ WATCH_MS: Final = 10_000
 """How long a watch waits for a change before it returns an empty response."""
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True):
+class Response(msgspec.Struct, frozen=True, array_like=True):
     """The response to `meta.propose` and `meta.register`: the metadata group's result."""
 
     status: int
@@ -36,7 +36,7 @@ def address_of(node: NodeSpec) -> Address:
     return Address(node.host, node.port, node.peer_port)
 
 
-def with_newcomers(config: NodeConfig, members: Iterable[Member]) -> NodeConfig:
+def with_discovered(config: NodeConfig, members: Iterable[Member]) -> NodeConfig:
     """Return `config` with its peer lists extended by the `members` that announced an address."""
     found: dict[str, list[NodeSpec]] = {"lock": [], "queue": []}
     for member in members:
@@ -51,19 +51,19 @@ def with_newcomers(config: NodeConfig, members: Iterable[Member]) -> NodeConfig:
     )
 
 
-def carriers(table: Iterable[Partition]) -> frozenset[str]:
+def assigned_nodes(table: Iterable[Partition]) -> frozenset[str]:
     """Return the ids of the queue nodes that are assigned at least one partition."""
     return frozenset(name for row in table for name in row.nodes)
 
 
-def present(
+def with_active(
     config: NodeConfig, members: Iterable[Member], needed: Container[str], transport: Transport
 ) -> NodeConfig:
     """Return `config` extended by the discovered members that are `needed` or connected.
 
     Any other discovered member is assumed to have left the cluster permanently.
     """
-    return with_newcomers(
+    return with_discovered(
         config,
         [m for m in members if m.node_id in needed or transport.peer(m.node_id) is not None],
     )

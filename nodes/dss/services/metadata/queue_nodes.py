@@ -18,7 +18,7 @@ from dss.core.meta.commands import Member, MoveTable, Partition, ReplaceDisk, Re
 from dss.core.meta.machine import MetaMachine
 from dss.core.ring.placement import rebalance
 from dss.engine.ports import Consensus
-from dss.services.metadata.calls import LED, carriers
+from dss.services.metadata.calls import LED, assigned_nodes
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Peer, Transport
 
@@ -70,7 +70,7 @@ class QueueNodes:
 
     async def view(self) -> list[QueueNodeView]:
         machine = await self._machine()
-        carried = [node for partition in machine.table for node in partition.nodes]
+        assigned = [node for partition in machine.table for node in partition.nodes]
         found = []
         for member in sorted(machine.members.values(), key=lambda member: member.node_id):
             if member.role != "queue":
@@ -81,7 +81,7 @@ class QueueNodes:
                 QueueNodeView(
                     member.node_id,
                     member.incarnation,
-                    carried.count(member.node_id),
+                    assigned.count(member.node_id),
                     up=same,
                     lost_disk=peer is not None and not same,
                 )
@@ -99,12 +99,12 @@ class QueueNodes:
         machine = await self._machine()
         member = machine.members.get(node_id)
         if member is not None and member.role != "queue":
-            raise Invalid(f"{node_id} is a {member.role} node: it carries no partitions")
+            raise Invalid(f"{node_id} is a {member.role} node: only queue nodes hold partitions")
         peer = self._transport.peer(node_id)
         if member is None or peer is None:
             raise Unavailable(
-                f"{node_id} does not answer the lock nodes: start it first, with RAFT_PEERS and "
-                "QUEUE_NODES as the others have them, and itself in QUEUE_NODES",
+                f"{node_id} is not connected to the lock nodes: start it first, with the same "
+                "RAFT_PEERS and QUEUE_NODES as the other nodes, plus itself in QUEUE_NODES",
                 retry_after_ms=1_000,
             )
         _check_release(peer)
@@ -116,7 +116,7 @@ class QueueNodes:
             if not dry_run:
                 await self._replace(machine, member, peer.incarnation)
                 machine = await self._machine()
-        return await self._move(machine, [*carriers(machine.table), node_id], dry_run=dry_run)
+        return await self._move(machine, [*assigned_nodes(machine.table), node_id], dry_run=dry_run)
 
     async def remove(self, node_id: str, *, dry_run: bool) -> Plan:
         """Reassign the replicas of `node_id` to other nodes. It keeps serving until they have
@@ -128,16 +128,16 @@ class QueueNodes:
         """
         machine = await self._machine()
         self._member(machine, node_id)
-        present = carriers(machine.table)
-        if node_id not in present:  # Already unassigned, though the moves may not be finished.
+        assigned = assigned_nodes(machine.table)
+        if node_id not in assigned:  # Already unassigned, though the moves may not be finished.
             return Plan(len(machine.table), _copies(machine.table), [])
-        left = sorted(present - {node_id})
+        left = sorted(assigned - {node_id})
         copies = max(len(partition.replicas) for partition in machine.table)
         if len(left) < copies:
             raise Conflict(
                 "too_few",
-                f"without {node_id} there are {len(left)} queue nodes for {copies} copies of each "
-                "partition: add another one first",
+                f"without {node_id} there are {len(left)} queue nodes for {copies} replicas of "
+                "each partition: add another one first",
             )
         return await self._move(machine, left, dry_run=dry_run)
 
@@ -154,13 +154,13 @@ class QueueNodes:
         peer = self._transport.peer(node_id)
         if peer is None:
             raise Unavailable(
-                f"{node_id} does not answer the lock nodes: start it with its new, empty data "
-                "directory, then repeat this",
+                f"{node_id} is not connected to the lock nodes: start it with its new, empty data "
+                "directory, then retry",
                 retry_after_ms=1_000,
             )
         if peer.incarnation == member.incarnation:
             raise Conflict(
-                "same_disk", f"{node_id} has the disk that it had: there is nothing to replace"
+                "same_disk", f"{node_id} still has its registered disk: there is nothing to replace"
             )
         _check_release(peer)
         await self._replace(machine, member, peer.incarnation)
@@ -172,7 +172,7 @@ class QueueNodes:
     def _member(self, machine: MetaMachine, node_id: str) -> Member:
         member = machine.members.get(node_id)
         if member is None or member.role != "queue":
-            raise NotFound(f"{node_id} is no queue node that the lock nodes know")
+            raise NotFound(f"{node_id} is not a registered queue node")
         return member
 
     async def _machine(self) -> MetaMachine:
@@ -182,7 +182,7 @@ class QueueNodes:
         end = asyncio.get_running_loop().time() + CATCH_UP_S
         while machine.version < version:  # A follower applies the entry one heartbeat later.
             if asyncio.get_running_loop().time() > end:
-                raise Unavailable(f"{self._config.node_id} is behind: repeat it")
+                raise Unavailable(f"{self._config.node_id} is behind its leader: retry")
             await asyncio.sleep(0.01)
         if not machine.table:
             raise Unavailable("there is no partition table yet: start the queue nodes")
@@ -195,7 +195,7 @@ class QueueNodes:
         return body
 
     async def _replace(self, machine: MetaMachine, member: Member, incarnation: str) -> None:
-        await self._check(machine)
+        await self._check_bootstrapped(machine)
         await self._call(ReplaceDisk(member.node_id, member.incarnation, incarnation))
 
     async def _move(self, machine: MetaMachine, nodes: Sequence[str], *, dry_run: bool) -> Plan:
@@ -210,7 +210,7 @@ class QueueNodes:
             if node not in old
         ]
         if not dry_run and after != before:
-            await self._check(machine)
+            await self._check_bootstrapped(machine)
             members = machine.members
             rows = tuple(
                 Partition(tuple(Replica(node, members[node].incarnation) for node in row))
@@ -219,7 +219,7 @@ class QueueNodes:
             await self._call(MoveTable(version, rows))
         return Plan(len(after), _copies(machine.table), copies)
 
-    async def _check(self, machine: MetaMachine) -> None:
+    async def _check_bootstrapped(self, machine: MetaMachine) -> None:
         """Raise unless it is safe to change the initial partition table.
 
         No group is bootstrapped after the first change. Every partition must therefore have a
@@ -228,12 +228,12 @@ class QueueNodes:
         if machine.bootstrapped:
             return
         levels: dict[int, int] = {}
-        for node in sorted(carriers(machine.table)):
+        for node in sorted(assigned_nodes(machine.table)):
             try:
-                answer = await self._transport.call(node, LED, b"", CALL_TIMEOUT_MS)
+                response = await self._transport.call(node, LED, b"", CALL_TIMEOUT_MS)
             except DssError:
                 continue
-            levels.update(_decode_led(answer))
+            levels.update(_decode_led(response))
         without = [str(p) for p in range(len(machine.table)) if p not in levels]
         if without:
             raise Unavailable(
@@ -243,14 +243,16 @@ class QueueNodes:
         # A group's level also stays low while a member with a lost disk is absent, so check the
         # nodes themselves.
         if min(levels.values()) < LEVEL:
-            peers = {node: self._transport.peer(node) for node in sorted(carriers(machine.table))}
+            peers = {
+                node: self._transport.peer(node) for node in sorted(assigned_nodes(machine.table))
+            }
             old = [
                 node for node, peer in peers.items() if peer is None or peer.feature_level < LEVEL
             ]
             if old:
                 raise Conflict(
                     "feature_level",
-                    f"{', '.join(old)} must run a release of feature level {LEVEL}, and be linked: "
+                    f"{', '.join(old)} must be connected and support feature level {LEVEL}: "
                     "upgrade all queue nodes first",
                 )
 
@@ -263,8 +265,8 @@ def _check_release(peer: Peer) -> None:
     if peer.feature_level < LEVEL:
         raise Conflict(
             "feature_level",
-            f"{peer.node_id} knows feature level {peer.feature_level}, partitions can move to it "
-            f"from level {LEVEL} on: upgrade it first",
+            f"{peer.node_id} supports feature level {peer.feature_level}, but needs level "
+            f"{LEVEL} to receive partitions: upgrade it first",
         )
 
 

@@ -40,11 +40,11 @@ from dss.services.metadata.calls import (
     REGISTER,
     WATCH,
     WATCH_MS,
-    Answer,
+    Response,
     address_of,
-    carriers,
-    present,
-    with_newcomers,
+    assigned_nodes,
+    with_active,
+    with_discovered,
 )
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Peer, Transport
@@ -56,9 +56,9 @@ _PROPOSABLE: Final = (PutQueue, ChangeQueue, DeleteQueue, ExpireQueue, Sync)
 authenticated identity, and only lock nodes change the partition table.
 """
 
-PLACE_EVERY_S: Final = 1.0
+ANNOUNCE_INTERVAL_S: Final = 1.0
 """How often a lock node checks that the metadata has its current address."""
-GONE_MS: Final = 3_600_000
+FORGET_AFTER_MS: Final = 3_600_000
 """A node that is in no Raft group is removed from the metadata after being unreachable this long.
 """
 
@@ -77,7 +77,7 @@ class _ReplySink:
         self._incarnation = incarnation
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
-        self._reply(200, _encode(Answer(status, body, self._incarnation)))
+        self._reply(200, _encode(Response(status, body, self._incarnation)))
 
     def flush(self) -> None:
         """Do nothing, because responses are not buffered."""
@@ -102,8 +102,8 @@ class MetadataService:
         self._encoded: tuple[int, bytes] = (0, b"")
         self._making_table = False
         self._waiting_for = ""
-        self._placing: asyncio.Future[tuple[int, Any]] | None = None
-        self._staying: asyncio.Task[None] | None = None
+        self._announcing: asyncio.Future[tuple[int, Any]] | None = None
+        self._announcer: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         self._transport.on_call(WATCH, self._on_watch)
@@ -112,19 +112,19 @@ class MetadataService:
         self._consensus.on_applied(META_GROUP, self._applied)
         self._consensus.on_role(self._role_changed)
         self._applied()  # Process any state that was restored from a snapshot.
-        self._staying = asyncio.get_running_loop().create_task(self._stay_known())
+        self._announcer = asyncio.get_running_loop().create_task(self._announce_loop())
 
     async def stop(self) -> None:
-        if self._staying is not None:
-            self._staying.cancel()
-            await asyncio.gather(self._staying, return_exceptions=True)
+        if self._announcer is not None:
+            self._announcer.cancel()
+            await asyncio.gather(self._announcer, return_exceptions=True)
         for node_id in list(self._watchers):
-            self._answer_watcher(node_id, b"")
+            self._respond_to_watcher(node_id, b"")
 
     def readiness(self) -> str | None:
         """Return None once the metadata group exists on this node, even without a leader."""
         if self._machine() is None:
-            return "the metadata group is not founded yet"
+            return "the metadata group is not bootstrapped yet"
         return None
 
     def status(self) -> dict[str, Any]:
@@ -145,11 +145,11 @@ class MetadataService:
         if machine is None:
             return self._config
         needed = self._needed(machine)
-        return present(self._config, machine.members.values(), needed, self._transport)
+        return with_active(self._config, machine.members.values(), needed, self._transport)
 
     def _needed(self, machine: MetaMachine) -> frozenset[str]:
         group = self._consensus.members(META_GROUP)
-        return carriers(machine.table).union(m.node_id for m in group.voters + group.learners)
+        return assigned_nodes(machine.table).union(m.node_id for m in group.voters + group.learners)
 
     def _machine(self) -> MetaMachine | None:
         try:
@@ -162,17 +162,17 @@ class MetadataService:
 
     def _on_watch(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         since = _decode_since(body)
-        self._answer_watcher(peer.node_id, b"")
+        self._respond_to_watcher(peer.node_id, b"")
         machine = self._machine()
         if machine is not None and machine.version > since:
             reply(200, self._state(machine))
             return
         timer = asyncio.get_running_loop().call_later(
-            WATCH_MS / 1_000, self._answer_watcher, peer.node_id, b""
+            WATCH_MS / 1_000, self._respond_to_watcher, peer.node_id, b""
         )
         self._watchers[peer.node_id] = _Watcher(since, reply, timer)
 
-    def _answer_watcher(self, node_id: str, state: bytes) -> None:
+    def _respond_to_watcher(self, node_id: str, state: bytes) -> None:
         watcher = self._watchers.pop(node_id, None)
         if watcher is not None:
             watcher.timer.cancel()
@@ -189,8 +189,8 @@ class MetadataService:
             return
         for node_id, watcher in list(self._watchers.items()):
             if machine.version > watcher.since:
-                self._answer_watcher(node_id, self._state(machine))
-        self._transport.learn(with_newcomers(self._config, machine.members.values()).peers)
+                self._respond_to_watcher(node_id, self._state(machine))
+        self._transport.learn(with_discovered(self._config, machine.members.values()).peers)
         self._make_table()
 
     # --- proposals ----------------------------------------------------------------------
@@ -199,7 +199,7 @@ class MetadataService:
         items = self._codec.split(join_items(1, [body]))
         command = self._codec.decode_args(items[0][1], items[0][2])
         if not isinstance(command, _PROPOSABLE):
-            raise Invalid(f"{items[0][1]!r} is not for peers to propose")
+            raise Invalid(f"{items[0][1]!r} cannot be proposed by a peer")
         sink = _ReplySink(reply, "")
         self._consensus.submit(META_GROUP, (items[0][0],), body, (command,), sink)
 
@@ -213,20 +213,20 @@ class MetadataService:
         sink = _ReplySink(reply, peer.incarnation)
         self._consensus.submit(META_GROUP, (1,), item, (command,), sink)
         if body:
-            self._place(AnnounceAddress(peer.node_id, _decode_address(body)))
+            self._announce(AnnounceAddress(peer.node_id, _decode_address(body)))
 
-    async def _stay_known(self) -> None:
+    async def _announce_loop(self) -> None:
         """Keep this node's address in the metadata, and remove departed nodes.
 
         Lock nodes do not register, so this announcement is what adds them as members.
         """
         command = AnnounceAddress(self._config.node_id, address_of(self._config.me), "lock")
         while True:
-            self._place(command)
-            await self._forget()
-            await asyncio.sleep(PLACE_EVERY_S)
+            self._announce(command)
+            await self._forget_departed()
+            await asyncio.sleep(ANNOUNCE_INTERVAL_S)
 
-    async def _forget(self) -> None:
+    async def _forget_departed(self) -> None:
         """On the leader, remove long-absent nodes so that peers stop listing and dialing them."""
         machine = self._machine()
         if machine is None or not self._consensus.is_leader(META_GROUP):
@@ -238,14 +238,16 @@ class MetadataService:
         needed, links = self._needed(machine), self._transport.links()
         for member in list(machine.members.values()):
             link = links.get(member.node_id)
-            is_gone = link is not None and not link["up"] and link["since_ms"] >= GONE_MS
+            is_gone = link is not None and not link["up"] and link["since_ms"] >= FORGET_AFTER_MS
             if is_gone and member.node_id not in needed:
                 command = ForgetNode(member.node_id, member.incarnation)
                 status, _ = await self._consensus.call(META_GROUP, command)
                 if status == 200:
-                    log.info("%s carries nothing and was away for long: forgotten", member.node_id)
+                    log.info(
+                        "forgot %s: it has no replicas and is long unreachable", member.node_id
+                    )
 
-    def _place(self, command: AnnounceAddress) -> None:
+    def _announce(self, command: AnnounceAddress) -> None:
         """Propose a node's address if the metadata does not have it yet.
 
         This does nothing while the feature level is too low. The node announces its address again
@@ -255,7 +257,7 @@ class MetadataService:
         if machine is not None and machine.level >= AnnounceAddress.since_level:
             member = machine.members.get(command.node_id)
             if member is None or member.address != command.address:
-                self._placing = asyncio.ensure_future(self._consensus.call(META_GROUP, command))
+                self._announcing = asyncio.ensure_future(self._consensus.call(META_GROUP, command))
 
     # --- the partition table ------------------------------------------------------------
 
@@ -286,7 +288,7 @@ class MetadataService:
     def _note_missing(self, missing: list[str]) -> None:
         waiting_for = ", ".join(missing)
         if waiting_for and waiting_for != self._waiting_for:
-            log.info("the partition table waits for %s to register", waiting_for)
+            log.info("waiting for %s to register before creating the partition table", waiting_for)
         self._waiting_for = waiting_for
 
     def _table_made(self, future: asyncio.Future[tuple[int, Any]]) -> None:
@@ -296,12 +298,12 @@ class MetadataService:
         status, body = future.result()
         if status == 200:
             log.info(
-                "partition table made: %d partitions on %d queue nodes",
+                "partition table created: %d partitions on %d queue nodes",
                 self._config.partitions,
                 len(self._config.queue_nodes),
             )
         else:
-            log.info("the partition table was not made: %s", body.get("message", status))
+            log.info("could not create the partition table: %s", body.get("message", status))
 
 
 def make_table(members: dict[str, Member], nodes: list[str], config: NodeConfig) -> SetTable:

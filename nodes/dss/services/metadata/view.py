@@ -33,11 +33,11 @@ from dss.services.metadata.calls import (
     REGISTER,
     WATCH,
     WATCH_MS,
-    Answer,
+    Response,
     address_of,
-    carriers,
-    present,
-    with_newcomers,
+    assigned_nodes,
+    with_active,
+    with_discovered,
 )
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Transport
@@ -48,13 +48,13 @@ WATCH_TIMEOUT_MS: Final = WATCH_MS + 5_000
 CALL_TIMEOUT_MS: Final = 5_000
 RETRY_MIN_S: Final = 0.05
 RETRY_MAX_S: Final = 1.0
-LOOK_EVERY_S: Final = 5.0
+ADDRESS_CHECK_INTERVAL_S: Final = 5.0
 CATCH_UP_S: Final = 2.0
 """How long `propose` waits for the local copy to reflect a change that is already committed."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_state = msgspec.msgpack.Decoder(State).decode
-_decode_answer = msgspec.msgpack.Decoder(Answer).decode
+_decode_response = msgspec.msgpack.Decoder(Response).decode
 
 
 class MetadataView:
@@ -79,8 +79,8 @@ class MetadataView:
         self.incarnation = ""
         """This node's incarnation, as authenticated by its links. Empty until it has registered."""
         self._registered_at: int | None = None
-        self._carriers = frozenset(node.id for node in config.queue_nodes)
-        self.problem = "waiting for a lock node to answer"
+        self._assigned = frozenset(node.id for node in config.queue_nodes)
+        self.problem = "waiting for a lock node to respond"
         """The reason why this node is not registered, or an empty string if it is."""
 
     @property
@@ -102,7 +102,7 @@ class MetadataView:
             node.id
             for node in self._nodes.queue_nodes
             if node.id != self._config.node_id
-            and (node.id in self._carriers or self._transport.peer(node.id) is not None)
+            and (node.id in self._assigned or self._transport.peer(node.id) is not None)
         ]
 
     @property
@@ -111,7 +111,7 @@ class MetadataView:
 
     def nodes(self) -> NodeConfig:
         """Return this node's configuration, extended by the active nodes in the metadata."""
-        return present(self._config, self.state.members, self._carriers, self._transport)
+        return with_active(self._config, self.state.members, self._assigned, self._transport)
 
     @property
     def is_current(self) -> bool:
@@ -148,12 +148,12 @@ class MetadataView:
         `no_quorum` means that nothing changed, and 504 `indeterminate` that the outcome is unknown.
         """
         try:
-            answer = await self._ask(PROPOSE, self._codec.encode_item(1, command))
+            response = await self._call(PROPOSE, self._codec.encode_item(1, command))
         except DssError as error:
             return error.status, error.body()
-        if answer.status < 400:
-            await self._reached(answer.body["version"])
-        return answer.status, answer.body
+        if response.status < 400:
+            await self._wait_for_version(response.body["version"])
+        return response.status, response.body
 
     async def refresh(self) -> bool:
         """Update the local copy to include everything that was committed before this call.
@@ -175,28 +175,28 @@ class MetadataView:
         if up and node_id in self._lock_nodes:
             self._link_up.set()
 
-    async def _ask(self, method: str, body: bytes) -> Answer:
+    async def _call(self, method: str, body: bytes) -> Response:
         """Call the lock nodes in round-robin order, until one may have received the request."""
         error: DssError | None = None
         lock_nodes = self._lock_nodes
         for _ in lock_nodes:
             node = lock_nodes[self._next % len(lock_nodes)]
             try:
-                response = await self._transport.call(node, method, body, CALL_TIMEOUT_MS)
+                encoded = await self._transport.call(node, method, body, CALL_TIMEOUT_MS)
             except DssError as failure:
                 self._next += 1
                 error = failure
                 if failure.status == 504:
                     break
             else:
-                answer = _decode_answer(response)
-                if answer.status == 503:  # This lock node knows no leader, but another one may.
+                response = _decode_response(encoded)
+                if response.status == 503:  # This lock node knows no leader, but another one may.
                     self._next += 1
-                return answer
+                return response
         assert error is not None, "the lock nodes' list is never empty"
         raise error
 
-    async def _pause(self, delay_s: float) -> float:
+    async def _backoff(self, delay_s: float) -> float:
         """Sleep for `delay_s` or until a lock node connects. Return the next, doubled delay."""
         self._link_up.clear()
         with contextlib.suppress(TimeoutError):
@@ -210,42 +210,44 @@ class MetadataView:
         address = address_of(self._config.me)
         while True:
             try:
-                answer = await self._ask(REGISTER, _encode(address))
+                response = await self._call(REGISTER, _encode(address))
             except DssError as error:
                 if self._registered_at is None:  # Otherwise this was only an address update.
                     self.problem = f"not registered with the lock nodes: {error.message}"
             else:
-                self.incarnation = answer.incarnation
-                if answer.status == 200:
+                self.incarnation = response.incarnation
+                if response.status == 200:
                     self.problem = ""
-                    self._registered_at = answer.body["version"]
+                    self._registered_at = response.body["version"]
                     self._changed()
-                    await self._forgotten(address)
+                    await self._wait_until_address_missing(address)
                     continue
-                lost_disk = answer.body.get("code") == "lost_disk"
+                lost_disk = response.body.get("code") == "lost_disk"
                 if lost_disk or self._registered_at is None:
-                    self.problem = f"not registered: {answer.body.get('message', answer.status)}"
+                    self.problem = (
+                        f"not registered: {response.body.get('message', response.status)}"
+                    )
                 if lost_disk:
                     log.error("%s", self.problem)
                     self._changed()
-                    await self._let_in_again()
+                    await self._wait_until_replaced()
                     continue
-            delay_s = await self._pause(delay_s)
+            delay_s = await self._backoff(delay_s)
 
-    async def _forgotten(self, address: Address) -> None:
+    async def _wait_until_address_missing(self, address: Address) -> None:
         """Wait until the metadata could store this node's address, but does not have it.
 
         That happens when the feature level has risen, or when the node was unreachable for so long
         that it was removed.
         """
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
-            mine = [m.address for m in self.state.members if m.node_id == self._config.node_id]
-            can_say = self.state.level >= AnnounceAddress.since_level
-            if self.is_current and can_say and mine != [address]:
+            await asyncio.sleep(ADDRESS_CHECK_INTERVAL_S)
+            addresses = [m.address for m in self.state.members if m.node_id == self._config.node_id]
+            can_announce = self.state.level >= AnnounceAddress.since_level
+            if self.is_current and can_announce and addresses != [address]:
                 return
 
-    async def _let_in_again(self) -> None:
+    async def _wait_until_replaced(self) -> None:
         """Wait until this node's new disk has been accepted with `dss members replace`."""
         me = (self._config.node_id, self.incarnation)
         # This needs an administrator's action, so polling once a second is enough.
@@ -264,7 +266,7 @@ class MetadataView:
                 )
             except DssError:
                 number += 1
-                delay_s = await self._pause(delay_s)
+                delay_s = await self._backoff(delay_s)
                 continue
             delay_s = RETRY_MIN_S
             if body:
@@ -279,10 +281,10 @@ class MetadataView:
             return
         self.state = state
         self.queues = {queue.name: queue for queue in state.queues}
-        self._nodes = with_newcomers(self._config, state.members)
+        self._nodes = with_discovered(self._config, state.members)
         self._transport.learn(self._nodes.peers)
         if state.table:
-            self._carriers = carriers(state.table)
+            self._assigned = assigned_nodes(state.table)
         waiting, self._waiting = self._waiting, []
         for version, future in waiting:
             if future.done():
@@ -297,7 +299,7 @@ class MetadataView:
         for listener in self._listeners:
             listener()
 
-    async def _reached(self, version: int) -> None:
+    async def _wait_for_version(self, version: int) -> None:
         if self.version >= version:
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -39,7 +39,7 @@ from dss.services.queues.partitions import Partitions
 log = logging.getLogger("dss.queues")
 
 LOG_EVERY_S: Final = 60.0
-_RAISE: Final = {
+_REMEDIES: Final = {
     "memory": "give the queue nodes more memory (their container's limit, or QUEUE_MEMORY_MIB)",
     "disk": "free or add disk space for the node's data directory",
 }
@@ -56,7 +56,7 @@ class Admission:
         self._capacity = capacity
         self._partitions = partitions
         self._view = view
-        self.refused: Counter[str] = Counter(dict.fromkeys(_RAISE, 0))
+        self.refused: Counter[str] = Counter(dict.fromkeys(_REMEDIES, 0))
         self._logged_s = -LOG_EVERY_S
         self._measured: dict[str, tuple[int, int]] = {}
         self._measured_with: Report | None = None
@@ -104,14 +104,16 @@ class Admission:
             if needs[resource] >= usage.free + usage.capacity // NODE_OVERDRAFT_DIVISOR:
                 raise Unavailable(
                     f"{node_id} has too little {resource} left for a replica of {size // MIB} MiB. "
-                    f"Drain the queues, or {_RAISE[resource]}"
+                    f"Drain the queues, or {_REMEDIES[resource]}"
                 )
 
     def _fits(self, report: Report, queue: str, added: int) -> bool:
         """Check whether the node of `report` has capacity for `added` more bytes of `queue`."""
         size, reserved = self._measure(queue)
         needed = added + reserved
-        return _has_room(report.memory, size, needed) and _has_room(report.disk, size, needed)
+        return _has_capacity(report.memory, size, needed) and _has_capacity(
+            report.disk, size, needed
+        )
 
     def _measure(self, queue: str) -> tuple[int, int]:
         """Return the queue's memory, and the extra memory if all its messages were dead-lettered.
@@ -138,7 +140,7 @@ class Admission:
         message = (
             f"{report.node_id} has too little {resource} left for queue {queue!r}: "
             f"{usage.used // MIB} of the {usage.capacity // MIB} MiB for messages are in use. "
-            + self._remedy(largest, _RAISE[resource])
+            + self._remedy(largest, _REMEDIES[resource])
         )
         self.refused[resource] += 1
         if time.monotonic() - self._logged_s >= LOG_EVERY_S:
@@ -167,7 +169,7 @@ class Admission:
         return f"The largest queue is {largest!r}, with {contents}, or {raise_limit}"
 
 
-def _has_room(usage: Usage, size: int, needed: int) -> bool:
+def _has_capacity(usage: Usage, size: int, needed: int) -> bool:
     """Check whether a queue of `size` bytes may take `needed` more of one resource."""
     free = usage.free - needed
     is_small = size + needed <= usage.capacity // NODE_SMALL_QUEUE_DIVISOR
@@ -191,7 +193,7 @@ def _is_duplicate(
         machine is not None
         and isinstance(command, SendWithOptions)
         and all(
-            planned.dedup_id is not None and machine.remembers(command.queue, planned.dedup_id)
-            for planned in command.messages
+            item.dedup_id is not None and machine.remembers(command.queue, item.dedup_id)
+            for item in command.messages
         )
     )

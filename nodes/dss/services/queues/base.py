@@ -12,9 +12,9 @@ from dss.base.errors import Invalid
 from dss.core.queueing.commands import Message, MessageWithOptions
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.admission import Admission
+from dss.services.queues.maintenance import Maintenance
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.registry import Registry
-from dss.services.queues.upkeep import Upkeep
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Transport
 
@@ -66,7 +66,7 @@ class Bodies(Sequence[Message]):
         return Message(self.bodies[at], self.base64)
 
 
-class SentInRow(Sequence[Outcome]):
+class SentRange(Sequence[Outcome]):
     """The outcomes of a batch that one partition accepted whole, created only on access."""
 
     __slots__ = ("partition", "sequences")
@@ -84,14 +84,14 @@ class SentInRow(Sequence[Outcome]):
     @overload
     def __getitem__(self, at: int) -> Outcome: ...
     @overload
-    def __getitem__(self, at: slice) -> SentInRow: ...
-    def __getitem__(self, at: int | slice) -> Outcome | SentInRow:
+    def __getitem__(self, at: slice) -> SentRange: ...
+    def __getitem__(self, at: int | slice) -> Outcome | SentRange:
         if isinstance(at, slice):
-            return SentInRow(self.partition, self.sequences[at])
+            return SentRange(self.partition, self.sequences[at])
         return Outcome(200, (self.partition, self.sequences[at]))
 
 
-Group = list[tuple[int, tuple[int, ...]]]
+PartitionItems = list[tuple[int, tuple[int, ...]]]
 """One partition's share of a request, as (position in the request, parsed id or receipt). The
 parsed numbers exclude the partition.
 """
@@ -124,33 +124,37 @@ class QueueBase:
         self.partitions = partitions
         self.counts: dict[str, Counts] = {}
         self._registry = Registry(view, partitions, config.node_id)
-        self._upkeep = Upkeep(transport, partitions, view, self._registry, lambda: view.queue_nodes)
+        self._maintenance = Maintenance(
+            transport, partitions, view, self._registry, lambda: view.queue_nodes
+        )
 
-    async def _use(self, name: str) -> None:
+    async def _touch(self, name: str) -> None:
         """Check that the queue exists, and reset its idle timer. Raises like `Registry.get`."""
-        self._upkeep.used(await self._registry.get(name))
+        self._maintenance.used(await self._registry.get(name))
 
-    def _count(self, queue: str) -> Counts:
+    def _counts_of(self, queue: str) -> Counts:
         counts = self.counts.get(queue)
         if counts is None:
             counts = self.counts[queue] = Counts()
         return counts
 
-    def _grouped(
+    def _group_by_partition(
         self, names: Sequence[str], parse: Callable[[str], tuple[int, ...]]
-    ) -> tuple[list[Outcome], dict[int, Group]]:
+    ) -> tuple[list[Outcome], dict[int, PartitionItems]]:
         """Parse message ids or receipts, and group them by partition.
 
         Also return the initial outcomes: an error for each malformed item, and DONE for the rest.
         """
         outcomes = [DONE] * len(names)
-        groups: dict[int, Group] = {}
+        groups: dict[int, PartitionItems] = {}
         count = self.partitions.count
         for position, text in enumerate(names):
             try:
                 partition, *numbers = parse(text)
                 if partition >= count:
-                    raise Invalid(f"{text!r} is not of this cluster: it has {count} partitions")
+                    raise Invalid(
+                        f"{text!r} is not from this cluster, which has {count} partitions"
+                    )
             except Invalid as error:
                 outcomes[position] = Outcome(error.status, error.body())
                 continue
@@ -158,14 +162,14 @@ class QueueBase:
         return outcomes, groups
 
 
-def tell_all(outcomes: list[Outcome], group: Group, outcome: Outcome) -> None:
+def set_outcomes(outcomes: list[Outcome], group: PartitionItems, outcome: Outcome) -> None:
     """Set the outcome of every item in `group`."""
     for position, _ in group:
         outcomes[position] = outcome
 
 
-def done(outcomes: Sequence[Outcome]) -> int:
+def count_succeeded(outcomes: Sequence[Outcome]) -> int:
     """Count the successful outcomes, excluding deduplicated sends."""
-    if type(outcomes) is SentInRow or outcomes.count(DONE) == len(outcomes):
+    if type(outcomes) is SentRange or outcomes.count(DONE) == len(outcomes):
         return len(outcomes)
     return len([one for one in outcomes if one.status < 400 and not one.duplicate])

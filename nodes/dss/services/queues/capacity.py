@@ -40,7 +40,7 @@ REPORT_STEP_BYTES: Final = 256 * KIB
 FRAGMENTATION_REPORTS: Final = 15
 """Unexplained memory counts as fragmentation after this many report intervals: longer than a
 snapshot's copy exists."""
-FRESH_S: Final = 0.01
+MEASUREMENT_TTL_S: Final = 0.01
 """How long a measurement of this node's usage is cached."""
 HOUSEKEEPING_EVERY_S: Final = 1.0
 CAPACITY_BYTES_MIN: Final = 8 * MIB
@@ -134,7 +134,7 @@ class Capacity:
     def own(self) -> Report:
         """Return this node's usage."""
         now_s = self._loop.time()
-        if self._own is None or now_s - self._measured_s >= FRESH_S:
+        if self._own is None or now_s - self._measured_s >= MEASUREMENT_TTL_S:
             self._own, self._measured_s = self._measure(), now_s
         return self._own
 

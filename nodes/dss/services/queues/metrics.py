@@ -16,13 +16,13 @@ from dss.services.queues.service import QueueService
 
 STATES: Final = (*HELD, "dead")
 COUNTED: Final = {
-    "sent": "Messages acknowledged to their producers, by the node that took them.",
-    "received": "Messages delivered, by the node that was asked.",
-    "redelivered": "Messages delivered again, by the node that was asked.",
-    "acked": "Messages acknowledged, by the node that was asked.",
-    "nacked": "Messages given back after a failed try, by the node that was asked.",
-    "rejected": "Messages that were given up at once, by the node that was asked.",
-    "released": "Messages given back that nobody had begun with, by the node that was asked.",
+    "sent": "Messages accepted from producers, counted on the node that served the request.",
+    "received": "Messages delivered, counted on the node that served the request.",
+    "redelivered": "Messages redelivered, counted on the node that served the request.",
+    "acked": "Messages acknowledged, counted on the node that served the request.",
+    "nacked": "Messages nacked by consumers, counted on the node that served the request.",
+    "rejected": "Messages rejected by consumers, counted on the node that served the request.",
+    "released": "Messages released unprocessed, counted on the node that served the request.",
 }
 
 
@@ -48,7 +48,7 @@ def register(registry: Registry, service: QueueService) -> None:
     )
     registry.gauge(
         "dss_queue_capacity_bytes",
-        "The memory and disk that this node has for messages. Sends are refused shortly before.",
+        "This node's memory and disk capacity for messages. Sends are refused near the limit.",
         lambda: {(name,): usage.capacity for name, usage in _usages(service).items()},
         ("resource",),
     )
@@ -69,12 +69,12 @@ def register(registry: Registry, service: QueueService) -> None:
     )
     registry.gauge(
         "dss_queue_partitions_short",
-        "Partitions that this node leads and that have a copy less than they should.",
+        "Partitions that this node leads and that are under-replicated.",
         lambda: sum(bool(service.moves.missing(p)) for p in service.partitions.led),
     )
     registry.gauge(
         "dss_queue_waiting_receives",
-        "Long polls under way on this node.",
+        "Long polls in progress on this node.",
         lambda: service.polls.waiting,
     )
 

@@ -39,11 +39,11 @@ log = logging.getLogger("dss.queues")
 JOIN: Final = "queue.join"
 IS_MEMBER: Final = "queue.member"
 CALL_TIMEOUT_MS: Final = 2_000
-STEP_S: Final = 0.05
+BUSY_INTERVAL_S: Final = 0.05
 """The interval between reconcile passes while a move is in progress."""
-REST_S: Final = 1.0
+IDLE_INTERVAL_S: Final = 1.0
 """The interval between reconcile passes while idle or blocked, and so the retry delay of a step."""
-PROMISE_S: Final = 2.0
+RESERVATION_S: Final = 2.0
 """How long a join reservation is held while the joining node waits for the leader to contact it."""
 JOINS_MAX: Final = 2
 """The maximum number of replicas that a node receives at once. More would take too much disk and
@@ -70,20 +70,20 @@ class Moves:
         view: MetadataView,
         partitions: Partitions,
         node_id: str,
-        check_room: Callable[[str, int], None] = lambda node, partition: None,
+        check_capacity: Callable[[str, int], None] = lambda node, partition: None,
     ) -> None:
-        self._check_room = check_room
+        self._check_capacity = check_capacity
         self._consensus = consensus
         self._transport = transport
         self._view = view
         self._partitions = partitions
         self._me = node_id
         self._task: asyncio.Task[None] | None = None
-        self._answering: dict[asyncio.Task[None], None] = {}
+        self._reply_tasks: dict[asyncio.Task[None], None] = {}
         self._changed = asyncio.Event()
-        self._said: dict[int, str] = {}
+        self._logged_errors: dict[int, str] = {}
         """The last error logged for each partition, so that it is not logged repeatedly."""
-        self._promised_s: dict[int, float] = {}
+        self._reserved_s: dict[int, float] = {}
         """When this node accepted each partition's join request, which reserves a join slot."""
 
     def start(self) -> None:
@@ -94,12 +94,12 @@ class Moves:
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def stop(self) -> None:
-        tasks = [*self._answering, *([self._task] if self._task is not None else [])]
+        tasks = [*self._reply_tasks, *([self._task] if self._task is not None else [])]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def wanted(self, partition: int) -> list[Member]:
+    def desired(self, partition: int) -> list[Member]:
         """Return the members that the table assigns to `partition`, preferred leader first."""
         row = self._view.table[partition].replicas
         return [Member(replica.node_id, replica.incarnation) for replica in row]
@@ -114,11 +114,11 @@ class Moves:
         voters = self._partitions.members(partition).voters
         return [
             member.node_id
-            for member in self.wanted(partition)
-            if member not in voters or not self._is_here(member)
+            for member in self.desired(partition)
+            if member not in voters or not self._is_reachable(member)
         ]
 
-    def _is_here(self, member: Member) -> bool:
+    def _is_reachable(self, member: Member) -> bool:
         peer = self._transport.peer(member.node_id)
         return member.node_id == self._me or (
             peer is not None and peer.incarnation == member.incarnation
@@ -129,69 +129,69 @@ class Moves:
     async def _run(self) -> None:
         while True:
             self._changed.clear()
-            pause_s = REST_S
+            delay_s = IDLE_INTERVAL_S
             if self._view.is_current and self._view.state.founded:
                 try:
-                    pause_s = await self._look()
+                    delay_s = await self._reconcile()
                 except Exception as error:  # A bug in one step must not stop all moves.
                     log_unexpected(log, "moving partitions", error)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
+                async with asyncio.timeout(delay_s):
                     await self._changed.wait()
 
-    async def _look(self) -> float:
+    async def _reconcile(self) -> float:
         """Take the next step for each partition, and return the delay until the next pass."""
         moved = False
-        coming = [m for p in self._partitions.led for m in self._partitions.members(p).learners]
-        takes_in = any(self._is_here(member) for member in coming)
-        silent: dict[str, None] = {}
+        learners = [m for p in self._partitions.led for m in self._partitions.members(p).learners]
+        adding = any(self._is_reachable(member) for member in learners)
+        unresponsive: dict[str, None] = {}
         for partition in list(self._partitions.led):
             if partition not in self._partitions.led:
                 continue  # Leadership was lost during this pass.
             current = self._partitions.members(partition)
-            step = next_step(self.wanted(partition), current, self._me, self._is_here)
+            step = next_step(self.desired(partition), current, self._me, self._is_reachable)
             if step is None:
                 continue
-            if step.kind == ADD and (takes_in or step.member.node_id in silent):
+            if step.kind == ADD and (adding or step.member.node_id in unresponsive):
                 continue
-            failure = await self._try(partition, step)
+            failure = await self._try_step(partition, step)
             moved |= failure is None
-            takes_in |= failure is None and step.kind == ADD
+            adding |= failure is None and step.kind == ADD
             # Wait for this node's timeout only once per pass.
             if isinstance(failure, Indeterminate):
-                silent[step.member.node_id] = None
+                unresponsive[step.member.node_id] = None
         for partition in self._partitions.held():
             leads = partition in self._partitions.led
             if not leads and self._me not in self._view.table[partition].nodes:
                 moved |= await self._leave(partition)
-        await self._forget_promises()
-        return STEP_S if moved or takes_in else REST_S
+        await self._expire_reservations()
+        return BUSY_INTERVAL_S if moved or adding else IDLE_INTERVAL_S
 
-    async def _try(self, partition: int, step: Step) -> DssError | None:
+    async def _try_step(self, partition: int, step: Step) -> DssError | None:
         """Execute and log one step. Return the error, or None on success."""
-        what = f"partition {partition}: {step.kind} {step.member.node_id}"
+        description = f"partition {partition}: {step.kind} {step.member.node_id}"
         try:
-            await self._carry_out(partition, step)
+            await self._execute(partition, step)
         except DssError as error:
-            if self._said.get(partition) != error.message:
-                self._said[partition] = error.message
-                log.info("%s: not yet: %s", what, error.message)
+            if self._logged_errors.get(partition) != error.message:
+                self._logged_errors[partition] = error.message
+                log.info("%s: will retry: %s", description, error.message)
             return error
-        self._said.pop(partition, None)
-        log.info("%s: done", what)
+        self._logged_errors.pop(partition, None)
+        log.info("%s: done", description)
         return None
 
-    async def _carry_out(self, partition: int, step: Step) -> None:
+    async def _execute(self, partition: int, step: Step) -> None:
         group, member = partition_group(partition), step.member
         if step.kind == TRANSFER:
-            self._consensus.transfer(group, await self._heir(partition))
+            self._consensus.transfer(group, await self._successor(partition))
             return
         level = BASE_LEVEL
         if step.kind == ADD:
             peer = self._transport.peer(member.node_id)
             if peer is None or peer.incarnation != member.incarnation:
                 raise Unavailable(f"{member.node_id} cannot be reached")
-            self._check_room(member.node_id, partition)
+            self._check_capacity(member.node_id, partition)
             level = peer.feature_level
             body = _encode((partition, self._view.state.table_version))
             await self._transport.call(member.node_id, JOIN, body, CALL_TIMEOUT_MS)
@@ -199,21 +199,21 @@ class Moves:
             group, member, remove=step.kind != ADD, feature_level=level
         )
         if code:
-            raise Conflict(code, f"its group refuses ({code})")
+            raise Conflict(code, f"the Raft group refused the change ({code})")
 
-    async def _heir(self, partition: int) -> str | None:
+    async def _successor(self, partition: int) -> str | None:
         """Choose the next leader: the first reachable voter that the table assigns.
 
         An unresponsive target would block the partition until the transfer times out. Return None
         if no voter is assigned, and raise Unavailable if none of the assigned ones is reachable.
         """
         voters = self._partitions.members(partition).voters
-        heirs = [member.node_id for member in self.wanted(partition) if member in voters]
-        for node in heirs:
+        candidates = [member.node_id for member in self.desired(partition) if member in voters]
+        for node in candidates:
             if await probe_reachable(self._transport, [node], REACH_TIMEOUT_MS):
                 return node
-        if heirs:
-            raise Unavailable(f"{', '.join(heirs)} cannot be reached")
+        if candidates:
+            raise Unavailable(f"{', '.join(candidates)} cannot be reached")
         return None
 
     # --- the joining node ---------------------------------------------------------------
@@ -221,34 +221,34 @@ class Moves:
     def _on_join(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         partition, table_version = _decode_join(body)
         if not self._view.is_current or self._view.state.table_version < table_version:
-            raise Unavailable(f"{self._me} does not know the partition table of {peer.node_id} yet")
-        if Member(self._me, self._view.incarnation) not in self.wanted(partition):
-            raise Conflict("not_wanted", f"the table has no copy of {partition} on {self._me}")
-        if sum(self._is_coming(p) for p in self._promised_s if p != partition) >= JOINS_MAX:
-            raise Unavailable(f"{self._me} takes in {JOINS_MAX} other copies")
-        self._promised_s[partition] = asyncio.get_running_loop().time()
+            raise Unavailable(f"{self._me} has an older partition table than {peer.node_id}")
+        if Member(self._me, self._view.incarnation) not in self.desired(partition):
+            raise Conflict("not_wanted", f"partition {partition} is not assigned to {self._me}")
+        if sum(self._is_joining(p) for p in self._reserved_s if p != partition) >= JOINS_MAX:
+            raise Unavailable(f"{self._me} is already receiving {JOINS_MAX} other replicas")
+        self._reserved_s[partition] = asyncio.get_running_loop().time()
         self._partitions.join(partition)
-        self._answer(reply, self._joined)
+        self._reply_later(reply, self._joined)
 
-    def _is_coming(self, partition: int) -> bool:
+    def _is_joining(self, partition: int) -> bool:
         """Return True if a reserved replica is being transferred to this node, or soon may be.
 
         A large partition arrives as a snapshot, and its members are unknown until that is complete.
         The check therefore uses the leader instead.
         """
-        if self._partitions.votes(partition):
+        if self._partitions.is_voter(partition):
             return False
         return self._is_fresh(partition) or self._partitions.leader(partition) is not None
 
     def _is_fresh(self, partition: int) -> bool:
-        return asyncio.get_running_loop().time() - self._promised_s[partition] < PROMISE_S
+        return asyncio.get_running_loop().time() - self._reserved_s[partition] < RESERVATION_S
 
-    async def _forget_promises(self) -> None:
+    async def _expire_reservations(self) -> None:
         """Drop reservations for joins that the leader cancelled before this node had the data."""
-        for partition in list(self._promised_s):
-            waits = self._is_coming(partition) and not self._is_fresh(partition)
+        for partition in list(self._reserved_s):
+            waits = self._is_joining(partition) and not self._is_fresh(partition)
             if waits and await self._left_at(partition) and not self._is_fresh(partition):
-                del self._promised_s[partition]
+                del self._reserved_s[partition]
 
     async def _joined(self) -> bytes:
         """Wait until the new group is durable, which it must be before the leader sends entries."""
@@ -261,34 +261,36 @@ class Moves:
         """Delete the local replica if this node is no longer a member. Return True if deleted."""
         log_end = self._consensus.log_end(partition_group(partition))
         left_at = await self._left_at(partition)
-        return left_at > 0 and await self._give_up(partition, log_end, left_at)
+        return left_at > 0 and await self._delete_replica(partition, log_end, left_at)
 
     async def _left_at(self, partition: int) -> int:
         """Request from the leader a committed log index at which this node is not a member.
 
         Return 0 if this node is still a member, or if the leader is unreachable.
         """
-        for node in self._partitions.others(partition):
+        for node in self._partitions.reachable_peers(partition):
             with contextlib.suppress(DssError):
-                answer = await self._transport.call(
+                response = await self._transport.call(
                     node, IS_MEMBER, _encode(partition), CALL_TIMEOUT_MS
                 )
-                return msgspec.msgpack.decode(answer, type=int)
+                return msgspec.msgpack.decode(response, type=int)
         return 0
 
-    async def _give_up(self, partition: int, log_end: tuple[int, int], left_at: int) -> bool:
+    async def _delete_replica(self, partition: int, log_end: tuple[int, int], left_at: int) -> bool:
         left: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
-        def give_up() -> None:
+        def delete() -> None:
             # Check again. If this node has rejoined in the meantime, its table lists it, and it may
             # already have acknowledged an entry.
-            wanted = self._me in self._view.table[partition].nodes
+            assigned = self._me in self._view.table[partition].nodes
             if not left.done():
-                left.set_result(not wanted and self._partitions.leave(partition, log_end, left_at))
+                left.set_result(
+                    not assigned and self._partitions.leave(partition, log_end, left_at)
+                )
 
-        self._consensus.between_cycles(give_up)
+        self._consensus.between_cycles(delete)
         if await left:
-            log.info("partition %d is elsewhere now: its data is given up here", partition)
+            log.info("partition %d has moved: deleted the local replica", partition)
         return left.result()
 
     def _on_led(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
@@ -299,7 +301,7 @@ class Moves:
         partition = _decode_partition(body)
         if partition not in self._partitions.led:
             raise Unavailable(f"{self._me} does not lead partition {partition}")
-        self._answer(reply, partial(self._outside, partition, peer.node_id))
+        self._reply_later(reply, partial(self._outside, partition, peer.node_id))
 
     async def _outside(self, partition: int, node: str) -> bytes:
         """Return, encoded, a committed log index at which `node` is not a member, or 0.
@@ -311,15 +313,15 @@ class Moves:
         await self._consensus.read(group)
         return _encode(self._consensus.non_member_at(group, node))
 
-    def _answer(
+    def _reply_later(
         self, reply: Callable[[int, bytes], None], work: Callable[[], Awaitable[bytes]]
     ) -> None:
-        async def answer() -> None:
+        async def respond() -> None:
             try:
                 reply(200, await work())
             except DssError as error:
                 reply(error.status, _encode(error.body()))
 
-        task = asyncio.get_running_loop().create_task(answer())
-        self._answering[task] = None
-        task.add_done_callback(self._answering.pop)
+        task = asyncio.get_running_loop().create_task(respond())
+        self._reply_tasks[task] = None
+        task.add_done_callback(self._reply_tasks.pop)

@@ -20,7 +20,7 @@ import msgspec
 from dss.base.errors import DssError, Indeterminate, RemoteError, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, GroupId, group_partition, partition_group
 from dss.base.levels import BASE_LEVEL
-from dss.core.machine import join_items
+from dss.core.machine import Result, join_items
 from dss.core.meta.commands import Origin, QueueEntry, Replica
 from dss.core.queueing.commands import (
     Configure,
@@ -39,8 +39,8 @@ from dss.engine.levels import is_too_new, refusal
 from dss.engine.ports import Consensus, Seeds
 from dss.observe.logs import log_unexpected
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.repairs import configure, repairs
-from dss.services.queues.rides import Rides
+from dss.services.queues.piggyback import Piggyback
+from dss.services.queues.reconcile import configure, reconcile_commands
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Peer, Transport
 from dss.transport.reachability import decode_reachable, probe_via
@@ -51,27 +51,26 @@ COMMAND: Final = "queue.command"
 COMMAND_TIMEOUT_MS: Final = 5_000
 NO_REPLICA: Final = "no_replica"
 REACH_TIMEOUT_MS: Final = 1_000
-REPAIR_EVERY_S: Final = 5.0
+RECONCILE_INTERVAL_S: Final = 5.0
 """How often a leader reconciles its partitions with the registry, and transfers leaderships to
 preferred leaders. It also reconciles on every metadata change.
 """
-TRANSFERS_AT_ONCE: Final = 4
+TRANSFERS_MAX: Final = 4
 """The maximum number of leadership transfers per round. Each stalls its partition for a round trip.
 """
-TRANSFER_AGAIN_S: Final = 60.0
+TRANSFER_RETRY_S: Final = 60.0
 """The minimum time before a leadership transfer that failed or was undone is tried again."""
 
-Answers = tuple[int, Any]
-AnswerFuture = asyncio.Future[Answers]
+ResultFuture = asyncio.Future[Result]
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_command = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
-_decode_answer = msgspec.msgpack.Decoder(tuple[int, Any]).decode
+_decode_result = msgspec.msgpack.Decoder(tuple[int, Any]).decode
 
 
-async def all_of(asked: Sequence[Awaitable[Answers]]) -> list[Answers]:
+async def gather_results(pending: Sequence[Awaitable[Result]]) -> list[Result]:
     """Await all results concurrently. A single one is awaited directly, which is faster."""
-    return [await asked[0]] if len(asked) == 1 else await asyncio.gather(*asked)
+    return [await pending[0]] if len(pending) == 1 else await asyncio.gather(*pending)
 
 
 class _ReplySink:
@@ -106,35 +105,35 @@ class Partitions:
         view: MetadataView,
         config: NodeConfig,
         on_ready: Callable[[str, int], None],
-        on_late: Callable[[str, int, list[Delivered]], None],
+        on_orphaned: Callable[[str, int, list[Delivered]], None],
         seeds: Seeds | None = None,
     ) -> None:
         self._seeds = seeds
         self._restoring: asyncio.Task[None] | None = None
-        self._unfit = ""
+        self._bootstrap_problem = ""
         """The reason why this node must not bootstrap its partitions, or an empty string."""
         self._consensus = consensus
         self._transport = transport
         self._view = view
         self._me = config.node_id
         self._on_ready = on_ready
-        self._on_late = on_late
+        self._on_orphaned = on_orphaned
         self._codec = queue_codec()
         self.machines: dict[int, QueueMachine] = {}
         """The state machines of this node's replicas, by partition."""
-        self.empty: dict[int, QueueMachine] = {}
+        self.non_voting: dict[int, QueueMachine] = {}
         """The state machines of partitions that this node is still joining, or has left."""
         self.led: list[int] = []
         """The partitions that this node leads, in ascending order."""
         self.prioritized: dict[str, None] = {}
         """The queues that have, or have had, messages with a priority."""
-        self.rides = Rides()
+        self.piggyback = Piggyback()
         self._opened = False
-        self._filled = False
+        self._caught_up = False
         """True once this process has been a voter in all of its assigned partitions."""
-        self._repair_timer: asyncio.TimerHandle | None = None
-        self._repairing: dict[tuple[int, str], None] = {}
-        self._offered_s: dict[int, float] = {}
+        self._reconcile_timer: asyncio.TimerHandle | None = None
+        self._reconciling: dict[tuple[int, str], None] = {}
+        self._transferred_s: dict[int, float] = {}
         """When a partition's leadership was last offered to its preferred leader."""
 
     async def start(self) -> None:
@@ -148,13 +147,13 @@ class Partitions:
         self._opened = True
         self._view.on_change(self._view_changed)
         self._view_changed()
-        self._arm()
+        self._schedule_reconcile()
 
     def stop(self) -> None:
         if self._restoring is not None:
             self._restoring.cancel()
-        if self._repair_timer is not None:
-            self._repair_timer.cancel()
+        if self._reconcile_timer is not None:
+            self._reconcile_timer.cancel()
 
     @property
     def count(self) -> int:
@@ -172,7 +171,7 @@ class Partitions:
             )
         return count
 
-    def of(self, queue: str, name: str) -> int:
+    def partition_for(self, queue: str, name: str) -> int:
         """Return the partition of a key or `dedup_id`, by hashing it with the queue's name.
 
         The hash is BLAKE2b-64 of `queue NUL name`, modulo the number of partitions.
@@ -181,51 +180,51 @@ class Partitions:
 
     def readiness(self) -> str | None:
         if not self._opened:
-            return f"reading in its partitions: {len(self.machines)} so far"
+            return f"loading partitions: {len(self.machines)} so far"
         if self._view.problem:
             return self._view.problem
         if not self._view.table:
             return "waiting for the partition table from the lock nodes"
-        if self._unfit:
-            return self._unfit
-        mine, here = self._note_filled()
-        if not self._filled and here < len(mine):
-            return f"being filled: {here} of {len(mine)} partitions are here"
+        if self._bootstrap_problem:
+            return self._bootstrap_problem
+        assigned, voting = self._check_caught_up()
+        if not self._caught_up and voting < len(assigned):
+            return f"catching up: {voting} of {len(assigned)} partitions are here"
         leaderless = [
             partition
-            for partition in mine
+            for partition in assigned
             if partition in self.machines and self.leader(partition) is None
         ]
         if leaderless:
-            return f"{len(leaderless)} of {len(mine)} partitions have no leader yet"
+            return f"{len(leaderless)} of {len(assigned)} partitions have no leader yet"
         return None
 
-    def _note_filled(self) -> tuple[list[int], int]:
+    def _check_caught_up(self) -> tuple[list[int], int]:
         """Return the partitions assigned to this node, and the number in which it is a voter.
 
         This also sets `_caught_up`. A node that has caught up once stays ready while it receives
         further partitions. A node with a replaced disk is not ready before that, because its
         partitions are one replica short.
         """
-        mine = [p for p, row in enumerate(self._view.table) if self._me in row.nodes]
-        here = sum(self.votes(partition) for partition in mine)
-        self._filled = self._filled or (bool(mine) and here == len(mine))
-        return mine, here
+        assigned = [p for p, row in enumerate(self._view.table) if self._me in row.nodes]
+        voting = sum(self.is_voter(partition) for partition in assigned)
+        self._caught_up = self._caught_up or (bool(assigned) and voting == len(assigned))
+        return assigned, voting
 
-    def votes(self, partition: int) -> bool:
+    def is_voter(self, partition: int) -> bool:
         """Return True if this node is a voter of `partition`, as far as it knows."""
-        if partition not in self.machines and partition not in self.empty:
+        if partition not in self.machines and partition not in self.non_voting:
             return False
         return any(member.node_id == self._me for member in self.members(partition).voters)
 
     def held(self) -> list[int]:
         """Return the partitions for which this node stores any data."""
-        coming = [partition for partition in self.empty if self.members(partition).voters]
-        return [*self.machines, *coming]
+        joining = [partition for partition in self.non_voting if self.members(partition).voters]
+        return [*self.machines, *joining]
 
     def all_machines(self) -> list[QueueMachine]:
-        """Return this node's replicas, including those that are still being filled."""
-        return [*self.machines.values(), *self.empty.values()]
+        """Return this node's replicas, including those that are still catching up."""
+        return [*self.machines.values(), *self.non_voting.values()]
 
     def counts(self, queue: str) -> dict[str, int]:
         """Count a queue's messages by state, in this node's replicas."""
@@ -252,17 +251,19 @@ class Partitions:
 
     # --- commands -----------------------------------------------------------------------
 
-    def submit(self, partition: int, command: msgspec.Struct) -> asyncio.Future[Answers]:
+    def submit(self, partition: int, command: msgspec.Struct) -> asyncio.Future[Result]:
         """Propose `command` through the local replica, or through a node that has one.
 
         The returned future resolves to (status, body). It never raises: errors are results too.
         """
-        if partition in self.led or (partition in self.machines and not self._has_lost(partition)):
-            self.rides.leave()
+        if partition in self.led or (
+            partition in self.machines and not self._seems_removed(partition)
+        ):
+            self.piggyback.flush()
             return asyncio.ensure_future(self._consensus.call(partition_group(partition), command))
-        return asyncio.ensure_future(self._elsewhere(partition, command))
+        return asyncio.ensure_future(self._forward(partition, command))
 
-    def _has_lost(self, partition: int) -> bool:
+    def _seems_removed(self, partition: int) -> bool:
         """Return True if this node seems to have been removed from the group but still has the
         data.
         """
@@ -274,24 +275,24 @@ class Partitions:
 
     async def release(
         self, partition: int, queue: str, deliveries: tuple[tuple[int, int], ...]
-    ) -> Answers:
+    ) -> Result:
         """Release unprocessed messages.
 
         Below feature level 3 this falls back to a nack, which counts as an attempt.
         """
         newer, older = Release(queue, deliveries), Nack(queue, deliveries)
-        return await self.submit_or(partition, newer, older)
+        return await self.submit_with_fallback(partition, newer, older)
 
-    async def submit_or(
+    async def submit_with_fallback(
         self, partition: int, newer: msgspec.Struct, older: msgspec.Struct | None
-    ) -> Answers:
+    ) -> Result:
         """Submit `newer`. If the partition's feature level is too low for it, submit `older`."""
-        answer = await self.submit(partition, newer)
-        if older is not None and is_too_new(*answer):
-            answer = await self.submit(partition, older)
-        return answer
+        result = await self.submit(partition, newer)
+        if older is not None and is_too_new(*result):
+            result = await self.submit(partition, older)
+        return result
 
-    def knows_runs(self, partition: int) -> bool:
+    def supports_batches(self, partition: int) -> bool:
         """Return True if the partition is known to accept `SendBodies` and `AckRanges`."""
         return partition in self.machines and self.machines[partition].level >= QUEUES_LEVEL
 
@@ -305,19 +306,19 @@ class Partitions:
         need = self._codec.level_of(Configure("", 0, 0, settings))
         if need == BASE_LEVEL:
             return
-        vouched: dict[str, None] = {self._me: None}
+        confirmed: dict[str, None] = {self._me: None}
         for partition, machine in self.machines.items():
             if machine.level < need:
                 refused = refusal(partition_group(partition), machine.level, need)
                 raise RemoteError(409, refused)
             row = self._view.table[partition].replicas
-            vouched.update((replica.node_id, None) for replica in row)
+            confirmed.update((replica.node_id, None) for replica in row)
         for node in self._view.queue_nodes:
             peer = self._transport.peer(node)
-            if node not in vouched and (peer is None or peer.feature_level < need):
+            if node not in confirmed and (peer is None or peer.feature_level < need):
                 raise Unavailable(
-                    f"{node} does not answer, and may be of a release that does not know these "
-                    "settings: repeat it when it is back",
+                    f"{node} is unreachable or runs an older release, and may not support these "
+                    "settings: retry when it is back and upgraded",
                     retry_after_ms=1_000,
                 )
 
@@ -332,23 +333,23 @@ class Partitions:
         ]
         await asyncio.gather(*(self.submit(p, configure(entry)) for p in behind))
 
-    def others(self, partition: int) -> list[str]:
+    def reachable_peers(self, partition: int) -> list[str]:
         """Return the other reachable queue nodes, with the partition's assigned replicas first."""
-        named = [replica.node_id for replica in self._view.table[partition].replicas]
-        nodes = dict.fromkeys([*named, *self._view.queue_nodes])
+        assigned = [replica.node_id for replica in self._view.table[partition].replicas]
+        nodes = dict.fromkeys([*assigned, *self._view.queue_nodes])
         return [n for n in nodes if n != self._me and self._transport.peer(n) is not None]
 
-    async def _elsewhere(self, partition: int, command: msgspec.Struct) -> Answers:
+    async def _forward(self, partition: int, command: msgspec.Struct) -> Result:
         """Forward `command` to a node that has a replica of `partition`.
 
         The assigned replicas are tried first. During a move, another node may still have the data.
         """
-        named = self._view.table[partition].replicas
+        assigned = self._view.table[partition].replicas
         body = _encode((partition, self._codec.encode_item(1, command)))
         refusal: DssError | None = None
-        for node in self.others(partition) or [named[0].node_id]:
+        for node in self.reachable_peers(partition) or [assigned[0].node_id]:
             try:
-                return _decode_answer(
+                return _decode_result(
                     await self._transport.call(node, COMMAND, body, COMMAND_TIMEOUT_MS)
                 )
             except DssError as error:
@@ -380,7 +381,7 @@ class Partitions:
 
     def join(self, partition: int) -> None:
         """Create an empty group for `partition`, so that its leader can replicate to this node."""
-        if partition in self.machines or partition in self.empty:
+        if partition in self.machines or partition in self.non_voting:
             return
         machine = QueueMachine(partition, self.prioritized)
         self._consensus.create_group(partition_group(partition), Configuration(()), machine)
@@ -403,21 +404,21 @@ class Partitions:
         return self._consensus.members(partition_group(partition))
 
     def _adopt(self, partition: int, machine: QueueMachine) -> None:
-        self.empty[partition] = machine
+        self.non_voting[partition] = machine
         self._consensus.on_applied(
             partition_group(partition), lambda: self._applied(partition, machine)
         )
-        self._show(partition, machine)
+        self._promote(partition, machine)
 
-    def _show(self, partition: int, machine: QueueMachine) -> None:
+    def _promote(self, partition: int, machine: QueueMachine) -> None:
         """Start using the replica if this node is a voter. Before that, its state is too stale."""
-        if self.votes(partition):
-            del self.empty[partition]
+        if self.is_voter(partition):
+            del self.non_voting[partition]
             self.machines[partition] = machine
             if self._consensus.is_leader(partition_group(partition)):
                 self._lead(partition)
 
-    def _found(self) -> None:
+    def _bootstrap(self) -> None:
         """Bootstrap the Raft groups of the partitions that the initial table assigns to this node.
 
         If the groups are already bootstrapped, create empty groups instead. This node may have been
@@ -426,31 +427,34 @@ class Partitions:
         if self._restoring is not None and not self._restoring.done():
             return
         if self._view.state.founded:
-            for partition in self._unfounded():
+            for partition in self._missing_groups():
                 self.join(partition)
-        unfounded, origin = self._unfounded(), self._view.state.origin
-        wanted, here = origin.backup if origin else "", self._seeds.backup if self._seeds else ""
-        self._unfit = ""
-        if unfounded and wanted != here:
-            self._unfit = (
-                f"the lock nodes began with backup {wanted or 'none'}, this node has "
-                f"{here or 'none'}: empty all data directories, and run dss restore in each"
+        missing, origin = self._missing_groups(), self._view.state.origin
+        cluster_backup, local_backup = (
+            origin.backup if origin else "",
+            self._seeds.backup if self._seeds else "",
+        )
+        self._bootstrap_problem = ""
+        if missing and cluster_backup != local_backup:
+            self._bootstrap_problem = (
+                f"the lock nodes began with backup {cluster_backup or 'none'}, but this node has "
+                f"{local_backup or 'none'}: empty all data directories, and run dss restore in each"
             )
-        elif here and self._view.table:
-            self._restoring = asyncio.ensure_future(self._restore(unfounded, origin))
+        elif local_backup and self._view.table:
+            self._restoring = asyncio.ensure_future(self._restore(missing, origin))
             self._restoring.add_done_callback(self._restored)
         else:
-            for partition, voters in unfounded.items():
+            for partition, voters in missing.items():
                 machine = QueueMachine(partition, self.prioritized)
                 self._consensus.create_group(partition_group(partition), voters, machine)
                 self._adopt(partition, machine)
 
-    def _unfounded(self) -> dict[int, Configuration]:
+    def _missing_groups(self) -> dict[int, Configuration]:
         """Return the initial voters of each assigned partition that has no local group yet."""
         me = Replica(self._me, self._view.incarnation)
         found = {}
         for partition, row in enumerate(self._view.table):
-            if me not in row.replicas or partition in self.machines or partition in self.empty:
+            if me not in row.replicas or partition in self.machines or partition in self.non_voting:
                 continue
             voters = sorted(
                 (Member(replica.node_id, replica.incarnation) for replica in row.replicas),
@@ -459,13 +463,13 @@ class Partitions:
             found[partition] = Configuration(tuple(voters))
         return found
 
-    async def _restore(self, unfounded: dict[int, Configuration], origin: Origin | None) -> None:
+    async def _restore(self, missing: dict[int, Configuration], origin: Origin | None) -> None:
         """Bootstrap the `missing` partitions from the backup one by one, then discard it.
 
         A node that was added after the restore has no partitions to bootstrap.
         """
         assert self._seeds is not None
-        for partition, voters in unfounded.items():
+        for partition, voters in missing.items():
             assert origin is not None
             machine = QueueMachine(partition, self.prioritized)
             if not await self._seeds.bootstrap(
@@ -481,19 +485,19 @@ class Partitions:
         if (error := task.exception()) is not None:
             log_unexpected(log, "restoring partitions", error)
         elif self._view.state.founded:  # The table may have changed in the meantime.
-            self._found()
+            self._bootstrap()
 
     # --- metadata and role changes ------------------------------------------------------
 
     def _view_changed(self) -> None:
-        for queue in [queue for queue in list(self.prioritized) if self._is_gone(queue)]:
+        for queue in [queue for queue in list(self.prioritized) if self._is_deleted(queue)]:
             del self.prioritized[queue]
         if self._view.is_current:
-            self._found()
+            self._bootstrap()
         for partition in self.led:
-            self._repair(partition)
+            self._reconcile(partition)
 
-    def _is_gone(self, queue: str) -> bool:
+    def _is_deleted(self, queue: str) -> bool:
         """Return True if neither the registry nor any local partition has `queue`.
 
         The registry alone is not enough, because this node's copy may be empty or stale.
@@ -513,39 +517,39 @@ class Partitions:
     def _lead(self, partition: int) -> None:
         if partition not in self.led:
             self.led = sorted([*self.led, partition])
-        self._repair(partition)
+        self._reconcile(partition)
         for queue in self.machines[partition].ready_queues():
             self._on_ready(queue, partition)
 
     def _applied(self, partition: int, machine: QueueMachine) -> None:
-        if partition in self.empty:
-            self._show(partition, machine)
+        if partition in self.non_voting:
+            self._promote(partition, machine)
         if partition in self.led:
             for queue in machine.take_ready():
                 self._on_ready(queue, partition)
         for queue, messages in machine.take_orphaned():
-            self._on_late(queue, partition, messages)
+            self._on_orphaned(queue, partition, messages)
 
     # --- reconciliation and leader balancing --------------------------------------------
 
-    def _arm(self) -> None:
+    def _schedule_reconcile(self) -> None:
         loop = asyncio.get_running_loop()
-        self._repair_timer = loop.call_later(REPAIR_EVERY_S, self._repair_all)
+        self._reconcile_timer = loop.call_later(RECONCILE_INTERVAL_S, self._reconcile_all)
 
-    def _repair_all(self) -> None:
+    def _reconcile_all(self) -> None:
         for partition in self.led:
-            self._repair(partition)
-        self._note_filled()
-        self._hand_over()
-        self._arm()
+            self._reconcile(partition)
+        self._check_caught_up()
+        self._rebalance_leaders()
+        self._schedule_reconcile()
 
-    def _hand_over(self) -> None:
+    def _rebalance_leaders(self) -> None:
         """Start transferring partitions to their preferred leaders, where those are connected."""
         now_s = asyncio.get_running_loop().time()
-        offers = 0
+        transfers = 0
         for partition in self.led:
             row = self._view.table[partition].replicas if self._view.table else ()
-            if not row or row[0].node_id == self._me or offers == TRANSFERS_AT_ONCE:
+            if not row or row[0].node_id == self._me or transfers == TRANSFERS_MAX:
                 continue
             voters = [voter.node_id for voter in self.members(partition).voters]
             if row[0].node_id not in voters:
@@ -553,14 +557,16 @@ class Partitions:
             peer = self._transport.peer(row[0].node_id)
             if peer is None or peer.incarnation != row[0].incarnation:
                 continue
-            if now_s - self._offered_s.get(partition, -TRANSFER_AGAIN_S) >= TRANSFER_AGAIN_S:
-                self._offered_s[partition] = now_s
-                told = probe_via(self._transport, row[0].node_id, voters, REACH_TIMEOUT_MS)
-                told.add_done_callback(partial(self._offer, partition, row[0].node_id, voters))
-                offers += 1
+            if now_s - self._transferred_s.get(partition, -TRANSFER_RETRY_S) >= TRANSFER_RETRY_S:
+                self._transferred_s[partition] = now_s
+                probe = probe_via(self._transport, row[0].node_id, voters, REACH_TIMEOUT_MS)
+                probe.add_done_callback(
+                    partial(self._transfer_if_reachable, partition, row[0].node_id, voters)
+                )
+                transfers += 1
 
-    def _offer(
-        self, partition: int, node: str, voters: list[str], told: asyncio.Future[bytes]
+    def _transfer_if_reachable(
+        self, partition: int, node: str, voters: list[str], probe: asyncio.Future[bytes]
     ) -> None:
         """Transfer leadership to `node` if the `probe` of its connectivity succeeded.
 
@@ -568,28 +574,30 @@ class Partitions:
         must also reach every voter that this node reaches, or those voters' clients would have no
         leader.
         """
-        if told.cancelled():
+        if probe.cancelled():
             return
         # An older release refuses the probe, which shows that it is alive.
-        refusal = told.exception()
-        sight = decode_reachable(told.result()) if refusal is None else dict.fromkeys(voters)
-        others = [voter for voter in voters if voter not in (self._me, node, *sight)]
+        refusal = probe.exception()
+        reachable = decode_reachable(probe.result()) if refusal is None else dict.fromkeys(voters)
+        others = [voter for voter in voters if voter not in (self._me, node, *reachable)]
         if isinstance(refusal, Indeterminate | Unavailable) or any(
             self._transport.peer(other) is not None for other in others
         ):
-            self._offered_s.pop(partition, None)
+            self._transferred_s.pop(partition, None)
         elif partition in self.led:
             self._consensus.transfer(partition_group(partition), node)
 
-    def _repair(self, partition: int) -> None:
+    def _reconcile(self, partition: int) -> None:
         """Propose the commands that make the partition's queues match the registry."""
-        for command in repairs(self._view.queues, self._view.version, self.machines[partition]):
+        for command in reconcile_commands(
+            self._view.queues, self._view.version, self.machines[partition]
+        ):
             key = (partition, command.queue)
-            if key in self._repairing:
+            if key in self._reconciling:
                 continue
-            self._repairing[key] = None
+            self._reconciling[key] = None
             future = self.submit(partition, command)
-            future.add_done_callback(partial(self._repaired, key))
+            future.add_done_callback(partial(self._reconciled, key))
 
-    def _repaired(self, key: tuple[int, str], future: asyncio.Future[Answers]) -> None:
-        del self._repairing[key]
+    def _reconciled(self, key: tuple[int, str], future: asyncio.Future[Result]) -> None:
+        del self._reconciling[key]

@@ -23,9 +23,9 @@ from dss.transport.ports import Peer, Transport
 
 INTEREST: Final = "queue.interest"
 HINT: Final = "queue.hint"
-LOOK_ANYWAY_S: Final = 1.0
-INTEREST_EVERY_S: Final = 10.0
-INTEREST_LASTS_S: Final = 45.0
+RECHECK_INTERVAL_S: Final = 1.0
+INTEREST_REFRESH_S: Final = 10.0
+INTEREST_TTL_S: Final = 45.0
 """How long a peer's interest is remembered: longer than INTEREST_REFRESH_S plus the longest poll
 (30 s).
 """
@@ -60,10 +60,10 @@ class Poll:
         disconnected: returns True if the client has gone. The poll then ends without messages.
     """
 
-    __slots__ = ("gone", "hinted", "woken")
+    __slots__ = ("disconnected", "hinted", "woken")
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, gone: Callable[[], bool]) -> None:
-        self.gone = gone
+    def __init__(self, loop: asyncio.AbstractEventLoop, disconnected: Callable[[], bool]) -> None:
+        self.disconnected = disconnected
         self.woken: asyncio.Future[None] = loop.create_future()
         self.hinted: str | None = None
         """The node whose hint woke this poll. It is tried first."""
@@ -93,7 +93,7 @@ class Polls:
         self.others = others
         self._polls: dict[str, dict[Poll, None]] = {}
         self._count = 0
-        self._told_s: dict[str, float] = {}
+        self._announced_s: dict[str, float] = {}
         """For each queue, the loop time at which this node last announced its interest."""
         self._interests: dict[str, dict[str, float]] = {}
         """queue -> interested node -> the loop time at which the interest expires."""
@@ -109,13 +109,13 @@ class Polls:
         """The number of long polls in progress on this node."""
         return self._count
 
-    def anybody(self, queue: str) -> bool:
+    def has_waiters(self, queue: str) -> bool:
         """Return True if a long poll on this or another node may be waiting for `queue`."""
         return queue in self._polls or queue in self._interests
 
-    def told_s(self, queue: str) -> float | None:
+    def announced_s(self, queue: str) -> float | None:
         """Return when this node last announced its interest in `queue`, or None if it has ended."""
-        return self._told_s.get(queue)
+        return self._announced_s.get(queue)
 
     def start(self) -> None:
         self._transport.on_cast(INTEREST, self._on_interest)
@@ -131,7 +131,7 @@ class Polls:
 
     # --- polls of this node -------------------------------------------------------------
 
-    def begin(self, queue: str, gone: Callable[[], bool]) -> Poll:
+    def begin(self, queue: str, disconnected: Callable[[], bool]) -> Poll:
         """Register a long poll, and announce the interest to the other nodes if that is due.
 
         Raises:
@@ -139,17 +139,18 @@ class Polls:
         """
         if self._count >= LONG_POLLS_MAX:
             raise Overloaded(
-                f"{LONG_POLLS_MAX} receives wait on this node already", retry_after_ms=1_000
+                f"{LONG_POLLS_MAX} long polls are already waiting on this node",
+                retry_after_ms=1_000,
             )
         loop = asyncio.get_running_loop()
-        poll = Poll(loop, gone)
+        poll = Poll(loop, disconnected)
         self._polls.setdefault(queue, {})[poll] = None
         self._count += 1
-        if loop.time() - self._told_s.get(queue, -INTEREST_EVERY_S) >= INTEREST_EVERY_S:
-            self._told_s[queue] = loop.time()
-            self._tell(queue, self.others())
+        if loop.time() - self._announced_s.get(queue, -INTEREST_REFRESH_S) >= INTEREST_REFRESH_S:
+            self._announced_s[queue] = loop.time()
+            self._announce(queue, self.others())
         if self._timer is None:
-            self._timer = loop.call_later(LOOK_ANYWAY_S, self._look_anyway)
+            self._timer = loop.call_later(RECHECK_INTERVAL_S, self._recheck)
         return poll
 
     def end(self, queue: str, poll: Poll) -> None:
@@ -159,24 +160,28 @@ class Polls:
         if not polls:
             del self._polls[queue]
 
-    def _tell(self, queue: str, nodes: list[str]) -> None:
+    def _announce(self, queue: str, nodes: list[str]) -> None:
         body = _encode(Interest(queue))
         for node in nodes:
             self._transport.cast(node, INTEREST, body)
 
-    def _look_anyway(self) -> None:
+    def _recheck(self) -> None:
         self._timer = None
         for queue, polls in list(self._polls.items()):
             self._wake(queue, 1, None)
             for poll in polls:
-                if poll.gone():
+                if poll.disconnected():
                     poll.wake()
         now_s = asyncio.get_running_loop().time()
-        for queue in [q for q, told_s in self._told_s.items() if now_s - told_s > INTEREST_LASTS_S]:
-            del self._told_s[queue]
+        for queue in [
+            q
+            for q, announced_s in self._announced_s.items()
+            if now_s - announced_s > INTEREST_TTL_S
+        ]:
+            del self._announced_s[queue]
         if self._polls:
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(LOOK_ANYWAY_S, self._look_anyway)
+            self._timer = loop.call_later(RECHECK_INTERVAL_S, self._recheck)
 
     def _wake(self, queue: str, count: int, hinted: str | None) -> int:
         """Wake up to `count` polls in FIFO order, and return how many were woken.
@@ -187,7 +192,7 @@ class Polls:
         for poll in self._polls.get(queue, ()):
             if woken == count:
                 break
-            woken += poll.wake(hinted) and not poll.gone()
+            woken += poll.wake(hinted) and not poll.disconnected()
         return woken
 
     # --- hints and interests ------------------------------------------------------------
@@ -221,7 +226,7 @@ class Polls:
             if len(self._interests) >= LONG_POLLS_MAX:
                 return
             nodes = self._interests[queue] = {}
-        nodes[node] = asyncio.get_running_loop().time() + INTEREST_LASTS_S
+        nodes[node] = asyncio.get_running_loop().time() + INTEREST_TTL_S
 
     def _on_interest(self, peer: Peer, body: bytes) -> None:
         interest = _decode_interest(body)
@@ -239,12 +244,12 @@ class Polls:
         if hint.queue in self._polls:
             self._wake(hint.queue, hint.count, peer.node_id)
         else:
-            self._told_s.pop(hint.queue, None)
+            self._announced_s.pop(hint.queue, None)
             self._transport.cast(peer.node_id, INTEREST, _encode(Interest(hint.queue, False)))
 
     def _on_link(self, node_id: str, up: bool, reason: str) -> None:
         if not up or node_id not in self.others():
             return
         for queue in list(self._polls):
-            self._tell(queue, [node_id])
+            self._announce(queue, [node_id])
             self._wake(queue, 1, node_id)

@@ -51,7 +51,7 @@ def _is_duplicate(partitions: Partitions, queue: str, message: AnyMessage) -> bo
     """Check whether a replica on this node remembers the message's `dedup_id`."""
     if isinstance(message, Message) or message.dedup_id is None:
         return False
-    machine = partitions.machines.get(partitions.of(queue, partition_key(message) or ""))
+    machine = partitions.machines.get(partitions.partition_for(queue, partition_key(message) or ""))
     return machine is not None and machine.remembers(queue, message.dedup_id)
 
 

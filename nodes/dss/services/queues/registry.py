@@ -24,7 +24,7 @@ from dss.services.metadata.view import MetadataView
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.receiver import as_kind, unknown_queue
 
-LASTING: Final = ("ordered", "paused")
+PRESERVED_SETTINGS: Final = ("ordered", "paused")
 """The settings that `put` preserves unless the caller sets them explicitly. `ordered` cannot
 change, and an application that declares its queue at startup must not resume a paused queue.
 """
@@ -39,7 +39,7 @@ class Registry:
         self._me = node_id
 
     async def put(
-        self, name: str, settings: QueueSettings, named: tuple[str, ...] = LASTING
+        self, name: str, settings: QueueSettings, named: tuple[str, ...] = PRESERVED_SETTINGS
     ) -> tuple[QueueEntry, bool]:
         """Create a queue or replace its settings. Return (entry, created).
 
@@ -49,8 +49,8 @@ class Registry:
         Args:
             named: the PRESERVED_SETTINGS to replace as well. Other names in it are ignored.
         """
-        left = [field for field in LASTING if field not in named]
-        replaced = [field for field in QueueSettings.__struct_fields__ if field not in left]
+        preserved = [field for field in PRESERVED_SETTINGS if field not in named]
+        replaced = [field for field in QueueSettings.__struct_fields__ if field not in preserved]
         try:
             return await self._set(ChangeQueue(name, settings, tuple(replaced)))
         except RemoteError as error:
@@ -72,7 +72,7 @@ class Registry:
             if not is_too_new(error.status, error.body()):
                 raise
         if not await self._view.refresh():
-            raise Unavailable("no lock node with a quorum answers", retry_after_ms=1_000)
+            raise Unavailable("no lock node with a quorum responded", retry_after_ms=1_000)
         found = self._view.queues.get(name)
         command = PutQueue(name, merge_settings(found.settings if found else None, settings, named))
         return await self._set(command)
@@ -92,14 +92,14 @@ class Registry:
         field = "dead_letter_queue"
         if target == name:
             raise Invalid(
-                f"field {field!r}: {name!r} cannot be its own; without one its dead letters stay "
-                "in it, apart from its messages",
+                f"field {field!r}: {name!r} cannot be its own dead-letter queue. Omit the "
+                "setting to keep the dead letters in this queue",
                 field=field,
             )
         if (await self.get(target)).settings.ordered:
             raise Conflict(
                 "ordered_target",
-                f"queue {target!r} is ordered and takes no dead letters: name another one",
+                f"queue {target!r} is ordered and cannot be a dead-letter queue: choose another",
             )
 
     async def delete(self, name: str) -> None:
@@ -128,21 +128,21 @@ class Registry:
             current = await self._view.refresh()
             entry = self._view.queues.get(name)
             if entry is None and not current:
-                raise self.behind(name)
+                raise self._stale_error(name)
         if entry is None:
             raise unknown_queue(name)
         return entry
 
-    async def newest(self, name: str) -> QueueEntry:
+    async def get_fresh(self, name: str) -> QueueEntry:
         """Refresh this node's metadata, and then return the queue's entry like `get`."""
         if not await self._view.refresh():
-            raise self.behind(name)
+            raise self._stale_error(name)
         return await self.get(name)
 
-    def behind(self, name: str) -> Unavailable:
+    def _stale_error(self, name: str) -> Unavailable:
         return Unavailable(
-            f"whether queue {name!r} exists is not known on {self._me}: no lock node with a quorum "
-            "answers, or its copy of the metadata is behind",
+            f"{self._me} cannot determine whether queue {name!r} exists: no lock node with a "
+            "quorum responded, or this node's copy of the metadata is behind",
             retry_after_ms=1_000,
         )
 

@@ -21,6 +21,7 @@ import msgspec
 
 from dss.base.errors import DssError, Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, RECORD_BATCH_MESSAGES_MIN
+from dss.core.machine import Result
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import (
     Message,
@@ -32,12 +33,12 @@ from dss.core.queueing.commands import (
     SentWithOptions,
 )
 from dss.core.queueing.sizes import bodies_memory, messages_memory
-from dss.services.queues.base import AnyMessage, Bodies, Outcome, SentInRow, partition_key
-from dss.services.queues.partitions import Answers, Partitions, all_of
+from dss.services.queues.base import AnyMessage, Bodies, Outcome, SentRange, partition_key
+from dss.services.queues.partitions import Partitions, gather_results
 from dss.services.queues.queue_limits import check_limits
 from dss.services.queues.receiver import Receiver, as_kind
+from dss.services.queues.reconcile import configure
 from dss.services.queues.registry import Registry
-from dss.services.queues.repairs import configure
 from dss.services.queues.send_window import SendWindow
 
 STICKY_MESSAGES: Final = 100
@@ -91,14 +92,14 @@ class Sender:
         pending, everything = self._groups(entry.name, messages), range(len(messages))
         for _ in range(SEND_ATTEMPTS):
             commands = [self._command(entry, messages, *group) for group in pending]
-            answers = await all_of(
+            results = await gather_results(
                 [self._submit(entry, p, one) for (p, _), one in zip(pending, commands, strict=True)]
             )
-            if pending and pending[0][1] == everything and type(answers[0][1]) is Sent:
-                first = answers[0][1].first
-                return SentInRow(pending[0][0], range(first, first + len(messages)))
-            tried = zip(pending, commands, answers, strict=True)
-            pending = await self._note(entry, messages, tried, outcomes)
+            if pending and pending[0][1] == everything and type(results[0][1]) is Sent:
+                first = results[0][1].first
+                return SentRange(pending[0][0], range(first, first + len(messages)))
+            attempted = zip(pending, commands, results, strict=True)
+            pending = await self._record_results(entry, messages, attempted, outcomes)
             if not pending:
                 break
             entry = await self._registry.get(entry.name)
@@ -111,11 +112,11 @@ class Sender:
             return [(self._sticky_partition(len(messages)), range(len(messages)))]
         groups: dict[int, list[int]] = {}
         for position, name in enumerate(names):
-            partition = -1 if name is None else self._partitions.of(queue, name)
+            partition = -1 if name is None else self._partitions.partition_for(queue, name)
             groups.setdefault(partition, []).append(position)
         if -1 in groups:
-            free = groups.pop(-1)
-            groups.setdefault(self._sticky_partition(len(free)), []).extend(free)
+            unkeyed = groups.pop(-1)
+            groups.setdefault(self._sticky_partition(len(unkeyed)), []).extend(unkeyed)
         return list(groups.items())
 
     def _command(
@@ -130,26 +131,26 @@ class Sender:
         if (
             type(messages) is Bodies
             and len(messages) >= RECORD_BATCH_MESSAGES_MIN
-            and self._partitions.knows_runs(partition)
+            and self._partitions.supports_batches(partition)
         ):
             return SendBodies(entry.name, entry.incarnation, messages.bodies, messages.base64)
         plain = tuple([message for message in messages if type(message) is Message])
         if len(plain) == len(messages):
             return Send(entry.name, entry.incarnation, plain)
-        return SendWithOptions(entry.name, entry.incarnation, tuple(map(_planned, messages)))
+        return SendWithOptions(entry.name, entry.incarnation, tuple(map(_with_options, messages)))
 
-    async def _note(
+    async def _record_results(
         self,
         entry: QueueEntry,
         messages: Sequence[AnyMessage],
-        tried: Iterable[tuple[Group, AnySend, Answers]],
+        attempted: Iterable[tuple[Group, AnySend, Result]],
         outcomes: list[Outcome],
     ) -> list[Group]:
         """Store the partitions' results in `outcomes`, and return the groups that are worth a
         retry.
         """
-        again: list[Group] = []
-        for (partition, positions), command, (status, body) in tried:
+        retry: list[Group] = []
+        for (partition, positions), command, (status, body) in attempted:
             if status < 400:
                 sequences, duplicates = _sent(command, len(positions), body)
                 for position, sequence in zip(positions, sequences, strict=True):
@@ -161,21 +162,21 @@ class Sender:
                 outcomes[position] = Outcome(status, body)
             if body.get("code") == "not_configured":
                 await self._partitions.submit(partition, configure(entry))
-                again.append((partition, positions))
+                retry.append((partition, positions))
             elif status == 404:
                 # The queue was deleted and recreated, and this node's registry is stale.
                 try:
-                    await self._registry.newest(entry.name)
-                    again.append((partition, positions))
+                    await self._registry.get_fresh(entry.name)
+                    retry.append((partition, positions))
                 except DssError as error:
                     for position in positions:
                         outcomes[position] = Outcome(error.status, error.body())
             elif self._may_fit_elsewhere(status, body) and all(
                 partition_key(messages[p]) is None for p in positions
             ):
-                self._move_on()
-                again.append((self._sticky_partition(len(positions)), positions))
-        return again
+                self._rotate_sticky()
+                retry.append((self._sticky_partition(len(positions)), positions))
+        return retry
 
     def _may_fit_elsewhere(self, status: int, body: Any) -> bool:
         """Check whether another partition could accept a send that had no effect in this one."""
@@ -186,7 +187,7 @@ class Sender:
 
     def _submit(
         self, entry: QueueEntry, partition: int, command: AnySend
-    ) -> asyncio.Future[Answers]:
+    ) -> asyncio.Future[Result]:
         submit = partial(self._partitions.submit, partition, command)
         settings = entry.settings
         if (
@@ -199,18 +200,18 @@ class Sender:
             else:
                 visible = [message.delay_ms for message in command.messages].count(0)
             if visible:
-                return self._receiver.propose(entry.name, partition, visible, submit)
+                return self._receiver.propose_send(entry.name, partition, visible, submit)
         return submit()
 
     def _sticky_partition(self, count: int) -> int:
         """Return the partition for `count` messages that have neither a key nor a `dedup_id`."""
         led = self._partitions.led
         if (led and self._sticky not in led) or (self._sticky_left <= 0 and not self._is_drained()):
-            self._move_on()
+            self._rotate_sticky()
         self._sticky_left -= count
         return self._sticky
 
-    def _move_on(self) -> None:
+    def _rotate_sticky(self) -> None:
         partitions = self._partitions
         everywhere = range(partitions.count)
         candidates: Sequence[int] = (
@@ -234,7 +235,7 @@ class Sender:
         return machine.messages_held < DRAINED_MESSAGES and machine.bytes_held < DRAINED_BYTES
 
 
-def _planned(message: AnyMessage) -> MessageWithOptions:
+def _with_options(message: AnyMessage) -> MessageWithOptions:
     if isinstance(message, MessageWithOptions):
         return message
     delay_ms = message.delay_ms
@@ -256,7 +257,7 @@ def _check_order(entry: QueueEntry, messages: Sequence[AnyMessage]) -> None:
     for message in messages:
         if isinstance(message, MessageWithOptions) and message.priority:
             raise Invalid(
-                f"field 'priority': queue {entry.name!r} is ordered, its messages cannot pass each "
-                "other",
+                f"field 'priority': queue {entry.name!r} is ordered, so its messages cannot "
+                "have priorities",
                 field="priority",
             )

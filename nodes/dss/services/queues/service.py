@@ -21,20 +21,20 @@ from dss.engine.ports import Consensus, Seeds
 from dss.observe.resources import Resources
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.admission import Admission
-from dss.services.queues.base import AnyMessage, Outcome, done
+from dss.services.queues.base import AnyMessage, Outcome, count_succeeded
 from dss.services.queues.capacity import Capacity
-from dss.services.queues.looks import Looks, Seen
+from dss.services.queues.leased import Leased
+from dss.services.queues.management import Management
 from dss.services.queues.moves import Moves
 from dss.services.queues.partitions import Partitions
+from dss.services.queues.peek import PeekedItem, Peeker
 from dss.services.queues.polls import Polls
 from dss.services.queues.receive_budget import ReceiveBudget
-from dss.services.queues.receiver import Ask, Receiver
-from dss.services.queues.registry import LASTING
+from dss.services.queues.receiver import Receiver, ReceiveRequest
+from dss.services.queues.registry import PRESERVED_SETTINGS
 from dss.services.queues.send_window import SendWindow
 from dss.services.queues.sender import Sender
 from dss.services.queues.settlements import Settlements
-from dss.services.queues.sweeps import Sweeps
-from dss.services.queues.taken import Taken
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Peer, Transport
 
@@ -48,7 +48,7 @@ _decode_names = msgspec.msgpack.Decoder(list[str]).decode
 _decode_stats = msgspec.msgpack.Decoder(dict[int, dict[str, Stats]]).decode
 
 
-class QueueService(Settlements, Sweeps):
+class QueueService(Settlements, Management):
     """The entry point for all queue operations. Any queue node can serve any request."""
 
     def __init__(
@@ -61,7 +61,7 @@ class QueueService(Settlements, Sweeps):
         seeds: Seeds | None = None,
     ) -> None:
         partitions = Partitions(
-            consensus, transport, view, config, self._became_ready, self._came_late, seeds
+            consensus, transport, view, config, self._became_ready, self._release_orphaned, seeds
         )
         self.capacity = Capacity(
             consensus, transport, partitions, resources, config.node_id, lambda: view.queue_nodes
@@ -76,7 +76,7 @@ class QueueService(Settlements, Sweeps):
         self._receiver = Receiver(transport, self.partitions, self.polls, budget, config.node_id)
         window = SendWindow(self.capacity, lambda: len(view.queue_nodes))
         self._sender = Sender(self.partitions, self._registry, self._receiver, window)
-        self._looks = Looks(transport, self.partitions)
+        self._peeker = Peeker(transport, self.partitions)
         self.moves = Moves(
             consensus, transport, view, partitions, config.node_id, admission.check_move
         )
@@ -84,8 +84,8 @@ class QueueService(Settlements, Sweeps):
     async def start(self) -> None:
         self.capacity.start()
         self._receiver.start()
-        self._looks.start()
-        self._upkeep.start()
+        self._peeker.start()
+        self._maintenance.start()
         self._transport.on_call(STATS, self._on_stats)
         self.polls.start()
         await self.partitions.start()
@@ -95,7 +95,7 @@ class QueueService(Settlements, Sweeps):
     async def stop(self) -> None:
         """Stop the background tasks, and wake all long polls."""
         self.capacity.stop()
-        self._upkeep.stop()
+        self._maintenance.stop()
         self.polls.stop()
         self._receiver.stop()
         await self.moves.stop()
@@ -116,11 +116,11 @@ class QueueService(Settlements, Sweeps):
     # --- queues -------------------------------------------------------------------------
 
     async def put(
-        self, name: str, settings: QueueSettings, named: tuple[str, ...] = LASTING
+        self, name: str, settings: QueueSettings, named: tuple[str, ...] = PRESERVED_SETTINGS
     ) -> tuple[QueueEntry, bool]:
         """Create a queue or replace its settings. Return (entry, created). See `Registry.put`."""
         entry, created = await self._registry.put(name, settings, named)
-        self._upkeep.used(entry)
+        self._maintenance.used(entry)
         return entry, created
 
     async def change(
@@ -128,7 +128,7 @@ class QueueService(Settlements, Sweeps):
     ) -> tuple[QueueEntry, bool]:
         """Update the `named` settings, creating the queue if needed. Return (entry, created)."""
         entry, created = await self._registry.change(name, settings, named)
-        self._upkeep.used(entry)
+        self._maintenance.used(entry)
         return entry, created
 
     async def delete(self, name: str) -> None:
@@ -148,9 +148,9 @@ class QueueService(Settlements, Sweeps):
     async def send(self, queue: str, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
         """Send a batch, and return one outcome per message, in order. See `Sender.send`."""
         entry = await self._registry.get(queue)
-        self._upkeep.used(entry)
+        self._maintenance.used(entry)
         outcomes = await self._sender.send(entry, messages)
-        self._count(queue).sent += done(outcomes)
+        self._counts_of(queue).sent += count_succeeded(outcomes)
         return outcomes
 
     # --- receiving ----------------------------------------------------------------------
@@ -161,8 +161,8 @@ class QueueService(Settlements, Sweeps):
         max_messages: int,
         wait_ms: int,
         visibility_ms: int | None,
-        gone: Callable[[], bool] = lambda: False,
-    ) -> list[Taken]:
+        disconnected: Callable[[], bool] = lambda: False,
+    ) -> list[Leased]:
         """Lease up to `max_messages`, waiting up to `wait_ms` for the first one.
 
         An item of the result may be a record batch; `expand_batches` splits those. If the call is
@@ -172,41 +172,41 @@ class QueueService(Settlements, Sweeps):
             disconnected: returns True once the client can no longer get the response. The receive
                 then ends and releases its messages.
         """
-        await self._use(queue)
-        ask = Ask(queue, max_messages, visibility_ms, wait_ms > 0)
-        taken = await self._receiver.receive(ask, wait_ms, self._view, gone)
-        if taken:
-            counts = self._count(queue)
-            for one in taken:
+        await self._touch(queue)
+        request = ReceiveRequest(queue, max_messages, visibility_ms, wait_ms > 0)
+        leased = await self._receiver.receive(request, wait_ms, self._view, disconnected)
+        if leased:
+            counts = self._counts_of(queue)
+            for one in leased:
                 counts.received += 1 + len(one.delivered.more)
                 counts.redelivered += one.delivered.deliveries > 1
-        return taken
+        return leased
 
-    def give_back(self, queue: str, taken: Sequence[Taken]) -> None:
+    def release_undelivered(self, queue: str, leased: Sequence[Leased]) -> None:
         """Release messages that `receive` returned but that never reached the client."""
-        self._receiver.give_back(queue, taken)
+        self._receiver.release_undelivered(queue, leased)
 
     def _became_ready(self, queue: str, partition: int) -> None:
         self._receiver.became_ready(queue, partition)
 
-    def _came_late(self, queue: str, partition: int, messages: list[Delivered]) -> None:
-        self.give_back(queue, [Taken(partition, one) for one in messages])
+    def _release_orphaned(self, queue: str, partition: int, messages: list[Delivered]) -> None:
+        self.release_undelivered(queue, [Leased(partition, one) for one in messages])
 
     # --- dead letters -------------------------------------------------------------------
 
     async def dead_letters(
         self, queue: str, limit: int, after: tuple[int, int]
-    ) -> tuple[list[Seen], tuple[int, int] | None]:
+    ) -> tuple[list[PeekedItem], tuple[int, int] | None]:
         """Return a page of dead letters, and the cursor of the next page or None."""
         await self.get(queue)
-        return await self._looks.dead(queue, limit, after)
+        return await self._peeker.dead(queue, limit, after)
 
     # --- inspection ---------------------------------------------------------------------
 
-    async def peek(self, queue: str, limit: int, newest: bool) -> list[Seen]:
+    async def peek(self, queue: str, limit: int, newest: bool) -> list[PeekedItem]:
         """Return the oldest messages, or the newest if `newest` is set, without leasing them."""
         await self.get(queue)
-        return await self._looks.peek(queue, limit, newest)
+        return await self._peeker.peek(queue, limit, newest)
 
     async def stats(self, names: Sequence[str]) -> dict[str, Stats]:
         """Return the statistics of each named queue, summed over all partitions.
@@ -216,18 +216,18 @@ class QueueService(Settlements, Sweeps):
         """
         nodes = list(self.partitions.leaders())
         body = _encode(list(names))
-        answers = await asyncio.gather(
+        responses = await asyncio.gather(
             *(self._transport.call(node, STATS, body, CALL_TIMEOUT_MS) for node in nodes),
             return_exceptions=True,
         )
         found: dict[int, dict[str, Stats]] = {
             partition: self._stats_of(partition, names) for partition in self.partitions.machines
         }
-        for answer in answers:
-            if isinstance(answer, bytes):
-                found.update(_decode_stats(answer))
-            elif not isinstance(answer, DssError):
-                raise answer
+        for response in responses:
+            if isinstance(response, bytes):
+                found.update(_decode_stats(response))
+            elif not isinstance(response, DssError):
+                raise response
         found.update((p, self._stats_of(p, names)) for p in self.partitions.led)
         return {name: _sum_stats(part.get(name) for part in found.values()) for name in names}
 

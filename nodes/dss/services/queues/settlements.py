@@ -10,13 +10,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from dss.base.limits import RECORD_BATCH_MESSAGES_MIN, VISIBILITY_MS_MAX
+from dss.core.machine import Result
 from dss.core.queueing.commands import Ack, AckRanges, Extend, Fail, Nack, Reject, Settled
 from dss.core.queueing.receipts import parse_receipt, parse_receipts, receipt_ranges
-from dss.services.queues.base import DONE, Outcome, QueueBase, done
-from dss.services.queues.partitions import Answers, all_of
+from dss.services.queues.base import DONE, Outcome, QueueBase, count_succeeded
+from dss.services.queues.partitions import gather_results
 from dss.services.queues.receiver import as_kind
 
-Some = tuple[tuple[int, int], ...]
+Deliveries = tuple[tuple[int, int], ...]
 """(sequence, delivery count) pairs of one partition or, for `AckRanges`, (first, count) ranges."""
 _Share = tuple[Sequence[tuple[int, int]], Sequence[int]]
 """One partition's deliveries, and the position of each receipt in the request."""
@@ -25,8 +26,8 @@ _STALE: Final = Outcome(
     409,
     {
         "code": "stale_receipt",
-        "message": "the lease has ended, or the message was settled before: it may have been "
-        "delivered again, under another receipt",
+        "message": "the lease has expired, or the message was already settled. It may have been "
+        "redelivered with a new receipt",
     },
 )
 
@@ -34,7 +35,9 @@ _STALE: Final = Outcome(
 class Settlements(QueueBase):
     """The `QueueService` operations that settle or extend leases."""
 
-    async def ack(self, queue: str, receipts: Sequence[str], hurry: bool = True) -> list[Outcome]:
+    async def ack(
+        self, queue: str, receipts: Sequence[str], immediate: bool = True
+    ) -> list[Outcome]:
         """Acknowledge messages, which deletes them.
 
         Args:
@@ -43,15 +46,19 @@ class Settlements(QueueBase):
                 unblocks the next message of the key.
         """
         submit = self.partitions.submit
-        rides = not hurry and not (await self._registry.get(queue)).settings.ordered
-        found = receipt_ranges(receipts) if len(receipts) >= RECORD_BATCH_MESSAGES_MIN else None
-        if found is not None and not self.partitions.knows_runs(found[0]):
-            found = None
-        kind = Ack if found is None else AckRanges
+        piggyback = not immediate and not (await self._registry.get(queue)).settings.ordered
+        parsed = receipt_ranges(receipts) if len(receipts) >= RECORD_BATCH_MESSAGES_MIN else None
+        if parsed is not None and not self.partitions.supports_batches(parsed[0]):
+            parsed = None
+        kind = Ack if parsed is None else AckRanges
         outcomes = await self._settle(
-            queue, receipts, lambda p, some: submit(p, kind(queue, some)), rides, found
+            queue,
+            receipts,
+            lambda p, deliveries: submit(p, kind(queue, deliveries)),
+            piggyback,
+            parsed,
         )
-        self._count(queue).acked += done(outcomes)
+        self._counts_of(queue).acked += count_succeeded(outcomes)
         return outcomes
 
     async def nack(
@@ -61,30 +68,34 @@ class Settlements(QueueBase):
         plain = delay_ms <= VISIBILITY_MS_MAX
         reason = self.admission.limit_reason(queue, reason)
 
-        async def fail(partition: int, some: Some) -> Answers:
-            older = Nack(queue, some, delay_ms) if plain else None
+        async def fail(partition: int, deliveries: Deliveries) -> Result:
+            older = Nack(queue, deliveries, delay_ms) if plain else None
             if older is not None and not reason:
                 return await self.partitions.submit(partition, older)
-            newer = Fail(queue, some, delay_ms, reason)
-            return await self.partitions.submit_or(partition, newer, older)
+            newer = Fail(queue, deliveries, delay_ms, reason)
+            return await self.partitions.submit_with_fallback(partition, newer, older)
 
         outcomes = await self._settle(queue, receipts, fail)
-        self._count(queue).nacked += done(outcomes)
+        self._counts_of(queue).nacked += count_succeeded(outcomes)
         return outcomes
 
     async def reject(self, queue: str, receipts: Sequence[str], reason: str) -> list[Outcome]:
         """Dead-letter messages immediately, even if they have attempts left."""
         reason = self.admission.limit_reason(queue, reason)
-        outcomes = await self._submit(queue, receipts, lambda some: Reject(queue, some, reason))
-        self._count(queue).rejected += done(outcomes)
+        outcomes = await self._submit(
+            queue, receipts, lambda deliveries: Reject(queue, deliveries, reason)
+        )
+        self._counts_of(queue).rejected += count_succeeded(outcomes)
         return outcomes
 
     async def release(self, queue: str, receipts: Sequence[str]) -> list[Outcome]:
         """Make unprocessed messages visible again immediately, without counting an attempt."""
         outcomes = await self._settle(
-            queue, receipts, lambda partition, some: self.partitions.release(partition, queue, some)
+            queue,
+            receipts,
+            lambda partition, deliveries: self.partitions.release(partition, queue, deliveries),
         )
-        self._count(queue).released += done(outcomes)
+        self._counts_of(queue).released += count_succeeded(outcomes)
         return outcomes
 
     async def extend(
@@ -92,32 +103,36 @@ class Settlements(QueueBase):
     ) -> list[Outcome]:
         """Reset the visibility timeout of leased messages to `visibility_ms` from now."""
         outcomes = await self._submit(
-            queue, receipts, lambda some: Extend(queue, some, visibility_ms)
+            queue, receipts, lambda deliveries: Extend(queue, deliveries, visibility_ms)
         )
-        self._count(queue).extended += done(outcomes)
+        self._counts_of(queue).extended += count_succeeded(outcomes)
         return outcomes
 
     async def _submit(
-        self, queue: str, receipts: Sequence[str], command: Callable[[Some], Extend | Reject]
+        self, queue: str, receipts: Sequence[str], command: Callable[[Deliveries], Extend | Reject]
     ) -> list[Outcome]:
         submit = self.partitions.submit
-        return await self._settle(queue, receipts, lambda p, some: submit(p, command(some)))
+        return await self._settle(
+            queue, receipts, lambda p, deliveries: submit(p, command(deliveries))
+        )
 
     async def _settle(
         self,
         queue: str,
         receipts: Sequence[str],
-        settle: Callable[[int, Some], Awaitable[Answers]],
-        rides: bool = False,
-        found: tuple[int, Some] | None = None,
+        settle: Callable[[int, Deliveries], Awaitable[Result]],
+        piggyback: bool = False,
+        parsed: tuple[int, Deliveries] | None = None,
     ) -> list[Outcome]:
         """Call `settle` for each partition's share of `receipts`, and return their outcomes."""
-        await self._use(queue)
-        outcomes, shares = self._shares(receipts, found or parse_receipts(receipts))
-        if rides and all(partition in self.partitions.led for partition in shares):
-            await self.partitions.rides.next()
-        answers = await all_of([settle(p, tuple(some)) for p, (some, _) in shares.items()])
-        for (_, positions), (status, body) in zip(shares.values(), answers, strict=True):
+        await self._touch(queue)
+        outcomes, shares = self._split_by_partition(receipts, parsed or parse_receipts(receipts))
+        if piggyback and all(partition in self.partitions.led for partition in shares):
+            await self.partitions.piggyback.wait()
+        results = await gather_results(
+            [settle(p, tuple(deliveries)) for p, (deliveries, _) in shares.items()]
+        )
+        for (_, positions), (status, body) in zip(shares.values(), results, strict=True):
             if status >= 400:
                 for position in positions:
                     outcomes[position] = Outcome(status, body)
@@ -126,16 +141,16 @@ class Settlements(QueueBase):
                 outcomes[positions[offset]] = _STALE
         return outcomes
 
-    def _shares(
-        self, receipts: Sequence[str], found: tuple[int, Some] | None
+    def _split_by_partition(
+        self, receipts: Sequence[str], parsed: tuple[int, Deliveries] | None
     ) -> tuple[list[Outcome], dict[int, _Share]]:
         """Group receipts by partition, and return the groups with the initial outcomes.
 
         `parsed` is the result of a fast-path parser if all receipts belong to one partition.
         """
-        if found is not None and found[0] < self.partitions.count:
-            return [DONE] * len(receipts), {found[0]: (found[1], range(len(receipts)))}
-        outcomes, groups = self._grouped(receipts, parse_receipt)
+        if parsed is not None and parsed[0] < self.partitions.count:
+            return [DONE] * len(receipts), {parsed[0]: (parsed[1], range(len(receipts)))}
+        outcomes, groups = self._group_by_partition(receipts, parse_receipt)
         return outcomes, {
             partition: ([(one[0], one[1]) for _, one in group], [place for place, _ in group])
             for partition, group in groups.items()

@@ -18,7 +18,7 @@ from dss.core.queueing import partition, receives, sends, settlements
 from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.receipts import parse_receipt, receipt_ranges
 from dss.core.queueing.records import RecordBatch
-from dss.services.queues.taken import Pile, Taken, singly
+from dss.services.queues.leased import Leased, LeasedBuffer, expand_batches
 
 
 def batches_in(machine, queue="jobs"):
@@ -137,12 +137,12 @@ def test_receipt_ranges__match_individual_parsing_or_return_none():
 
 @pytest.mark.parametrize("count", range(1, 13))
 def test_leased_buffer__shares_of_any_size_have_each_message_once(count):
-    five = Taken(1, c.Delivered(10, 1, b"a", token=7, more=[b"b", b"c", b"d", b"e"]))
-    taken = [five, Taken(2, c.Delivered(3, 2, b"f")), five]
-    pile, every = Pile(taken), singly(taken)
+    five = Leased(1, c.Delivered(10, 1, b"a", token=7, more=[b"b", b"c", b"d", b"e"]))
+    taken = [five, Leased(2, c.Delivered(3, 2, b"f")), five]
+    pile, every = LeasedBuffer(taken), expand_batches(taken)
     for at in range(0, 11, count):
         assert pile.take(0) == []
-        assert singly(pile.take(count)) == every[at : at + count]
+        assert expand_batches(pile.take(count)) == every[at : at + count]
     assert not pile
 
 

@@ -26,9 +26,9 @@ from dss.core.meta.commands import (
 from dss.core.queueing.commands import Message, QueueSettings
 from dss.core.raft.messages import Member
 from dss.services.metadata import service, view
-from dss.services.metadata.calls import LED, REGISTER, WATCH, Answer
+from dss.services.metadata.calls import LED, REGISTER, WATCH, Response
 from dss.services.metadata.queue_nodes import QueueNodes
-from dss.services.queues import moves, upkeep
+from dss.services.queues import maintenance, moves
 from dss.services.queues.moves import IS_MEMBER, JOIN, JOINS_MAX
 from dss.services.queues.partitions import COMMAND
 from dss.transport.ports import Peer
@@ -40,8 +40,8 @@ PARTITIONS = 8
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the one-second polling intervals of idle leaders and of nodes with a lost disk."""
     monkeypatch.setattr(view, "RETRY_MAX_S", 0.1)
-    monkeypatch.setattr(moves, "REST_S", 0.02)
-    monkeypatch.setattr(moves, "STEP_S", 0.0)
+    monkeypatch.setattr(moves, "IDLE_INTERVAL_S", 0.02)
+    monkeypatch.setattr(moves, "BUSY_INTERVAL_S", 0.0)
 
 
 def run_with_filled_queue(
@@ -187,20 +187,20 @@ def test_removed_node_still_has_its_replica__forwards_commands_to_the_others() -
 def test_spare_node_is_unreachable__a_queue_that_it_served_does_not_expire(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(upkeep, "EVERY_S", 0.01)
-    monkeypatch.setattr(upkeep, "EXPIRY_EVERY_S", 3_600.0)
+    monkeypatch.setattr(maintenance, "INTERVAL_S", 0.01)
+    monkeypatch.setattr(maintenance, "EXPIRY_INTERVAL_S", 3_600.0)
 
     async def scenario(world: World) -> None:
         await world.nodes["queue-4"].queues.put("used", QueueSettings(expires_ms=60_000))
         carriers = [world.nodes[f"queue-{number}"] for number in (1, 2, 3)]
         await until(lambda: all("used" in node.view.queues for node in carriers))
         await asyncio.sleep(0.1)
-        looks = [node.queues._upkeep for node in carriers]
+        looks = [node.queues._maintenance for node in carriers]
         for look in looks:  # Simulate that a minute has passed.
             look._started_s -= 61.0
             look._used = {name: (version, at - 61.0) for name, (version, at) in look._used.items()}
         world.link("queue-4", up=False)
-        monkeypatch.setattr(upkeep, "EXPIRY_EVERY_S", 0.01)
+        monkeypatch.setattr(maintenance, "EXPIRY_INTERVAL_S", 0.01)
         await asyncio.sleep(0.3)
         assert all("used" in node.view.queues for node in carriers)
         for look in looks:
@@ -213,7 +213,7 @@ def test_spare_node_is_unreachable__a_queue_that_it_served_does_not_expire(
 def test_lock_nodes_are_silent_during_an_address_update__the_node_stays_ready(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(view, "LOOK_EVERY_S", 0.02)
+    monkeypatch.setattr(view, "ADDRESS_CHECK_INTERVAL_S", 0.02)
 
     async def scenario(world: World) -> None:
         lock, node = world.nodes["lock-1"], world.nodes["queue-2"]
@@ -223,7 +223,9 @@ def test_lock_nodes_are_silent_during_an_address_update__the_node_stays_ready(
             asked.append(peer.node_id)
             if len(asked) % 2:
                 raise Unavailable("no link")
-            reply(200, msgspec.msgpack.encode(Answer(503, Unavailable("no quorum").body(), "disk")))
+            reply(
+                200, msgspec.msgpack.encode(Response(503, Unavailable("no quorum").body(), "disk"))
+            )
 
         lock.transport.calls[REGISTER] = silent
         await lock.consensus.call(
@@ -241,8 +243,8 @@ def test_lock_nodes_are_silent_during_an_address_update__the_node_stays_ready(
 def test_node_without_partitions_is_long_absent__forgotten_and_new_when_it_returns(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(view, "LOOK_EVERY_S", 0.02)
-    monkeypatch.setattr(service, "PLACE_EVERY_S", 0.01)
+    monkeypatch.setattr(view, "ADDRESS_CHECK_INTERVAL_S", 0.02)
+    monkeypatch.setattr(service, "ANNOUNCE_INTERVAL_S", 0.01)
 
     async def scenario(world: World) -> None:
         lock = world.nodes["lock-1"]
@@ -388,7 +390,7 @@ def test_leaders_cancel_their_joins_before_sending_data__the_reservations_are_fr
             await ask(world, "lock-1", "queue-4", partition)
         refusal = ask(world, "lock-1", "queue-4", third)
         assert "takes in 2 other copies" in await refused(refusal, RemoteError, "unavailable")
-        monkeypatch.setattr(moves, "PROMISE_S", 0.0)
+        monkeypatch.setattr(moves, "RESERVATION_S", 0.0)
         async with asyncio.timeout(20):
             while True:
                 with contextlib.suppress(RemoteError):

@@ -20,13 +20,13 @@ from dss.services.metadata.calls import REGISTER
 from dss.services.queues import partitions as queue_partitions
 from dss.services.queues import polls as queue_polls
 from dss.services.queues import receiver as queue_receiver
+from dss.services.queues.balancing import LOCAL_EVERY
 from dss.services.queues.base import Outcome
-from dss.services.queues.coming import COUNTS_S, Coming
+from dss.services.queues.in_flight import STALL_TIMEOUT_S, InFlightSends
+from dss.services.queues.leased import Leased
 from dss.services.queues.receiver import RECEIVE
 from dss.services.queues.sender import DRAINED_MESSAGES
 from dss.services.queues.service import QueueService
-from dss.services.queues.taken import Taken
-from dss.services.queues.turns import OWN_EVERY
 from dss.transport.ports import Peer
 from dss.transport.reachability import REACH
 
@@ -51,11 +51,11 @@ def body(*values: int, key: str | None = None) -> list[Message]:
     return [Message(str(value).encode(), key=key) for value in values]
 
 
-def bodies(taken: list[Taken]) -> list[int]:
+def bodies(taken: list[Leased]) -> list[int]:
     return [int(one.delivered.body) for one in taken]
 
 
-def receipts(taken: list[Taken]) -> list[str]:
+def receipts(taken: list[Leased]) -> list[str]:
     return [receipt(t.partition, t.delivered.sequence, t.delivered.deliveries) for t in taken]
 
 
@@ -129,15 +129,15 @@ def test_in_flight_send_is_refused__the_long_poll_gets_the_next_message() -> Non
 
 def test_in_flight_sends__count_until_they_complete_or_stall() -> None:
     async def scenario() -> None:
-        coming, now_s = Coming(), 100.0
+        coming, now_s = InFlightSends(), 100.0
         sends = [coming.expect(count, now_s) for count in (1, 2, 4)]
         for send in sends[:2]:
-            send.answer = asyncio.get_running_loop().create_future()
+            send.future = asyncio.get_running_loop().create_future()
         assert coming.total(now_s) == 7
-        assert sends[0].answer is not None
-        sends[0].answer.set_result((200, None))
+        assert sends[0].future is not None
+        sends[0].future.set_result((200, None))
         assert coming.total(now_s) == 6
-        assert coming.total(now_s + COUNTS_S) == 0
+        assert coming.total(now_s + STALL_TIMEOUT_S) == 0
 
     asyncio.run(scenario())
 
@@ -246,9 +246,9 @@ def test_keyed_messages__same_partition_from_every_node_and_in_order() -> None:
             outcomes = await service.send(
                 "jobs", body(number, key="a") + body(1_000 + number, key="b") + body(2_000)
             )
-            assert outcomes[0].body[0] == service.partitions.of("jobs", "a")
-            assert outcomes[1].body[0] == service.partitions.of("jobs", "b")
-        taken: list[Taken] = []
+            assert outcomes[0].body[0] == service.partitions.partition_for("jobs", "a")
+            assert outcomes[1].body[0] == service.partitions.partition_for("jobs", "b")
+        taken: list[Leased] = []
         while some := await services[len(taken) % 3].receive("jobs", 7, 0, None):
             assert len(some) <= 7
             taken += some
@@ -263,7 +263,7 @@ def test_keyed_messages__same_partition_from_every_node_and_in_order() -> None:
 def test_long_poll__woken_by_a_hint_of_the_leading_node(
     leader: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
+    monkeypatch.setattr(queue_polls, "RECHECK_INTERVAL_S", 60.0)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
@@ -291,7 +291,9 @@ def lead_by_two_others(world: World) -> None:
 def key_led_by(world: World, service: QueueService, node: str) -> str:
     keys = (str(number) for number in range(1_000))
     return next(
-        key for key in keys if service.partitions.leader(service.partitions.of("jobs", key)) == node
+        key
+        for key in keys
+        if service.partitions.leader(service.partitions.partition_for("jobs", key)) == node
     )
 
 
@@ -335,8 +337,8 @@ def test_one_other_node_was_empty__tried_last_until_it_hints() -> None:
 def test_consecutive_polls__peers_are_not_queried_again_before_they_hint(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
-    monkeypatch.setattr(queue_receiver, "HINTS_S", 60.0)
+    monkeypatch.setattr(queue_polls, "RECHECK_INTERVAL_S", 60.0)
+    monkeypatch.setattr(queue_receiver, "TRUST_HINTS_S", 60.0)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
@@ -372,7 +374,7 @@ def test_long_poll__ends_empty_after_its_time() -> None:
 def test_long_poll__woken_when_a_lease_ends_on_another_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
+    monkeypatch.setattr(queue_polls, "RECHECK_INTERVAL_S", 60.0)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings(visibility_ms=200))
@@ -388,7 +390,7 @@ def test_long_poll__woken_when_a_lease_ends_on_another_node(
 def test_many_polls_and_messages__each_is_delivered_once_and_no_wake_up_is_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
+    monkeypatch.setattr(queue_polls, "RECHECK_INTERVAL_S", 60.0)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
@@ -414,7 +416,7 @@ def test_many_polls_and_messages__each_is_delivered_once_and_no_wake_up_is_lost(
 def test_woken_poll_is_cancelled__the_next_one_gets_the_message(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
+    monkeypatch.setattr(queue_polls, "RECHECK_INTERVAL_S", 60.0)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
@@ -441,9 +443,9 @@ def test_woken_poll_is_cancelled__the_next_one_gets_the_message(
 def test_wrong_leaders__leadership_is_transferred_to_the_preferred_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(queue_partitions, "REPAIR_EVERY_S", 0.02)
+    monkeypatch.setattr(queue_partitions, "RECONCILE_INTERVAL_S", 0.02)
     # Some leaderships may have been transferred before the test takes them back.
-    monkeypatch.setattr(queue_partitions, "TRANSFER_AGAIN_S", 0.1)
+    monkeypatch.setattr(queue_partitions, "TRANSFER_RETRY_S", 0.1)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
         lead_all(world, "queue-1")
@@ -458,8 +460,8 @@ def test_wrong_leaders__leadership_is_transferred_to_the_preferred_ones(
 def test_preferred_leader_does_not_reach_all_voters__no_transfer_until_it_does(
     monkeypatch: pytest.MonkeyPatch, answer: list[str] | None
 ) -> None:
-    monkeypatch.setattr(queue_partitions, "REPAIR_EVERY_S", 0.02)
-    monkeypatch.setattr(queue_partitions, "TRANSFER_AGAIN_S", 0.1)
+    monkeypatch.setattr(queue_partitions, "RECONCILE_INTERVAL_S", 0.02)
+    monkeypatch.setattr(queue_partitions, "TRANSFER_RETRY_S", 0.1)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
         def led(preferred: str) -> dict[str | None, None]:
@@ -737,7 +739,7 @@ def test_start_with_data__yields_between_partitions_and_is_ready_only_after_the_
             await asyncio.sleep(0)
         again.stop()
         assert len(seen) >= len(recovered) == 8
-        assert all("reading in its partitions" in str(why) for n, why in seen.items() if n < 8)
+        assert all("loading partitions" in str(why) for n, why in seen.items() if n < 8)
         assert again.readiness() is None
 
     run_with_services(scenario)
@@ -798,7 +800,7 @@ def test_local_partitions_never_empty__messages_of_other_nodes_do_not_starve() -
 def test_three_local_messages__a_peer_is_preferred_if_it_has_far_more(
     monkeypatch: pytest.MonkeyPatch, there: int, wanted: int, first: range
 ) -> None:
-    monkeypatch.setattr("dss.services.queues.turns.random", lambda: 1.0)
+    monkeypatch.setattr("dss.services.queues.balancing.random", lambda: 1.0)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
@@ -813,13 +815,13 @@ def test_backlog_at_another_node__a_single_local_message_does_not_starve(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # Disable the random choice of a peer, which could hit the receive that must stay local.
-    monkeypatch.setattr("dss.services.queues.turns.random", lambda: 1.0)
+    monkeypatch.setattr("dss.services.queues.balancing.random", lambda: 1.0)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
         await services[0].send("jobs", body(7))
         await services[1].send("jobs", body(*[1] * 1_000))
-        got = [await services[0].receive("jobs", 10, 0, None) for _ in range(OWN_EVERY)]
+        got = [await services[0].receive("jobs", 10, 0, None) for _ in range(LOCAL_EVERY)]
         assert [7] in map(bodies, got)
 
     run_with_services(scenario)

@@ -13,8 +13,8 @@ from waiting import until
 from dss.core.queueing.commands import Message, QueueSettings
 from dss.services.queues import polls as queue_polls
 from dss.services.queues import receiver as queue_receiver
+from dss.services.queues.leased import Leased
 from dss.services.queues.receiver import RECEIVE
-from dss.services.queues.taken import Taken
 
 ONE_TRY = QueueSettings(visibility_ms=LONG_MS, max_deliveries=1)
 
@@ -35,7 +35,7 @@ def lead_all(setting: Setting, node: str) -> None:
 def test_http_client_disconnects_during_a_long_poll__the_next_message_is_not_leased(
     leader: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 60.0)
+    monkeypatch.setattr(queue_polls, "RECHECK_INTERVAL_S", 60.0)
 
     async def scenario(setting: Setting) -> None:
         await setting.services[0].put("q", ONE_TRY)
@@ -55,7 +55,7 @@ def test_http_client_disconnects_during_a_long_poll__the_next_message_is_not_lea
 
 
 def test_http_client_disconnected__its_poll_ends_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue_polls, "LOOK_ANYWAY_S", 0.02)
+    monkeypatch.setattr(queue_polls, "RECHECK_INTERVAL_S", 0.02)
 
     async def scenario(setting: Setting) -> None:
         await setting.services[0].put("q", ONE_TRY)
@@ -167,7 +167,7 @@ def test_response_cannot_reach_the_requesting_node__the_messages_are_released(
 
         monkeypatch.setitem(asked, RECEIVE, on_receive)
         if late:
-            monkeypatch.setattr(queue_receiver, "REPLY_S", -1.0)
+            monkeypatch.setattr(queue_receiver, "REPLY_DEADLINE_S", -1.0)
         poll = asyncio.ensure_future(setting.services[0].receive("q", 1, LONG_MS, None))
         await until(lambda: bool(replies))
         poll.cancel()
@@ -182,16 +182,16 @@ def test_response_cannot_reach_the_requesting_node__the_messages_are_released(
 def test_no_leader_for_a_moment__released_after_the_election(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(queue_receiver, "GIVE_BACK_PAUSES_S", (0.0, 0.05, 0.05, 0.05))
+    monkeypatch.setattr(queue_receiver, "RELEASE_BACKOFF_S", (0.0, 0.05, 0.05, 0.05))
 
     async def scenario(setting: Setting) -> None:
         service = setting.services[0]
         await service.put("q", ONE_TRY)
         await service.send("q", [Message(b"1")])
-        taken: list[Taken] = await service.receive("q", 1, 0, None)
+        taken: list[Leased] = await service.receive("q", 1, 0, None)
         groups = {number: group.leader for number, group in setting.world.groups.items()}
         lead_all(setting, None)  # type: ignore[arg-type]
-        service.give_back("q", taken)
+        service.release_undelivered("q", taken)
         await asyncio.sleep(0.02)
         for number in setting.world.queue_groups():
             setting.world.lead(number, groups[number])

@@ -21,7 +21,7 @@ from dss.core.queueing.records import CAUSES, STATES, DeadLetter, Record
 from dss.services.queues.partitions import Partitions
 from dss.transport.ports import Peer, Transport
 
-LOOK: Final = "queue.look"
+PEEK: Final = "queue.look"
 CALL_TIMEOUT_MS: Final = 5_000
 
 Kind = TypeVar("Kind")
@@ -29,7 +29,7 @@ Kind = TypeVar("Kind")
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Ask(msgspec.Struct, frozen=True, array_like=True):
+class PeekRequest(msgspec.Struct, frozen=True, array_like=True):
     """The body of the `queue.look` call: read up to `limit` items of each partition led there.
 
     With `dead`, the items are the dead letters after the cursor, ordered by partition and sequence
@@ -44,7 +44,7 @@ class Ask(msgspec.Struct, frozen=True, array_like=True):
     """The cursor for dead letters, as (partition, sequence)."""
 
 
-class Seen(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class PeekedItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A message or dead letter with its current state, as returned by a peek."""
 
     partition: int
@@ -67,14 +67,14 @@ class Seen(msgspec.Struct, frozen=True, array_like=True, gc=False):
     reason: str | None = None
 
 
-Page = tuple[list[Seen], bool]
+Page = tuple[list[PeekedItem], bool]
 """The items read from one partition, and whether the partition has more."""
 
-_decode_ask = msgspec.msgpack.Decoder(Ask).decode
+_decode_request = msgspec.msgpack.Decoder(PeekRequest).decode
 _decode_pages = msgspec.msgpack.Decoder(dict[int, Page]).decode
 
 
-class Looks:
+class Peeker:
     """Collects messages and dead letters from all partitions, and serves `queue.look` to peers."""
 
     def __init__(self, transport: Transport, partitions: Partitions) -> None:
@@ -82,81 +82,81 @@ class Looks:
         self._partitions = partitions
 
     def start(self) -> None:
-        self._transport.on_call(LOOK, self._on_look)
+        self._transport.on_call(PEEK, self._on_peek)
 
-    async def peek(self, queue: str, limit: int, newest: bool) -> list[Seen]:
+    async def peek(self, queue: str, limit: int, newest: bool) -> list[PeekedItem]:
         """Return the `limit` oldest messages, or the newest if `newest`, sorted oldest first."""
-        pages = await self._pages(Ask(queue, limit, newest=newest))
-        seen = [one for partition in sorted(pages) for one in pages[partition][0]]
-        seen.sort(key=lambda one: -one.age_ms)
-        return _within_bytes(seen[-limit:] if newest else seen[:limit])
+        pages = await self._pages(PeekRequest(queue, limit, newest=newest))
+        items = [one for partition in sorted(pages) for one in pages[partition][0]]
+        items.sort(key=lambda one: -one.age_ms)
+        return _within_bytes(items[-limit:] if newest else items[:limit])
 
     async def dead(
         self, queue: str, limit: int, after: tuple[int, int]
-    ) -> tuple[list[Seen], tuple[int, int] | None]:
+    ) -> tuple[list[PeekedItem], tuple[int, int] | None]:
         """Return up to `limit` dead letters after the cursor, and the next cursor or None.
 
         Pages advance by partition and sequence number. Within a page, the oldest failure is first.
         """
-        pages = await self._pages(Ask(queue, limit, dead=True, after=after))
-        seen: list[Seen] = []
+        pages = await self._pages(PeekRequest(queue, limit, dead=True, after=after))
+        items: list[PeekedItem] = []
         more = False
         for partition in sorted(pages):
             found, more = pages[partition]
-            seen += found
+            items += found
             if more:
                 break
-        kept = _within_bytes(seen[:limit])
-        more = more or len(kept) < len(seen)
+        kept = _within_bytes(items[:limit])
+        more = more or len(kept) < len(items)
         last = (kept[-1].partition, kept[-1].sequence) if more and kept else None
         return sorted(kept, key=lambda one: -(one.dead_ms or one.age_ms)), last
 
-    async def _pages(self, ask: Ask) -> dict[int, Page]:
-        body = _encode(ask)
-        answers = await asyncio.gather(
+    async def _pages(self, request: PeekRequest) -> dict[int, Page]:
+        body = _encode(request)
+        responses = await asyncio.gather(
             *(
-                self._transport.call(node, LOOK, body, CALL_TIMEOUT_MS)
+                self._transport.call(node, PEEK, body, CALL_TIMEOUT_MS)
                 for node in self._partitions.leaders()
             ),
             return_exceptions=True,
         )
         pages: dict[int, Page] = {}
-        for answer in answers:
-            if isinstance(answer, bytes):
-                pages.update(_decode_pages(answer))
-            elif not isinstance(answer, DssError):
-                raise answer
-        mine = self._partitions.led
-        here = [p for p in self._partitions.machines if p in mine or p not in pages]
-        return pages | self._look(ask, here)
+        for response in responses:
+            if isinstance(response, bytes):
+                pages.update(_decode_pages(response))
+            elif not isinstance(response, DssError):
+                raise response
+        led = self._partitions.led
+        local = [p for p in self._partitions.machines if p in led or p not in pages]
+        return pages | self._read_local(request, local)
 
-    def _on_look(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        reply(200, _encode(self._look(_decode_ask(body), self._partitions.led)))
+    def _on_peek(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+        reply(200, _encode(self._read_local(_decode_request(body), self._partitions.led)))
 
-    def _look(self, ask: Ask, partitions: Iterable[int]) -> dict[int, Page]:
+    def _read_local(self, request: PeekRequest, partitions: Iterable[int]) -> dict[int, Page]:
         """Read a page from each local partition, up to RECEIVE_BYTES_MAX of bodies in total."""
         pages: dict[int, Page] = {}
-        room = RECEIVE_BYTES_MAX
+        bytes_left = RECEIVE_BYTES_MAX
         for partition in sorted(partitions):
-            if ask.dead and partition < ask.after[0]:
+            if request.dead and partition < request.after[0]:
                 continue
-            seen, more = self._page(ask, partition)
-            fitting = _within_bytes(seen, room) if room > 0 or not pages else []
-            room -= sum(len(one.body) for one in fitting)
-            pages[partition] = fitting, more or len(fitting) < len(seen)
+            items, more = self._page(request, partition)
+            fitting = _within_bytes(items, bytes_left) if bytes_left > 0 or not pages else []
+            bytes_left -= sum(len(one.body) for one in fitting)
+            pages[partition] = fitting, more or len(fitting) < len(items)
         return pages
 
-    def _page(self, ask: Ask, partition: int) -> Page:
+    def _page(self, request: PeekRequest, partition: int) -> Page:
         machine = self._partitions.machines[partition]
         log_ms = self._partitions.log_ms(partition)
-        if ask.dead:
-            after = ask.after[1] if partition == ask.after[0] else 0
-            letters = _letters(machine, ask.queue, after, ask.limit + 1)
-            seen = [_seen_letter(partition, letter, log_ms) for letter in letters]
+        if request.dead:
+            after = request.after[1] if partition == request.after[0] else 0
+            letters = _letters(machine, request.queue, after, request.limit + 1)
+            items = [_from_letter(partition, letter, log_ms) for letter in letters]
         else:
-            records = islice(machine.messages(ask.queue, ask.newest), ask.limit + 1)
-            seen = [_seen_message(partition, record, log_ms) for record in records]
-        return seen[: ask.limit], len(seen) > ask.limit
+            records = islice(machine.messages(request.queue, request.newest), request.limit + 1)
+            items = [_from_record(partition, record, log_ms) for record in records]
+        return items[: request.limit], len(items) > request.limit
 
 
 def _letters(machine: QueueMachine, queue: str, after: int, count: int) -> list[DeadLetter]:
@@ -164,22 +164,24 @@ def _letters(machine: QueueMachine, queue: str, after: int, count: int) -> list[
     return nsmallest(count, later, key=lambda letter: letter.sequence)
 
 
-def _within_bytes(seen: Iterable[Seen], room: int = RECEIVE_BYTES_MAX) -> list[Seen]:
+def _within_bytes(
+    items: Iterable[PeekedItem], bytes_left: int = RECEIVE_BYTES_MAX
+) -> list[PeekedItem]:
     """Return the leading messages whose bodies fit in `bytes_left`, and always at least one."""
-    return list(_fitting(seen, room))
+    return list(_fitting(items, bytes_left))
 
 
-def _fitting(seen: Iterable[Seen], room: int) -> Iterator[Seen]:
-    for number, one in enumerate(seen):
-        room -= len(one.body)
-        if room < 0 and number:
+def _fitting(items: Iterable[PeekedItem], bytes_left: int) -> Iterator[PeekedItem]:
+    for number, one in enumerate(items):
+        bytes_left -= len(one.body)
+        if bytes_left < 0 and number:
             return
         yield one
 
 
-def _seen_letter(partition: int, letter: DeadLetter, log_ms: int) -> Seen:
+def _from_letter(partition: int, letter: DeadLetter, log_ms: int) -> PeekedItem:
     message = letter.message
-    return Seen(
+    return PeekedItem(
         partition,
         letter.sequence,
         "dead",
@@ -197,11 +199,11 @@ def _seen_letter(partition: int, letter: DeadLetter, log_ms: int) -> Seen:
     )
 
 
-def _seen_message(partition: int, record: Record, log_ms: int) -> Seen:
+def _from_record(partition: int, record: Record, log_ms: int) -> PeekedItem:
     message = record.message
     state = STATES[record.state]
-    waits = state in ("leased", "delayed")
-    return Seen(
+    has_timer = state in ("leased", "delayed")
+    return PeekedItem(
         partition,
         record.sequence,
         state,
@@ -213,5 +215,5 @@ def _seen_message(partition: int, record: Record, log_ms: int) -> Seen:
         message.headers,
         message.key,
         record.options.priority if record.options is not None else 0,
-        due_ms=max(0, record.due_ms - log_ms) if waits else None,
+        due_ms=max(0, record.due_ms - log_ms) if has_timer else None,
     )

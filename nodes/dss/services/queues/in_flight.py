@@ -5,23 +5,23 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from dss.services.queues.partitions import AnswerFuture
+from dss.services.queues.partitions import ResultFuture
 
-COUNTS_S: Final = 0.05
+STALL_TIMEOUT_S: Final = 0.05
 """A send with no result after this long is considered stalled, and no longer counts as in flight.
 """
 
 
 class _Send:
-    __slots__ = ("answer", "count", "until_s")
+    __slots__ = ("count", "future", "until_s")
 
     def __init__(self, count: int, until_s: float) -> None:
         self.count = count
         self.until_s = until_s
-        self.answer: AnswerFuture | None = None
+        self.future: ResultFuture | None = None
 
 
-class Coming:
+class InFlightSends:
     """The in-flight sends of one queue and partition.
 
     Sends complete roughly in FIFO order, so finished ones are removed only from the front.
@@ -33,7 +33,7 @@ class Coming:
 
     def expect(self, count: int, now_s: float) -> _Send:
         """Record a send of `count` messages. The caller sets its `future` after proposing it."""
-        send = _Send(count, now_s + COUNTS_S)
+        send = _Send(count, now_s + STALL_TIMEOUT_S)
         self._sends.append(send)
         self._total += count
         return send
@@ -43,7 +43,7 @@ class Coming:
         sends = self._sends
         while sends:
             first = sends[0]
-            if now_s < first.until_s and not (first.answer and first.answer.done()):
+            if now_s < first.until_s and not (first.future and first.future.done()):
                 break
             self._total -= sends.popleft().count
         return self._total

@@ -12,76 +12,78 @@ from typing import Final
 
 from dss.services.queues.partitions import Partitions
 
-OTHERS_EVERY: Final = 64
+RANDOM_PEER_EVERY: Final = 64
 """On average, one receive in this many starts at another node that has messages. Under overload,
 local messages would otherwise starve those of other nodes.
 """
-FULLER_BY: Final = 2
+BACKLOG_RATIO: Final = 2
 """A peer is preferred only if it can supply this many times as many messages as this node, because
 receiving from it costs a round trip.
 """
-OWN_EVERY: Final = 8
+LOCAL_EVERY: Final = 8
 """One receive in this many ignores the peers' backlogs, so that a few local messages do not starve
 behind a large remote backlog.
 """
 
 
-class Turns:
+class ReceiveBalancer:
     """Orders the partitions and nodes that a receive tries."""
 
     def __init__(self, partitions: Partitions) -> None:
         self._partitions = partitions
-        self._turn = 0
+        self._offset = 0
         self._receives = 0
 
-    def here(self, queue: str) -> list[int]:
+    def local_order(self, queue: str) -> list[int]:
         """Return the partitions that this node leads, by priority and then round-robin."""
         led = self._partitions.led
         if not led:
             return []
-        self._turn = (self._turn + 1) % len(led)
-        order = led[self._turn :] + led[: self._turn]
+        self._offset = (self._offset + 1) % len(led)
+        order = led[self._offset :] + led[: self._offset]
         if queue in self._partitions.prioritized:
             machines = self._partitions.machines
             order.sort(key=lambda partition: -machines[partition].top_priority(queue))
         return order
 
-    def elsewhere(self, queue: str) -> str | None:
+    def preferred_peer(self, queue: str) -> str | None:
         """Return a peer to try before the local partitions, for priority or fairness, or None."""
         prioritized = queue in self._partitions.prioritized
-        due = random() * OTHERS_EVERY < 1.0  # noqa: S311  # not used for security
-        if not (due or prioritized):
+        random_peer = random() * RANDOM_PEER_EVERY < 1.0  # noqa: S311  # not used for security
+        if not (random_peer or prioritized):
             return None
         machines = self._partitions.machines
-        urgency = {p: one.top_priority(queue) for p, one in machines.items() if one.ready(queue)}
-        here = max((urgency.pop(partition, -1) for partition in self._partitions.led), default=-1)
-        most = max(urgency.values(), default=-1)
-        if (prioritized and most > here) or (due and most == here >= 0):
-            best = [partition for partition, one in urgency.items() if one == most]
+        priorities = {p: one.top_priority(queue) for p, one in machines.items() if one.ready(queue)}
+        local = max(
+            (priorities.pop(partition, -1) for partition in self._partitions.led), default=-1
+        )
+        most = max(priorities.values(), default=-1)
+        if (prioritized and most > local) or (random_peer and most == local >= 0):
+            best = [partition for partition, one in priorities.items() if one == most]
             return self._partitions.leader(choice(best))  # noqa: S311
         return None
 
-    def fullest(self, queue: str, wanted: int) -> str | None:
+    def fullest_peer(self, queue: str, wanted: int) -> str | None:
         """Return the peer that can fill a receive of `wanted` messages far better than this node.
 
         Return None if there is none. Every receive costs a log write, however few messages it gets.
         Keyed messages are spread over all nodes, so a consumer that always took the few local ones
         would let the other nodes' backlogs grow.
         """
-        if wanted < FULLER_BY or queue in self._partitions.prioritized:
+        if wanted < BACKLOG_RATIO or queue in self._partitions.prioritized:
             return None
         self._receives += 1
-        if self._receives % OWN_EVERY == 0:
+        if self._receives % LOCAL_EVERY == 0:
             return None
-        led, here = self._partitions.led, 0
+        led, local = self._partitions.led, 0
         others: dict[str | None, int] = {}
         for partition, machine in self._partitions.machines.items():
             if ready := machine.ready(queue):
                 if partition in led:
-                    here += ready
+                    local += ready
                 else:
                     node = self._partitions.leader(partition)
                     others[node] = others.get(node, 0) + ready
         others.pop(None, None)
         node = max(others, key=others.__getitem__, default=None)
-        return node if here and min(wanted, others.get(node, 0)) >= FULLER_BY * here else None
+        return node if local and min(wanted, others.get(node, 0)) >= BACKLOG_RATIO * local else None

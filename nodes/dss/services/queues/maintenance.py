@@ -28,27 +28,27 @@ from dss.transport.ports import Peer, Transport
 
 log = logging.getLogger("dss.queues")
 
-DEATHS: Final = "queue.deaths"
+OLDEST_DEAD: Final = "queue.deaths"
 UNUSED: Final = "queue.unused"
-EVERY_S: Final = 1.0
-EXPIRY_EVERY_S: Final = QUEUE_EXPIRES_MS_MIN / 1_000 / 6
+INTERVAL_S: Final = 1.0
+EXPIRY_INTERVAL_S: Final = QUEUE_EXPIRES_MS_MIN / 1_000 / 6
 DROPS_MAX: Final = 5_000
 """The maximum number of dead letters dropped from one queue in one pass."""
 CALL_TIMEOUT_MS: Final = 5_000
 
-Death = tuple[int, int]
+DeadLetterAge = tuple[int, int]
 """A dead letter, as (milliseconds since it was dead-lettered, sequence number)."""
-Deaths = dict[int, tuple[int, list[Death]]]
+DeadLetterSummary = dict[int, tuple[int, list[DeadLetterAge]]]
 """partition -> (its number of dead letters, the oldest of them)."""
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_ask = msgspec.msgpack.Decoder(tuple[str, int]).decode
-_decode_deaths = msgspec.msgpack.Decoder(Deaths).decode
+_decode_request = msgspec.msgpack.Decoder(tuple[str, int]).decode
+_decode_summary = msgspec.msgpack.Decoder(DeadLetterSummary).decode
 _decode_names = msgspec.msgpack.Decoder(list[str]).decode
 _decode_unused = msgspec.msgpack.Decoder(list[int]).decode
 
 
-class Upkeep:
+class Maintenance:
     """Enforces `max_dead_letters` and `expires_ms` in a background task.
 
     Args:
@@ -68,7 +68,7 @@ class Upkeep:
         self._view = view
         self._registry = registry
         self._others = others
-        self._started_s = self._looked_s = 0.0
+        self._started_s = self._expiry_checked_s = 0.0
         self._used: dict[str, tuple[int, float]] = {}
         """For each queue that can expire: its version, and when this node last served a request for
         it or first saw that version. A queue that was just created or changed therefore does not
@@ -81,11 +81,11 @@ class Upkeep:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._transport.on_call(DEATHS, self._on_deaths)
+        self._transport.on_call(OLDEST_DEAD, self._on_oldest_dead)
         self._transport.on_call(UNUSED, self._on_unused)
         self._view.on_change(self._view_changed)
         loop = asyncio.get_running_loop()
-        self._started_s = self._looked_s = loop.time()
+        self._started_s = self._expiry_checked_s = loop.time()
         self._view_changed()
         self._task = loop.create_task(self._run())
 
@@ -108,7 +108,7 @@ class Upkeep:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(EVERY_S)
+            await asyncio.sleep(INTERVAL_S)
             self._seen_s |= dict.fromkeys(self._others(), asyncio.get_running_loop().time())
             if 0 not in self._partitions.led:
                 continue
@@ -116,24 +116,24 @@ class Upkeep:
                 if entry.settings.max_dead_letters < QUEUE_LENGTH_MAX:
                     await self._drop_letters(entry)
             now_s = asyncio.get_running_loop().time()
-            if now_s - self._looked_s >= EXPIRY_EVERY_S:
-                self._looked_s = now_s
+            if now_s - self._expiry_checked_s >= EXPIRY_INTERVAL_S:
+                self._expiry_checked_s = now_s
                 await self._expire()
 
-    async def _ask(self, method: str, question: object) -> list[bytes] | None:
+    async def _call_all(self, method: str, request: object) -> list[bytes] | None:
         """Call `method` on all other queue nodes. Return their responses, or None if any failed."""
-        body = _encode(question)
+        body = _encode(request)
         calls = [
             self._transport.call(node, method, body, CALL_TIMEOUT_MS) for node in self._others()
         ]
-        answers = await asyncio.gather(*calls, return_exceptions=True)
+        responses = await asyncio.gather(*calls, return_exceptions=True)
         found = []
-        for answer in answers:
-            if isinstance(answer, bytes):
-                found.append(answer)
-            elif not isinstance(answer, DssError):
-                raise answer
-        return found if len(found) == len(answers) else None
+        for response in responses:
+            if isinstance(response, bytes):
+                found.append(response)
+            elif not isinstance(response, DssError):
+                raise response
+        return found if len(found) == len(responses) else None
 
     # --- dead letters --------------------------------------------------------------------
 
@@ -144,46 +144,48 @@ class Upkeep:
         bound = entry.settings.max_dead_letters
         if held * self._partitions.count <= bound * len(machines):
             return
-        answers = await self._ask(DEATHS, (entry.name, DROPS_MAX))
-        if answers is None:
+        responses = await self._call_all(OLDEST_DEAD, (entry.name, DROPS_MAX))
+        if responses is None:
             return
-        deaths = self._deaths(entry.name, DROPS_MAX)
-        for answer in answers:
-            deaths |= _decode_deaths(answer)
-        excess = sum(count for count, _ in deaths.values()) - bound
-        if excess <= 0 or len(deaths) < self._partitions.count:
+        summary = self._oldest_dead(entry.name, DROPS_MAX)
+        for response in responses:
+            summary |= _decode_summary(response)
+        excess = sum(count for count, _ in summary.values()) - bound
+        if excess <= 0 or len(summary) < self._partitions.count:
             return
         old = nlargest(
             min(excess, DROPS_MAX),
-            ((dead_ms, partition, at) for partition, (_, some) in deaths.items()
+            ((dead_ms, partition, at) for partition, (_, some) in summary.items()
              for dead_ms, at in some),
             key=itemgetter(0),  # Ties keep the order in which they were dead-lettered.
         )  # fmt: skip
-        log.info("queue %r: %d dead letters are dropped, beyond %d", entry.name, len(old), bound)
+        log.info(
+            "queue %r: dropping %d dead letters beyond the limit of %d", entry.name, len(old), bound
+        )
         await self._drop(entry.name, old)
 
     async def _drop(self, queue: str, old: Iterable[tuple[int, int, int]]) -> None:
         sequences: dict[int, list[int]] = {}
         for _, partition, sequence in old:
             sequences.setdefault(partition, []).append(sequence)
-        for partition, mine in sequences.items():
-            for at in range(0, len(mine), BATCH_ITEMS_MAX):
-                some = tuple(mine[at : at + BATCH_ITEMS_MAX])
+        for partition, selected in sequences.items():
+            for at in range(0, len(selected), BATCH_ITEMS_MAX):
+                some = tuple(selected[at : at + BATCH_ITEMS_MAX])
                 await self._partitions.submit(partition, DropDead(queue, some))
 
-    def _deaths(self, queue: str, count: int) -> Deaths:
+    def _oldest_dead(self, queue: str, count: int) -> DeadLetterSummary:
         """Return the count and the oldest dead letters of each partition that this node leads."""
-        found: Deaths = {}
+        found: DeadLetterSummary = {}
         for partition in self._partitions.led:
             machine = self._partitions.machines[partition]
             log_ms = self._partitions.log_ms(partition)
             oldest = islice(machine.letters(queue), count)
-            deaths = [(log_ms - one.died_ms, one.sequence) for one in oldest]
-            found[partition] = machine.dead(queue), deaths
+            ages = [(log_ms - one.died_ms, one.sequence) for one in oldest]
+            found[partition] = machine.dead(queue), ages
         return found
 
-    def _on_deaths(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        reply(200, _encode(self._deaths(*_decode_ask(body))))
+    def _on_oldest_dead(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+        reply(200, _encode(self._oldest_dead(*_decode_request(body))))
 
     # --- unused queues -------------------------------------------------------------------
 
@@ -194,16 +196,16 @@ class Upkeep:
         if not entries:
             return
         names = [entry.name for entry in entries]
-        here, now_s = self._others(), asyncio.get_running_loop().time()
+        present, now_s = self._others(), asyncio.get_running_loop().time()
         # An unreachable node may have served any of the queues until it was last seen.
-        away = [
-            round(1_000 * (now_s - at)) for node, at in self._seen_s.items() if node not in here
+        absent = [
+            round(1_000 * (now_s - at)) for node, at in self._seen_s.items() if node not in present
         ]
-        answers = await self._ask(UNUSED, names)
-        if answers is None:
+        responses = await self._call_all(UNUSED, names)
+        if responses is None:
             return
-        unused = [self._unused_ms(names), *(_decode_unused(answer) for answer in answers)]
-        unused += [[away_ms] * len(names) for away_ms in away]
+        unused = [self._unused_ms(names), *(_decode_unused(response) for response in responses)]
+        unused += [[absent_ms] * len(names) for absent_ms in absent]
         for entry, ages_ms in zip(entries, zip(*unused, strict=True), strict=True):
             if min(ages_ms) >= (entry.settings.expires_ms or 0):
                 await self._expire_one(entry, min(ages_ms))
@@ -212,7 +214,7 @@ class Upkeep:
         try:
             await self._registry.expire(entry)
         except DssError as error:
-            log.info("queue %r is not deleted: %s", entry.name, error.message)
+            log.info("could not delete unused queue %r: %s", entry.name, error.message)
         else:
             seconds = unused_ms // 1_000
             log.info("queue %r was deleted: unused for %d s", entry.name, seconds)

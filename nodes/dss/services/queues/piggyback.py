@@ -5,27 +5,27 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-WAIT_S: Final = 0.002
+LINGER_S: Final = 0.002
 """The longest wait for another write. If writes are rarer than this, the disk can afford one more.
 """
 
 
-class Rides:
+class Piggyback:
     """Holds back tasks until another command is proposed, or for at most LINGER_S."""
 
     def __init__(self) -> None:
         self._waiting: list[asyncio.Future[None]] = []
         self._timer: asyncio.TimerHandle | None = None
 
-    def next(self) -> asyncio.Future[None]:
+    def wait(self) -> asyncio.Future[None]:
         """Return a future that completes at the next proposal, or within LINGER_S."""
         loop = asyncio.get_running_loop()
         if self._timer is None:
-            self._timer = loop.call_later(WAIT_S, self.leave)
+            self._timer = loop.call_later(LINGER_S, self.flush)
         self._waiting.append(loop.create_future())
         return self._waiting[-1]
 
-    def leave(self) -> None:
+    def flush(self) -> None:
         """Wake all waiting tasks.
 
         Call this before proposing, so that they run before the engine cycle that the proposal

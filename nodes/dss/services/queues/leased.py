@@ -11,39 +11,39 @@ import msgspec
 from dss.core.queueing.commands import Delivered
 
 
-class Taken(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Leased(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A message or record batch that was leased from `partition`."""
 
     partition: int
     delivered: Delivered
 
 
-def singly(taken: Iterable[Taken]) -> list[Taken]:
+def expand_batches(leased: Iterable[Leased]) -> list[Leased]:
     """Expand any record batches, returning one item per message."""
-    found: list[Taken] = []
-    for one in taken:
+    found: list[Leased] = []
+    for one in leased:
         if one.delivered.more:
-            found += map(Taken, repeat(one.partition), one.delivered.expand())
+            found += map(Leased, repeat(one.partition), one.delivered.expand())
         else:
             found.append(one)
     return found
 
 
-class Pile:
+class LeasedBuffer:
     """The messages of one combined receive, to be divided among its requests.
 
     The buffer is truthy while it has messages left.
     """
 
-    def __init__(self, taken: Iterable[Taken]) -> None:
-        self._left = deque(taken)
+    def __init__(self, leased: Iterable[Leased]) -> None:
+        self._left = deque(leased)
         self._begin = 0
         """The number of messages already taken from the batch at the front."""
 
     def __bool__(self) -> bool:
         return bool(self._left)
 
-    def take(self, count: int) -> list[Taken]:
+    def take(self, count: int) -> list[Leased]:
         """Remove and return up to `count` messages, splitting a record batch if necessary."""
         share = []
         while count and self._left:
@@ -52,7 +52,7 @@ class Pile:
             end = self._begin = min(length, begin + count)
             count -= end - begin
             if end - begin < length:
-                one = Taken(one.partition, one.delivered.subrange(begin, end))
+                one = Leased(one.partition, one.delivered.subrange(begin, end))
             share.append(one)
             if end == length:
                 self._left.popleft()

@@ -9,7 +9,7 @@ from dss.core.queueing.commands import Configure, Drop
 from dss.core.queueing.machine import QueueMachine
 
 
-def repairs(
+def reconcile_commands(
     queues: dict[str, QueueEntry], version: int, machine: QueueMachine
 ) -> Iterator[Configure | Drop]:
     """Yield the commands that make a partition match `queues`, the registry at `version`.
