@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from simulation.moving.world import Moving
 
 NAMES: Final = ("lock-1", "lock-2", "lock-3")
-NEWS_EVERY_MS: Final = 100.0
-NO_LEADER: Final = 0.05
+WATCH_TIMEOUT_MS: Final = 100.0
+NO_LEADER_PROBABILITY: Final = 0.05
 """The probability that a metadata change fails because the lock nodes have no leader."""
 
 Reply = Callable[[int, bytes], None]
@@ -46,15 +46,15 @@ class LockNodes:
         self._applied = dict.fromkeys(NAMES, 0)
         """For each lock node, the index in `_states` of the newest state that it has applied."""
 
-    def asked(self, name: str, peer: Peer, method: str, body: bytes, reply: Reply) -> None:
+    def handle_call(self, name: str, peer: Peer, method: str, body: bytes, reply: Reply) -> None:
         if method == REGISTER:
-            status, answer = self._change(RegisterNode(peer.node_id, "queue", peer.incarnation))
-            reply(200, _encode(Response(status, answer, peer.incarnation)))
+            status, result = self._change(RegisterNode(peer.node_id, "queue", peer.incarnation))
+            reply(200, _encode(Response(status, result, peer.incarnation)))
             self._make_table()
         elif method == WATCH:
             self._watch(name, msgspec.msgpack.decode(body), reply)
         else:
-            raise AssertionError(f"nobody asks a lock node for {method}")
+            raise AssertionError(f"unexpected call to a lock node: {method}")
 
     def _watch(self, name: str, since: int, reply: Reply) -> None:
         at = self._applied[name] = self._rng.randint(self._applied[name], len(self._states) - 1)
@@ -62,14 +62,14 @@ class LockNodes:
         if version > since:
             reply(200, state)
         else:
-            self._sim.world.after(NEWS_EVERY_MS, lambda: reply(200, b""))
+            self._sim.world.after(WATCH_TIMEOUT_MS, lambda: reply(200, b""))
 
     def _make_table(self) -> None:
         if not self.meta.table and all(name in self.meta.members for name in self._first):
             self._change(make_table(self.meta.members, self._first, self._config))
 
     def _change(self, command: msgspec.Struct) -> tuple[int, Any]:
-        if self._rng.random() < NO_LEADER:
+        if self._rng.random() < NO_LEADER_PROBABILITY:
             return 503, NoQuorum("no leader").body()
         self._index += 1
         [result] = self.meta.apply(self._index, int(self._sim.world.now), [command])

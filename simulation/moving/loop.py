@@ -24,7 +24,7 @@ class SimLoop:
         self._now_ms = now_ms
         self._later = later
         self.failure: BaseException | None = None
-        self._itself = cast(asyncio.AbstractEventLoop, self)
+        self._as_loop = cast(asyncio.AbstractEventLoop, self)
 
     def time(self) -> float:
         return self._now_ms() / 1_000
@@ -41,7 +41,7 @@ class SimLoop:
     def call_soon(
         self, callback: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
-        handle = asyncio.Handle(callback, args, self._itself, context)
+        handle = asyncio.Handle(callback, args, self._as_loop, context)
         self._later(0.0, lambda: self._run(handle))
         return handle
 
@@ -53,7 +53,7 @@ class SimLoop:
     def call_at(
         self, when: float, callback: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        handle = asyncio.TimerHandle(when, callback, args, self._itself, context)
+        handle = asyncio.TimerHandle(when, callback, args, self._as_loop, context)
         self._later(1_000 * (when - self.time()), lambda: self._run(handle))
         return handle
 
@@ -61,12 +61,12 @@ class SimLoop:
         """Do nothing. A cancelled timer is skipped when it becomes due."""
 
     def create_future(self) -> asyncio.Future[Any]:
-        return asyncio.Future(loop=self._itself)
+        return asyncio.Future(loop=self._as_loop)
 
     def create_task(
         self, coro: Coroutine[Any, Any, Any], *, name: str | None = None, context: Any = None
     ) -> asyncio.Task[Any]:
-        task = asyncio.Task(coro, loop=self._itself, name=name, context=context)
+        task = asyncio.Task(coro, loop=self._as_loop, name=name, context=context)
         task._log_destroy_pending = False  # type: ignore[attr-defined]  # crashes leave tasks
         return task
 
@@ -76,7 +76,7 @@ class SimLoop:
     def run(self, action: Callable[[], object]) -> None:
         """Run `action` with this loop set as the running loop, and raise any recorded failure."""
         before = asyncio._get_running_loop()
-        asyncio._set_running_loop(self._itself)
+        asyncio._set_running_loop(self._as_loop)
         try:
             action()
         finally:

@@ -12,7 +12,7 @@ from dss.services.queues.moves import Moves
 from dss.services.queues.partitions import Partitions
 from dss.transport.ports import Peer
 from simulation.moving.loop import SimLoop
-from simulation.moving.ports import SimConsensus, SimTransport, answer_call
+from simulation.moving.ports import SimConsensus, SimTransport, dispatch_call
 from simulation.simnode import SimNode
 
 if TYPE_CHECKING:
@@ -70,30 +70,30 @@ class QueueNode(SimNode):
         """Run `action` on this node's event loop, as the handler of an incoming event."""
         self.run_now(lambda: self.loop.run(action))
 
-    def asked(
+    def handle_call(
         self, peer: Peer, method: str, body: bytes, reply: Callable[[int, bytes], None]
     ) -> None:
         generation = self.generation
 
-        def answer(status: int, text: bytes) -> None:
+        def respond(status: int, text: bytes) -> None:
             if self.generation == generation and self.alive:
                 reply(status, text)
 
-        self.on_loop(lambda: answer_call(self.transport.handlers, peer, method, body, answer))
+        self.on_loop(lambda: dispatch_call(self.transport.handlers, peer, method, body, respond))
 
     # --- invariants on group lifecycles ---
 
-    def founds(self, group: int, configuration: Configuration) -> None:
+    def note_bootstrap(self, group: int, configuration: Configuration) -> None:
         self.sim.invariants[group].bootstrapping(self.incarnation)
-        first = self.sim.founded.setdefault(group, configuration)
+        first = self.sim.bootstrapped.setdefault(group, configuration)
         if configuration != first:
-            self._violates(f"founds group {group} again")
+            self._record_violation(f"bootstraps group {group} a second time")
 
-    def _violates(self, what: str) -> None:
+    def _record_violation(self, violation: str) -> None:
         """Record a violation on the event loop. The services would swallow a raised exception."""
-        self.loop.failure = AssertionError(f"{self.node_id} {what}")
+        self.loop.failure = AssertionError(f"{self.node_id} {violation}")
 
-    def has_begun(self, group: int) -> None:
+    def note_opened(self, group: int) -> None:
         assert self.engine is not None
         self.sim.invariants[group].restarted(self.incarnation, self.engine.groups[group].raft)
 
@@ -101,7 +101,7 @@ class QueueNode(SimNode):
         super().has_left(gid)
         _, members = self.sim.members_at[gid]
         if self.incarnation in [voter.incarnation for voter in members.voters]:
-            self._violates(f"gives up its copy of group {gid}, and votes there")
+            self._record_violation(f"deletes its replica of group {gid} while it is a voter")
         self.sim.chaos.counts["left"] += 1
 
     def role_changed(

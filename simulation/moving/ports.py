@@ -53,14 +53,14 @@ class SimConsensus(GroupViews):
     def open_group(self, group: int, machine: Machine) -> bool:
         opened = self.engine.open_group(group, self._observed(group, machine))
         if opened:
-            self._node.has_begun(group)
+            self._node.note_opened(group)
         return opened
 
     def create_group(self, group: int, configuration: Configuration, machine: Machine) -> None:
         if configuration.voters:
-            self._node.founds(group, configuration)
+            self._node.note_bootstrap(group, configuration)
         self.engine.create_group(group, configuration, self._observed(group, machine))
-        self._node.has_begun(group)
+        self._node.note_opened(group)
 
     async def durable(self) -> None:
         cycle = self.engine.cycles + 1
@@ -97,10 +97,10 @@ class SimConsensus(GroupViews):
         return self.engine.log_budget.usage()
 
     def submit(self, *args: Any) -> None:
-        raise AssertionError("clients have their own way into the simulated groups")
+        raise AssertionError("the workload proposes to the simulated groups directly")
 
     def call(self, group: int, command: msgspec.Struct) -> Awaitable[tuple[int, Any]]:
-        raise AssertionError("clients have their own way into the simulated groups")
+        raise AssertionError("the workload proposes to the simulated groups directly")
 
 
 class Caller(Protocol):
@@ -133,7 +133,7 @@ class SimTransport:
         self.handlers: dict[str, CallHandler] = {}
 
     def send(self, node_id: str, message: Any) -> None:
-        raise AssertionError("services make calls")
+        raise AssertionError("the services use calls, not Raft messages")
 
     def flush(self) -> None:
         """Do nothing, because messages are not buffered."""
@@ -151,7 +151,7 @@ class SimTransport:
         """Ignore the listener. The services also retry on timers, so they need no link events."""
 
     def reconnect_as(self, boot_id: str, cache_list: CacheList | None = None) -> None:
-        raise AssertionError("cache nodes do that")
+        raise AssertionError("only cache nodes call this")
 
     def learn(self, nodes: Iterable[NodeSpec]) -> None:
         """Do nothing, because all simulated nodes already know each other."""
@@ -172,29 +172,31 @@ class SimTransport:
             return future
         generation = node.generation
 
-        def answered(status: int, answer: bytes) -> None:
+        def on_response(status: int, response: bytes) -> None:
             if future.done() or node.generation != generation:
                 return
             if status == 200:
-                future.set_result(answer)
+                future.set_result(response)
             else:
-                future.set_exception(RemoteError(status, msgspec.msgpack.decode(answer)))
+                future.set_exception(RemoteError(status, msgspec.msgpack.decode(response)))
 
-        def late() -> None:
+        def on_timeout() -> None:
             if not future.done():
-                future.set_exception(Indeterminate(f"{node_id} has not answered"))
+                future.set_exception(Indeterminate(f"{node_id} has not responded"))
 
-        def back(status: int, answer: bytes) -> None:
-            arrives = partial(node.on_loop, lambda: answered(status, answer))
-            sim.travels(node_id, node.node_id, arrives)
+        def send_response(status: int, response: bytes) -> None:
+            arrives = partial(node.on_loop, lambda: on_response(status, response))
+            sim.transmit(node_id, node.node_id, arrives)
 
         me = Peer(node.node_id, node.incarnation, str(generation), node.supported_level)
-        sim.travels(node.node_id, node_id, lambda: sim.asked(node_id, me, method, body, back))
-        node.later(timeout_ms, lambda: node.on_loop(late))
+        sim.transmit(
+            node.node_id, node_id, lambda: sim.handle_call(node_id, me, method, body, send_response)
+        )
+        node.later(timeout_ms, lambda: node.on_loop(on_timeout))
         return future
 
 
-def answer_call(
+def dispatch_call(
     handlers: dict[str, CallHandler],
     peer: Peer,
     method: str,

@@ -32,11 +32,11 @@ KINDS: Final = (
     "crash", "partition", "slow_link", "pause", "disk_error", "disk_full", "wipe", "restart_all",
     "transfer", "stop", "fight", "slow_disk", "clock_jump",
 )  # fmt: skip
-FIRST: Final = 3
+INITIAL_NODES: Final = 3
 """The number of queue nodes in the initial partition table."""
 
 
-def _long_way_back(plan: Plan) -> None:
+def _slow_rejoin(plan: Plan) -> None:
     """Configure `plan` so that a rejoining node replays its log slowly, amid network partitions.
 
     With a replication factor of 1, old entries of that log temporarily list the node as the only
@@ -72,19 +72,21 @@ class Moving(Simulation):
         plan.workloads = ("queues",) * rng.choice([1, 2, 3])
         plan.kinds = tuple(rng.sample(KINDS, rng.randint(0, 6)))
         plan.joins_ms = 0.0
-        self.copies = rng.choice([1, 3, 3])
+        self.replication_factor = rng.choice([1, 3, 3])
         if rng.random() < 0.2:
-            self.copies = 1
-            _long_way_back(plan)
+            self.replication_factor = 1
+            _slow_rejoin(plan)
         super().__init__(seed, seconds=seconds, plan=plan)
         self.upgrades.scenario = NEW
-        self.founded: dict[int, Configuration] = {}
+        self.bootstrapped: dict[int, Configuration] = {}
         """The members with which each group was bootstrapped."""
         self.members_at: dict[int, tuple[int, Configuration]] = {}
         """For each group, the newest index seen committed, and the members at that index."""
-        self.lock_nodes = LockNodes(self, self.config_of("lock-1"), list(self.nodes)[:FIRST])
-        self.operator = Operator(self)
-        self.chaos.members = self.operator
+        self.lock_nodes = LockNodes(
+            self, self.config_of("lock-1"), list(self.nodes)[:INITIAL_NODES]
+        )
+        self.administrator = Administrator(self)
+        self.chaos.members = self.administrator
 
     def config_of(self, node_id: str) -> NodeConfig:
         def specs(names: Any) -> tuple[NodeSpec, ...]:
@@ -93,7 +95,7 @@ class Moving(Simulation):
         return NodeConfig(
             node_id=node_id, role="queue", data_dir="", raft_peers=specs(NAMES),
             queue_nodes=specs(self.nodes), partitions=len(self.workloads),
-            replication_factor=self.copies,
+            replication_factor=self.replication_factor,
         )  # fmt: skip
 
     def note_members(self, gid: int, index: int, members: Configuration) -> None:
@@ -111,7 +113,7 @@ class Moving(Simulation):
             return None
         return Peer(other, node.incarnation, str(node.generation), node.supported_level)
 
-    def travels(self, sender: str, receiver: str, action: Callable[[], None]) -> None:
+    def transmit(self, sender: str, receiver: str, action: Callable[[], None]) -> None:
         """Deliver a request or response after a random delay, unless the link is cut by then."""
         faults = self.net.faults
         delay_ms = faults.delay_ms_min + self.chaos.rng.expovariate(1.0) * faults.delay_ms_mean
@@ -122,40 +124,40 @@ class Moving(Simulation):
 
         self.world.after(delay_ms, arrives)
 
-    def asked(
+    def handle_call(
         self, name: str, peer: Peer, method: str, body: bytes, reply: Callable[[int, bytes], None]
     ) -> None:
         if name in NAMES:
-            self.lock_nodes.asked(name, peer, method, body, reply)
+            self.lock_nodes.handle_call(name, peer, method, body, reply)
         else:
             node = self.nodes[name]
             assert isinstance(node, QueueNode)
-            node.asked(peer, method, body, reply)
+            node.handle_call(peer, method, body, reply)
 
     # --- final checks ---
 
-    def wanted(self, gid: int) -> list[str]:
+    def assigned(self, gid: int) -> list[str]:
         return self.lock_nodes.meta.table[group_partition(GroupId(gid))].nodes
 
     def replicas(self, gid: int) -> list[SimNode]:
         """Return the nodes to which the partition table assigns the group."""
-        return [self.nodes[name] for name in self.wanted(gid)]
+        return [self.nodes[name] for name in self.assigned(gid)]
 
     def is_settled(self, gid: int) -> bool:
         """Return True if the committed voters match the table, including their incarnations."""
         row = self.lock_nodes.meta.table[group_partition(GroupId(gid))].replicas
-        wanted = [Member(replica.node_id, replica.incarnation) for replica in row]
+        desired = [Member(replica.node_id, replica.incarnation) for replica in row]
         for leader in self.leaders(gid):
             raft = leader.raft(gid)
             assert raft is not None
             if raft.commit_index >= raft.membership.index:
-                return is_settled(wanted, raft.membership.configuration)
+                return is_settled(desired, raft.membership.configuration)
         return False
 
     def _quiet(self) -> bool:
         """Return True if the workloads are drained and every node that lost its disk is back."""
-        back = len(self.members()) == len(self.nodes)
-        return back and all(each.quiet() for each in self.workloads.values())
+        all_present = len(self.members()) == len(self.nodes)
+        return all_present and all(each.quiet() for each in self.workloads.values())
 
     def _has_converged(self) -> bool:
         """Return True if every group has one leader and matches the table.
@@ -171,13 +173,13 @@ class Moving(Simulation):
                 return False
             leader = leaders[0].raft(gid)
             assert leader is not None
-            if list(leader.membership.voters) != sorted(self.wanted(gid)):
+            if list(leader.membership.voters) != sorted(self.assigned(gid)):
                 return False
             if leader.membership.learners:
                 return False
             for node in self.nodes.values():
                 raft = node.raft(gid)
-                if node.node_id in self.wanted(gid):
+                if node.node_id in self.assigned(gid):
                     if raft is None or raft.applied_index != leader.last_index:
                         return False
                 elif raft is not None and raft.membership.members:
@@ -188,11 +190,11 @@ class Moving(Simulation):
         for gid, workload in self.workloads.items():
             machines = {node.node_id: node.machine(gid) for node in self.replicas(gid)}
             states = [machine.snapshot() for machine in machines.values()]
-            assert states == states[:1] * len(states), f"copies of group {gid} differ"
+            assert states == states[:1] * len(states), f"replicas of group {gid} differ"
             workload.final(machines)
 
 
-class Operator(MemberChanges):
+class Administrator(MemberChanges):
     """A simulated administrator that adds, removes and replaces queue nodes during faults."""
 
     def __init__(self, sim: Moving) -> None:
@@ -223,7 +225,7 @@ class Operator(MemberChanges):
 
     def may_lose(self, node: SimNode) -> bool:
         """Return True if a disk may be wiped now. DSS tolerates only one lost disk at a time."""
-        return self.sim.copies > 1 and not self.endangered
+        return self.sim.replication_factor > 1 and not self.endangered
 
     async def _work(self) -> None:
         rng = self._rng
@@ -247,11 +249,11 @@ class Operator(MemberChanges):
                 self.endangered.pop(node.node_id, None)
         if not self.chaos.active:
             return
-        carriers = {name for row in self.sim.lock_nodes.meta.table for name in row.nodes}
-        idle = [name for name in self.sim.nodes if name not in carriers]
-        if idle and (len(carriers) == self.sim.copies or self._rng.random() < 0.5):
+        assigned = {name for row in self.sim.lock_nodes.meta.table for name in row.nodes}
+        idle = [name for name in self.sim.nodes if name not in assigned]
+        if idle and (len(assigned) == self.sim.replication_factor or self._rng.random() < 0.5):
             await self._nodes.add(self._rng.choice(idle), dry_run=False)
             self.chaos.counts["added"] += 1
-        elif carriers:
-            await self._nodes.remove(self._rng.choice(sorted(carriers)), dry_run=False)
+        elif assigned:
+            await self._nodes.remove(self._rng.choice(sorted(assigned)), dry_run=False)
             self.chaos.counts["removed"] += 1

@@ -28,18 +28,18 @@ from dss.core.queueing.commands import (
 from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.records import CAUSES
 from simulation.queueing import users
-from simulation.queueing.account import Account
-from simulation.queueing.book import Book
-from simulation.queueing.users import PLAIN, Answer, Part
+from simulation.queueing.model import PartitionModel
+from simulation.queueing.queue_model import QueueModel
+from simulation.queueing.users import PLAIN, Result, User
 from simulation.simnode import SimNode
 
 if TYPE_CHECKING:
     from simulation.raftsim import Simulation
 
-UNANSWERED: Final = (504, {"code": "indeterminate"})
-ANSWER_MS: Final = 1_000.0
+TIMED_OUT: Final = (504, {"code": "indeterminate"})
+RESPONSE_TIMEOUT_MS: Final = 1_000.0
 """How long a user waits for a response before treating the outcome as unknown."""
-LOST: Final = 0.02
+LOSS_PROBABILITY: Final = 0.02
 """The probability that a request or response is lost while the network is lossy."""
 
 
@@ -50,16 +50,16 @@ class QueueWorkload:
         self.sim = sim
         self.gid = gid
         self.acknowledged = 0
-        self.account = Account()
-        self.counts = self.account.counts
+        self.model = PartitionModel()
+        self.counts = self.model.counts
         self.rng = sim.world.rng("queues")
-        self._parts: dict[Part, None] = {}
+        self._users: dict[User, None] = {}
         """The generators of the users that are still running."""
         self._numbers = 0
-        self._open: dict[int, Callable[[Answer], None]] = {}
-        self._promised: dict[int, bytes] = {}
+        self._open: dict[int, Callable[[Result], None]] = {}
+        self._confirmed: dict[int, bytes] = {}
         """The body of each message whose send was confirmed, by sequence number."""
-        self._once: dict[str, int] = {}
+        self._dedup_sequences: dict[str, int] = {}
         """For each dedup_id, the sequence number that every send with it must return."""
         self._acked: dict[int, float] = {}
         """The time at which each message's ack was confirmed, by sequence number."""
@@ -67,16 +67,16 @@ class QueueWorkload:
     # --- workload.Workload ---
 
     @property
-    def rules(self) -> Account:
-        return self.account
+    def rules(self) -> PartitionModel:
+        return self.model
 
     def new_machine(self) -> Machine:
         return QueueMachine(0)
 
     def start(self) -> None:
-        self._spawn(users.operator(self))
-        self._spawn(users.keeper(self))
-        self._spawn(users.rescuer(self))
+        self._spawn(users.administrator(self))
+        self._spawn(users.dead_letter_janitor(self))
+        self._spawn(users.redriver(self))
         self._spawn(users.batcher(self))
         for _ in range(self.sim.plan.clients):
             self._spawn(users.producer(self))
@@ -84,42 +84,42 @@ class QueueWorkload:
 
     def stop(self) -> None:
         """Stop all users abruptly, without settling the messages that they hold."""
-        self._parts = {}
+        self._users = {}
 
     def burst(self, node: SimNode) -> None:
         for _ in range(self.rng.randint(1, 5)):
             self.probe(node)
 
     def probe(self, node: SimNode) -> None:
-        if PLAIN not in self.account.books:  # The administrator never managed to create it.
-            self._ask(node, Configure(PLAIN, 1, 1, QueueSettings()), lambda answer: None)
+        if PLAIN not in self.model.queues:  # The administrator never managed to create it.
+            self._request(node, Configure(PLAIN, 1, 1, QueueSettings()), lambda result: None)
         command = Send(PLAIN, 1, (Message(self.next_body()),))
 
-        def sent(answer: Answer) -> None:
-            if answer[0] == 200:
-                self.is_promised(command, answer[1])
+        def sent(result: Result) -> None:
+            if result[0] == 200:
+                self.record_sent(command, result[1])
 
-        self._ask(node, command, sent)
+        self._request(node, command, sent)
 
     def quiet(self) -> bool:
         """Start draining the queues if needed. Return True once they are empty and no user runs."""
-        if self.account.kept() and not self._parts:
-            self._spawn(users.sweeper(self))
-        return not self.account.kept() and not self._parts
+        if self.model.message_count() and not self._users:
+            self._spawn(users.drainer(self))
+        return not self.model.message_count() and not self._users
 
     def final(self, machines: dict[str, Machine]) -> None:
-        account = self.account
-        ended = account.acked | account.given_up
-        for book in account.books.values():
-            ended |= {sequence: letter.kept.body for sequence, letter in book.dead.items()}
-        for sequence, body in self._promised.items():
-            assert ended.get(sequence) == body, f"message {sequence} was acknowledged and is lost"
+        model = self.model
+        ended = model.acked | model.discarded
+        for queue in model.queues.values():
+            ended |= {sequence: letter.message.body for sequence, letter in queue.dead.items()}
+        for sequence, body in self._confirmed.items():
+            assert ended.get(sequence) == body, f"message {sequence} was confirmed but is lost"
         for node, machine in machines.items():
             assert isinstance(machine, QueueMachine)
             machine.check_invariants()
-            for book in account.books.values():
-                _compare(node, machine, book)
-        self.counts["dead_letters"] = sum(len(book.dead) for book in account.books.values())
+            for queue in model.queues.values():
+                _compare(node, machine, queue)
+        self.counts["dead_letters"] = sum(len(queue.dead) for queue in model.queues.values())
 
     # --- checks on what users observe ---
 
@@ -134,94 +134,94 @@ class QueueWorkload:
         self._numbers += 1
         return b"%d" % self._numbers
 
-    def is_promised(self, command: Send | SendWithOptions, body: Any) -> None:
+    def record_sent(self, command: Send | SendWithOptions, body: Any) -> None:
         self.acknowledged += 1
         if isinstance(command, Send):
             for sequence, message in enumerate(command.messages, body.first):
-                self._promised[sequence] = message.body
+                self._confirmed[sequence] = message.body
             return
-        for sequence, planned in zip(body.sequences, command.messages, strict=True):
-            self._promised[sequence] = planned.message.body
-            if planned.dedup_id is not None:
-                first = self._once.setdefault(planned.dedup_id, sequence)
-                assert first == sequence, (
-                    f"{planned.dedup_id!r} is there twice: {first}, {sequence}"
-                )
+        for sequence, item in zip(body.sequences, command.messages, strict=True):
+            self._confirmed[sequence] = item.message.body
+            if item.dedup_id is not None:
+                first = self._dedup_sequences.setdefault(item.dedup_id, sequence)
+                assert first == sequence, f"{item.dedup_id!r} was stored twice: {first}, {sequence}"
 
-    def is_acked(self, receipts: Sequence[tuple[int, int]]) -> None:
+    def record_acked(self, receipts: Sequence[tuple[int, int]]) -> None:
         for sequence, _ in receipts:
             self._acked.setdefault(sequence, self.now)
 
-    def has_received(self, asked: float, taken: Sequence[Delivered]) -> None:
+    def check_received(self, requested_at: float, taken: Sequence[Delivered]) -> None:
         for one in taken:
-            acked = self._acked.get(one.sequence, asked)
-            assert acked >= asked, f"message {one.sequence} comes again after its ack"
+            acked = self._acked.get(one.sequence, requested_at)
+            assert acked >= requested_at, f"message {one.sequence} was redelivered after its ack"
 
     # --- sending commands ---
 
-    def _spawn(self, part: Part) -> None:
-        self._parts[part] = None
-        self.sim.world.after(0.0, lambda: self._advance(part, None))
+    def _spawn(self, user: User) -> None:
+        self._users[user] = None
+        self.sim.world.after(0.0, lambda: self._advance(user, None))
 
-    def _advance(self, part: Part, answer: Answer | None) -> None:
-        if part not in self._parts:
+    def _advance(self, user: User, result: Result | None) -> None:
+        if user not in self._users:
             return
         try:
-            step = next(part) if answer is None else part.send(answer)
+            step = next(user) if result is None else user.send(result)
         except StopIteration:
-            del self._parts[part]
+            del self._users[user]
             return
         if isinstance(step, msgspec.Struct):
-            self._ask(self._node(), step, lambda got: self._advance(part, got))
+            self._request(self._pick_node(), step, lambda got: self._advance(user, got))
         else:
-            self.sim.world.after(step, lambda: self._advance(part, None))
+            self.sim.world.after(step, lambda: self._advance(user, None))
 
-    def _node(self) -> SimNode:
+    def _pick_node(self) -> SimNode:
         """Pick a node for a request: usually one that believes it leads, as a redirect would."""
         leaders = self.sim.leaders(self.gid)
         some = leaders if leaders and self.rng.random() < 0.9 else list(self.sim.nodes.values())
         return self.rng.choice(some)
 
-    def _ask(self, node: SimNode, command: msgspec.Struct, done: Callable[[Answer], None]) -> None:
+    def _request(
+        self, node: SimNode, command: msgspec.Struct, done: Callable[[Result], None]
+    ) -> None:
         """Send `command` to `node`, and call `done` once, with the result or a timeout error."""
         world = self.sim.world
         self._numbers += 1
         number = self._numbers
         self._open[number] = done
-        self._travels(lambda: node.run_now(lambda: node.propose(self.gid, number, command, self)))
-        world.after(ANSWER_MS, lambda: self._finish(number, UNANSWERED))
+        self._transmit(lambda: node.run_now(lambda: node.propose(self.gid, number, command, self)))
+        world.after(RESPONSE_TIMEOUT_MS, lambda: self._finish(number, TIMED_OUT))
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
         """Send a result back to its user over the network. Implements engine.ports.Sink."""
-        self._travels(lambda: self._finish(request_id, (status, body)))
+        self._transmit(lambda: self._finish(request_id, (status, body)))
 
     def flush(self) -> None:
         """Do nothing, because responses are not buffered."""
 
-    def _finish(self, number: int, answer: Answer) -> None:
+    def _finish(self, number: int, result: Result) -> None:
         done = self._open.pop(number, None)
         if done is not None:
-            self.counts["unknown"] += answer[0] == 504
-            done(answer)
+            self.counts["unknown"] += result[0] == 504
+            done(result)
 
-    def _travels(self, action: Callable[[], None]) -> None:
+    def _transmit(self, action: Callable[[], None]) -> None:
         faults = self.sim.net.faults
-        if faults.loss == 0 or self.rng.random() >= LOST:
+        if faults.loss == 0 or self.rng.random() >= LOSS_PROBABILITY:
             delay_ms = faults.delay_ms_min + self.rng.expovariate(1.0) * faults.delay_ms_mean
             self.sim.world.after(delay_ms, action)
 
 
-def _compare(node: str, machine: QueueMachine, book: Book) -> None:
+def _compare(node: str, machine: QueueMachine, queue: QueueModel) -> None:
     """Assert that the queue is empty on `node`, and that its dead letters match the model."""
-    assert machine.length(book.name) == 0, f"{node}: queue {book.name!r} is not empty"
+    assert machine.length(queue.name) == 0, f"{node}: queue {queue.name!r} is not empty"
     found = {
         letter.sequence: (
             letter.message.body, letter.tries, letter.died_ms, CAUSES[letter.cause], letter.reason
         )
-        for letter in machine.letters(book.name)
+        for letter in machine.letters(queue.name)
     }  # fmt: skip
     expected = {
-        sequence: (each.kept.body, each.kept.failed, each.since_ms, each.cause, each.reason)
-        for sequence, each in book.dead.items()
+        sequence: (each.message.body, each.message.failed, each.since_ms, each.cause, each.reason)
+        for sequence, each in queue.dead.items()
     }
-    assert found == expected, f"{node}: dead letters of {book.name!r} are {found}, not {expected}"
+    assert found == expected, f"{node}: dead letters of {queue.name!r} are {found}, not {expected}"

@@ -49,12 +49,12 @@ WAITING_MAX: Final = 60
 """
 OLD_RECEIPTS: Final = 50
 
-Answer = tuple[int, Any]
-Part = Generator[float | msgspec.Struct, Answer, None]
-Some = tuple[tuple[int, int], ...]
+Result = tuple[int, Any]
+User = Generator[float | msgspec.Struct, Result, None]
+Deliveries = tuple[tuple[int, int], ...]
 
 
-def operator(load: QueueWorkload) -> Part:
+def administrator(load: QueueWorkload) -> User:
     """Create the queues, and change their settings occasionally."""
     version = 0
     while True:
@@ -65,10 +65,10 @@ def operator(load: QueueWorkload) -> Part:
                 settings = _settings(load, queue, old=status == 409)
                 status, _ = yield Configure(queue, 1, version, settings)
                 yield load.rng.uniform(1.0, 100.0)
-                if status == 409 and queue == ORDERED and queue not in load.account.books:
+                if status == 409 and queue == ORDERED and queue not in load.model.queues:
                     # `ordered` is fixed at creation, so wait until the feature level allows it.
                     break
-        late = ORDERED not in load.account.books
+        late = ORDERED not in load.model.queues
         yield 500.0 if late else load.rng.expovariate(1.0) * 10_000.0
 
 
@@ -80,7 +80,7 @@ def _settings(load: QueueWorkload, queue: str, old: bool) -> QueueSettings:
     )
     if old:
         return settings
-    made = load.account.books.get(queue)
+    made = load.model.queues.get(queue)
     return msgspec.structs.replace(
         settings,
         ordered=made.settings.ordered if made is not None else queue == ORDERED,
@@ -90,11 +90,11 @@ def _settings(load: QueueWorkload, queue: str, old: bool) -> QueueSettings:
     )
 
 
-def producer(load: QueueWorkload) -> Part:
+def producer(load: QueueWorkload) -> User:
     rng = load.rng
     while True:
         yield load.think()
-        if load.account.kept() > WAITING_MAX:
+        if load.model.message_count() > WAITING_MAX:
             continue
         queue = rng.choice([PLAIN, PLAIN, ORDERED, ORDERED, DEAD])
         messages = tuple(
@@ -103,11 +103,11 @@ def producer(load: QueueWorkload) -> Part:
         )
         command: Send | SendWithOptions = Send(queue, 1, messages)
         if rng.random() < 0.5:
-            command = SendWithOptions(queue, 1, tuple(_planned(load, one) for one in messages))
+            command = SendWithOptions(queue, 1, tuple(_with_options(load, one) for one in messages))
         for _ in range(3):  # A retry after a timeout may duplicate messages that have no dedup_id.
             status, body = yield command
             if status == 200:
-                load.is_promised(command, body)
+                load.record_sent(command, body)
                 if rng.random() < 0.1:
                     yield from _withdraw(load, queue, body)
             if status == 409:
@@ -117,7 +117,7 @@ def producer(load: QueueWorkload) -> Part:
             yield rng.uniform(5.0, 100.0)
 
 
-def _planned(load: QueueWorkload, message: Message) -> MessageWithOptions:
+def _with_options(load: QueueWorkload, message: Message) -> MessageWithOptions:
     rng = load.rng
     return MessageWithOptions(
         msgspec.structs.replace(message, delay_ms=0),
@@ -128,26 +128,26 @@ def _planned(load: QueueWorkload, message: Message) -> MessageWithOptions:
     )
 
 
-def _withdraw(load: QueueWorkload, queue: str, sent: Any) -> Part:
+def _withdraw(load: QueueWorkload, queue: str, sent: Any) -> User:
     """Withdraw the messages of a send, as a producer does after sending them by mistake."""
     sequences = sent.sequences if hasattr(sent, "sequences") else (sent.first,)
     yield load.think()
     yield Withdraw(queue, sequences)
 
 
-def consumer(load: QueueWorkload) -> Part:
+def consumer(load: QueueWorkload) -> User:
     """Receive and settle messages at random, with cancellations, crashes and stale receipts."""
     rng = load.rng
     old: list[tuple[int, int]] = []
     while True:
         yield load.think()
-        asked = load.now
+        requested_at = load.now
         queue = rng.choice(QUEUES)
         want, visibility_ms = rng.choice([1, 1, 5]), rng.choice([None, None, 50, 2_000])
         status, taken = yield Receive(queue, want, visibility_ms)
         if status != 200 or not taken:
             continue
-        load.has_received(asked, taken)
+        load.check_received(requested_at, taken)
         receipts = tuple((one.sequence, one.deliveries) for one in taken)
         old = [*old, *receipts][-OLD_RECEIPTS:]
         if rng.random() < 0.3:  # The receive was cancelled while its response was in transit.
@@ -165,7 +165,9 @@ def consumer(load: QueueWorkload) -> Part:
             yield rng.choice([Extend(queue, some, 500), Nack(queue, some), Ack(queue, some)])
 
 
-def _settle(load: QueueWorkload, queue: str, taken: Sequence[Delivered], receipts: Some) -> Part:
+def _settle(
+    load: QueueWorkload, queue: str, taken: Sequence[Delivered], receipts: Deliveries
+) -> User:
     """Either acknowledge all the messages, or fail the first few and release the rest."""
     rng = load.rng
     done = rng.choice([0, len(taken), len(taken)])
@@ -184,24 +186,24 @@ def _settle(load: QueueWorkload, queue: str, taken: Sequence[Delivered], receipt
         yield from _release(queue, receipts[failed:])
 
 
-def acknowledge(load: QueueWorkload, queue: str, receipts: Some) -> Part:
+def acknowledge(load: QueueWorkload, queue: str, receipts: Deliveries) -> User:
     for _ in range(3):
         status, body = yield Ack(queue, receipts)
         if status == 200:
-            load.is_acked([one for at, one in enumerate(receipts) if at not in body.stale])
+            load.record_acked([one for at, one in enumerate(receipts) if at not in body.stale])
         if status not in (503, 504):
             return
         yield load.rng.uniform(5.0, 100.0)
 
 
-def _release(queue: str, receipts: Some) -> Part:
+def _release(queue: str, receipts: Deliveries) -> User:
     """Release messages, falling back to a nack below feature level 3 as the service does."""
     status, _ = yield Release(queue, receipts)
     if status == 409:
         yield Nack(queue, receipts)
 
 
-def batcher(load: QueueWorkload) -> Part:
+def batcher(load: QueueWorkload) -> User:
     """Send body-only batches, receive many messages at once, and acknowledge random ranges.
 
     Some messages are acknowledged twice and some never. The other consumers take single messages
@@ -211,36 +213,36 @@ def batcher(load: QueueWorkload) -> Part:
     while True:
         yield 3 * load.think()
         queue = rng.choice([PLAIN, PLAIN, ORDERED, DEAD])
-        if load.account.kept() <= WAITING_MAX:
+        if load.model.message_count() <= WAITING_MAX:
             command = SendBodies(
                 queue, 1, [load.next_body() for _ in range(rng.choice([3, 9, 20]))]
             )
             status, body = yield command
             if status == 200:
-                load.is_promised(command.expand(), body)
+                load.record_sent(command.expand(), body)
                 if rng.random() < 0.1:
                     yield Withdraw(queue, (body.first + 1,))
-        asked = load.now
+        requested_at = load.now
         status, taken = yield Receive(queue, rng.choice([4, 30]), rng.choice([None, 2_000]))
         if status != 200 or not taken:
             continue
-        load.has_received(asked, taken)
+        load.check_received(requested_at, taken)
         for _ in range(3):
             rows = tuple((one.sequence, rng.randint(1, 5)) for one in rng.choices(taken, k=2))
             ack = AckRanges(queue, rows)
             status, body = yield ack
             if status == 200:
                 named = ack.expand().deliveries
-                load.is_acked([one for at, one in enumerate(named) if at not in body.stale])
+                load.record_acked([one for at, one in enumerate(named) if at not in body.stale])
 
 
-def keeper(load: QueueWorkload) -> Part:
+def dead_letter_janitor(load: QueueWorkload) -> User:
     """Redrive and drop dead letters at random, and occasionally purge a queue."""
     rng = load.rng
     while True:
         yield rng.expovariate(1.0) * 3_000.0
         queue = rng.choice(QUEUES)
-        letters = list(load.account.books[queue].dead) if queue in load.account.books else []
+        letters = list(load.model.queues[queue].dead) if queue in load.model.queues else []
         some = tuple(rng.sample(letters, min(len(letters), 2)))
         yield rng.choice(
             [
@@ -252,20 +254,20 @@ def keeper(load: QueueWorkload) -> Part:
         )
 
 
-def rescuer(load: QueueWorkload) -> Part:
+def redriver(load: QueueWorkload) -> User:
     """Redrive the dead-letter queue often, so that the same message can fail repeatedly."""
     while True:
         yield load.rng.expovariate(1.0) * 200.0
         yield Redrive(DEAD)
 
 
-def sweeper(load: QueueWorkload) -> Part:
+def drainer(load: QueueWorkload) -> User:
     """Resume every queue, and receive and acknowledge its messages, at the end of a run."""
-    for queue, book in list(load.account.books.items()):
-        if book.settings.paused:
-            settings = msgspec.structs.replace(book.settings, paused=False)
-            yield Configure(queue, 1, book.version + 1, settings)
-        status, taken = yield Receive(queue, 100, 1_000)
+    for name, queue in list(load.model.queues.items()):
+        if queue.settings.paused:
+            settings = msgspec.structs.replace(queue.settings, paused=False)
+            yield Configure(name, 1, queue.version + 1, settings)
+        status, taken = yield Receive(name, 100, 1_000)
         if status == 200 and taken:
             receipts = tuple((one.sequence, one.deliveries) for one in taken)
-            yield from acknowledge(load, queue, receipts)
+            yield from acknowledge(load, name, receipts)

@@ -18,7 +18,7 @@ from dss.services.queues.partitions import Partitions
 
 
 @contextlib.contextmanager
-def founds_a_group_again() -> Iterator[None]:
+def bootstraps_a_group_again() -> Iterator[None]:
     """Bootstrap a newly assigned partition although its group already exists."""
     original = Partitions._bootstrap
 
@@ -33,7 +33,7 @@ def founds_a_group_again() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def leaves_by_the_table() -> Iterator[None]:
+def deletes_replica_while_voting() -> Iterator[None]:
     """Delete a replica as soon as the table omits its node, although the node is still a voter."""
 
     async def broken(self: Moves, partition: int) -> bool:
@@ -45,7 +45,7 @@ def leaves_by_the_table() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def leaves_before_that_is_committed() -> Iterator[None]:
+def leaves_before_removal_commits() -> Iterator[None]:
     """Report a member as removed before the removal is committed."""
 
     def broken(self: Raft, peer: str) -> int:
@@ -67,8 +67,8 @@ def old_members_count_again() -> Iterator[None]:
 
 
 BUGS: Final = (
-    founds_a_group_again,
-    leaves_by_the_table,
-    leaves_before_that_is_committed,
+    bootstraps_a_group_again,
+    deletes_replica_while_voting,
+    leaves_before_removal_commits,
     old_members_count_again,
 )

@@ -17,7 +17,7 @@ from dss.core.queueing.records import LEASED, READY, DeadLetter, Queue, Record, 
 
 
 @contextlib.contextmanager
-def release_is_a_try() -> Iterator[None]:
+def release_counts_as_an_attempt() -> Iterator[None]:
     """Count a release as a failed attempt, which brings the message closer to dead-lettering."""
 
     def broken(self: QueueMachine, command: Release) -> Result:
@@ -65,7 +65,7 @@ def batch_acknowledges_its_first() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def old_receipt_is_good() -> Iterator[None]:
+def stale_receipt_is_accepted() -> Iterator[None]:
     """Ignore an ack's delivery count, so that a stale receipt ends another consumer's lease."""
     original = QueueMachine._ack
 
@@ -82,7 +82,7 @@ def old_receipt_is_good() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def one_try_too_few() -> Iterator[None]:
+def one_attempt_too_few() -> Iterator[None]:
     """Dead-letter a message one attempt too early."""
     original = QueueMachine._requeue
 
@@ -96,7 +96,7 @@ def one_try_too_few() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def retry_lets_its_key_go_on() -> Iterator[None]:
+def retry_unblocks_its_key() -> Iterator[None]:
     """Let later messages of a key overtake a failed message that is waiting for its retry."""
     original = QueueMachine._delay
 
@@ -120,8 +120,8 @@ def key_order_lost_in_a_snapshot() -> Iterator[None]:
 
     def broken(self: Queue) -> None:
         original(self)
-        for line in (self.key_queues or {}).values():
-            line.reverse()
+        for key_queue in (self.key_queues or {}).values():
+            key_queue.reverse()
 
     with mock.patch.object(Queue, "rebuild_indexes", broken):
         yield
@@ -166,7 +166,7 @@ def acked_message_frees_its_dedup_id() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def lapsed_message_is_delivered() -> Iterator[None]:
+def expired_message_is_delivered() -> Iterator[None]:
     """Ignore the TTL of a visible message, so that it is delivered after it has expired."""
 
     def broken(self: QueueMachine, queue: Queue, record: Record, state: int) -> None:
@@ -190,7 +190,7 @@ def failed_message_expires_without_a_dead_letter() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def withdrawn_from_who_works_on_it() -> Iterator[None]:
+def leased_message_is_withdrawn() -> Iterator[None]:
     """Allow a leased message to be withdrawn, so that its consumer's ack is refused."""
     original = QueueMachine._withdraw
 
@@ -225,7 +225,7 @@ def redriven_message_keeps_its_tries() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def second_death_meets_the_first() -> Iterator[None]:
+def redriven_record_breaks_the_heap() -> Iterator[None]:
     """Make records incomparable, so a heap fails when a redriven message meets its tombstone."""
 
     def broken(self: Record, other: Record) -> Any:
@@ -236,7 +236,7 @@ def second_death_meets_the_first() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def cause_of_death_lost_in_a_snapshot() -> Iterator[None]:
+def failure_cause_lost_in_a_snapshot() -> Iterator[None]:
     """Lose the cause and reason of dead letters on restore."""
     original = snapshots._letter
 
@@ -280,7 +280,7 @@ def paused_queue_delivers() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def ack_in_a_run_ends_those_before() -> Iterator[None]:
+def range_ack_starts_at_its_batch() -> Iterator[None]:
     """Acknowledge a range from the start of its batch, which deletes other consumers' messages."""
     original = QueueMachine._remove_range
 
@@ -294,7 +294,7 @@ def ack_in_a_run_ends_those_before() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def try_of_a_run_does_not_count() -> Iterator[None]:
+def batch_attempt_is_not_counted() -> Iterator[None]:
     """Lose the attempt when a leased batch is expanded, so that a message gets one too many."""
     original = RecordBatch.record
 
@@ -306,25 +306,25 @@ def try_of_a_run_does_not_count() -> Iterator[None]:
 
 
 BUGS: Final[tuple[Callable[[], Any], ...]] = (
-    release_is_a_try,
+    release_counts_as_an_attempt,
     tries_lost_in_a_snapshot,
     leased_message_lost_in_a_snapshot,
     batch_acknowledges_its_first,
-    old_receipt_is_good,
-    one_try_too_few,
-    retry_lets_its_key_go_on,
+    stale_receipt_is_accepted,
+    one_attempt_too_few,
+    retry_unblocks_its_key,
     key_order_lost_in_a_snapshot,
     extend_by_half,
     dedup_ids_lost_in_a_snapshot,
     acked_message_frees_its_dedup_id,
-    lapsed_message_is_delivered,
+    expired_message_is_delivered,
     failed_message_expires_without_a_dead_letter,
-    withdrawn_from_who_works_on_it,
+    leased_message_is_withdrawn,
     redriven_message_keeps_its_tries,
-    second_death_meets_the_first,
-    cause_of_death_lost_in_a_snapshot,
+    redriven_record_breaks_the_heap,
+    failure_cause_lost_in_a_snapshot,
     delivery_token_lost_in_a_snapshot,
     paused_queue_delivers,
-    ack_in_a_run_ends_those_before,
-    try_of_a_run_does_not_count,
+    range_ack_starts_at_its_batch,
+    batch_attempt_is_not_counted,
 )

@@ -49,7 +49,7 @@ class Group:
         self.machines: dict[str, Any] = {}
         self.others: dict[str, Any] = {}
         self.configuration = Configuration(())
-        self.heard: dict[str, Configuration] = {}
+        self.last_known: dict[str, Configuration] = {}
         self.ends: dict[str, int] = {}
         self.leader: str | None = None
         self.index = 0
@@ -69,7 +69,7 @@ class World:
         """Nodes whose links are down."""
         self.slow: dict[str, None] = {}
         """Nodes that receive no data from the groups that they join, and so remain learners."""
-        self.founded: list[tuple[str, int]] = []
+        self.bootstrapped: list[tuple[str, int]] = []
         """A (node, group) pair for each time that a node bootstrapped a group."""
         self.settings = {"partitions": 8, **settings}
         self.configs: dict[str, NodeConfig] = {}
@@ -103,7 +103,7 @@ class World:
         await before.stop()
         for number, group in self.groups.items():
             if new_disk:
-                for known in (group.machines, group.others, group.heard, group.ends):
+                for known in (group.machines, group.others, group.last_known, group.ends):
                     known.pop(node_id, None)
             if group.leader == node_id and number != META_GROUP:
                 voters = [member.node_id for member in group.configuration.voters]
@@ -142,7 +142,7 @@ class World:
             machine.check_invariants()
             if node_id == group.leader:
                 results = answer
-        self.tell(number)
+        self.notify_applied(number)
         return results
 
     def change(self, number: int, member: Member, *, remove: bool) -> None:
@@ -151,19 +151,19 @@ class World:
         before = group.configuration
         if remove:
             name = member.node_id
-            assert name != group.leader, "the leader hands over first"
+            assert name != group.leader, "the leader must transfer leadership first"
             group.configuration = Configuration(
                 tuple(m for m in before.voters if m != member),
                 tuple(m for m in before.learners if m != member),
             )
             if name in group.machines:
                 group.others[name] = group.machines.pop(name)
-                group.heard[name] = group.configuration
+                group.last_known[name] = group.configuration
         else:
             assert not before.learners, "one change at a time"
             group.configuration = Configuration(before.voters, (member,))
         group.index += 1
-        self.tell(number)
+        self.notify_applied(number)
 
     def catch_up(self, number: int) -> None:
         """Copy the leader's state to new members, and promote a learner on the following tick."""
@@ -178,15 +178,15 @@ class World:
                 machine = group.others.pop(name)
                 machine.restore(group.machines[group.leader].snapshot())
                 group.machines[name] = machine
-                group.heard.pop(name, None)
-                self.tell(number)
+                group.last_known.pop(name, None)
+                self.notify_applied(number)
             elif name in group.machines and member in learners:
                 both = sorted((*voters, member), key=lambda member: member.node_id)
                 group.configuration = Configuration(tuple(both))
                 group.index += 1
-                self.tell(number)
+                self.notify_applied(number)
 
-    def tell(self, number: int) -> None:
+    def notify_applied(self, number: int) -> None:
         """Advance all members to the group's newest entry, and call their apply listeners."""
         group = self.groups[number]
         for node_id in group.machines:
@@ -374,9 +374,9 @@ class FakeConsensus:
         if not configuration.voters:
             found.others[self.node_id] = machine
             return
-        self.world.founded.append((self.node_id, group))
+        self.world.bootstrapped.append((self.node_id, group))
         if found.machines:
-            assert configuration == found.configuration, "founded twice, differently"
+            assert configuration == found.configuration, "bootstrapped twice, with other members"
             machine.restore(next(iter(found.machines.values())).snapshot())
         else:
             found.configuration = configuration
@@ -392,7 +392,7 @@ class FakeConsensus:
         if self.node_id in found.machines:
             return found.configuration
         assert self.node_id in found.others
-        return found.heard.get(self.node_id, Configuration(()))
+        return found.last_known.get(self.node_id, Configuration(()))
 
     async def change_member(
         self, group: int, member: Member, *, remove: bool, feature_level: int
@@ -422,7 +422,7 @@ class FakeConsensus:
         # If the node is still a member, this loses a replica.
         found.machines.pop(self.node_id, None)
         found.others[self.node_id] = machine
-        found.heard.pop(self.node_id, None)
+        found.last_known.pop(self.node_id, None)
         self.applied_listeners.pop(group, None)
         return True
 
@@ -469,7 +469,7 @@ class FakeTransport:
         """The (node, method) of every call made, for tests that count calls."""
 
     def send(self, node_id: str, message: Any) -> None:
-        raise AssertionError("services make calls and casts")
+        raise AssertionError("the services use calls and casts, not Raft messages")
 
     def flush(self) -> None:
         """Do nothing, because messages are not buffered."""

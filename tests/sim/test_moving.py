@@ -21,7 +21,7 @@ def test_seeds__nothing_is_lost_and_all_kinds_of_change_happen(
         world = Moving(seed, seconds=12)
         world.run()
         assert world.acknowledged > 0
-        assert world.founded.keys() == world.workloads.keys()
+        assert world.bootstrapped.keys() == world.workloads.keys()
         happened += world.chaos.counts
     kinds = ("added", "removed", "wipe", "replaced", "left")
     assert [kind for kind in kinds if not happened[kind]] == []

@@ -11,12 +11,12 @@ from marks import slow_after
 from dss.base.levels import FEATURE_LEVEL
 from dss.core.queueing import commands as c
 from dss.core.queueing.machine import QueueMachine
-from simulation.queueing.account import Account
+from simulation.queueing.model import PartitionModel
 from simulation.raftsim import Simulation
 from simulation.zoo.search import SECONDS, ZOO, finds, search
 
 RECORDED = {
-    "ack_in_a_run_ends_those_before": 10,
+    "range_ack_starts_at_its_batch": 10,
     "acked_message_frees_its_dedup_id": 66,
     "acknowledge_before_fsync": 13,
     "append_skips_the_term_check": 1,
@@ -25,7 +25,7 @@ RECORDED = {
     "applies_during_snapshot_encoding": 5,
     "batch_acknowledges_its_first": 9,
     "break_does_not_release_the_lock": 3,
-    "cause_of_death_lost_in_a_snapshot": 39,
+    "failure_cause_lost_in_a_snapshot": 39,
     "confirmation_lost_in_a_snapshot": 16,
     "deadlock_is_not_found": 4,
     "dedup_ids_lost_in_a_snapshot": 10,
@@ -34,51 +34,51 @@ RECORDED = {
     "expiry_is_unconditional": 3,
     "extend_by_half": 9,
     "failed_message_expires_without_a_dead_letter": 10,
-    "founds_a_group_again": 1,
+    "bootstraps_a_group_again": 1,
     "deferred_entries_count_as_acknowledged": 1,
     "grant_after_the_session_ended": 3,
     "keepalive_acknowledged_at_once": 98,
     "key_is_not_looked_up": 3,
     "key_order_lost_in_a_snapshot": 39,
-    "lapsed_message_is_delivered": 10,
+    "expired_message_is_delivered": 10,
     "stale_response_confirms_a_read": 6,
     "lease_by_a_local_clock": 8,
     "leased_message_lost_in_a_snapshot": 9,
-    "leaves_before_that_is_committed": 10,
-    "leaves_by_the_table": 1,
+    "leaves_before_removal_commits": 10,
+    "deletes_replica_while_voting": 1,
     "level_changes_at_a_restart": 2,
     "many_takes_a_part": 5,
     "new_leader_gives_no_full_ttl": 3,
     "old_members_count_again": 3,
-    "old_receipt_is_good": 9,
+    "stale_receipt_is_accepted": 9,
     "old_terms_count_as_committed": 134,
     "oldest_is_the_victim": 4,
     "one_release_is_enough": 7,
-    "one_try_too_few": 9,
+    "one_attempt_too_few": 9,
     "paused_queue_delivers": 66,
     "priority_without_ageing": 60,
     "quorum_raises_the_level": 6,
     "readers_pass_a_waiting_writer": 7,
     "redriven_message_keeps_its_tries": 10,
-    "release_is_a_try": 10,
+    "release_counts_as_an_attempt": 10,
     "only_newest_duplicate_gets_the_result": 21,
     "restart_trusts_the_page_cache": 13,
-    "retry_lets_its_key_go_on": 221,
-    "second_death_meets_the_first": 107,
+    "retry_unblocks_its_key": 221,
+    "redriven_record_breaks_the_heap": 107,
     "semaphore_off_by_one": 3,
     "snapshot_loses_the_last_command": 6,
     "stale_read": 6,
     "token_lost_in_a_snapshot": 5,
     "torn_tail_drops_what_was_durable": 61,
     "tries_lost_in_a_snapshot": 10,
-    "try_of_a_run_does_not_count": 10,
+    "batch_attempt_is_not_counted": 10,
     "unconfirmed_never_passes_on": 7,
     "upgrade_beside_another_reader": 7,
     "upgrade_keeps_its_token": 5,
     "vote_not_persisted": 1,
     "window_drops_a_result": 7,
     "wiped_voter_votes_again": 8,
-    "withdrawn_from_who_works_on_it": 39,
+    "leased_message_is_withdrawn": 39,
 }
 """For each planted bug, the seed on which `make zoo` detected it.
 
@@ -95,7 +95,7 @@ def test_a_seed__keeps_every_invariant_and_converges(seed: int):
 
 
 def test_expired_message_released_and_receive_in_one_entry__its_key_is_unblocked():
-    machine, account = QueueMachine(0), Account()
+    machine, account = QueueMachine(0), PartitionModel()
     machine.set_level(0, 0, 3)
     account.level_raised(0, 0, 3)
     short, long = (c.MessageWithOptions(c.Message(b"1", key="k"), ttl_ms=ms) for ms in (5, None))

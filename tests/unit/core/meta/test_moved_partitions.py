@@ -90,7 +90,7 @@ def test_replaced_disk__updates_every_row_and_may_register() -> None:
     assert apply(machine, replace) == [(200, {"version": 6})], "repeated, it changes nothing"
     assert apply(machine, RegisterNode("queue-2", "queue", "new")) == [(200, {"version": 6})]
     [(status, body)] = apply(machine, RegisterNode("queue-2", "queue", "old"))
-    assert (status, body["code"]) == (409, "lost_disk"), "the old one has come back too late"
+    assert (status, body["code"]) == (409, "lost_disk"), "the old disk came back too late"
 
 
 def test_disk_of_another_node_or_incarnation__refused_and_nothing_changes() -> None:

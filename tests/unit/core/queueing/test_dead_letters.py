@@ -91,7 +91,7 @@ def test_redrive_or_drop_of_all__proceeds_in_chunks(monkeypatch: pytest.MonkeyPa
     bench.now_ms += 1
     bench.do(Reject("jobs", deliveries_of(*bench.receive())))
     assert bench.do(Redrive("jobs", (), until_ms)) == (200, BulkResult(1, False, until_ms))
-    assert [letter[0] for letter in letters(bench)] == [b"1"], "it died after that"
+    assert [letter[0] for letter in letters(bench)] == [b"1"], "it failed after the cutoff"
     assert bench.do(DropDead("jobs")) == (200, BulkResult(1, False, bench.now_ms))
     assert (bench.stats()["dropped"], bench.machine._messages) == (1, 2)
 
@@ -140,7 +140,7 @@ def test_redrive_of_a_dead_letter_queue__returns_messages_to_their_origin() -> N
     ]
     bench.do(Nack("failed", deliveries_of(held)))
     assert [letter.body for letter in bench.receive(5, "failed")] == [b"own"]
-    assert bench.do(Redrive("failed"))[1].count == 1, "it has died there, too"
+    assert bench.do(Redrive("failed"))[1].count == 1, "it failed there too"
     assert bench.bodies() == [b"1"]
 
 
@@ -210,7 +210,7 @@ def test_producer_sets_dead_letter_headers__message_is_not_treated_as_moved() ->
     bench.do(Ack("jobs", deliveries_of(*bench.receive())))
     bench.send(b"2", headers=story)
     bench.do(Reject("jobs", deliveries_of(*bench.receive())))
-    assert bench.bodies(5, "failed") == [b"2"], "its first death"
+    assert bench.bodies(5, "failed") == [b"2"], "its first failure"
 
 
 def test_drop_in_chunks__oldest_dead_letter_first(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -59,7 +59,9 @@ def test_too_many_ids__refused_until_some_expire(monkeypatch: pytest.MonkeyPatch
     planned = SendWithOptions("jobs", 1, (MessageWithOptions(Message(b"3"), dedup_id="z"),))
     status, body = bench.do(planned)
     assert (status, body["code"], bench.stats()["ready"]) == (429, "dedup_full", 2)
-    assert bench.send_with_options(b"2", dedup_id="y").duplicates == (0,), "a repeat needs no room"
+    assert bench.send_with_options(b"2", dedup_id="y").duplicates == (0,), (
+        "a retry needs no capacity"
+    )
     bench.now_ms += 500
     assert bench.do(planned)[0] == 200
 
@@ -78,7 +80,7 @@ def test_full_of_dedup_ids__the_oldest_expire_to_free_capacity(
     remembered = bench.machine._queues["jobs"].dedup_ids
     refused = SendWithOptions("jobs", 1, (MessageWithOptions(Message(b"5"), dedup_id="e"),))
     assert bench.do(refused)[0] == 429
-    assert bench.machine._queues["jobs"].dedup_ids is remembered, "copied for nothing"
+    assert bench.machine._queues["jobs"].dedup_ids is remembered, "needlessly copied"
     bench.now_ms += 800
     assert bench.do(refused) == (200, SentWithOptions((5,)))
     assert list(remembered) == ["b", "c", "d", "e"]

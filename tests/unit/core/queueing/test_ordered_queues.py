@@ -62,7 +62,7 @@ def test_redriven_message__overtakes_later_messages_that_are_not_leased() -> Non
         assert taken.body == expected
         bench.do(Ack("jobs", deliveries_of(taken)))
     bench.now_ms += 299
-    assert bench.bodies() == [], "the third has its delay yet"
+    assert bench.bodies() == [], "the third is still delayed"
     bench.now_ms += 1
     for expected in (b"3", b"4"):
         [taken] = bench.receive(10)

@@ -171,7 +171,7 @@ def test_too_many_deliveries__dead_in_the_same_entry() -> None:
     bench.now_ms += 100
     bench.do(Expire())
     assert (bench.stats()["dead"], bench.stats()["dead_lettered"], bench.ready()) == (2, 2, 0)
-    assert bench.machine.length("jobs") == 0, "dead letters count apart"
+    assert bench.machine.length("jobs") == 0, "dead letters are counted separately"
     assert bench.do(Ack("jobs", (key(nacked),))) == STALE
 
 
@@ -189,7 +189,7 @@ def test_released_message__keeps_its_position_and_counts_no_attempt() -> None:
     bench.receive()
     bench.now_ms += 100
     bench.do(Expire())
-    assert bench.stats()["dead"] == 1, "a lease that ends is a try"
+    assert bench.stats()["dead"] == 1, "an expired lease counts as an attempt"
 
 
 def test_released_on_the_last_attempt__not_dead_until_the_next_one_fails() -> None:
@@ -228,7 +228,7 @@ def test_snapshot__in_the_format_that_nodes_of_its_level_read(
     assert (copy.level, copy.snapshot()) == (level, bench.machine.snapshot())
     copy.set_level(3, bench.now_ms, 3)
     bench.machine.set_level(3, bench.now_ms, 3)
-    assert copy.snapshot() == bench.machine.snapshot(), "each delivery so far was a try"
+    assert copy.snapshot() == bench.machine.snapshot(), "each delivery so far was an attempt"
 
 
 def test_due__returns_one_expire_until_an_entry_is_applied() -> None:

@@ -146,4 +146,6 @@ def test_partition_filled_by_one_queue__accepts_a_few_messages_of_others(
         return sum(bench.do(c.SendWithOptions(queue, 1, (one,)))[0] == 200 for one in messages)
 
     assert [count_accepted(queue) for queue in ["jobs", *"abcde"]] == [64, *[fit] * 4, 0]
-    assert bench.send_with_options(b"1", dedup_id="0").duplicates == (0,), "a retry needs no room"
+    assert bench.send_with_options(b"1", dedup_id="0").duplicates == (0,), (
+        "a retry needs no capacity"
+    )

@@ -37,7 +37,7 @@ def after(step: Step | None, current: Configuration, desired: tuple[Member, ...]
     """Return the configuration after `step`. If there is no step, the learner is promoted."""
     voters, learners = current.voters, current.learners
     if step is None:
-        assert learners, "it stands still"
+        assert learners, "no progress"
         assert learners[0].incarnation == "new", "it waits for a disk that is lost"
         return Configuration(voters + learners)
     if step.kind == ADD:
@@ -65,12 +65,12 @@ def walk(current: Configuration, desired: tuple[Member, ...], leader: str) -> in
         if step is not None and step.kind == TRANSFER:
             assert step.member.node_id == leader
             successors = [member.node_id for member in desired if member in current.voters]
-            assert successors, "nobody is there who could lead from now on"
+            assert successors, "no voter can take over as leader"
             leader = successors[0]
             continue
         assert step is None or step.kind == ADD or step.member.node_id != leader
         current = after(step, current, desired)
-        assert len(healthy(current)) >= least, "a copy less than before, for a move"
+        assert len(healthy(current)) >= least, "the move reduced the replica count"
     raise AssertionError(f"{current} never becomes {desired}")
 
 
@@ -82,7 +82,7 @@ def test_from_any_members_to_any_others__converges_and_never_loses_a_replica() -
             longest = max(longest, walk(current, desired, leader))
             walks += 1
     assert walks > 4_000
-    assert longest > 6, "three come, a hand-over, three go"
+    assert longest > 6, "three additions, a transfer, three removals"
 
 
 def test_lost_disk__the_old_member_is_removed_before_any_is_added() -> None:
@@ -112,7 +112,7 @@ def test_new_member_is_unreachable__the_next_one_is_added_first() -> None:
     assert next_step(desired, current, "a", is_reachable) == (REMOVE, disk("b"))
     current = Configuration((disk("a"), disk("c"), disk("d")))
     assert next_step(desired, current, "a", is_reachable) == (ADD, disk("b")), (
-        "nobody goes for it yet"
+        "no voter is removed yet"
     )
     current = Configuration((disk("a"), disk("c"), disk("d")), (disk("b"),))
     assert next_step(desired, current, "a", is_reachable) is None

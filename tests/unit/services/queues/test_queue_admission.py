@@ -55,8 +55,8 @@ async def fill(service, queue="jobs", message=LARGE):
     raise AssertionError("no send was refused")
 
 
-def receipts(taken):
-    return [receipt(t.partition, t.delivered.sequence, t.delivered.deliveries) for t in taken]
+def receipts(leased):
+    return [receipt(t.partition, t.delivered.sequence, t.delivered.deliveries) for t in leased]
 
 
 def test_full_memory__the_refusal_names_the_resource_the_largest_queue_and_the_remedy():
@@ -83,8 +83,8 @@ def test_full_queue__other_queues_work_and_draining_frees_capacity():
         await fill(one)
         for key in map(str, range(16)):
             assert (await send(one, "other", Message(b"1", key=key))).status == 200
-        taken = await one.receive("jobs", 2, 0, None)
-        assert [outcome.status for outcome in await one.ack("jobs", receipts(taken))] == [200] * 2
+        leased = await one.receive("jobs", 2, 0, None)
+        assert [outcome.status for outcome in await one.ack("jobs", receipts(leased))] == [200] * 2
         assert (await send(one, "jobs", LARGE)).status == 200
 
     run_with_limit(scenario)
@@ -191,8 +191,8 @@ def test_full_node__a_reject_succeeds_and_its_reason_is_shortened():
         for disk_free in (2**40, 0):
             one.capacity.resources.disk_free = disk_free
             await asyncio.sleep(1)
-            taken = await one.receive("jobs", 1, 0, None)
-            await one.reject("jobs", receipts(taken), "é" + "x" * 999)
+            leased = await one.receive("jobs", 1, 0, None)
+            await one.reject("jobs", receipts(leased), "é" + "x" * 999)
         letters, _ = await one.dead_letters("jobs", 10, (0, 0))
         assert {letter.reason for letter in letters} == {"é" + "x" * 999, "?" + "x" * 60 + "..."}
 

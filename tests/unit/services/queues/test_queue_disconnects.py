@@ -16,13 +16,13 @@ from dss.services.queues import receiver as queue_receiver
 from dss.services.queues.leased import Leased
 from dss.services.queues.receiver import RECEIVE
 
-ONE_TRY = QueueSettings(visibility_ms=LONG_MS, max_deliveries=1)
+ONE_ATTEMPT = QueueSettings(visibility_ms=LONG_MS, max_deliveries=1)
 
 
 async def next_one(setting: Setting) -> tuple[bytes, int, int]:
     """Receive one message, and return its body, delivery count and attempt number."""
-    [taken] = await setting.services[2].receive("q", 1, 5_000, None)
-    one = taken.delivered
+    [leased] = await setting.services[2].receive("q", 1, 5_000, None)
+    one = leased.delivered
     return one.body, one.deliveries, one.tries
 
 
@@ -38,7 +38,7 @@ def test_http_client_disconnects_during_a_long_poll__the_next_message_is_not_lea
     monkeypatch.setattr(queue_polls, "RECHECK_INTERVAL_S", 60.0)
 
     async def scenario(setting: Setting) -> None:
-        await setting.services[0].put("q", ONE_TRY)
+        await setting.services[0].put("q", ONE_ATTEMPT)
         lead_all(setting, leader)
         polls = setting.services[0].polls
         for _ in range(3):
@@ -58,7 +58,7 @@ def test_http_client_disconnected__its_poll_ends_by_itself(monkeypatch: pytest.M
     monkeypatch.setattr(queue_polls, "RECHECK_INTERVAL_S", 0.02)
 
     async def scenario(setting: Setting) -> None:
-        await setting.services[0].put("q", ONE_TRY)
+        await setting.services[0].put("q", ONE_ATTEMPT)
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.05):
                 await setting.post("q/receive", {"wait_ms": LONG_MS})
@@ -69,7 +69,7 @@ def test_http_client_disconnected__its_poll_ends_by_itself(monkeypatch: pytest.M
 
 def test_client_disconnected_when_the_messages_arrive__they_are_released() -> None:
     async def scenario(setting: Setting) -> None:
-        await setting.services[0].put("q", ONE_TRY)
+        await setting.services[0].put("q", ONE_ATTEMPT)
         await setting.services[0].send("q", [Message(b"1")])
         assert await setting.services[0].receive("q", 1, 0, None, lambda: True) == []
         assert await next_one(setting) == (b"1", 2, 1)
@@ -80,7 +80,7 @@ def test_client_disconnected_when_the_messages_arrive__they_are_released() -> No
 @pytest.mark.parametrize("other", [False, True])
 def test_cancelled_on_the_stream__the_node_leases_nothing_more(other: bool) -> None:
     async def scenario(setting: Setting) -> None:
-        await setting.services[0].put("q", ONE_TRY)
+        await setting.services[0].put("q", ONE_ATTEMPT)
         stream = await setting.stream()
         receive = ("receive", {"queue": "q", "wait_ms": LONG_MS})
         ids = await stream.send(*[receive] * (2 if other else 1))
@@ -102,7 +102,7 @@ def test_cancelled_on_the_stream__the_node_leases_nothing_more(other: bool) -> N
 
 def test_cancelled_in_the_same_stream_message__the_response_is_empty() -> None:
     async def scenario(setting: Setting) -> None:
-        await setting.services[0].put("q", ONE_TRY)
+        await setting.services[0].put("q", ONE_ATTEMPT)
         await setting.services[0].send("q", [Message(b"1")])
         stream = await setting.stream()
         receive = ("receive", {"queue": "q", "wait_ms": LONG_MS})
@@ -116,7 +116,7 @@ def test_cancelled_in_the_same_stream_message__the_response_is_empty() -> None:
 
 def test_release__over_http_and_the_stream() -> None:
     async def scenario(setting: Setting) -> None:
-        await setting.services[0].put("q", ONE_TRY)
+        await setting.services[0].put("q", ONE_ATTEMPT)
         await setting.services[0].send("q", [Message(b"1")])
         stream = await setting.stream(2)
         for number in range(1, 5):
@@ -153,7 +153,7 @@ def test_response_cannot_reach_the_requesting_node__the_messages_are_released(
 ) -> None:
     async def scenario(setting: Setting) -> None:
         world = setting.world
-        await setting.services[0].put("q", ONE_TRY)
+        await setting.services[0].put("q", ONE_ATTEMPT)
         lead_all(setting, "queue-2")
         await setting.services[1].send("q", [Message(b"1")])
         asked = world.nodes["queue-2"].transport.calls
@@ -186,12 +186,12 @@ def test_no_leader_for_a_moment__released_after_the_election(
 
     async def scenario(setting: Setting) -> None:
         service = setting.services[0]
-        await service.put("q", ONE_TRY)
+        await service.put("q", ONE_ATTEMPT)
         await service.send("q", [Message(b"1")])
-        taken: list[Leased] = await service.receive("q", 1, 0, None)
+        leased: list[Leased] = await service.receive("q", 1, 0, None)
         groups = {number: group.leader for number, group in setting.world.groups.items()}
         lead_all(setting, None)  # type: ignore[arg-type]
-        service.release_undelivered("q", taken)
+        service.release_undelivered("q", leased)
         await asyncio.sleep(0.02)
         for number in setting.world.queue_groups():
             setting.world.lead(number, groups[number])
@@ -205,7 +205,7 @@ def test_receive_applied_after_an_outage__its_messages_are_released() -> None:
 
     async def scenario(setting: Setting) -> None:
         service, world = setting.services[0], setting.world
-        await service.put("q", ONE_TRY)
+        await service.put("q", ONE_ATTEMPT)
         lead_all(setting, "queue-1")
         await service.send("q", [Message(b"1")])
         consensus = world.nodes["queue-1"].consensus
@@ -230,7 +230,7 @@ def test_half_closed_connection__counts_as_a_disconnect() -> None:
     """`curl --max-time` does this: the node reads the request and then end-of-file."""
 
     async def scenario(setting: Setting) -> None:
-        await setting.services[0].put("q", ONE_TRY)
+        await setting.services[0].put("q", ONE_ATTEMPT)
         url = aiohttp.client.URL(setting.urls[0])
         _, writer = await asyncio.open_connection(url.host, url.port)
         writer.write(

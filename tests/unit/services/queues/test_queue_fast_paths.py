@@ -15,7 +15,7 @@ from dss.services.queues import piggyback
 
 
 def test_parse_receipts__matches_individual_parsing_or_returns_none():
-    chance, taken = random.Random(1), 0
+    chance, leased = random.Random(1), 0
     odd = ["", "4", "33", "03", "-", ";3", ",", "],[", " ", "1.0", "1e3", "\u0663", str(2**63)]
 
     def text():
@@ -26,8 +26,8 @@ def test_parse_receipts__matches_individual_parsing_or_returns_none():
         texts = [text() for _ in range(chance.randrange(4))]
         if (found := parse_receipts(texts)) is not None:
             assert [(found[0], *one) for one in found[1]] == [parse_receipt(one) for one in texts]
-            taken += 1
-    assert 2_000 < taken < 18_000
+            leased += 1
+    assert 2_000 < leased < 18_000
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_invalid_bodies__the_error_names_the_field_and_nothing_is_sent(args, fie
     run_with_queue_servers(scenario)
 
 
-async def ack_and_go_on(setting, **settings):
+async def ack_with_receive(setting, **settings):
     """Send an ack with the next receive, as a consumer does. Return (stream, the ack's id)."""
     stream = await setting.stream()
     await stream.one("queue.put", queue="q", settings=settings)
@@ -119,7 +119,7 @@ def test_ack_sent_with_a_receive__is_piggybacked_on_the_next_write(monkeypatch):
     monkeypatch.setattr(piggyback, "LINGER_S", 3_600)
 
     async def scenario(setting):
-        stream, ack = await ack_and_go_on(setting)
+        stream, ack = await ack_with_receive(setting)
         await until(lambda: setting.services[0].polls.waiting)
         assert (await stream.one("queue.stats", queue="q"))[1]["acked"] == 0
         await stream.one("send", queue="q", body_json=b"2")
@@ -135,7 +135,7 @@ def test_no_next_write__the_ack_is_proposed_alone_and_at_once_if_ordered(
     monkeypatch.setattr(piggyback, "LINGER_S", wait_s)
 
     async def scenario(setting):
-        stream, ack = await ack_and_go_on(setting, ordered=ordered)
+        stream, ack = await ack_with_receive(setting, ordered=ordered)
         assert await stream.take([ack]) == [(200, {})]
 
     run_with_queue_servers(scenario)

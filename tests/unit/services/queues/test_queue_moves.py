@@ -76,8 +76,8 @@ async def send(node: Node, numbers: range) -> None:
 
 async def received(node: Node) -> list[int]:
     got: list[int] = []
-    while taken := await node.queues.receive("jobs", 100, 50, None):
-        got += [int(one.delivered.body) for one in taken]
+    while leased := await node.queues.receive("jobs", 100, 50, None):
+        got += [int(one.delivered.body) for one in leased]
     return sorted(got)
 
 
@@ -104,7 +104,7 @@ def settled(world: World) -> bool:
     )
 
 
-def carried(world: World) -> Counter[str]:
+def replica_counts(world: World) -> Counter[str]:
     return Counter(node for row in rows(world) for node in row)
 
 
@@ -121,7 +121,7 @@ async def refused(work: Awaitable[Any], kind: type[DssError], code: str) -> str:
 def test_node_added__gets_its_share_with_all_messages_and_the_others_delete_theirs() -> None:
     async def scenario(world: World) -> None:
         before = rows(world)
-        founded = len(world.founded)
+        bootstrapped = len(world.bootstrapped)
         planned = await admin(world).add("queue-4", dry_run=True)
         assert rows(world) == before
         plan = await admin(world).add("queue-4", dry_run=False)
@@ -129,8 +129,8 @@ def test_node_added__gets_its_share_with_all_messages_and_the_others_delete_thei
         assert (plan.partitions, plan.copies, len(plan.new_copies)) == (8, 24, 6)
         assert {copy.to for copy in plan.new_copies} == {"queue-4"}
         await until(lambda: settled(world))
-        assert carried(world) == dict.fromkeys(world_queues(world), 6)
-        assert len(world.founded) == founded, "groups are joined, not founded again"
+        assert replica_counts(world) == dict.fromkeys(world_queues(world), 6)
+        assert len(world.bootstrapped) == bootstrapped, "groups are joined, not bootstrapped"
         assert all(node.readiness() is None for node in world.nodes.values())
         assert (await admin(world).add("queue-4", dry_run=False)).new_copies == []
         assert await received(world.nodes["queue-4"]) == list(range(32))
@@ -153,16 +153,16 @@ def test_node_removed__its_partitions_move_and_it_can_be_added_again() -> None:
         plan = await admin(world).remove("queue-2", dry_run=False)
         assert len(plan.new_copies) == 6
         await until(lambda: settled(world))
-        assert carried(world) == dict.fromkeys(("queue-1", "queue-3", "queue-4"), 8)
+        assert replica_counts(world) == dict.fromkeys(("queue-1", "queue-3", "queue-4"), 8)
         left = world.nodes["queue-2"]
         assert left.queues.partitions.machines == {}
         assert left.readiness() is None
-        assert await received(left) == list(range(32)), "it still serves whoever asks it"
+        assert await received(left) == list(range(32)), "it still serves clients"
         views = {view.node_id: view.partitions for view in await admin(world).view()}
         assert views == {"queue-1": 8, "queue-2": 0, "queue-3": 8, "queue-4": 8}
         assert (await admin(world).remove("queue-2", dry_run=False)).new_copies == []
         await admin(world).add("queue-2", dry_run=False)
-        await until(lambda: settled(world) and carried(world)["queue-2"] == 6)
+        await until(lambda: settled(world) and replica_counts(world)["queue-2"] == 6)
 
     run_with_filled_queue(scenario)
 
@@ -192,20 +192,22 @@ def test_spare_node_is_unreachable__a_queue_that_it_served_does_not_expire(
 
     async def scenario(world: World) -> None:
         await world.nodes["queue-4"].queues.put("used", QueueSettings(expires_ms=60_000))
-        carriers = [world.nodes[f"queue-{number}"] for number in (1, 2, 3)]
-        await until(lambda: all("used" in node.view.queues for node in carriers))
+        assigned = [world.nodes[f"queue-{number}"] for number in (1, 2, 3)]
+        await until(lambda: all("used" in node.view.queues for node in assigned))
         await asyncio.sleep(0.1)
-        looks = [node.queues._maintenance for node in carriers]
-        for look in looks:  # Simulate that a minute has passed.
-            look._started_s -= 61.0
-            look._used = {name: (version, at - 61.0) for name, (version, at) in look._used.items()}
+        maintainers = [node.queues._maintenance for node in assigned]
+        for maintenance_task in maintainers:  # Simulate that a minute has passed.
+            maintenance_task._started_s -= 61.0
+            maintenance_task._used = {
+                name: (version, at - 61.0) for name, (version, at) in maintenance_task._used.items()
+            }
         world.link("queue-4", up=False)
         monkeypatch.setattr(maintenance, "EXPIRY_INTERVAL_S", 0.01)
         await asyncio.sleep(0.3)
-        assert all("used" in node.view.queues for node in carriers)
-        for look in looks:
-            look._seen_s["queue-4"] -= 61.0
-        await until(lambda: not any("used" in node.view.queues for node in carriers))
+        assert all("used" in node.view.queues for node in assigned)
+        for maintenance_task in maintainers:
+            maintenance_task._seen_s["queue-4"] -= 61.0
+        await until(lambda: not any("used" in node.view.queues for node in assigned))
 
     run_with_filled_queue(scenario)
 
@@ -252,7 +254,7 @@ def test_node_without_partitions_is_long_absent__forgotten_and_new_when_it_retur
         away = {"up": False, "since_ms": service.GONE_MS}
         lock.transport.links = lambda: {"queue-3": away, "queue-4": away}
         await until(lambda: "queue-4" not in members)
-        assert "queue-3" in members, "it has copies"
+        assert "queue-3" in members, "it has replicas"
         lock.transport.links = dict
         await until(lambda: "queue-4" in members)  # It was only disconnected.
         assert len((await admin(world).add("queue-4", dry_run=False)).new_copies) == 6
@@ -290,7 +292,7 @@ def test_lost_disk__node_is_rebuilt_under_its_new_incarnation_and_votes() -> Non
         assert "replace queue-2" in await refused(
             admin(world).add("queue-2", dry_run=False), Conflict, "lost_disk"
         )
-        founded = len(world.founded)
+        bootstrapped = len(world.bootstrapped)
         plan = await admin(world).replace("queue-2")
         assert [(copy.partition, copy.to) for copy in plan.new_copies] == [
             (partition, "queue-2") for partition in range(PARTITIONS)
@@ -298,7 +300,7 @@ def test_lost_disk__node_is_rebuilt_under_its_new_incarnation_and_votes() -> Non
         await until(lambda: node.readiness() is None)
         new = Member("queue-2", "new")
         assert all(new in group(world, p).configuration.voters for p in range(PARTITIONS))
-        assert len(world.founded) == founded
+        assert len(world.bootstrapped) == bootstrapped
         await refused(admin(world).replace("queue-2"), Conflict, "same_disk")
         assert await received(node) == list(range(32))
 
@@ -316,9 +318,9 @@ def test_table_changes_while_a_change_is_checked__the_newer_table_is_kept() -> N
         await admin(world).add("queue-5", dry_run=False)
         handler(*held[0])
         await refused(slow, RemoteError, "table_changed")
-        assert carried(world)["queue-5"] == 6
+        assert replica_counts(world)["queue-5"] == 6
         await admin(world).add("queue-4", dry_run=False)
-        assert set(carried(world)) == set(world_queues(world))
+        assert set(replica_counts(world)) == set(world_queues(world))
         await until(lambda: settled(world))
 
     run_with_filled_queue(scenario, queues=5)
@@ -355,12 +357,14 @@ def test_node_receives_two_replicas_at_a_time__a_third_join_is_refused() -> None
         await until(lambda: learning(world) >= JOINS_MAX)
         await asyncio.sleep(0.1)
         assert learning(world) == JOINS_MAX
-        coming = [p for p in range(PARTITIONS) if group(world, p).configuration.learners]
-        others = [copy.partition for copy in plan.new_copies if copy.partition not in coming]
+        joining = [p for p in range(PARTITIONS) if group(world, p).configuration.learners]
+        others = [copy.partition for copy in plan.new_copies if copy.partition not in joining]
         assert "takes in 2 other copies" in await refused(
-            ask(world, "queue-1", "queue-4", others[0]), RemoteError, "unavailable"
+            request_join(world, "queue-1", "queue-4", others[0]), RemoteError, "unavailable"
         )
-        await ask(world, "queue-1", "queue-4", coming[0])  # A new leader repeats the request.
+        await request_join(
+            world, "queue-1", "queue-4", joining[0]
+        )  # A new leader repeats the request.
         del world.slow["queue-4"]
         await until(lambda: settled(world))
 
@@ -387,14 +391,14 @@ def test_leaders_cancel_their_joins_before_sending_data__the_reservations_are_fr
         # The leader made contact once.
         monkeypatch.setattr(node.consensus, "leader_of", lambda group: "queue-1")
         for partition in (first, second):
-            await ask(world, "lock-1", "queue-4", partition)
-        refusal = ask(world, "lock-1", "queue-4", third)
+            await request_join(world, "lock-1", "queue-4", partition)
+        refusal = request_join(world, "lock-1", "queue-4", third)
         assert "takes in 2 other copies" in await refused(refusal, RemoteError, "unavailable")
         monkeypatch.setattr(moves, "RESERVATION_S", 0.0)
         async with asyncio.timeout(20):
             while True:
                 with contextlib.suppress(RemoteError):
-                    await ask(world, "lock-1", "queue-4", third)
+                    await request_join(world, "lock-1", "queue-4", third)
                     break
                 await asyncio.sleep(0.01)
 
@@ -405,7 +409,9 @@ def learning(world: World) -> int:
     return sum(len(group(world, p).configuration.learners) for p in range(PARTITIONS))
 
 
-async def ask(world: World, sender: str, node: str, partition: int, newer: int = 0) -> bytes:
+async def request_join(
+    world: World, sender: str, node: str, partition: int, newer: int = 0
+) -> bytes:
     """Call `queue.join` as leader `sender`, with a table version that is `newer` ahead."""
     version = world.nodes[node].view.state.table_version + newer
     body = msgspec.msgpack.encode((partition, version))
@@ -418,9 +424,13 @@ def test_join__refused_if_the_local_table_is_older_or_assigns_no_replica() -> No
         await until(lambda: settled(world))
         here = next(p for p, row in enumerate(rows(world)) if "queue-4" in row)
         elsewhere = next(p for p, row in enumerate(rows(world)) if "queue-4" not in row)
-        await ask(world, "queue-1", "queue-4", here)
-        await refused(ask(world, "queue-1", "queue-4", here, newer=1), RemoteError, "unavailable")
-        await refused(ask(world, "queue-1", "queue-4", elsewhere), RemoteError, "not_wanted")
+        await request_join(world, "queue-1", "queue-4", here)
+        await refused(
+            request_join(world, "queue-1", "queue-4", here, newer=1), RemoteError, "unavailable"
+        )
+        await refused(
+            request_join(world, "queue-1", "queue-4", elsewhere), RemoteError, "not_wanted"
+        )
 
     run_with_filled_queue(scenario)
 
@@ -492,13 +502,13 @@ async def without_queue_3(world: World) -> None:
     status, _ = await lock.call(META_GROUP, RegisterNode("queue-3", "queue", "queue-3-disk"))
     assert status == 200
 
-    def is_founded() -> bool:
+    def is_bootstrapped() -> bool:
         return len(world.queue_groups()) == PARTITIONS and all(
             sorted(group(world, partition).machines) == sorted(set(row) - {"queue-3"})
             for partition, row in enumerate(rows(world))
         )
 
-    await until(is_founded)
+    await until(is_bootstrapped)
     for partition in range(PARTITIONS):
         world.lead(partition_group(partition), min(group(world, partition).machines))
 
@@ -539,7 +549,7 @@ def test_lock_node_lags_with_the_initial_table__nothing_is_bootstrapped_from_it(
         await asyncio.sleep(0.05)
         catches_up()
         await until(lambda: node.view.state.founded and node.readiness() is None)
-        assert "queue-3" not in dict(world.founded)
+        assert "queue-3" not in dict(world.bootstrapped)
         assert not node.queues.partitions.machines
         await world.stop()
 
@@ -554,7 +564,7 @@ def test_initial_member_starts_after_the_first_table_change__joins_and_catches_u
         node = world.node("queue-3")
         await node.start()
         await until(lambda: node.readiness() is None, 5)
-        assert "queue-3" not in dict(world.founded)
+        assert "queue-3" not in dict(world.bootstrapped)
         assert len(node.queues.partitions.machines) == PARTITIONS
         await world.stop()
 
@@ -632,7 +642,7 @@ def test_partitions_below_the_feature_level__refused() -> None:
         assert "upgrade all queue nodes first" in await refused(
             admin(world).add("queue-4", dry_run=False), Conflict, "feature_level"
         )
-        assert "queue-4" not in carried(world)
+        assert "queue-4" not in replica_counts(world)
 
     run_with_filled_queue(scenario, level=2)
 

@@ -51,12 +51,12 @@ def body(*values: int, key: str | None = None) -> list[Message]:
     return [Message(str(value).encode(), key=key) for value in values]
 
 
-def bodies(taken: list[Leased]) -> list[int]:
-    return [int(one.delivered.body) for one in taken]
+def bodies(leased: list[Leased]) -> list[int]:
+    return [int(one.delivered.body) for one in leased]
 
 
-def receipts(taken: list[Leased]) -> list[str]:
-    return [receipt(t.partition, t.delivered.sequence, t.delivered.deliveries) for t in taken]
+def receipts(leased: list[Leased]) -> list[str]:
+    return [receipt(t.partition, t.delivered.sequence, t.delivered.deliveries) for t in leased]
 
 
 def ok(outcomes: list[Outcome]) -> bool:
@@ -129,15 +129,15 @@ def test_in_flight_send_is_refused__the_long_poll_gets_the_next_message() -> Non
 
 def test_in_flight_sends__count_until_they_complete_or_stall() -> None:
     async def scenario() -> None:
-        coming, now_s = InFlightSends(), 100.0
-        sends = [coming.expect(count, now_s) for count in (1, 2, 4)]
+        in_flight, now_s = InFlightSends(), 100.0
+        sends = [in_flight.expect(count, now_s) for count in (1, 2, 4)]
         for send in sends[:2]:
             send.future = asyncio.get_running_loop().create_future()
-        assert coming.total(now_s) == 7
+        assert in_flight.total(now_s) == 7
         assert sends[0].future is not None
         sends[0].future.set_result((200, None))
-        assert coming.total(now_s) == 6
-        assert coming.total(now_s + STALL_TIMEOUT_S) == 0
+        assert in_flight.total(now_s) == 6
+        assert in_flight.total(now_s + STALL_TIMEOUT_S) == 0
 
     asyncio.run(scenario())
 
@@ -149,10 +149,10 @@ def test_put_on_one_node__send_and_receive_on_the_others() -> None:
         assert created
         assert (await one.put("jobs", QueueSettings()))[1] is False
         assert ok(await two.send("jobs", body(1, 2, 3)))
-        taken = await three.receive("jobs", 10, 0, None)
-        assert bodies(taken) == [1, 2, 3]
-        assert ok(await one.ack("jobs", receipts(taken)))
-        assert [o.status for o in await two.ack("jobs", receipts(taken))] == [409] * 3
+        leased = await three.receive("jobs", 10, 0, None)
+        assert bodies(leased) == [1, 2, 3]
+        assert ok(await one.ack("jobs", receipts(leased)))
+        assert [o.status for o in await two.ack("jobs", receipts(leased))] == [409] * 3
         stats = (await two.stats(["jobs"]))["jobs"]
         assert (stats["sent"], stats["acked"], stats["ready"], stats["leased"]) == (3, 3, 0, 0)
 
@@ -248,13 +248,13 @@ def test_keyed_messages__same_partition_from_every_node_and_in_order() -> None:
             )
             assert outcomes[0].body[0] == service.partitions.partition_for("jobs", "a")
             assert outcomes[1].body[0] == service.partitions.partition_for("jobs", "b")
-        taken: list[Leased] = []
-        while some := await services[len(taken) % 3].receive("jobs", 7, 0, None):
+        leased: list[Leased] = []
+        while some := await services[len(leased) % 3].receive("jobs", 7, 0, None):
             assert len(some) <= 7
-            taken += some
-        assert len(taken) == 90
-        assert [v for v in bodies(taken) if v < 1_000] == list(range(30))
-        assert [v for v in bodies(taken) if 1_000 <= v < 2_000] == list(range(1_000, 1_030))
+            leased += some
+        assert len(leased) == 90
+        assert [v for v in bodies(leased) if v < 1_000] == list(range(30))
+        assert [v for v in bodies(leased) if 1_000 <= v < 2_000] == list(range(1_000, 1_030))
 
     run_with_services(scenario)
 
@@ -328,7 +328,7 @@ def test_one_other_node_was_empty__tried_last_until_it_hints() -> None:
         asked = called.count(("queue-3", RECEIVE))
         await services[0].send("jobs", body(77, 78, key=key))
         assert bodies(await asyncio.wait_for(poll, 60)) == [77]
-        assert called.count(("queue-3", RECEIVE)) == asked, "the one that hinted is asked first"
+        assert called.count(("queue-3", RECEIVE)) == asked, "the one that hinted is tried first"
         assert bodies(await services[0].receive("jobs", 1, 0, None)) == [78]
 
     run_with_services(scenario)
@@ -398,9 +398,9 @@ def test_many_polls_and_messages__each_is_delivered_once_and_no_wake_up_is_lost(
 
         async def consume(number: int) -> None:
             while len(got) < 300:
-                taken = await services[number % 3].receive("jobs", 3, 300, None)
-                assert len(taken) <= 3
-                got.extend(bodies(taken))
+                leased = await services[number % 3].receive("jobs", 3, 300, None)
+                assert len(leased) <= 3
+                got.extend(bodies(leased))
 
         consumers = [asyncio.ensure_future(consume(number)) for number in range(9)]
         for number in range(150):
@@ -469,12 +469,12 @@ def test_preferred_leader_does_not_reach_all_voters__no_transfer_until_it_does(
             placed = services[0].placement()
             return {row["leader"]: None for row in placed if row["preferred_leader"] == preferred}
 
-        def told(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+        def report_reach(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
             if answer is not None:
                 reply(200, msgspec.msgpack.encode(answer))
 
         answering = world.nodes["queue-2"].transport.calls
-        answering[REACH] = told
+        answering[REACH] = report_reach
         await asyncio.sleep(0.05)
         lead_all(world, "queue-1")
         await until(lambda: led("queue-3") == {"queue-3": None})
@@ -669,9 +669,9 @@ def test_fewer_replicas_than_nodes__every_node_still_serves_everything() -> None
         for number in range(24):
             assert ok(await services[number % 3].send("jobs", body(number, key=str(number))))
         got: list[int] = []
-        while taken := await services[len(got) % 3].receive("jobs", 4, 50, None):
-            got += bodies(taken)
-            assert ok(await services[(len(got) + 1) % 3].ack("jobs", receipts(taken)))
+        while leased := await services[len(got) % 3].receive("jobs", 4, 50, None):
+            got += bodies(leased)
+            assert ok(await services[(len(got) + 1) % 3].ack("jobs", receipts(leased)))
         assert sorted(got) == list(range(24))
         assert (await services[1].stats(["jobs"]))["jobs"]["acked"] == 24
 
@@ -739,7 +739,7 @@ def test_start_with_data__yields_between_partitions_and_is_ready_only_after_the_
             await asyncio.sleep(0)
         again.stop()
         assert len(seen) >= len(recovered) == 8
-        assert all("loading partitions" in str(why) for n, why in seen.items() if n < 8)
+        assert all("loading partitions" in str(reason) for n, reason in seen.items() if n < 8)
         assert again.readiness() is None
 
     run_with_services(scenario)
@@ -773,10 +773,10 @@ def test_priorities_in_partitions_of_all_nodes__highest_first() -> None:
             await service.send(
                 "jobs", [MessageWithOptions(Message(b"%d" % priority), priority=priority)]
             )
-        taken = []
+        leased = []
         for number in range(len(sent)):
-            taken += bodies(await services[number % 2].receive("jobs", 1, 0, None))
-        assert taken == sorted((priority for priority, _ in sent), reverse=True)
+            leased += bodies(await services[number % 2].receive("jobs", 1, 0, None))
+        assert leased == sorted((priority for priority, _ in sent), reverse=True)
 
     run_with_services(scenario)
 

@@ -10,7 +10,7 @@ import msgspec
 from dss.core.queueing.commands import QueueSettings
 
 
-class Kept(msgspec.Struct):
+class ModelMessage(msgspec.Struct):
     """A message that is still in its queue.
 
     Attributes:
@@ -29,67 +29,67 @@ class Kept(msgspec.Struct):
     not_before_ms: int = 0
     expires_ms: int = 0
     priority: int = 0
-    story: dict[str, str] | None = None
+    dead_headers: dict[str, str] | None = None
 
 
-class Dead(msgspec.Struct, frozen=True):
+class ModelDeadLetter(msgspec.Struct, frozen=True):
     """A dead letter. `since_ms`, `cause` and `reason` are not recorded below feature level 3."""
 
-    kept: Kept
+    message: ModelMessage
     since_ms: int
     cause: str | None
     reason: str
 
 
-class Book:
+class QueueModel:
     """The messages, dead letters and dedup ids that one queue is expected to hold."""
 
     def __init__(self, name: str, version: int, settings: QueueSettings) -> None:
         self.name = name
         self.version = version
         self.settings = settings
-        self.kept: dict[int, Kept] = {}
-        self.dead: dict[int, Dead] = {}
+        self.messages: dict[int, ModelMessage] = {}
+        self.dead: dict[int, ModelDeadLetter] = {}
         self.ids: dict[str, tuple[int, int]] = {}
         """dedup_id -> (sequence, log time of the send)."""
-        self._turns: dict[str, int] = {}
+        self._key_heads: dict[str, int] = {}
         """In an ordered queue, the sequence number of each key's first message."""
 
-    def add(self, sequence: int, kept: Kept, now_ms: int) -> None:
-        self.kept[sequence] = kept
-        if self.settings.ordered and kept.key is not None:
-            first = self._turns.get(kept.key)
+    def add(self, sequence: int, message: ModelMessage, now_ms: int) -> None:
+        self.messages[sequence] = message
+        if self.settings.ordered and message.key is not None:
+            first = self._key_heads.get(message.key)
             if first is not None:
-                other = self.kept[first]
+                other = self.messages[first]
                 if other.leased or first < sequence:
                     return
                 # An earlier message was redriven. The current head waits for it, and then for the
                 # rest of its own delay.
                 other.not_before_ms, other.until_ms = other.until_ms or other.not_before_ms, 0
-            self._turns[kept.key] = sequence
-        self._begin(kept, now_ms)
+            self._key_heads[message.key] = sequence
+        self._activate(message, now_ms)
 
-    def _begin(self, kept: Kept, now_ms: int) -> None:
-        kept.until_ms = kept.not_before_ms if kept.not_before_ms > now_ms else 0
+    def _activate(self, message: ModelMessage, now_ms: int) -> None:
+        message.until_ms = message.not_before_ms if message.not_before_ms > now_ms else 0
 
-    def take(self, sequence: int, now_ms: int) -> Kept:
+    def take(self, sequence: int, now_ms: int) -> ModelMessage:
         """Remove and return a message, and unblock the oldest remaining message of its key."""
-        kept = self.kept.pop(sequence)
-        if kept.key is not None and self._turns.get(kept.key) == sequence:
-            others = [at for at, other in self.kept.items() if other.key == kept.key]
+        message = self.messages.pop(sequence)
+        if message.key is not None and self._key_heads.get(message.key) == sequence:
+            others = [at for at, other in self.messages.items() if other.key == message.key]
             if others:
-                self._turns[kept.key] = min(others)
-                self._begin(self.kept[min(others)], now_ms)
+                self._key_heads[message.key] = min(others)
+                self._activate(self.messages[min(others)], now_ms)
             else:
-                del self._turns[kept.key]
-        return kept
+                del self._key_heads[message.key]
+        return message
 
     def first(self) -> int | None:
         """Return the sequence number of the next message to deliver, or None if none is visible."""
         found = [
-            (-kept.priority, sequence)
-            for sequence, kept in self.kept.items()
-            if not kept.until_ms and self._turns.get(kept.key or "", sequence) == sequence
+            (-message.priority, sequence)
+            for sequence, message in self.messages.items()
+            if not message.until_ms and self._key_heads.get(message.key or "", sequence) == sequence
         ]
         return min(found)[1] if found and not self.settings.paused else None
 
@@ -97,18 +97,20 @@ class Book:
         """Return (time, sequence) of the earliest lease, delay or TTL that ended by `now_ms`."""
         events = [
             (when, sequence)
-            for sequence, kept in self.kept.items()
-            if 0 < (when := _event_ms(kept)) <= now_ms
+            for sequence, message in self.messages.items()
+            if 0 < (when := _event_ms(message)) <= now_ms
         ]
         return min(events, default=None)
 
 
-def lapses(kept: Kept) -> bool:
+def ttl_is_next(message: ModelMessage) -> bool:
     """Return True if the message's next timer is its TTL."""
-    return not kept.leased and kept.expires_ms > 0 and _event_ms(kept) == kept.expires_ms
+    return (
+        not message.leased and message.expires_ms > 0 and _event_ms(message) == message.expires_ms
+    )
 
 
-def _event_ms(kept: Kept) -> int:
-    if kept.leased or not kept.expires_ms:
-        return kept.until_ms
-    return min(kept.until_ms or kept.expires_ms, kept.expires_ms)
+def _event_ms(message: ModelMessage) -> int:
+    if message.leased or not message.expires_ms:
+        return message.until_ms
+    return min(message.until_ms or message.expires_ms, message.expires_ms)

@@ -1,0 +1,339 @@
+"""A reference model of a partition, which predicts the result of every command in log order.
+
+The model sees each committed command once. It predicts which messages a receive gets, with their
+delivery and attempt counts; which receipts are stale; which messages are dead-lettered, and why;
+and which sends are duplicates. Each queue's state is in queue_model.py.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from dss.base.levels import BASE_LEVEL
+from dss.core.machine import Result, Wake
+from dss.core.queueing.commands import (
+    Ack,
+    AckRanges,
+    BulkResult,
+    Configure,
+    Delivered,
+    DropDead,
+    Expire,
+    Extend,
+    Fail,
+    MessageWithOptions,
+    Nack,
+    Purge,
+    Receive,
+    Redrive,
+    Reject,
+    Release,
+    Send,
+    SendBodies,
+    SendWithOptions,
+    Sent,
+    SentWithOptions,
+    Settled,
+    Withdraw,
+    Withdrawn,
+)
+from dss.core.queueing.records import BACKLOG_LEVEL, QUEUES_LEVEL
+from simulation.queueing.queue_model import ModelDeadLetter, ModelMessage, QueueModel, ttl_is_next
+
+Settling = Ack | Nack | Fail | Reject | Release | Extend
+
+
+class PartitionModel:
+    """Checks every result against the model, raising AssertionError. Implements witness.EntryChecks."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+        self.queues: dict[str, QueueModel] = {}
+        self.acked: dict[int, bytes] = {}
+        self.discarded: dict[int, bytes] = {}
+        """The bodies of expired, withdrawn and purged messages, and of dropped dead letters."""
+        self._level = BASE_LEVEL
+        self._newest = 0
+        self._token = 0
+        self._now_ms = 0
+
+    def leader_changed(self, index: int, log_ms: int) -> None:
+        """Do nothing. Leases end by log time, which stands still without a leader."""
+
+    def level_raised(self, index: int, log_ms: int, level: int) -> None:
+        self._level = level
+
+    def message_count(self) -> int:
+        """Return the number of messages in all queues, excluding dead letters."""
+        return sum(len(queue.messages) for queue in self.queues.values())
+
+    def applied(
+        self, index: int, log_ms: int, steps: Sequence[tuple[Any, Result, Sequence[Wake]]]
+    ) -> None:
+        assert log_ms >= self._now_ms, f"log time goes back at {index}"
+        self._now_ms = log_ms
+        for queue in list(self.queues.values()):
+            self._fire_timers(queue)
+        for command, (status, body), _ in steps:
+            self.counts[type(command).__name__] += 1
+            if isinstance(command, Expire):
+                continue
+            if isinstance(command, Configure):
+                self._configure(command)
+            elif not self._queues_exist(command):
+                assert status in (404, 503), f"{command}: {status}, and there is no queue"
+            else:
+                expected = _EXPECTED[type(command)](self, self.queues[command.queue], command)
+                assert (status, body) == (200, expected), f"{command}: {body}, not {expected}"
+
+    def _queues_exist(self, command: Any) -> bool:
+        target = command.to if isinstance(command, Redrive) else None
+        return command.queue in self.queues and (target is None or target in self.queues)
+
+    def _fire_timers(self, queue: QueueModel) -> None:
+        while (event := queue.next_event(self._now_ms)) is not None:
+            sequence = event[1]
+            message = queue.messages[sequence]
+            if ttl_is_next(message):
+                self._expire(queue, sequence)
+            else:
+                self._requeue(queue, sequence, "expired" if message.leased else "nacked")
+
+    def _expire(self, queue: QueueModel, sequence: int) -> None:
+        """Expire a message. A failed attempt must leave a dead letter behind."""
+        if queue.messages[sequence].failed and self._level >= BACKLOG_LEVEL:
+            self._dead_letter(queue, sequence, "ttl", "expired after a failed attempt")
+        else:
+            self._discard(queue, sequence)
+            self.counts["lapsed"] += 1
+
+    def _discard(self, queue: QueueModel, sequence: int) -> None:
+        self.discarded[sequence] = queue.take(sequence, self._now_ms).body
+
+    def _requeue(
+        self, queue: QueueModel, sequence: int, cause: str, delay_ms: int = 0, reason: str = ""
+    ) -> None:
+        """End a message's lease or delay, and dead-letter it if it has no attempts left."""
+        message = queue.messages[sequence]
+        message.failed += message.leased
+        message.leased, message.until_ms = False, 0
+        if message.failed >= queue.settings.max_deliveries:
+            self._dead_letter(queue, sequence, cause, reason)
+        elif delay_ms:
+            message.until_ms = self._now_ms + delay_ms
+
+    def _dead_letter(self, queue: QueueModel, sequence: int, cause: str, reason: str) -> None:
+        self.counts[f"dead_{cause}"] += 1
+        message = queue.take(sequence, self._now_ms)
+        target = self.queues.get(queue.settings.dead_letter_queue or "")
+        if target is not None and message.dead_headers is None:
+            self.counts["moved"] += 1
+            message.dead_headers = {
+                "dss-dead-queue": queue.name,
+                "dss-dead-cause": cause,
+                "dss-dead-reason": reason,
+                "dss-dead-tries": str(message.failed),
+            }
+            self._reenqueue(target, sequence, message)
+        elif self._level < QUEUES_LEVEL:
+            queue.dead[sequence] = ModelDeadLetter(message, 0, None, "")
+        else:
+            queue.dead[sequence] = ModelDeadLetter(message, self._now_ms, cause, reason)
+
+    def _reenqueue(self, queue: QueueModel, sequence: int, message: ModelMessage) -> None:
+        """Add a message to `queue` as if it were new, but keep its delivery count."""
+        new = ModelMessage(
+            message.body,
+            message.key,
+            deliveries=message.deliveries,
+            dead_headers=message.dead_headers,
+        )
+        new.priority = 0 if queue.settings.ordered else message.priority
+        queue.add(sequence, new, self._now_ms)
+
+    # --- command handlers ---
+
+    def _configure(self, command: Configure) -> None:
+        queue = self.queues.get(command.queue)
+        if queue is None:
+            self.queues[command.queue] = QueueModel(
+                command.queue, command.version, command.settings
+            )
+        elif command.version > queue.version:
+            ordered = queue.settings.ordered  # This setting is fixed at creation.
+            settings = msgspec.structs.replace(command.settings, ordered=ordered)
+            queue.version, queue.settings = command.version, settings
+
+    def _add(self, queue: QueueModel, item: MessageWithOptions) -> int:
+        self._newest += 1
+        sent, now_ms = item.message, self._now_ms
+        delay_ms = item.delay_ms or sent.delay_ms
+        message = ModelMessage(
+            sent.body,
+            sent.key,
+            not_before_ms=now_ms + delay_ms if delay_ms else 0,
+            expires_ms=now_ms + item.ttl_ms if item.ttl_ms else 0,
+            priority=item.priority,
+        )
+        queue.add(self._newest, message, now_ms)
+        return self._newest
+
+    def _send(self, queue: QueueModel, command: Send) -> Sent:
+        first = self._newest + 1
+        for message in command.messages:
+            self._add(queue, MessageWithOptions(message))
+        return Sent(first)
+
+    def _send_with_options(self, queue: QueueModel, command: SendWithOptions) -> SentWithOptions:
+        sequences, duplicates = [], []
+        for position, item in enumerate(command.messages):
+            known = queue.ids.get(item.dedup_id or "")
+            if known and known[1] > self._now_ms - queue.settings.dedup_window_ms:
+                sequences.append(known[0])
+                duplicates.append(position)
+                continue
+            sequences.append(self._add(queue, item))
+            if item.dedup_id is not None:
+                queue.ids[item.dedup_id] = (sequences[-1], self._now_ms)
+        self.counts["duplicates"] += len(duplicates)
+        return SentWithOptions(tuple(sequences), tuple(duplicates))
+
+    def _receive(self, queue: QueueModel, command: Receive) -> list[Delivered]:
+        """Lease visible messages, highest priority first and then oldest first."""
+        visibility_ms = command.visibility_ms or queue.settings.visibility_ms
+        delivered: list[Delivered] = []
+        while len(delivered) < command.max and (sequence := queue.first()) is not None:
+            message = queue.messages[sequence]
+            # Requeued in this entry, after its TTL passed. Expiring it unblocks its key.
+            if 0 < message.expires_ms <= self._now_ms:
+                self._expire(queue, sequence)
+                continue
+            message.leased, message.until_ms = True, self._now_ms + visibility_ms
+            message.deliveries += 1
+            self._token += self._level >= QUEUES_LEVEL
+            delivered.append(
+                Delivered(
+                    sequence,
+                    message.deliveries,
+                    message.body,
+                    headers=message.dead_headers,
+                    key=message.key,
+                    tries=message.failed + 1,
+                    token=self._token,
+                )
+            )
+        self.counts["delivered"] += len(delivered)
+        return delivered
+
+    def _settle(self, queue: QueueModel, command: Settling) -> Settled:
+        """Settle deliveries. One is stale if its lease has ended or it is listed twice."""
+        stale = []
+        seen: dict[int, None] = {}
+        for position, (sequence, delivery) in enumerate(command.deliveries):
+            message = queue.messages.get(sequence)
+            good = message is not None and message.leased and message.deliveries == delivery
+            if message is None or not good or sequence in seen:
+                stale.append(position)
+                continue
+            seen[sequence] = None
+            self._settle_one(queue, command, sequence, message)
+        self.counts["stale"] += len(stale)
+        return Settled(tuple(stale))
+
+    def _settle_one(
+        self, queue: QueueModel, command: Settling, sequence: int, message: ModelMessage
+    ) -> None:
+        if isinstance(command, Ack):
+            self.acked[sequence] = queue.take(sequence, self._now_ms).body
+        elif isinstance(command, Extend):
+            message.until_ms = self._now_ms + command.visibility_ms
+        elif isinstance(command, Release):
+            message.leased, message.until_ms = False, 0
+        elif isinstance(command, Reject):
+            message.failed += 1
+            self._dead_letter(queue, sequence, "rejected", command.reason)
+        else:
+            reason = command.reason if isinstance(command, Fail) else ""
+            self._requeue(queue, sequence, "nacked", command.delay_ms, reason)
+
+    def _withdraw(self, queue: QueueModel, command: Withdraw) -> Withdrawn:
+        missing, leased = [], []
+        for position, sequence in enumerate(command.sequences):
+            if sequence not in queue.messages:
+                missing.append(position)
+            elif queue.messages[sequence].leased:
+                leased.append(position)
+            else:
+                self._discard(queue, sequence)
+                self.counts["withdrawn"] += 1
+        return Withdrawn(tuple(missing), tuple(leased))
+
+    def _purge(self, queue: QueueModel, command: Purge) -> BulkResult:
+        found = [sequence for sequence, message in queue.messages.items() if not message.leased]
+        for sequence in found:
+            self._discard(queue, sequence)
+        return BulkResult(len(found), False, self._newest)
+
+    def _take_letters(
+        self, queue: QueueModel, command: Redrive | DropDead
+    ) -> tuple[dict[int, ModelDeadLetter], BulkResult]:
+        if command.sequences:
+            found = {at: queue.dead.pop(at) for at in command.sequences if at in queue.dead}
+            return found, BulkResult(len(found))
+        found, queue.dead = queue.dead, {}
+        return found, BulkResult(len(found), False, self._now_ms)
+
+    def _redrive(self, queue: QueueModel, command: Redrive) -> BulkResult:
+        """Requeue dead letters, and return messages in a dead-letter queue to their origin."""
+        letters, result = self._take_letters(queue, command)
+        redriven = {sequence: letter.message for sequence, letter in letters.items()}
+        for sequence, message in list(queue.messages.items()):
+            named = not command.sequences or sequence in command.sequences
+            has_destination = self._destination(queue, command, message) is not queue
+            if (
+                named
+                and has_destination
+                and message.dead_headers is not None
+                and not message.leased
+            ):
+                redriven[sequence] = queue.take(sequence, self._now_ms)
+        for sequence, message in sorted(redriven.items()):
+            target = self._destination(queue, command, message)
+            message.dead_headers = message.dead_headers if target is queue else None
+            self._reenqueue(target, sequence, message)
+            self.counts["redriven"] += 1
+        return BulkResult(len(redriven), False, result.until)
+
+    def _destination(
+        self, queue: QueueModel, command: Redrive, message: ModelMessage
+    ) -> QueueModel:
+        if command.to is not None:
+            return self.queues[command.to]
+        return (
+            self.queues[message.dead_headers["dss-dead-queue"]]
+            if message.dead_headers is not None
+            else queue
+        )
+
+    def _drop_dead(self, queue: QueueModel, command: DropDead) -> BulkResult:
+        letters, result = self._take_letters(queue, command)
+        self.discarded.update({at: letter.message.body for at, letter in letters.items()})
+        return result
+
+
+_EXPECTED: Final[dict[type[msgspec.Struct], Callable[[PartitionModel, QueueModel, Any], Any]]] = {
+    Send: PartitionModel._send,
+    SendBodies: lambda model, queue, command: model._send(queue, command.expand()),
+    AckRanges: lambda model, queue, command: model._settle(queue, command.expand()),
+    SendWithOptions: PartitionModel._send_with_options,
+    Receive: PartitionModel._receive,
+    Withdraw: PartitionModel._withdraw,
+    Purge: PartitionModel._purge,
+    Redrive: PartitionModel._redrive,
+    DropDead: PartitionModel._drop_dead,
+    **dict.fromkeys((Ack, Nack, Fail, Reject, Release, Extend), PartitionModel._settle),
+}
