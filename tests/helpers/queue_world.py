@@ -138,10 +138,10 @@ class World:
             payload = join_items(
                 len(commands), [machine.codec.encode_item(1, command) for command in commands]
             )
-            answer = machine.apply(group.index, self.now_ms(), machine.codec.decode(payload))
+            applied = machine.apply(group.index, self.now_ms(), machine.codec.decode(payload))
             machine.check_invariants()
             if node_id == group.leader:
-                results = answer
+                results = applied
         self.notify_applied(number)
         return results
 
@@ -490,13 +490,13 @@ class FakeTransport:
             future.set_exception(Unavailable(f"{node_id}: link is down"))
             return future
 
-        def reply(status: int, answer: bytes) -> None:
+        def reply(status: int, response: bytes) -> None:
             if future.done():
                 return
             if status == 200:
-                future.set_result(answer)
+                future.set_result(response)
             else:
-                future.set_exception(RemoteError(status, msgspec.msgpack.decode(answer)))
+                future.set_exception(RemoteError(status, msgspec.msgpack.decode(response)))
 
         def run() -> None:
             try:

@@ -64,9 +64,9 @@ def initial_state(machine: AnyMachine, log_ms: int, origin: Origin) -> tuple[lis
         if machine.level < RESTORED_LEVEL:
             machine.set_level(0, log_ms, RESTORED_LEVEL)
         if isinstance(machine, MetaMachine):
-            machine.begin_anew(origin)
+            machine.reset_for_restore(origin)
             machine.check_invariants()
             return [machine.snapshot()], machine.level
-        machine.begin_anew(log_ms, origin.floor)
+        machine.reset_for_restore(log_ms, origin.floor)
         machine.check_invariants()
         return list(machine.snapshot_pieces()), machine.level

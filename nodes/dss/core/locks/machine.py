@@ -185,7 +185,7 @@ class LockMachine(LockRevocations):
         """The largest fencing token or event number issued so far."""
         return max(self._token, self.journal.newest)
 
-    def begin_anew(self, log_ms: int, floor: int) -> None:
+    def reset_for_restore(self, log_ms: int, floor: int) -> None:
         """Reset the state for a cluster restored from backup, keeping only the lock history.
 
         Fencing tokens and event numbers continue above `floor`. Holds are not restored, because the

@@ -123,7 +123,7 @@ class MetaMachine:
         self.queues = {queue.name: queue for queue in state.queues}
         self._state = None
 
-    def begin_anew(self, origin: Origin) -> None:
+    def reset_for_restore(self, origin: Origin) -> None:
         """Prepare state from a backup for a new cluster: keep the queues, drop nodes and table."""
         self.origin = origin
         self.members = {}

@@ -180,7 +180,7 @@ class QueueMachine(Sends, Receives, Settlements):
         """The highest fencing token or sequence number that has been issued to clients."""
         return max(self._token, self._sequence)
 
-    def begin_anew(self, log_ms: int, floor: int) -> None:
+    def reset_for_restore(self, log_ms: int, floor: int) -> None:
         """Prepare state from a backup for a new cluster.
 
         All leases are released. Sequence numbers and tokens continue above `floor`, so that they

@@ -69,7 +69,7 @@ class Partition:
         self._dedup_id_count = 0
         """The number of dedup ids in all queues."""
         self._dedup_sweep_ms = NEVER_MS
-        """When expired dedup ids are next removed. Replicas may differ in this."""
+        """The log time of the next removal of expired dedup ids. It may differ by replica."""
         self._timers: list[tuple[int, int, Queue, Sequence[Record | RecordBatch]]] = []
         """A heap of (due_ms, tie-breaker, queue, records). Records that one command schedules for
         the same time share an entry.

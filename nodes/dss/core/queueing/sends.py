@@ -114,7 +114,7 @@ class Sends(RecordBatches):
         return fits and self._fits(size, queue.bytes, self._bytes, PARTITION_BYTES_MAX)
 
     def _fits(self, added: int, in_queue: int, in_partition: int, limit: int) -> bool:
-        """Check an addition against one of the partition's limits.
+        """Return True if `added` more messages, bytes or dedup ids fit the partition's `limit`.
 
         Small queues may exceed the limit a little. Otherwise one key's backlog would block every
         message of other queues that hashes to its partition.

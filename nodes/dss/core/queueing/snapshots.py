@@ -54,8 +54,8 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     settings: QueueSettings
     counters: Counters
     records: list[msgspec.Raw]
-    """Each is a RecordState. They are decoded one by one, so that a thread which restores a large
-    queue neither holds the interpreter lock for long nor keeps a second object per message."""
+    """The messages, as encoded `RecordState` items. They are decoded one by one, so that the
+    restoring thread neither holds the GIL for long nor keeps a second object per message."""
     dead: list[msgspec.Raw]
     ids: list[tuple[str, int, int]] = []
     """The unexpired dedup ids, as (dedup_id, sequence, log time)."""

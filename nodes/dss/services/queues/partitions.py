@@ -134,7 +134,7 @@ class Partitions:
         self._reconcile_timer: asyncio.TimerHandle | None = None
         self._reconciling: dict[tuple[int, str], None] = {}
         self._transferred_s: dict[int, float] = {}
-        """When a partition's leadership was last offered to its preferred leader."""
+        """For each partition, when a transfer to its preferred leader was last attempted."""
 
     async def start(self) -> None:
         """Open the recovered partitions, yielding after each so that peers are still served."""

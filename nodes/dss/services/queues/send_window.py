@@ -21,8 +21,8 @@ from dss.services.queues.capacity import Capacity, request_budget
 
 WINDOW_DIVISOR: Final = 16
 WAITING_DIVISOR: Final = 2
-"""The window, and the sends that wait for it, take these fractions of the request budget. More may
-wait on a node that has much capacity left."""
+"""The window is 1/WINDOW_DIVISOR of the request budget, and waiting sends may use
+1/WAITING_DIVISOR of it. More may wait on a node that has much capacity left."""
 SMALL_SEND_BYTES: Final = 64 * KIB
 RETRY_AFTER_MS: Final = 100
 

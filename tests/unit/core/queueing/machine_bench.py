@@ -56,15 +56,15 @@ class Bench:
         self, *bodies: bytes, key: str | None = None, **fields: Any
     ) -> SentWithOptions:
         messages = tuple(MessageWithOptions(Message(body, key=key), **fields) for body in bodies)
-        status, answer = self.do(SendWithOptions("jobs", 1, messages))
-        assert status == 200, answer
-        assert isinstance(answer, SentWithOptions)
-        return answer
+        status, result = self.do(SendWithOptions("jobs", 1, messages))
+        assert status == 200, result
+        assert isinstance(result, SentWithOptions)
+        return result
 
     def receive(self, count: int = 1, queue: str = "jobs") -> list[Delivered]:
-        status, answer = self.do(Receive(queue, count))
+        status, result = self.do(Receive(queue, count))
         assert status == 200
-        return list(answer)
+        return list(result)
 
     def bodies(self, count: int = 10, queue: str = "jobs") -> list[bytes]:
         return [delivered.body for delivered in self.receive(count, queue)]

@@ -45,8 +45,8 @@ def test_last_attempt_fails__the_dead_letter_records_the_cause() -> None:
     nacked, failed, rejected, _ = bench.receive(4)
     bench.do(Nack("jobs", deliveries_of(nacked)))
     bench.do(Fail("jobs", deliveries_of(failed), 5, "ValueError: 7"))
-    answer = bench.do(Reject("jobs", deliveries_of(rejected, rejected), "no such mailbox"))
-    assert answer == (200, Settled((1,)))
+    result = bench.do(Reject("jobs", deliveries_of(rejected, rejected), "no such mailbox"))
+    assert result == (200, Settled((1,)))
     bench.now_ms += 100
     bench.do(Expire())
     assert letters(bench) == [
@@ -203,12 +203,12 @@ def test_message_fails_after_its_redrive__moves_again(priority: int) -> None:
 def test_producer_sets_dead_letter_headers__message_is_not_treated_as_moved() -> None:
     bench = Bench()
     moved_to_failed(bench, b"1")
-    story = {"dss-dead-queue": "jobs"}
-    bench.do(Send("failed", 2, (Message(b"own", headers=story),)))
+    headers = {"dss-dead-queue": "jobs"}
+    bench.do(Send("failed", 2, (Message(b"own", headers=headers),)))
     assert bench.do(Redrive("failed"))[1].count == 1
     assert bench.bodies(5, "failed") == [b"own"]
     bench.do(Ack("jobs", deliveries_of(*bench.receive())))
-    bench.send(b"2", headers=story)
+    bench.send(b"2", headers=headers)
     bench.do(Reject("jobs", deliveries_of(*bench.receive())))
     assert bench.bodies(5, "failed") == [b"2"], "its first failure"
 

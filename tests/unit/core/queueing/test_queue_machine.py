@@ -51,9 +51,9 @@ class Bench:
         return self.do(Send("jobs", 1, tuple(Message(body, **fields) for body in bodies)))
 
     def receive(self, count: int = 1, visibility_ms: int | None = None) -> list[Delivered]:
-        status, answer = self.do(Receive("jobs", count, visibility_ms))
+        status, result = self.do(Receive("jobs", count, visibility_ms))
         assert status == 200
-        return list(answer)
+        return list(result)
 
     def bodies(self, count: int = 1) -> list[bytes]:
         return [delivered.body for delivered in self.receive(count)]

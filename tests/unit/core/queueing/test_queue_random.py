@@ -110,10 +110,10 @@ class Run:
     def receive(self) -> None:
         want = self.rng.randrange(1, 5)
         visibility_ms = self.rng.choice([None, 50, 300])
-        answer = self.do(Receive("q", want, visibility_ms))
+        result = self.do(Receive("q", want, visibility_ms))
         expected = self.model.visible(self.now_ms)[:want]
-        assert [one.sequence for one in answer] == expected
-        for one in answer:
+        assert [one.sequence for one in result] == expected
+        for one in result:
             held = self.model.messages[one.sequence]
             held.deliveries += 1
             held.tries += 1
@@ -144,9 +144,9 @@ class Run:
             command = Release("q", receipts)
         elif kind == "extend":
             command = Extend("q", receipts, 120)
-        answer = self.do(command)
+        result = self.do(command)
         current = [self.current(receipt) for receipt in receipts]
-        assert answer.stale == tuple(i for i, held in enumerate(current) if held is None)
+        assert result.stale == tuple(i for i, held in enumerate(current) if held is None)
         for (sequence, _), held in zip(receipts, current, strict=True):
             if held is None:
                 continue
@@ -177,8 +177,8 @@ class Run:
                 return
             self.now_ms += VISIBILITY_MS
             self.model.fire_timers(self.now_ms)
-            answer = self.do(Receive("q", 100))
-            keys = tuple((one.sequence, one.deliveries) for one in answer)
+            result = self.do(Receive("q", 100))
+            keys = tuple((one.sequence, one.deliveries) for one in result)
             if keys:
                 assert self.do(Ack("q", keys)).stale == ()
             for sequence, _ in keys:

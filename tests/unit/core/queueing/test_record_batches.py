@@ -69,8 +69,8 @@ def test_random_commands__match_a_machine_without_record_batches(seed, monkeypat
         same = command.expand() if isinstance(command, c.SendBodies | c.AckRanges) else command
         assert [(status, body)] == plain.apply(1, now_ms, [same])
         quick.check_invariants()
-        for look in (QueueMachine.snapshot, QueueMachine.next_due_ms, QueueMachine.take_ready):
-            assert look(quick) == look(plain)
+        for observe in (QueueMachine.snapshot, QueueMachine.next_due_ms, QueueMachine.take_ready):
+            assert observe(quick) == observe(plain)
         assert quick.stats("jobs") == plain.stats("jobs")
         assert list(quick.messages("jobs", True)) == list(plain.messages("jobs", True))
         runs += len(batches_in(quick))
@@ -160,15 +160,15 @@ def test_a_batch__the_same_by_sdk_stream_and_http_at_any_node(bodies, node):
             messages = [one for share in shares for one in share]
             assert [one.body or one.body_bytes for one in messages] == bodies[:30]
             stream = await setting.stream()
-            told = [msgspec.structs.asdict(one) for one in messages]
-            told += (await stream.one("receive", queue="q", max=15))[1]["messages"]
-            told += (await setting.post("q/receive", {"max": 99}))[1]["messages"]
-            assert [(one["id"], one["receipt"], one["token"], one["tries"]) for one in told] == [
-                (one.id, f"{one.id}-1", token, 1) for token, one in enumerate(sent, 1)
-            ]
+            received = [msgspec.structs.asdict(one) for one in messages]
+            received += (await stream.one("receive", queue="q", max=15))[1]["messages"]
+            received += (await setting.post("q/receive", {"max": 99}))[1]["messages"]
+            assert [
+                (one["id"], one["receipt"], one["token"], one["tries"]) for one in received
+            ] == [(one.id, f"{one.id}-1", token, 1) for token, one in enumerate(sent, 1)]
             await queue.ack(*shares[2])
             assert [len(one.bodies) for one in batches_in(machine, "q")] == [10, 15, 15]
-            results = await queue.ack(*[one["receipt"] for one in told], check=False)
+            results = await queue.ack(*[one["receipt"] for one in received], check=False)
             assert [one.ok for one in results] == [True] * 10 + [False] * 20 + [True] * 30
             counts = setting.services[0].counts["q"]
             assert (counts.received, counts.acked, machine.length("q")) == (60, 60, 0)

@@ -106,10 +106,10 @@ def test_cancelled_in_the_same_stream_message__the_response_is_empty() -> None:
         await setting.services[0].send("q", [Message(b"1")])
         stream = await setting.stream()
         receive = ("receive", {"queue": "q", "wait_ms": LONG_MS})
-        answers = await stream.ask(receive, ("cancel", {"request": 1}))
-        assert answers == [(200, {"messages": []}), (200, {})]
-        answers = await stream.ask(receive, receive, ("cancel", {"request": 3}))
-        assert [len(body.get("messages", ())) for _, body in answers] == [0, 1, 0]
+        responses = await stream.ask(receive, ("cancel", {"request": 1}))
+        assert responses == [(200, {"messages": []}), (200, {})]
+        responses = await stream.ask(receive, receive, ("cancel", {"request": 3}))
+        assert [len(body.get("messages", ())) for _, body in responses] == [0, 1, 0]
 
     run_with_queue_servers(scenario)
 
@@ -156,16 +156,16 @@ def test_response_cannot_reach_the_requesting_node__the_messages_are_released(
         await setting.services[0].put("q", ONE_ATTEMPT)
         lead_all(setting, "queue-2")
         await setting.services[1].send("q", [Message(b"1")])
-        asked = world.nodes["queue-2"].transport.calls
-        original = asked[RECEIVE]
+        handlers = world.nodes["queue-2"].transport.calls
+        original = handlers[RECEIVE]
         replies: list[int] = []
 
         def on_receive(peer: Any, body: bytes, reply: Any) -> None:
-            original(peer, body, lambda status, answer: replies.append(len(answer)))
+            original(peer, body, lambda status, response: replies.append(len(response)))
             if not late:
                 world.link("queue-1", False)
 
-        monkeypatch.setitem(asked, RECEIVE, on_receive)
+        monkeypatch.setitem(handlers, RECEIVE, on_receive)
         if late:
             monkeypatch.setattr(queue_receiver, "REPLY_DEADLINE_S", -1.0)
         poll = asyncio.ensure_future(setting.services[0].receive("q", 1, LONG_MS, None))
@@ -173,7 +173,7 @@ def test_response_cannot_reach_the_requesting_node__the_messages_are_released(
         poll.cancel()
         assert replies == [1], "an empty list"
         monkeypatch.undo()
-        asked[RECEIVE] = original
+        handlers[RECEIVE] = original
         assert await next_one(setting) == (b"1", 2, 1)
 
     run_with_queue_servers(scenario)

@@ -60,8 +60,8 @@ def test_compact_responses__match_the_http_responses(bodies):
                         assert getattr(one, name) == getattr(peeked[one.id], name)
                     assert one.deliveries == one.tries == delivery <= one.token
                 receipts = {"receipts": [one.receipt for one in messages]}
-                _, answer = await setting.post(f"q/{ending}", receipts)
-                assert answer == {"results": [{"ok": True}] * len(messages)}
+                _, response = await setting.post(f"q/{ending}", receipts)
+                assert response == {"results": [{"ok": True}] * len(messages)}
 
     run_with_queue_servers(scenario)
 
@@ -75,8 +75,8 @@ def test_compact_encoding_requested__a_failure_is_reported_per_item():
         assert list((await stream.request("receive", {"queue": "q", "max": 2}))[1]) == ["packed"]
         both = [f"{sent['partition']}-{sequence}-1" for sequence in (1, 2)]
         assert (await stream.request("ack", {"queue": "q", "receipts": both[:1]}))[1] == {"done": 1}
-        _, answer = await stream.request("ack", {"queue": "q", "receipts": both})
-        assert [one["ok"] for one in answer["results"]] == [False, True]
+        _, response = await stream.request("ack", {"queue": "q", "receipts": both})
+        assert [one["ok"] for one in response["results"]] == [False, True]
         await stream.close()
 
     run_with_queue_servers(scenario)
@@ -95,8 +95,8 @@ def test_invalid_bodies__the_error_names_the_field_and_nothing_is_sent(args, fie
     async def scenario(setting):
         stream = await setting.stream()
         await stream.one("queue.put", queue="q")
-        status, answer = await stream.one("send", queue="q", **args)
-        assert (status, answer["field"]) == (422, field)
+        status, response = await stream.one("send", queue="q", **args)
+        assert (status, response["field"]) == (422, field)
         assert (await stream.one("queue.stats", queue="q"))[1]["sent"] == 0
 
     run_with_queue_servers(scenario)
@@ -128,7 +128,7 @@ def test_ack_sent_with_a_receive__is_piggybacked_on_the_next_write(monkeypatch):
     run_with_queue_servers(scenario)
 
 
-@pytest.mark.parametrize(("ordered", "wait_s"), [(False, piggyback.WAIT_S), (True, 3_600)])
+@pytest.mark.parametrize(("ordered", "wait_s"), [(False, piggyback.LINGER_S), (True, 3_600)])
 def test_no_next_write__the_ack_is_proposed_alone_and_at_once_if_ordered(
     monkeypatch, ordered, wait_s
 ):

@@ -219,11 +219,11 @@ def test_lock_nodes_are_silent_during_an_address_update__the_node_stays_ready(
 
     async def scenario(world: World) -> None:
         lock, node = world.nodes["lock-1"], world.nodes["queue-2"]
-        register, asked = lock.transport.calls[REGISTER], []
+        register, requests = lock.transport.calls[REGISTER], []
 
         def silent(peer: Any, body: bytes, reply: Any) -> None:
-            asked.append(peer.node_id)
-            if len(asked) % 2:
+            requests.append(peer.node_id)
+            if len(requests) % 2:
                 raise Unavailable("no link")
             reply(
                 200, msgspec.msgpack.encode(Response(503, Unavailable("no quorum").body(), "disk"))
@@ -233,7 +233,7 @@ def test_lock_nodes_are_silent_during_an_address_update__the_node_stays_ready(
         await lock.consensus.call(
             META_GROUP, AnnounceAddress("queue-2", Address("elsewhere", 1, 1))
         )
-        await until(lambda: len(asked) >= 3)
+        await until(lambda: len(requests) >= 3)
         assert node.readiness() is None
         lock.transport.calls[REGISTER] = register
         members = lock.consensus.machine(META_GROUP).members
@@ -251,7 +251,7 @@ def test_node_without_partitions_is_long_absent__forgotten_and_new_when_it_retur
     async def scenario(world: World) -> None:
         lock = world.nodes["lock-1"]
         members = lock.consensus.machine(META_GROUP).members
-        away = {"up": False, "since_ms": service.GONE_MS}
+        away = {"up": False, "since_ms": service.FORGET_AFTER_MS}
         lock.transport.links = lambda: {"queue-3": away, "queue-4": away}
         await until(lambda: "queue-4" not in members)
         assert "queue-3" in members, "it has replicas"
@@ -311,7 +311,7 @@ def test_table_changes_while_a_change_is_checked__the_newer_table_is_kept() -> N
     async def scenario(world: World) -> None:
         calls = world.nodes["queue-1"].transport.calls
         handler, held = calls[LED], []
-        calls[LED] = lambda *asked: held.append(asked)
+        calls[LED] = lambda *requests: held.append(requests)
         slow = asyncio.ensure_future(admin(world).add("queue-4", dry_run=False))
         await until(lambda: bool(held))
         calls[LED] = handler
@@ -359,7 +359,7 @@ def test_node_receives_two_replicas_at_a_time__a_third_join_is_refused() -> None
         assert learning(world) == JOINS_MAX
         joining = [p for p in range(PARTITIONS) if group(world, p).configuration.learners]
         others = [copy.partition for copy in plan.new_copies if copy.partition not in joining]
-        assert "takes in 2 other copies" in await refused(
+        assert "already receiving 2 other replicas" in await refused(
             request_join(world, "queue-1", "queue-4", others[0]), RemoteError, "unavailable"
         )
         await request_join(
@@ -393,7 +393,9 @@ def test_leaders_cancel_their_joins_before_sending_data__the_reservations_are_fr
         for partition in (first, second):
             await request_join(world, "lock-1", "queue-4", partition)
         refusal = request_join(world, "lock-1", "queue-4", third)
-        assert "takes in 2 other copies" in await refused(refusal, RemoteError, "unavailable")
+        assert "already receiving 2 other replicas" in await refused(
+            refusal, RemoteError, "unavailable"
+        )
         monkeypatch.setattr(moves, "RESERVATION_S", 0.0)
         async with asyncio.timeout(20):
             while True:
@@ -475,20 +477,20 @@ def votes(world: World, name: str) -> int:
 
 def held_back(node: Node) -> list[Callable[[], None]]:
     """Hold back the node's responses that confirm a removal. Calling a list item sends one."""
-    answers: list[Callable[[], None]] = []
+    responses: list[Callable[[], None]] = []
     handler = node.transport.calls[IS_MEMBER]
 
     def handle(peer: Any, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        def answer(status: int, answer: bytes) -> None:
-            if status == 200 and msgspec.msgpack.decode(answer):
-                answers.append(lambda: reply(status, answer))
+        def intercept(status: int, response: bytes) -> None:
+            if status == 200 and msgspec.msgpack.decode(response):
+                responses.append(lambda: reply(status, response))
             else:
-                reply(status, answer)
+                reply(status, response)
 
-        handler(peer, body, answer)
+        handler(peer, body, intercept)
 
     node.transport.calls[IS_MEMBER] = handle
-    return answers
+    return responses
 
 
 # --- old tables -----------------------------------------------------------------------------------
@@ -516,7 +518,7 @@ async def without_queue_3(world: World) -> None:
 def lagging(world: World, old: bytes) -> Callable[[], None]:
     """Make the lock node serve the `old` state to watches. Return a function that ends the lag."""
     calls = world.nodes["lock-1"].transport.calls
-    answer, waiting = calls[WATCH], []
+    original, waiting = calls[WATCH], []
     version = msgspec.msgpack.decode(old)["version"]
 
     def watch(peer: Any, body: bytes, reply: Callable[[int, bytes], None]) -> None:
@@ -526,9 +528,9 @@ def lagging(world: World, old: bytes) -> Callable[[], None]:
             waiting.append((peer, body, reply))
 
     def end() -> None:
-        calls[WATCH] = answer
+        calls[WATCH] = original
         for each in waiting:
-            answer(*each)
+            original(*each)
 
     calls[WATCH] = watch
     return end

@@ -271,9 +271,9 @@ def test_long_poll__woken_by_a_hint_of_the_leading_node(
         poll = asyncio.ensure_future(services[0].receive("jobs", 5, 600_000, None))
         await until(lambda: services[0].polls.waiting == 1)
         await asyncio.sleep(0.02)
-        asked = world.nodes["queue-1"].transport.called.count((leader, RECEIVE))
+        call_count = world.nodes["queue-1"].transport.called.count((leader, RECEIVE))
         await asyncio.sleep(0.1)
-        assert world.nodes["queue-1"].transport.called.count((leader, RECEIVE)) == asked
+        assert world.nodes["queue-1"].transport.called.count((leader, RECEIVE)) == call_count
         assert not poll.done()
         await services[2].send("jobs", body(7))
         assert bodies(await asyncio.wait_for(poll, 60)) == [7]
@@ -325,10 +325,12 @@ def test_one_other_node_was_empty__tried_last_until_it_hints() -> None:
         await until(lambda: services[0].polls.waiting == 1)
         await asyncio.sleep(0.02)
         key = key_led_by(world, services[0], "queue-2")
-        asked = called.count(("queue-3", RECEIVE))
+        call_count = called.count(("queue-3", RECEIVE))
         await services[0].send("jobs", body(77, 78, key=key))
         assert bodies(await asyncio.wait_for(poll, 60)) == [77]
-        assert called.count(("queue-3", RECEIVE)) == asked, "the one that hinted is tried first"
+        assert called.count(("queue-3", RECEIVE)) == call_count, (
+            "the one that hinted is tried first"
+        )
         assert bodies(await services[0].receive("jobs", 1, 0, None)) == [78]
 
     run_with_services(scenario)
@@ -346,13 +348,13 @@ def test_consecutive_polls__peers_are_not_queried_again_before_they_hint(
         world.lead(world.queue_groups()[0], "queue-2")
         called = world.nodes["queue-1"].transport.called
         assert await services[0].receive("jobs", 1, 50, None) == []
-        asked = called.count(("queue-2", RECEIVE))
+        call_count = called.count(("queue-2", RECEIVE))
         for number in range(5):
             poll = asyncio.ensure_future(services[0].receive("jobs", 1, 600_000, None))
             await until(lambda: services[0].polls.waiting == 1)
             await services[0].send("jobs", body(number))
             assert bodies(await asyncio.wait_for(poll, 60)) == [number]
-        assert called.count(("queue-2", RECEIVE)) == asked == 1
+        assert called.count(("queue-2", RECEIVE)) == call_count == 1
         poll = asyncio.ensure_future(services[0].receive("jobs", 1, 600_000, None))
         await until(lambda: services[0].polls.waiting == 1)
         await services[1].send("jobs", body(77))
@@ -456,9 +458,9 @@ def test_wrong_leaders__leadership_is_transferred_to_the_preferred_ones(
     run_with_services(scenario)
 
 
-@pytest.mark.parametrize("answer", [None, ["queue-1"]], ids=["silent", "cut from queue-3"])
+@pytest.mark.parametrize("response", [None, ["queue-1"]], ids=["silent", "cut from queue-3"])
 def test_preferred_leader_does_not_reach_all_voters__no_transfer_until_it_does(
-    monkeypatch: pytest.MonkeyPatch, answer: list[str] | None
+    monkeypatch: pytest.MonkeyPatch, response: list[str] | None
 ) -> None:
     monkeypatch.setattr(queue_partitions, "RECONCILE_INTERVAL_S", 0.02)
     monkeypatch.setattr(queue_partitions, "TRANSFER_RETRY_S", 0.1)
@@ -470,16 +472,16 @@ def test_preferred_leader_does_not_reach_all_voters__no_transfer_until_it_does(
             return {row["leader"]: None for row in placed if row["preferred_leader"] == preferred}
 
         def report_reach(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-            if answer is not None:
-                reply(200, msgspec.msgpack.encode(answer))
+            if response is not None:
+                reply(200, msgspec.msgpack.encode(response))
 
-        answering = world.nodes["queue-2"].transport.calls
-        answering[REACH] = report_reach
+        handlers = world.nodes["queue-2"].transport.calls
+        handlers[REACH] = report_reach
         await asyncio.sleep(0.05)
         lead_all(world, "queue-1")
         await until(lambda: led("queue-3") == {"queue-3": None})
         assert led("queue-2") == {"queue-1": None}
-        del answering[REACH]
+        del handlers[REACH]
         await until(lambda: led("queue-2") == {"queue-2": None})
 
     run_with_services(scenario)
@@ -500,7 +502,7 @@ def test_leader_moves_while_a_poll_waits__the_message_still_arrives() -> None:
     run_with_services(scenario)
 
 
-def test_no_leaders__send_and_receive_answer_503_at_once() -> None:
+def test_no_leaders__send_and_receive_return_503_at_once() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
         lead_all(world, None)
