@@ -48,6 +48,8 @@ class Outcome(msgspec.Struct, kw_only=True):
     conflicts: list[Conflict] = msgspec.field(default_factory=list)
     waiting: list[str] = msgspec.field(default_factory=list)
     """Why something could not be done yet."""
+    deferred: set[Key] = msgspec.field(default_factory=set)
+    """The objects whose actions were postponed. `waiting` has the reasons."""
     refused: list[str] = msgspec.field(default_factory=list)
     """What the API server said no to, or what is in the way: a person has to look."""
     left: int = 0
@@ -55,10 +57,15 @@ class Outcome(msgspec.Struct, kw_only=True):
     broken_off: bool = False
     """The look ended before all was tried: the API server did not answer, or worse."""
 
+    def defer(self, action: Action, reason: str) -> None:
+        """Record that an action must wait for a later reconcile."""
+        self.deferred.add((action.kind, action.name))
+        self.waiting.append(f"{action.kind} {action.name}: {reason}")
+
     def concerns(self, kind: str, name: str) -> bool:
         """Whether something was done to this object, or has to wait for it."""
-        waits = any(why.startswith(f"{kind} {name}: ") for why in self.waiting)
-        return waits or any((each.kind, each.name) == (kind, name) for each in self.done)
+        key = (kind, name)
+        return key in self.deferred or any((each.kind, each.name) == key for each in self.done)
 
     @property
     def todo(self) -> tuple[str, ...]:
@@ -113,7 +120,7 @@ class Applier:
     async def _carry_out(self, action: Action, namespace: str, uid: str, outcome: Outcome) -> None:
         api, name = api_of(action.kind), action.name
         if action.verb == "wait":
-            outcome.waiting.append(f"{action.kind} {name}: {action.why}")
+            outcome.defer(action, action.why)
         elif action.verb == "create":
             await self._create(action, namespace, uid, outcome)
         elif action.verb == "apply":
@@ -145,7 +152,7 @@ class Applier:
         if there is not None:
             problem = in_the_way(there, uid)
             if problem and owner_uid(there):
-                outcome.waiting.append(f"{action.kind} {action.name}: {problem}")
+                outcome.defer(action, problem)
                 return
             if problem:
                 outcome.refused.append(f"{action.kind} {action.name}: {problem}")

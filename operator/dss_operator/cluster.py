@@ -526,6 +526,7 @@ class Cluster:
             coming=self._roller.coming(self._observed),
             reasons=self._reasons.found,
             failing=self._reasons.failing,
+            oom_killed=self._reasons.oom_killed,
             changes=self._changes,
             test_mode=mode,
             test_mode_refused=refused,

@@ -48,6 +48,8 @@ class Reasons:
         """Pod -> when it was first found not ready."""
         self.found: dict[str, str] = {}
         """Pod -> why it is not ready; pods without a known reason are left out."""
+        self.oom_killed: frozenset[str] = frozenset()
+        """The pods in `problems` that ran out of memory and have not started since."""
 
     @property
     def failing(self) -> dict[str, str]:
@@ -78,6 +80,9 @@ class Reasons:
             )
         )
         self.found = {pod: why for pod, why in zip(missing, words, strict=False) if why}
+        self.oom_killed = frozenset(
+            name for name in self.found if _out_of_memory(observed.pods.get(name, {}))
+        )
 
     async def _reason(self, namespace: str, name: str, live: Object, observed: Observed) -> str:
         pod = observed.pods.get(name)

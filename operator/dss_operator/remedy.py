@@ -24,6 +24,7 @@ from dss.remediation import (
     parse_status,
     unanswered,
 )
+from dss.remediation.record import DONE
 from dss.topology.model import DSSCluster
 from dss_operator.events import Event, EventType
 from dss_operator.kube import PODS, ApiError, Kube
@@ -179,7 +180,7 @@ class Remedy:
             outcome = await self._carry_out(action, reached)
             self.record = self.record.ended(outcome)
             await self._store(self.record)
-            if outcome != "done":
+            if outcome != DONE:
                 reason = REASONS[action.kind] + "Failed"
                 await self._tell([Event("Warning", reason, f"{action.member}: {outcome}")])
         return action
@@ -206,7 +207,7 @@ class Remedy:
             await self._nodes.post(target.address, "/v1/raft/backoff", target.token, body)
         except NodeError as error:
             return f"no backoff: {error}"
-        return "done"
+        return DONE
 
     async def _restart(self, target: Target) -> str:
         """Eviction within the disruption budget; the pod is read first, for an eviction that names
@@ -222,7 +223,7 @@ class Remedy:
             gone = await self._kube.delete(PODS, target.namespace, target.pod, uid=target.pod_uid)
             if not gone:
                 return "not restarted: the pod was replaced meanwhile"
-        return "done"
+        return DONE
 
 
 def _not_the_one(pod: Object | None, target: Target) -> str:

@@ -80,6 +80,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """Pod -> why it is not ready, in Kubernetes' words."""
     failing: Mapping[str, str] = {}
     """Those of `reasons` that do not pass by themselves."""
+    oom_killed: frozenset[str] = frozenset()
+    """The pods that ran out of memory and have not started since."""
     changes: Found = msgspec.field(default_factory=Found)
     """Upgrades, scaling and the like: how far they are, and which are refused."""
     test_mode: str = ""
@@ -352,7 +354,7 @@ def _missing(facts: Facts, roles: Mapping[str, RoleView]) -> list[str]:
     found = []
     for pod in pods:
         why = facts.reasons.get(pod, "")
-        stuck = unschedulable(facts.observed.pods.get(pod)) or why.startswith("OOMKilled")
+        stuck = unschedulable(facts.observed.pods.get(pod)) or pod in facts.oom_killed
         if stuck or pod not in facts.coming:
             member = pod.removeprefix(f"{facts.resource.name}-")
             why = " ".join(filter(None, (why, facts.changes.hints.get(pod))))

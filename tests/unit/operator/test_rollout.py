@@ -542,3 +542,22 @@ def test_paused_in_the_middle__nobody_else_goes_until_it_is_resumed() -> None:
         await park.follow()
 
     run(scenario())
+
+
+def test_restarted_pod_runs_out_of_memory__degraded_without_waiting_for_it() -> None:
+    async def scenario() -> None:
+        park = await _park()
+        park.change("1")
+        while not (evicted := [pod for pod, _ in park.api.evictions if "-queue-" in pod]):
+            await park.round()
+        park.lost.add(evicted[0])
+        await park.round()
+        await park.tick(6)
+        assert park.condition("Degraded") == ("False", "RollingOut")
+        killed = {"name": "queue", "state": {"terminated": {"reason": "OOMKilled"}}}
+        park.api.get("pods", evicted[0])["status"]["containerStatuses"] = [killed]
+        await park.tick(6)
+        assert park.condition("Degraded") == ("True", "MembersNotReady")
+        assert "raise spec.queue.resources.limits.memory" in park.message("Degraded")
+
+    run(scenario())
