@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -274,9 +275,11 @@ def test_node_says_no_or_nonsense__the_reason_is_told(
 def test_node_does_not_answer__said_so(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         nodes = HttpNodes()
-        monkeypatch.setattr("dss_operator.sampling.HTTP_PORT", 1)
-        with pytest.raises(NodeError, match="does not answer"):
-            await nodes.get("127.0.0.1", "/v1/raft/status", "")
+        with socket.socket() as reserved:
+            reserved.bind(("127.0.0.1", 0))  # not listening, so connections are refused
+            monkeypatch.setattr("dss_operator.sampling.HTTP_PORT", reserved.getsockname()[1])
+            with pytest.raises(NodeError, match="does not answer"):
+                await nodes.get("127.0.0.1", "/v1/raft/status", "")
         await nodes.close()
 
     run(scenario(), 120)
