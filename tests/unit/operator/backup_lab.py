@@ -1,7 +1,4 @@
-"""A DSSBackup in the operator's lab, and Kubernetes' part in its Jobs.
-
-What must not live here: assertions.
-"""
+"""A test fixture for one DSSBackup, which also simulates the Job and CronJob controllers."""
 
 from __future__ import annotations
 
@@ -44,7 +41,7 @@ class BackupLab:
         return self.lab.metrics.registry.get_sample_value(name, labels)
 
     def fire(self, job: str) -> Object:
-        """The CronJob's time has come."""
+        """Create a Job from the CronJob's template, as if its schedule had fired."""
         template = self.api.get("cronjobs", f"{self.name}-backup")["spec"]["jobTemplate"]
         return self._add("jobs", template["metadata"] | {"name": job}, spec=template["spec"])
 

@@ -1,6 +1,8 @@
-"""A lab whose nodes keep their members, run the image of their pod, and take time for each step.
+"""A test fixture for upgrades and scaling, with fake nodes that track their membership.
 
-Two rules are checked at every moment: no member is without a pod, and no role has two away.
+Each node reports the version of its pod's image, and each membership change takes several rounds.
+Two invariants are checked throughout: no member loses its pod, and no pod is evicted while another
+pod of its role is down.
 """
 
 import functools
@@ -35,10 +37,10 @@ class Members(FakeNodes):
         self.table = table_of(["queue-1", "queue-2", "queue-3"])
         self.copies = list(self.table)
         self.mounted = ""
-        """The hashes that the kubelets have brought."""
+        """The token hashes that the kubelets have mounted into the pods so far."""
 
     def work(self):
-        """Learners catch up, one partition moves, files arrive."""
+        """Advance one round: promote learners, move one partition, and refresh mounted files."""
         self.locks = dict.fromkeys(self.locks, "voter")
         for at in [p for p in range(PARTITIONS) if self.copies[p] != self.table[p]][:1]:
             self.copies[at] = self.table[at]
@@ -114,17 +116,17 @@ class ChangesLab(Lab):
         self.nodes = Members(self.api, spec.get("lock", {}).get("replicas", 3))
         self.process()
         self.said = []
-        """Every message of Progressing."""
+        """The message of the Progressing condition after each reconcile."""
         self.kills = 0
         self.stranded = {}
-        """A pod's UID -> what happens to it after the controllers' work."""
+        """Callbacks that modify a pod after each controller round, by pod UID."""
 
     def want(self, **spec):
         spec = _with_partitions(spec) if "queue" in spec else spec
         self.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(spec))
 
     def recreate(self, **spec):
-        """Delete the DSSCluster and create another one. The claims and the nodes' data stay."""
+        """Delete the DSSCluster and create another one. The PVCs and the nodes' data stay."""
         monitoring = self.resource["spec"]["monitoring"]
         self.api.remove("dssclusters", "demo")
         self.make(monitoring=monitoring, **_with_partitions(spec))
@@ -145,7 +147,11 @@ class ChangesLab(Lab):
         self.stranded[self.uids("pods")[f"demo-{member}"]] = keep
 
     def die_after(self, writes):
-        """Every process from now on. To die at a read is to die after the write before it."""
+        """Make every operator process from now on crash after this many writes.
+
+        Crashes at reads need no test: they leave the same state as a crash after the previous
+        write.
+        """
 
         def count(call):
             if len(self.api.writes) >= writes and call is self.api.writes[-1]:
@@ -168,7 +174,8 @@ class ChangesLab(Lab):
         api = self.api
         for name in api.names("pods"):
             pod, (owner, _, ordinal) = api.get("pods", name), name.rpartition("-")
-            pod["metadata"].pop("deletionTimestamp", None)  # only stranded ones take time to end
+            # only stranded pods are slow to terminate
+            pod["metadata"].pop("deletionTimestamp", None)
             if ordinal == "trial":
                 said = RELEASES.get(self.nodes.image("trial"))
                 ended = {"reason": "StartError", "exitCode": 128}

@@ -1,12 +1,12 @@
-"""A Kubernetes API server in memory: what kmock 0.8 lacks and an operator depends on.
+"""An in-memory Kubernetes API server, with the features that kmock 0.8 lacks.
 
-uid, resourceVersion, generation, label and field selectors, server-side apply with owners of fields
-and conflicts, merge patches, the status subresource, preconditions, defaults that the server adds,
-garbage collection by ownerReferences, and on wish a StatefulSet controller. It is a `Transport` by
-itself (no sockets); test_http.py puts it behind kmock's HTTP server.
+It implements UIDs, resourceVersion, generation, label and field selectors, server-side apply with
+field ownership and conflicts, merge patches, the status subresource, preconditions, server-side
+defaults, garbage collection by ownerReferences, and a StatefulSet controller that runs on demand.
+It is a `Transport` and needs no sockets; test_http.py puts it behind kmock's HTTP server.
 
-Faults: `fail(at, status)` answers the at-th call with an error, `kill_at` ends the "process" before
-(odd) or after (even) a call. What must not live here: anything of the operator's own.
+For fault injection, `faults` and `fault_by` fail chosen calls, and `kill_at` simulates a crash of
+the operator before (odd) or after (even) a call.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ READS = ("get", "list")
 
 
 class Killed(BaseException):
-    """The operator's process ended here."""
+    """Simulates a crash of the operator process."""
 
 
 class Refusal(Exception):
@@ -56,7 +56,7 @@ class Refusal(Exception):
 
 
 class Call:
-    """One call as it came in."""
+    """One API call that the server received."""
 
     def __init__(self, verb: str, plural: str, name: str, sub: str, query: dict[str, str]) -> None:
         self.verb, self.plural, self.name, self.sub, self.query = verb, plural, name, sub, query
@@ -66,7 +66,7 @@ class Call:
 
 
 class FakeApi:
-    """The server. `objects` maps (plural, namespace, name) to live objects."""
+    """The fake API server. `objects` maps (plural, namespace, name) to live objects."""
 
     def __init__(self) -> None:
         self.objects: dict[tuple[str, str, str], Object] = {}
@@ -80,16 +80,16 @@ class FakeApi:
         self.evictions: list[tuple[str, str]] = []
         self.eviction_status = 201
         self.rights: set[tuple[str, str]] | None = None
-        """(verb, resource) that the caller has; None: all."""
+        """The (verb, resource) pairs that RBAC allows, or None to allow everything."""
         self.used: set[tuple[str, str]] = set()
         self.log: list[tuple[int, str, str, Object]] = []
-        """(version, ADDED | MODIFIED | DELETED, plural, object): what a watch tells."""
+        """The watch events, as (version, ADDED | MODIFIED | DELETED, plural, object)."""
         self.now: Callable[[], datetime] = lambda: datetime(2026, 1, 1, tzinfo=UTC)
         self.graceful: set[str] = set()
-        """Pods that take until the next `run_sets` to end."""
+        """The pods that keep terminating after an eviction, until the next `run_sets`."""
         self._uids = 0
 
-    # --- what tests ask ---
+    # --- inspecting the state ---
 
     @property
     def writes(self) -> list[Call]:
@@ -118,7 +118,7 @@ class FakeApi:
         self.calls.clear()
         self.faults.clear()
 
-    # --- what tests do ---
+    # --- changing the state ---
 
     def add(self, plural: str, obj: Object, manager: str = "kubectl-client-side-apply") -> Object:
         meta = obj["metadata"]
@@ -129,14 +129,14 @@ class FakeApi:
         self, plural: str, name: str, change: Callable[[Object], None],
         manager: str = "kubectl-edit", namespace: str = "ns",
     ) -> None:  # fmt: skip
-        """As another manager's update."""
+        """Modify an object as another field manager would, with `kubectl edit` by default."""
         key = (plural, namespace, name)
         obj = copy.deepcopy(self.objects[key])
         change(obj)
         self._store(key, obj, manager, self.objects[key])
 
     def remove(self, plural: str, name: str, namespace: str = "ns") -> None:
-        """As kubectl delete; what it owned goes too."""
+        """Delete an object and its dependents, like `kubectl delete`."""
         gone = self.objects.pop((plural, namespace, name))
         self.version += 1
         self.log.append((self.version, "DELETED", plural, gone))
@@ -144,14 +144,14 @@ class FakeApi:
         self.collect(gone["metadata"]["uid"])
 
     def collect(self, uid: str) -> None:
-        """Garbage collection of one owner's objects."""
+        """Garbage-collect the objects that belong to the owner with this UID."""
         for key, obj in list(self.objects.items()):
             owners = obj["metadata"].get("ownerReferences") or []
             if key in self.objects and any(owner["uid"] == uid for owner in owners):
                 self.remove(key[0], key[2], key[1])
 
     def collect_late(self) -> None:
-        """Garbage collection of what was made when its owner had gone."""
+        """Garbage-collect the objects that were created after their owner was deleted."""
         uids = {obj["metadata"]["uid"] for obj in self.objects.values()}
         for obj in list(self.objects.values()):
             for owner in obj["metadata"].get("ownerReferences") or []:
@@ -159,8 +159,11 @@ class FakeApi:
                     self.collect(owner["uid"])
 
     def run_sets(self, ready: Callable[[str], bool] = lambda pod: True) -> None:
-        """The StatefulSet controller and the kubelets: all pods there, ready ones by `ready`. Pods
-        of an earlier template are replaced where the strategy says so."""
+        """Run the StatefulSet controller and the kubelets once.
+
+        Missing pods are created, and `ready` decides which pods are ready. Outdated pods are
+        replaced if the strategy is RollingUpdate.
+        """
         for (plural, namespace, name), live in list(self.objects.items()):
             if plural != "statefulsets":
                 continue
@@ -193,7 +196,7 @@ class FakeApi:
             }  # fmt: skip
 
     def _remember(self, live: Object, namespace: str) -> None:
-        """The template as a revision, which pods are named after."""
+        """Store the StatefulSet's current template as a ControllerRevision."""
         name = revision_of(live)
         if ("controllerrevisions", namespace, name) not in self.objects:
             template = copy.deepcopy(live["spec"]["template"]) | {"$patch": "replace"}
@@ -215,7 +218,7 @@ class FakeApi:
         return {"apiVersion": "v1", "kind": "Pod", "metadata": meta, "spec": template["spec"]}
 
     def _claim(self, live: Object, pod: str, namespace: str, *, bound: bool) -> None:
-        """As the controller makes it: with the selector's labels, too; never changed later."""
+        """Create a pod's PVC as the controller does: with the selector's labels, and only once."""
         for template in live["spec"].get("volumeClaimTemplates") or []:
             key = ("persistentvolumeclaims", namespace, f"data-{pod}")
             if key not in self.objects:
@@ -260,7 +263,7 @@ class FakeApi:
         if self.kill_at == 2 * number - 1:
             raise Killed(f"before {call}")
         fault = self.faults.get(number) or self.fault_by(call)
-        if fault == "lost":  # carried out, but the answer never arrives
+        if fault == "lost":  # the call takes effect, but the response is lost
             self._answer(call, headers, body)
         if isinstance(fault, str):
             raise TimeoutError(fault)
@@ -301,7 +304,7 @@ class FakeApi:
         return Answer(201 if created else 200, {}, json.dumps(result).encode())
 
     def _authorise(self, call: Call, headers: dict[str, str]) -> None:
-        """As RBAC: a server-side apply that makes an object needs `create` besides `patch`."""
+        """Enforce RBAC. A server-side apply that creates an object needs `create` and `patch`."""
         resource = f"{call.plural}/{call.sub}" if call.sub else call.plural
         verbs = [call.verb]
         key = (call.plural, call.query["namespace"], call.name)
@@ -508,7 +511,7 @@ def _controller(live: Object) -> Object:
 
 
 def revision_of(live: Object) -> str:
-    """What a StatefulSet's controller calls its newest template."""
+    """Return the revision name of a StatefulSet's current template."""
     text = json.dumps(live["spec"]["template"], sort_keys=True)
     return f"{live['metadata']['name']}-{zlib.crc32(text.encode()):08x}"
 
@@ -553,7 +556,7 @@ def _keyed(items: list[Any]) -> str | None:
 
 
 def _leaves(obj: Object, path: Path = ()) -> dict[Path, Any]:
-    """path -> value of everything that a manager may own."""
+    """Return the value of every field that a manager can own, by path."""
     found: dict[Path, Any] = {}
     for name, value in obj.items():
         here = (*path, name)
@@ -605,7 +608,7 @@ def _drop(obj: Any, path: Path) -> None:
 
 
 def _add_defaults(obj: Object) -> None:
-    """Some of what a real API server fills in: enough that a naive comparison would see drift."""
+    """Add enough of a real API server's defaults that a naive comparison would see drift."""
     spec = obj.get("spec") or {}
     if obj["kind"] == "StatefulSet":
         spec.setdefault("revisionHistoryLimit", 10)
@@ -631,7 +634,7 @@ def _add_defaults(obj: Object) -> None:
 
 
 def _refuse_settled(live: Object, obj: Object) -> None:
-    """Fields that the API server never changes."""
+    """Reject an update that changes an immutable field."""
     fields = {
         "StatefulSet": ("serviceName", "podManagementPolicy", "selector", "volumeClaimTemplates"),
         "Service": ("clusterIP",),

@@ -1,7 +1,4 @@
-"""One operator process over the fake API, with a clock of its own and nodes that answer.
-
-What must not live here: assertions.
-"""
+"""A test fixture that runs one operator against the fake API, a fake clock and fake nodes."""
 
 from __future__ import annotations
 
@@ -29,7 +26,7 @@ SCHEDULER = "1 node(s) had untolerated taint(s), 2 didn't match PersistentVolume
 
 
 class Clock:
-    """Monotonic and wall time of a test."""
+    """A manually advanced clock that provides both monotonic and wall time."""
 
     def __init__(self) -> None:
         self.now = 1_000.0
@@ -46,7 +43,7 @@ class Clock:
 
 
 class FakeNodes:
-    """Lock and queue nodes. `views` overrides what a member says, `silent` who says nothing."""
+    """A fake `NodeClient` for a healthy cluster. Members in `silent` do not respond."""
 
     def __init__(self) -> None:
         self.leader: str | None = "lock-1"
@@ -55,7 +52,7 @@ class FakeNodes:
         self.silent: set[str] = set()
         self.members = {"lock": 3, "queue": 3, "cache": 2}
         self.unlinked: set[str] = set()
-        """Two members without a link."""
+        """A pair of members whose connection is down."""
         self.unready: dict[str, str] = {}
         self.boots: dict[str, int] = {}
         self.posts: list[tuple[str, dict[str, Any]]] = []
@@ -65,10 +62,10 @@ class FakeNodes:
         self.empty: set[str] = set()
         """Members with a new, empty disk."""
         self.removed: set[str] = set()
-        """Lock nodes whose lost disks the groups know no more."""
+        """The lock nodes that were removed from the Raft groups after losing their disks."""
         self.changes: list[str] = []
         self.on_change: Callable[[str], None] = lambda change: None
-        """Called before and after each."""
+        """Called before and after each membership change."""
         self.origin: tuple[str, int] | None = None
         """The backup that the data was restored from, and when."""
 
@@ -107,7 +104,7 @@ class FakeNodes:
         }
 
     def _rows(self, role: str, left_out: set[str]) -> list[dict[str, Any]]:
-        """What the lock nodes tell of a role's members."""
+        """Return a role's membership as the lock nodes report it."""
         members = [f"{role}-{each}" for each in range(1, self.members[role] + 1)]
         return [
             {"node_id": member, "lost_disk": member in self.empty, "partitions": 2}
@@ -150,7 +147,7 @@ class FakeNodes:
 
 
 class Lab:
-    """A process of the operator: `process()` again is a restart that remembers nothing."""
+    """An operator with its fake environment. Calling `process()` simulates a restart."""
 
     def __init__(self, **spec: Any) -> None:
         self.api = FakeApi()
@@ -163,7 +160,7 @@ class Lab:
         self.process()
 
     def make(self, **spec: Any) -> None:
-        """The DSSCluster `demo`; Grafana off unless asked for."""
+        """Create the DSSCluster `demo`. Grafana is disabled unless `spec` configures monitoring."""
         spec.setdefault("monitoring", {"grafana": {"enabled": False}})
         meta = {"name": "demo", "namespace": NS}
         self.api.add(
@@ -206,7 +203,7 @@ class Lab:
         await self.cluster.sample()
 
     async def settle(self, ticks: int = 12) -> int:
-        """Ticks with controllers at work until a good one writes nothing; how many it took."""
+        """Run the controllers and reconcile until nothing is written. Return the round count."""
         for number in range(1, ticks + 1):
             self.api.run_sets()
             before = len(self.api.writes)
@@ -217,7 +214,7 @@ class Lab:
         raise AssertionError(f"still writing: {self.api.writes[-5:]}")
 
     async def formed(self) -> None:
-        """A cluster that serves, and a clean list of calls."""
+        """Bring the cluster up, and clear the recorded API calls."""
         await self.settle()
         self.api.forget_calls()
 
@@ -228,7 +225,7 @@ class Lab:
         self.api.add("nodes", {"metadata": meta, "spec": {"taints": taints}, "status": status})
 
     def pin_volume(self, member: str, label: str = HOSTNAME, value: str = "m1") -> None:
-        """Bind the member's claim to a volume that was provisioned for the machine m1."""
+        """Bind the member's PVC to a volume that was provisioned for the machine m1."""
         rule = {"key": label, "operator": "In", "values": [value]}
         affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": [rule]}]}}
         meta = {"name": f"pv-{member}", "namespace": ""}
@@ -247,7 +244,7 @@ class Lab:
         }  # fmt: skip
         return {"phase": "Pending", "conditions": [refusal]}
 
-    # --- looks ---
+    # --- inspecting the result ---
 
     @property
     def resource(self) -> dict[str, Any]:
@@ -259,7 +256,7 @@ class Lab:
         return found
 
     def condition(self, kind: str) -> tuple[str, str]:
-        """(status, reason)."""
+        """Return the status and reason of a condition."""
         for each in self.status["conditions"]:
             if each["type"] == kind:
                 return each["status"], each["reason"]
@@ -269,7 +266,7 @@ class Lab:
         return next(c["message"] for c in self.status["conditions"] if c["type"] == kind)
 
     def state(self) -> dict[str, Any]:
-        """All owned objects without what differs from run to run."""
+        """Return all owned objects, without the fields that vary between runs."""
         found = {}
         others = (
             "events", "leases", "dssclusters", "pods", "persistentvolumeclaims",

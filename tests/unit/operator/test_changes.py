@@ -1,4 +1,4 @@
-"""Upgrades, scaling, larger volumes and tokens, also when operators die in them."""
+"""Upgrades, scaling, volume expansion and token rotation, including operator crashes."""
 
 import json
 import subprocess
@@ -54,7 +54,7 @@ async def test_upgrade__locks_then_queues_then_cache_and_leaders_last(writes):
 
 
 @scenario
-async def test_upgrade__halts_at_the_first_pod_and_goes_back():
+async def test_upgrade__halts_at_the_first_failing_pod_and_can_be_reverted():
     lab = await serving()
     lab.want(image=BROKEN)
     await lab.looks(12, every_s=100)
@@ -113,7 +113,7 @@ async def upgraded_until(member):
 
 
 @scenario
-async def test_image_put_back_in_the_middle__no_further_pod_gets_the_new_one():
+async def test_image_reverted_midway__no_further_pod_gets_the_new_one():
     lab = await upgraded_until("queue-3")
     lab.want(image=OLD)
     await lab.carried_out()
@@ -121,7 +121,7 @@ async def test_image_put_back_in_the_middle__no_further_pod_gets_the_new_one():
 
 
 @scenario
-async def test_last_pod_does_not_come_up__the_upgrade_is_not_carried_out():
+async def test_last_pod_does_not_come_up__the_upgrade_is_not_reported_complete():
     lab = await upgraded_until("cache-1")
     lab.nodes.silent = {"cache-1"}
     lab.process()
@@ -130,7 +130,7 @@ async def test_last_pod_does_not_come_up__the_upgrade_is_not_carried_out():
 
 
 @scenario
-async def test_all_nodes_down__an_image_below_the_data_is_refused_still():
+async def test_all_nodes_down__an_image_below_the_data_level_is_still_refused():
     lab = await serving()
     lab.nodes.silent = {member["id"] for member in members(lab)}
     lab.want(image="dss-node:first")
@@ -138,14 +138,14 @@ async def test_all_nodes_down__an_image_below_the_data_is_refused_still():
     assert "a level never falls" in lab.message("Progressing")
 
 
-def test_trial__tells_this_release(tmp_path):
+def test_trial__reports_this_release(tmp_path):
     subprocess.run([sys.executable, "-c", PROGRAM, tmp_path / "said"], check=True)
     said = json.loads((tmp_path / "said").read_text())
     assert said == {"version": dss.__version__, "level": FEATURE_LEVEL}
 
 
 @scenario
-async def test_redis_image__followed_and_an_empty_one_stays_what_it_was():
+async def test_redis_image__applied_and_kept_when_unset():
     lab = await serving()
     for image in ("redis:9", ""):
         lab.want(redis={"image": image})
@@ -197,7 +197,7 @@ async def test_scale__one_lock_node_to_three_and_back_is_ready_all_along():
 
 @pytest.mark.parametrize("looks", [1, 2, 3])
 @scenario
-async def test_scale_down__turned_round(looks):
+async def test_scale_down__can_be_reversed(looks):
     lab = await serving()
     larger = {"lock": {"replicas": 5}, "queue": {"replicas": 4}}
     lab.want(**larger)
@@ -212,7 +212,7 @@ async def test_scale_down__turned_round(looks):
 
 
 @scenario
-async def test_scale_down__waits_for_who_stays_but_not_for_who_goes():
+async def test_scale_down__waits_for_remaining_members_but_not_for_leaving_ones():
     lab = await serving(lock={"replicas": 5})
     lab.nodes.silent = {"lock-2", "lock-4"}
     lab.want(lock={"replicas": 3})
@@ -234,7 +234,7 @@ async def test_image_and_count_in_one_change__the_upgrade_comes_first():
 
 
 @scenario
-async def test_scaling_held_up_by_a_member__an_upgrade_passes_and_the_count_goes_back():
+async def test_scaling_blocked_by_a_member__upgrade_proceeds_and_the_count_can_be_reverted():
     lab = await serving()
     lab.nodes.silent = {"queue-2"}
     lab.want(queue={"replicas": 4})
@@ -252,7 +252,7 @@ async def test_scaling_held_up_by_a_member__an_upgrade_passes_and_the_count_goes
 
 @pytest.mark.parametrize(("reclaim", "template"), [("Retain", "8Gi"), ("Delete", "2Gi")])
 @scenario
-async def test_larger_volumes__claims_grow_and_only_then_redis_holds_more(reclaim, template):
+async def test_larger_volumes__pvcs_expand_before_redis_maxmemory_rises(reclaim, template):
     lab = await mortal(2, reclaim=reclaim, redis={"storage": {"size": "256Mi"}})
     before = lab.uids(CLAIMS)
     lab.want(queue={"storage": {"size": "8Gi"}}, redis={"storage": {"size": "1Gi"}})
@@ -270,7 +270,7 @@ async def test_larger_volumes__claims_grow_and_only_then_redis_holds_more(reclai
 
 
 @scenario
-async def test_class_that_cannot_grow__said_and_the_old_size_goes_back():
+async def test_storage_class_cannot_expand__reported_and_the_size_can_be_reverted():
     lab = await serving()
     no = {"code": 403, "reason": "Forbidden", "message": "the storageclass must support resize"}
     lab.api.fault_by = lambda call: no if (call.verb, call.plural) == ("patch", CLAIMS) else None
@@ -307,7 +307,7 @@ async def test_size_that_the_driver_refuses__is_reported_and_can_be_lowered(corr
 
 
 @scenario
-async def test_claim_enlarged_by_hand__is_not_lowered():
+async def test_pvc_expanded_manually__is_not_lowered():
     lab = await serving()
     lab.want(queue={"storage": {"size": "3Gi"}})
     await lab.looks(2)
@@ -381,7 +381,7 @@ def put_secret(lab, **values):
 
 
 @scenario
-async def test_token_replaced__both_valid_for_the_overlap_whoever_looks():
+async def test_token_rotated__both_valid_for_the_overlap_across_operator_restarts():
     lab = await serving()
     put_secret(lab, shop=f"\ufeff{FIRST}\r\n")
     lab.want(auth={"tokenSecrets": [{"name": "apps"}]})
@@ -404,7 +404,7 @@ async def test_token_replaced__both_valid_for_the_overlap_whoever_looks():
 
 
 @scenario
-async def test_values_that_are_no_tokens__named_and_nodes_can_read_the_rest():
+async def test_invalid_token_values__reported_and_the_valid_ones_are_used():
     lab = await serving()
     own = decoded_secret(lab.api.get("secrets", "demo-tokens"))["client"]
     many = {f"z{at}{'_' * 80}": f"{FIRST}{at}" for at in range(120)}

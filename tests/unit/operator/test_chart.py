@@ -1,4 +1,4 @@
-"""charts/dss-operator: what Helm makes of it is what `kubectl apply -k manifests` installs."""
+"""The Helm chart charts/dss-operator renders the same objects as `kubectl apply -k manifests`."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ EVERYTHING = {
 
 
 def rendered(values: Object | None = None, namespace: str = "dss-system") -> list[Object]:
-    """`helm template`, without the test and, but for the defaults, the large CRD."""
+    """Run `helm template`. Skip the chart's test, and the large CRD unless using the defaults."""
     values = {"crds": {"install": False}} | values if values else {}
     files = templates(values, namespace)
     texts = [text for name, text in files.items() if name != "test.yaml"]
@@ -76,7 +76,7 @@ def env(objects: list[Object]) -> dict[str, Any]:
     return found
 
 
-def test_lint__nothing_but_the_missing_picture() -> None:
+def test_lint__reports_only_the_missing_icon() -> None:
     said = helm("lint", "--strict", str(ROOT / CHART)).splitlines()
     assert [line for line in said if line.startswith("[")] == [
         "[INFO] Chart.yaml: icon is recommended"
@@ -105,7 +105,7 @@ def test_its_own_namespace_alone__is_the_namespaced_manifest() -> None:
     assert by_name(chart) == by_name(manifests("namespaced/operator.yaml"))
 
 
-def test_chosen_namespaces__a_role_in_each_and_nothing_of_the_whole_cluster() -> None:
+def test_chosen_namespaces__a_role_in_each_and_nothing_cluster_scoped() -> None:
     objects = rendered({"watchNamespaces": ["team-a", "team-b"]}, "tools")
     assert env(objects)["WATCH_NAMESPACE"] == "team-a,team-b"
     assert not [each for each in objects if each["kind"].startswith("ClusterRole")]
@@ -119,7 +119,7 @@ def test_chosen_namespaces__a_role_in_each_and_nothing_of_the_whole_cluster() ->
         assert found["RoleBinding", namespace, "dss-operator"]["subjects"] == [account]
 
 
-def test_every_value_of_the_pod__gets_there_and_into_the_test() -> None:
+def test_every_pod_value__reaches_the_operator_pod_and_the_test_pod() -> None:
     template = pod(rendered(EVERYTHING))
     spec, (container,) = template["spec"], template["spec"]["containers"]
     assert container["image"] == "registry.example.com:5000/team/dss-operator:1.2.3"
@@ -217,7 +217,7 @@ def test_notes__the_next_commands_fit_the_values() -> None:
     assert cluster["spec"] == {"image": "other/node:7"}
 
 
-def test_part_of_another_chart__takes_what_helm_adds() -> None:
+def test_used_as_a_subchart__accepts_the_values_that_helm_adds() -> None:
     assert rendered({"global": {"registry": "x"}, "enabled": True})
 
 

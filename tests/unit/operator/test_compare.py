@@ -10,7 +10,7 @@ from dss_operator.compare import differences, removal_patch
 
 Object = dict[str, Any]
 
-# (declared, live, fields that are missing or other, fields that are extra)
+# (declared, live, fields that are missing or changed, fields that are extra)
 CASES: list[tuple[str, Object, Object, list[str], list[str]]] = [
     ("same", {"a": 1}, {"a": 1}, [], []),
     ("default added", {"a": 1}, {"a": 1, "b": 2}, [], []),

@@ -1,4 +1,4 @@
-"""Other managers' edits: forced back once, then reported and not fought over."""
+"""Edits by other field managers are reverted once, and reported as conflicts if they recur."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def _set_port(obj: dict[str, Any]) -> None:
 
 
 async def _fought(lab: Lab) -> None:
-    """A controller that takes the field back each time."""
+    """Simulate a controller that overwrites the field again after each revert."""
     await lab.formed()
     lab.api.edit("services", "demo-lock", _set_port, manager="their-controller")
     await lab.tick()
@@ -25,7 +25,7 @@ async def _fought(lab: Lab) -> None:
     await lab.tick()
 
 
-def test_field_taken_again_at_once__reported_and_left_alone() -> None:
+def test_field_overwritten_again__reported_and_left_alone() -> None:
     async def scenario() -> None:
         lab = Lab()
         await _fought(lab)
@@ -37,7 +37,7 @@ def test_field_taken_again_at_once__reported_and_left_alone() -> None:
     run(scenario())
 
 
-def test_held_conflict__further_looks_change_nothing_and_tell_nothing() -> None:
+def test_ongoing_conflict__further_reconciles_write_and_emit_nothing() -> None:
     async def scenario() -> None:
         lab = Lab()
         await _fought(lab)
@@ -79,10 +79,10 @@ ADDED = [
 
 
 @pytest.mark.parametrize(("plural", "name", "add", "field"), ADDED, ids=["data", "container"])
-def test_addition_made_again_and_again__taken_away_once_then_reported(
+def test_recurring_addition__removed_once_then_reported(
     plural: str, name: str, add: Any, field: str
 ) -> None:
-    """A webhook or controller that adds each time: on a template each round would be a rollout."""
+    """Simulate a webhook that re-adds a field. On a pod template, each revert is a rollout."""
 
     async def scenario() -> None:
         lab = Lab()
@@ -143,7 +143,7 @@ def test_other_manager_gives_up__condition_clears() -> None:
     run(scenario())
 
 
-def test_field_let_go_within_the_ten_minutes__taken_up_in_the_next_look() -> None:
+def test_field_released_within_the_window__applied_in_the_next_reconcile() -> None:
     async def scenario() -> None:
         lab = Lab()
         await _fought(lab)
@@ -155,7 +155,7 @@ def test_field_let_go_within_the_ten_minutes__taken_up_in_the_next_look() -> Non
     run(scenario())
 
 
-def test_two_people_edit_one_after_the_other__both_put_back() -> None:
+def test_two_users_edit_one_after_the_other__both_reverted() -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()

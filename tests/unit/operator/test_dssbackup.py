@@ -1,4 +1,4 @@
-"""DSSBackups over the fake API: Jobs, CronJobs, and what the status says of them."""
+"""DSSBackups against the fake API: Jobs, CronJobs and the resulting status."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_single_backup__is_made_once_whatever_changes_later() -> None:
 
 
 @pytest.mark.parametrize("said", ['{"code": "x", "message": "no room"}', "Traceback\nno room\n"])
-def test_single_backup_fails__says_why_and_is_repeated_only_when_changed(said: str) -> None:
+def test_single_backup_fails__reported_and_retried_only_after_an_edit(said: str) -> None:
     async def scenario() -> None:
         backup = await _backup()
         await backup.tick()
@@ -54,7 +54,7 @@ def test_single_backup_fails__says_why_and_is_repeated_only_when_changed(said: s
 
 
 @pytest.mark.parametrize(("phase", "left"), [("Pending", SECOND), ("Running", FIRST)])
-def test_changed_meanwhile__a_job_that_waits_goes_one_at_work_stays(phase: str, left: str) -> None:
+def test_spec_edited__pending_job_is_deleted_and_running_job_is_kept(phase: str, left: str) -> None:
     async def scenario() -> None:
         backup = await _backup()
         await backup.tick()
@@ -111,7 +111,7 @@ def test_schedule__is_overdue_fails_recovers_and_its_series_end_with_it() -> Non
     run(scenario())
 
 
-def test_cluster_goes_and_comes_back__the_schedule_rests_meanwhile() -> None:
+def test_cluster_deleted_and_recreated__the_schedule_is_suspended_meanwhile() -> None:
     async def scenario() -> None:
         backup = await _backup(schedule="@daily")
         await backup.tick()
@@ -126,7 +126,7 @@ def test_cluster_goes_and_comes_back__the_schedule_rests_meanwhile() -> None:
     run(scenario())
 
 
-def test_image_that_no_node_runs__is_not_the_backups() -> None:
+def test_image_that_no_node_runs__is_not_used_for_the_backup() -> None:
     async def scenario() -> None:
         backup = await _backup()
         backup.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(image="typo:1"))
@@ -137,7 +137,7 @@ def test_image_that_no_node_runs__is_not_the_backups() -> None:
     run(scenario())
 
 
-def test_cron_job_or_cluster_of_another__is_left_alone() -> None:
+def test_cron_job_or_cluster_with_another_owner__is_left_alone() -> None:
     async def scenario() -> None:
         backup = await _backup(schedule="@daily")
         backup.api.add("cronjobs", {"metadata": {"name": "b-backup", "namespace": NS}, "spec": {}})
@@ -156,7 +156,7 @@ def test_cron_job_or_cluster_of_another__is_left_alone() -> None:
     ("plural", "code", "reason"),
     [("dssbackups", 404, ""), ("dssbackups", 403, ""), ("jobs", 403, "Refused"), ("jobs", 500, "")],
 )
-def test_definition_or_right_is_missing__taken_up_when_it_comes(
+def test_crd_or_permission_missing__reconciled_once_it_is_added(
     plural: str, code: int, reason: str
 ) -> None:
     async def scenario() -> None:

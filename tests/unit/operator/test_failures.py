@@ -1,4 +1,4 @@
-"""Every API call failing in every way, and the operator killed at every one of its calls."""
+"""The operator converges after any API call fails, and after a crash at any call."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SPEC: dict[str, Any] = {"ingress": {"enabled": True, "host": "dss.local"}}
 
 
 async def _reference() -> tuple[dict[str, Any], int]:
-    """The state that an undisturbed operator makes, and how many calls that takes."""
+    """Return the state that an undisturbed operator reaches, and the number of calls it needs."""
     lab = Lab(**SPEC)
     await lab.settle()
     return lab.state(), len(lab.api.calls)
@@ -34,7 +34,7 @@ FAULTS = [409, 429, 500, 503, "lost", "timeout"]
 
 @pytest.mark.parametrize("fault", slow_after(1, FAULTS))
 def test_call_fails_once__converges_all_the_same(fault: int | str) -> None:
-    """Every call in turn; of the six faults every call sees two."""
+    """Fail each call in turn, with two of the six fault types each."""
 
     async def scenario() -> None:
         wanted, calls = await _reference()
@@ -48,7 +48,7 @@ def test_call_fails_once__converges_all_the_same(fault: int | str) -> None:
 
 
 @pytest.mark.parametrize("status", [403, 422])
-def test_refused_for_good_then_allowed__told_then_converges(status: int) -> None:
+def test_persistently_refused_then_allowed__reported_then_converges(status: int) -> None:
     async def scenario() -> None:
         wanted, _ = await _reference()
         lab = Lab(**SPEC)
@@ -63,7 +63,7 @@ def test_refused_for_good_then_allowed__told_then_converges(status: int) -> None
             await lab.sample()
         assert lab.condition("Degraded") == ("True", "ApplyRefused")
         assert "Ingress demo" in lab.message("Degraded")
-        assert lab.condition("Ready") == ("True", "Serving")  # the rest was made
+        assert lab.condition("Ready") == ("True", "Serving")  # the other objects were created
         lab.api.fault_by = lambda call: None
         await _converge(lab, wanted)
         assert lab.condition("Degraded") == ("False", "AsDeclared")
@@ -75,7 +75,7 @@ def test_refused_for_good_then_allowed__told_then_converges(status: int) -> None
 @pytest.mark.parametrize(
     "broken", [("list", "services", 429), ("patch", "configmaps", 503)], ids=["look", "write"]
 )
-def test_change_of_a_cluster_whose_look_fails__not_taken_for_carried_out(
+def test_spec_change_while_reconciles_fail__not_reported_as_applied(
     broken: tuple[str, str, int],
 ) -> None:
     verb, plural, status = broken
@@ -101,7 +101,7 @@ def test_change_of_a_cluster_whose_look_fails__not_taken_for_carried_out(
     run(scenario())
 
 
-def test_looks_fail_while_nothing_was_asked_for__told_only_when_it_lasts() -> None:
+def test_reconciles_fail_without_a_spec_change__reported_only_if_it_lasts() -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
@@ -116,7 +116,7 @@ def test_looks_fail_while_nothing_was_asked_for__told_only_when_it_lasts() -> No
     run(scenario())
 
 
-def test_one_object_always_answered_500__refused_and_the_pods_are_restarted_all_the_same() -> None:
+def test_one_object_always_gets_500__refused_and_the_pods_still_restart() -> None:
     async def scenario() -> None:
         lab = Lab(**SPEC)
         await lab.formed()
@@ -158,7 +158,7 @@ def test_namespace_being_deleted__stops_quietly_after_one_try(
     run(scenario())
 
 
-def test_api_server_away_for_a_while__backs_off_then_recovers() -> None:
+def test_api_server_outage__backs_off_then_recovers() -> None:
     async def scenario() -> None:
         lab = Lab(**SPEC)
         await lab.formed()
@@ -225,7 +225,7 @@ def test_killed_before_every_call_while_repairing__the_next_process_converges() 
     run(scenario())
 
 
-def test_defect_in_a_tick__logged_counted_and_survived(
+def test_bug_in_a_reconcile__logged_counted_and_survived(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario() -> None:
@@ -242,7 +242,7 @@ def test_defect_in_a_tick__logged_counted_and_survived(
     run(scenario())
 
 
-def test_lease_lost_in_the_middle__no_write_leaves() -> None:
+def test_lease_lost_during_a_reconcile__no_write_is_sent() -> None:
     async def scenario() -> None:
         lab = Lab()
         lab.kube.write_s = lambda: 0.0

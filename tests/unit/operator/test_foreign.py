@@ -1,4 +1,4 @@
-"""Two operators that see the same DSSCluster: one keeps it, the other leaves it alone."""
+"""Two operators watch the same DSSCluster: one manages it, and the other ignores it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dss_operator.state import Resource
 
 
 def _other(lab: Lab, *, namespace: str = "dss-two", watches: str = "") -> Lab:
-    """An operator of another namespace over the same API server."""
+    """Return a second operator, in another namespace, that uses the same API server."""
     other = Lab()
     other.api, other.clock, other.nodes = lab.api, lab.clock, lab.nodes
     other.process(
@@ -35,7 +35,7 @@ def _owner_namespaces(lab: Lab) -> str:
     return str(lab.api.get("networkpolicies", "demo-nodes")["spec"]["ingress"])
 
 
-def test_two_operators_for_all_namespaces__the_first_keeps_the_cluster() -> None:
+def test_two_operators_for_all_namespaces__the_first_manages_the_cluster() -> None:
     async def scenario() -> None:
         lab = Lab()
         second = _other(lab)
@@ -63,13 +63,13 @@ def test_first_operator_removed__the_second_takes_over_after_a_minute() -> None:
         await second.tick(30)
         await second.settle()
         assert lab.status["operator"] == "dss-two/dss-operator"
-        await _both(lab, second)  # the first one comes back, and leaves it there
+        await _both(lab, second)  # the first operator returns, and does not take over
         assert lab.status["operator"] == "dss-two/dss-operator"
 
     run(scenario())
 
 
-def test_tokens_replaced_while_another_operator_kept_the_cluster__old_ones_stay_revoked() -> None:
+def test_tokens_rotated_under_another_operator__old_ones_stay_revoked() -> None:
     async def scenario() -> None:
         lab = Lab()
         second = _other(lab)
@@ -89,7 +89,7 @@ def test_tokens_replaced_while_another_operator_kept_the_cluster__old_ones_stay_
     run(scenario())
 
 
-def test_operator_for_one_namespace__comes_before_the_one_for_all() -> None:
+def test_namespaced_operator__takes_precedence_over_the_cluster_wide_one() -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.leadership.try_once()
@@ -105,10 +105,10 @@ def test_operator_for_one_namespace__comes_before_the_one_for_all() -> None:
     run(scenario())
 
 
-def test_both_look_at_a_new_cluster_at_once__one_write_wins(
+def test_both_reconcile_a_new_cluster_at_once__one_write_wins(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Between the second's read and its claim the first one claims."""
+    """Let the first operator take ownership between the second's read and write."""
 
     async def scenario() -> None:
         lab = Lab()
@@ -123,7 +123,7 @@ def test_both_look_at_a_new_cluster_at_once__one_write_wins(
 
         monkeypatch.setattr(Ownership, "keeper", late)
         await second.tick()
-        assert second.cluster.failures == 1  # told that the resource was changed
+        assert second.cluster.failures == 1  # it got a 409 Conflict
         assert [repr(call) for call in lab.api.writes] == ["patch dssclusters/demo/status"]
         assert lab.status["operator"] == "dss-system/dss-operator"
 

@@ -19,7 +19,7 @@ async def stranded(member, machine=None, pin=(HOSTNAME, "m1"), **spec):
 
 
 async def message_after_hours(lab):
-    """Wait for hours, check that no claim was deleted, and return the message of Degraded."""
+    """Wait for hours, check that no PVC was deleted, and return the message of Degraded."""
     before = lab.uids(CLAIMS)
     await lab.looks(4, every_s=2_000)
     assert lab.uids(CLAIMS) == before
@@ -122,7 +122,9 @@ async def test_node_deleted_and_registered_again__the_wait_starts_again():
     ],
 )
 @scenario
-async def test_machine_gone_but_the_data_may_be_needed__a_person_decides(member, silent, spec, why):
+async def test_machine_gone_but_the_data_may_be_needed__left_to_an_administrator(
+    member, silent, spec, why
+):
     lab = await stranded(member, **spec)
     lab.nodes.silent = silent
     message = await message_after_hours(lab)

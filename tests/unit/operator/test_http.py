@@ -1,5 +1,7 @@
-"""The operator over real HTTP: kmock's server in front of the fake API, the real Kubernetes client,
-kopf with its watches, and nodes' answers by an aiohttp server.
+"""The operator over real HTTP.
+
+These tests use kmock's server in front of the fake API, the real Kubernetes client, kopf's watches,
+and an aiohttp server as a node.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from dss_operator.state import GROUP, PLURAL, VERSION
 
 
 class KmockApi(KubernetesScaffold):
-    """kmock's discovery and HTTP; objects and watches are the fake API's."""
+    """Serves discovery from kmock, and objects and watches from the fake API."""
 
     api: FakeApi
 
@@ -121,7 +123,7 @@ def test_client_over_http__verbs_bodies_and_errors(
 
 @asynccontextmanager
 async def _operator(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
-    """kopf with the real handlers; the nodes are played."""
+    """Run kopf with the real handlers and fake nodes."""
     for name, value in {
         "WATCH_NAMESPACE": "ns", "POD_NAMESPACE": "ns", "POD_ID": "me", "METRICS_PORT": "0",
         "SAMPLE_S": "0.5", "TICK_S": "5",
@@ -172,7 +174,7 @@ def test_operator_under_kopf__reconciles_by_events_and_leaves_no_finalizer(
             assert runtime is not None
             await until(lambda: not runtime._clusters)
         assert api.get("leases", "dss-operator.ns")["spec"]["holderIdentity"] == ""
-        api.collect_late()  # a look may have been under way
+        api.collect_late()  # a reconcile may have been in progress
         assert api.names("statefulsets") == []
 
     run(scenario(), 120)
@@ -231,7 +233,7 @@ async def _node(
         await runner.cleanup()
 
 
-def test_node_answers_in_pieces__read_to_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chunked_node_response__read_completely(monkeypatch: pytest.MonkeyPatch) -> None:
     async def handler(request: web.BaseRequest) -> web.StreamResponse:
         assert request.headers["Authorization"] == "Bearer secret"
         response = web.StreamResponse()
@@ -258,7 +260,7 @@ def test_node_answers_in_pieces__read_to_its_end(monkeypatch: pytest.MonkeyPatch
         (200, "x" * (ANSWER_BYTES_MAX + 1), "answered more than"),
     ],
 )
-def test_node_says_no_or_nonsense__the_reason_is_told(
+def test_node_error_or_invalid_response__raises_with_the_reason(
     monkeypatch: pytest.MonkeyPatch, status: int, text: str, expected: str
 ) -> None:
     async def handler(request: web.BaseRequest) -> web.StreamResponse:
@@ -272,7 +274,7 @@ def test_node_says_no_or_nonsense__the_reason_is_told(
     run(scenario(), 120)
 
 
-def test_node_does_not_answer__said_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_unreachable__raises_node_error(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         nodes = HttpNodes()
         with socket.socket() as reserved:
@@ -295,7 +297,7 @@ def test_node_does_not_answer__said_so(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"KUBERNETES_SERVICE_HOST": "10.96.0.1"}, "https://kubernetes.default.svc"),
     ],
 )  # fmt: skip
-def test_login_in_a_pod__asks_no_name_server_for_the_api(
+def test_login_in_a_pod__needs_no_dns_lookup(
     monkeypatch: pytest.MonkeyPatch, environ: dict[str, str], address: str
 ) -> None:
     for name in ("HOST", "PORT", "PORT_HTTPS"):

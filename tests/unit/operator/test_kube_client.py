@@ -69,7 +69,7 @@ def test_list_of_many__all_pages_read_and_kinds_filled_in(monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("fault", [429, 500, 503, "timeout"])
-def test_transient_answer__tried_again(fault: int | str) -> None:
+def test_transient_error__retried(fault: int | str) -> None:
     async def scenario() -> None:
         api = FakeApi()
         api.add("configmaps", _config("a"))
@@ -80,7 +80,7 @@ def test_transient_answer__tried_again(fault: int | str) -> None:
     run(scenario())
 
 
-def test_transient_answer_for_ever__gives_up_with_its_reason() -> None:
+def test_persistent_transient_error__gives_up_with_its_reason() -> None:
     async def scenario() -> None:
         api = FakeApi()
         api.fault_by = lambda call: 503
@@ -93,7 +93,7 @@ def test_transient_answer_for_ever__gives_up_with_its_reason() -> None:
 
 
 @pytest.mark.parametrize("fault", [400, 401, 403, 409, 422])
-def test_final_answer__not_tried_again(fault: int) -> None:
+def test_permanent_error__not_retried(fault: int) -> None:
     async def scenario() -> None:
         api = FakeApi()
         api.fault_by = lambda call: fault
@@ -127,7 +127,7 @@ def test_retry_after__is_respected_up_to_a_bound() -> None:
     run(scenario())
 
 
-def test_answer_that_is_no_json__an_error_with_its_text() -> None:
+def test_response_is_not_json__error_contains_its_text() -> None:
     class Proxy:
         async def send(self, *args: Any) -> Answer:
             return Answer(403, {}, b"<html>go away</html>")
@@ -146,7 +146,7 @@ def test_answer_that_is_no_json__an_error_with_its_text() -> None:
     [(["apps"], None, False), (["apps"], ["dssclusters"], False), (["apps", "dss.io"], None, False),
      (["apps", "dss.io"], ["other"], False), (["apps", "dss.io"], ["dssclusters"], True)],
 )  # fmt: skip
-def test_served__when_the_group_is_listed_and_has_the_kind(
+def test_crd_installed__when_the_group_is_listed_and_has_the_kind(
     groups: list[str], kinds: list[str] | None, served: bool
 ) -> None:
     class Discovery:
@@ -189,7 +189,7 @@ def test_delete_with_another_uid__leaves_the_successor_alone() -> None:
     run(scenario())
 
 
-def test_lease_not_held__writes_refused_reads_and_the_lease_not() -> None:
+def test_lease_not_held__writes_are_blocked_except_to_the_lease() -> None:
     async def scenario() -> None:
         api = FakeApi()
         kube = _kube(api, write_s=lambda: 0.0)

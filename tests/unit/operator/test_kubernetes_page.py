@@ -1,4 +1,4 @@
-"""The manual has every reason that the operator can write, and every setting of it."""
+"""The manual documents every condition reason, Event reason and setting of the operator."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One holder of the Lease at a time."""
+"""Leader election: at most one operator replica holds the Lease at a time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dss_operator.lease import Leadership
 
 
 class Two:
-    """Two operators over one API server, with clocks of their own."""
+    """Two operator replicas that share an API server, each with its own clock."""
 
     def __init__(self) -> None:
         self.api = FakeApi()
@@ -94,7 +94,7 @@ def test_both_try_at_the_same_moment__one_wins() -> None:
     run(scenario())
 
 
-def test_api_server_away__holder_stops_in_time() -> None:
+def test_api_server_unreachable__holder_stops_in_time() -> None:
     async def scenario() -> None:
         pair = Two()
         task = asyncio.create_task(pair.one.run())
@@ -108,7 +108,7 @@ def test_api_server_away__holder_stops_in_time() -> None:
     run(scenario())
 
 
-def test_answer_that_is_no_lease__tried_again_and_the_loop_lives() -> None:
+def test_malformed_lease_response__retried_and_the_loop_survives() -> None:
     async def scenario() -> None:
         pair = Two()
         broken = [True]
@@ -131,7 +131,7 @@ def test_answer_that_is_no_lease__tried_again_and_the_loop_lives() -> None:
     run(scenario())
 
 
-def test_write_near_the_end_of_the_lease__is_given_up_with_it() -> None:
+def test_write_near_lease_expiry__times_out_with_the_lease() -> None:
     async def scenario() -> None:
         pair = Two()
         kube = Kube(pair.api, sleep=pair.clock.sleep, write_s=lambda: pair.one.left_s)
@@ -146,7 +146,7 @@ def test_write_near_the_end_of_the_lease__is_given_up_with_it() -> None:
     run(scenario())
 
 
-def test_clean_end__given_back_so_that_nobody_waits() -> None:
+def test_graceful_shutdown__releases_the_lease_for_the_successor() -> None:
     async def scenario() -> None:
         pair = Two()
         task = asyncio.create_task(pair.one.run())

@@ -1,4 +1,4 @@
-"""Many clusters in one process: shared LISTs, calls per look, spread ticks, the task's loop."""
+"""Many clusters in one process: shared LISTs, API call counts, scheduling and task lifetime."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from dss_operator.runtime import Runtime
 from dss_operator.settings import Settings
 
 LISTED_KINDS = 10
-"""Kinds that one look lists: seven managed ones, pods, and ServiceMonitors until the first 404."""
+"""The kinds that a reconcile lists: seven managed ones, pods, and ServiceMonitors until a 404."""
 
 
 def _add(api: FakeApi, name: str, namespace: str = "ns") -> None:
@@ -34,7 +34,7 @@ def _lists(api: FakeApi) -> int:
     return sum(call.verb == "list" for call in api.calls)
 
 
-def test_clusters_that_look_together__share_their_lists_and_keep_apart() -> None:
+def test_concurrent_reconciles__share_lists_and_get_only_their_own_objects() -> None:
     async def scenario() -> None:
         api = FakeApi()
         observer = Observer(Kube(api), Clock())
@@ -46,13 +46,13 @@ def test_clusters_that_look_together__share_their_lists_and_keep_apart() -> None
         found = await asyncio.gather(*(observer.observe("ns", name) for name in names))
         for name, observed in zip(names, found, strict=True):
             assert list(observed.owned) == [("Service", f"{name}-x")]
-        # The first one is on its way when the others ask; those share the next round.
+        # The first LIST is in flight when the other requests arrive, so those share the next batch.
         assert _lists(api) <= 2 * LISTED_KINDS
 
     run(scenario())
 
 
-def test_read_asked_for_during_a_read__sees_what_changed_before_it_was_asked_for() -> None:
+def test_read_requested_during_a_read__sees_all_earlier_changes() -> None:
     async def scenario() -> None:
         api = FakeApi()
         observer = Observer(Kube(api), Clock())
@@ -68,7 +68,7 @@ def test_read_asked_for_during_a_read__sees_what_changed_before_it_was_asked_for
     run(scenario())
 
 
-def test_more_clusters_than_one_list_holds__all_answered() -> None:
+def test_more_clusters_than_one_batch_holds__all_are_served() -> None:
     async def scenario() -> None:
         api = FakeApi()
         observer = Observer(Kube(api), Clock())
@@ -80,7 +80,7 @@ def test_more_clusters_than_one_list_holds__all_answered() -> None:
     run(scenario())
 
 
-def test_list_fails__every_asker_hears_of_it_and_the_next_read_works() -> None:
+def test_list_fails__every_caller_gets_the_error_and_the_next_read_works() -> None:
     async def scenario() -> None:
         api = FakeApi()
         observer = Observer(Kube(api, sleep=Clock().sleep), Clock())
@@ -94,7 +94,7 @@ def test_list_fails__every_asker_hears_of_it_and_the_next_read_works() -> None:
     run(scenario())
 
 
-def test_look_at_an_unchanged_cluster__seventeen_reads_and_no_write() -> None:
+def test_reconcile_of_an_unchanged_cluster__seventeen_reads_and_no_write() -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
@@ -137,14 +137,14 @@ def test_twenty_clusters_at_once__all_made_and_all_tasks_end_with_their_resource
             api.remove("dssclusters", name)
             runtime.wake("ns", name)
         await until(lambda: not runtime._clusters)
-        api.collect_late()  # a look may have been under way
+        api.collect_late()  # a reconcile may have been in progress
         assert api.names("statefulsets") == []
         await runtime.close()
 
     run(scenario())
 
 
-def test_set_that_changes_all_the_time__looks_keep_their_distance(
+def test_statefulset_changes_constantly__reconciles_are_rate_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("dss_operator.cluster.SPACING_S", 0.5)
@@ -169,7 +169,7 @@ def test_set_that_changes_all_the_time__looks_keep_their_distance(
     run(scenario())
 
 
-def test_same_meaning_again__wakes_a_living_task_not_but_begins_one_that_ended() -> None:
+def test_same_fingerprint__does_not_wake_a_running_task_but_restarts_a_finished_one() -> None:
     async def scenario() -> None:
         api = FakeApi()
         runtime = Runtime(Settings(pod_id="me", metrics_port=0), api, _Played())
@@ -200,7 +200,7 @@ def test_event_of_an_unknown_clusters_object__starts_no_task() -> None:
     run(scenario())
 
 
-def test_resource_made_again_while_its_task_ends__the_task_goes_on(
+def test_resource_recreated_while_its_task_ends__the_task_continues(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("dss_operator.cluster.SPACING_S", 0)  # the lab's clock stands still
@@ -229,7 +229,7 @@ def test_resource_made_again_while_its_task_ends__the_task_goes_on(
     run(scenario())
 
 
-def test_ticks__clusters_of_one_namespace_together_and_namespaces_apart() -> None:
+def test_resyncs__aligned_within_a_namespace_and_staggered_across_namespaces() -> None:
     async def scenario() -> None:
         at = {}
         for namespace in ("a", "b", "c", "d"):
@@ -240,7 +240,8 @@ def test_ticks__clusters_of_one_namespace_together_and_namespaces_apart() -> Non
                 lab.clock.now = 3_000.0 + second
                 moment = lab.cluster._look_after()
                 assert 0 < moment - lab.clock.now <= 31
-                if moment - lab.clock.now > SPACING_S:  # else put off: it has just looked
+                # otherwise the minimum interval would delay it
+                if moment - lab.clock.now > SPACING_S:
                     moments.append(moment)
             assert len({round(moment % 30, 3) for moment in moments}) == 1
             at[namespace] = round(moments[0] % 30, 3)
@@ -249,7 +250,7 @@ def test_ticks__clusters_of_one_namespace_together_and_namespaces_apart() -> Non
     run(scenario())
 
 
-def test_same_event_again__told_once_until_the_time_is_over() -> None:
+def test_duplicate_event__emitted_once_per_dedup_window() -> None:
     async def scenario() -> None:
         api, clock = FakeApi(), Clock()
         _add(api, "demo")

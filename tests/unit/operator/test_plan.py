@@ -1,4 +1,4 @@
-"""plan(desired, observed) as a table, and what a StatefulSet was founded with."""
+"""A table of cases for plan(desired, observed), and the last-applied state of StatefulSets."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ CASES: list[tuple[str, list[Object], Observed, list[tuple[str, str, str]]]] = [
 @pytest.mark.parametrize(
     ("wanted", "observed", "actions"), [case[1:] for case in CASES], ids=[c[0] for c in CASES]
 )
-def test_wanted_and_observed__exactly_these_actions(
+def test_desired_and_observed__exactly_these_actions(
     wanted: list[Object], observed: Observed, actions: list[tuple[str, str, str]]
 ) -> None:
     before = copy.deepcopy((wanted, observed.owned))
@@ -114,7 +114,7 @@ def test_wanted_and_observed__exactly_these_actions(
             assert action.obj in wanted
 
 
-def test_new_set__marked_with_what_it_is_founded_with() -> None:
+def test_new_statefulset__annotated_with_its_last_applied_state() -> None:
     wanted = settle([_set()], _observed())
     notes = wanted.objects[0]["metadata"]["annotations"]
     assert notes.pop(DECLARED)
@@ -131,21 +131,23 @@ def test_field_declared_no_longer__seen_by_the_digest() -> None:
     assert plan(same.objects, _observed(_live(before)), UID) == []
 
 
-def test_live_image_edited__founding_image_wanted_and_nothing_said() -> None:
+def test_live_image_edited__last_applied_image_is_desired_and_nothing_is_refused() -> None:
     live = _live(_set(image="bad", **{FOUNDED_IMAGES: "c=i:1", FOUNDED_REPLICAS: "3"}))
     wanted = settle([_set()], _observed(live))
     assert wanted.unsupported == ()
     assert [a.verb for a in plan(wanted.objects, _observed(live), UID)] == ["apply"]
 
 
-def test_mark_lost__what_runs_counts() -> None:
+def test_annotation_lost__falls_back_to_the_live_spec() -> None:
     assert founding_of(_observed(_live(_set(image="i:1"))), "demo-lock").images == {"c": "i:1"}
 
 
 @pytest.mark.parametrize(
     ("live_replicas", "noted", "kept"), [(3, "5", 5), (3, "", 3), (3, "nonsense", 3)]
 )
-def test_replica_count__the_founding_one_is_kept(live_replicas: int, noted: str, kept: int) -> None:
+def test_replica_count__the_last_applied_one_is_kept(
+    live_replicas: int, noted: str, kept: int
+) -> None:
     live = _live(_set(replicas=live_replicas, **({FOUNDED_REPLICAS: noted} if noted else {})))
     assert founding_of(_observed(live), "demo-lock").replicas == kept
 

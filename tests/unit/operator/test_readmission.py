@@ -1,4 +1,4 @@
-"""Members that come up with an empty disk are let in again: one at a time, and never blindly."""
+"""Members that come up with an empty disk are replaced one at a time, and only when it is safe."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ QUEUE_STEPS = ["POST /v1/queue-nodes/queue-2/replace"]
 
 
 async def _lose(lab: Lab, *members: str, away: tuple[str, ...] = (), seconds: int = 60) -> None:
-    """Their pods and claims are made anew; `away` are pods that are not ready besides."""
+    """Recreate the members' pods and PVCs, so that they come up empty."""
     lab.nodes.empty = set(members)
     for member in members:
         lab.api.remove("pods", f"demo-{member}")
@@ -27,7 +27,7 @@ async def _lose(lab: Lab, *members: str, away: tuple[str, ...] = (), seconds: in
 
 
 async def _look(lab: Lab, away: tuple[str, ...] = (), seconds: int = 60) -> None:
-    """Controllers, kubelets and the operator's looks; who has no data is not ready."""
+    """Run the controllers and reconcile. Members without data are not ready."""
     unready = {f"demo-{member}" for member in away}
     for _ in range(seconds // 5):
         empty = {f"demo-{member}" for member in lab.nodes.empty}
@@ -46,7 +46,7 @@ def _told(lab: Lab) -> list[str]:
     return [event["message"] for event in lab.api.events if event["reason"] == "Readmission"]
 
 
-def test_lock_and_queue_node_lost_their_disks__let_in_again_and_told_once() -> None:
+def test_lock_and_queue_node_lost_their_disks__replaced_with_one_event_each() -> None:
     async def scenario() -> None:
         lab = await _formed()
         await _lose(lab, "lock-2", "queue-2")
@@ -60,9 +60,7 @@ def test_lock_and_queue_node_lost_their_disks__let_in_again_and_told_once() -> N
     run(scenario())
 
 
-def test_all_is_well_or_a_pod_is_only_restarted__nobody_is_asked_who_belongs_to_the_cluster() -> (
-    None
-):
+def test_healthy_cluster_or_pod_restart__the_membership_is_not_queried() -> None:
     async def scenario() -> None:
         lab = await _formed()
         asked: list[str] = []
@@ -81,7 +79,7 @@ def test_all_is_well_or_a_pod_is_only_restarted__nobody_is_asked_who_belongs_to_
     run(scenario())
 
 
-# (name, lost, away besides, what the status says)
+# (name, members with lost disks, other unready pods, expected status message)
 WAITS: list[tuple[str, tuple[str, ...], tuple[str, ...], str]] = [
     ("another lock node is away", ("lock-2",), ("lock-3",), "lock-3 is not ready"),
     ("another queue node is away", ("queue-2",), ("queue-1",), "queue-1 is not ready"),
@@ -106,7 +104,7 @@ def test_a_majority_may_be_at_stake__nothing_is_done_and_the_status_names_the_co
         assert said in message
         assert "dss members replace" in message
         assert all(member in message for member in lost)
-        if away:  # and goes on by itself
+        if away:  # replacement resumes automatically
             await _look(lab)
             assert len(lab.nodes.changes) in (1, 2)
             assert lab.condition("Degraded") == ("False", "AsDeclared")
@@ -114,7 +112,7 @@ def test_a_majority_may_be_at_stake__nothing_is_done_and_the_status_names_the_co
     run(scenario())
 
 
-def test_no_majority_to_ask__empty_disks_are_told_from_nodes_that_are_just_starting() -> None:
+def test_no_quorum__empty_disks_are_distinguished_from_starting_nodes() -> None:
     async def scenario() -> None:
         lab = await _formed()
         lab.nodes.leader = None
@@ -127,7 +125,7 @@ def test_no_majority_to_ask__empty_disks_are_told_from_nodes_that_are_just_start
     run(scenario())
 
 
-def test_two_lock_nodes_of_five__a_person_decides() -> None:
+def test_two_lock_nodes_of_five__left_to_an_administrator() -> None:
     async def scenario() -> None:
         lab = Lab(lock={"replicas": 5})
         lab.nodes.members["lock"] = 5
@@ -139,7 +137,7 @@ def test_two_lock_nodes_of_five__a_person_decides() -> None:
     run(scenario())
 
 
-def test_partitions_with_a_single_copy__their_only_disk_is_not_given_up() -> None:
+def test_partitions_with_a_single_replica__their_only_disk_is_not_replaced() -> None:
     async def scenario() -> None:
         lab = await _formed(queue={"replicas": 3, "replicationFactor": 1})
         await _lose(lab, "queue-2")
@@ -149,7 +147,7 @@ def test_partitions_with_a_single_copy__their_only_disk_is_not_given_up() -> Non
     run(scenario())
 
 
-def test_paused__nobody_is_let_in() -> None:
+def test_paused__no_member_is_replaced() -> None:
     async def scenario() -> None:
         lab = await _formed()
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(paused=True))
@@ -173,7 +171,7 @@ def test_new_cluster__its_empty_nodes_are_not_taken_for_lost() -> None:
     run(scenario())
 
 
-def test_refused_by_the_nodes__the_status_has_their_words_and_it_is_told_once() -> None:
+def test_refused_by_the_nodes__the_status_quotes_them_and_one_event_is_emitted() -> None:
     async def scenario() -> None:
         lab = await _formed()
 
@@ -190,8 +188,8 @@ def test_refused_by_the_nodes__the_status_has_their_words_and_it_is_told_once() 
 
 
 @pytest.mark.parametrize("at", range(6))
-def test_killed_around_each_change__the_next_process_ends_it(at: int) -> None:
-    """Before and after each of the three changes."""
+def test_killed_around_each_change__the_next_process_completes_the_replacement(at: int) -> None:
+    """Crash before and after each of the three membership changes."""
 
     async def scenario() -> None:
         lab = await _formed()
@@ -236,7 +234,7 @@ def _group(group: int, member: str, voters: tuple[str, ...] = LOCKS, **more: Any
 def _locks(
     change: Callable[[dict[str, Answered]], None] = lambda answers: None,
 ) -> dict[str, Answered]:
-    """Three lock nodes, of which lock-2 has lost its disk."""
+    """Return the statuses of three lock nodes, of which lock-2 has lost its disk."""
     answers = {m: _answer(m, [_group(0, m), _group(1, m)]) for m in LOCKS}
     answers["lock-2"] = _answer("lock-2", [])
     change(answers)
@@ -244,7 +242,7 @@ def _locks(
 
 
 def _view(*rows: dict[str, Any] | None) -> dict[str, Any]:
-    """lock-2 in each of the groups."""
+    """Return a membership view with the given state of lock-2 in each Raft group."""
     return {"groups": [{"members": [{"node_id": "lock-2"} | row] if row else []} for row in rows]}
 
 
@@ -255,13 +253,13 @@ OLD, NEW = {"lost_disk": True}, {"lost_disk": False}
     ("view", "verb"),
     [
         (_view(OLD, OLD), "remove"),
-        (_view(None, OLD), "remove"),  # somebody was killed between the groups
+        (_view(None, OLD), "remove"),  # the operator crashed between the groups
         (_view(None, None), "add"),
         (_view(NEW, None), "add"),
-        (_view(NEW, NEW), ""),  # it has yet to hear of it
+        (_view(NEW, NEW), ""),  # lock-2 has not been notified yet
     ],
 )
-def test_lock_node__the_step_that_is_left(view: dict[str, Any], verb: str) -> None:
+def test_lock_node__the_remaining_step_is_chosen(view: dict[str, Any], verb: str) -> None:
     finding = judge(["lock-2"], LOCKS, {"lock-1", "lock-3"}, _locks(), view, 1)
     assert (finding.verb if finding.member else "") == verb
 
@@ -289,7 +287,7 @@ def _unlinked(answers: dict[str, Answered]) -> None:
         (_unlinked, "lock-3 has no link to lock-1 yet"),
     ],
 )
-def test_another_member_could_not_stand_in__waits_for_it(
+def test_another_member_is_unhealthy__waits_for_it(
     change: Callable[[dict[str, Answered]], None], said: str
 ) -> None:
     finding = judge(["lock-2"], LOCKS, {"lock-1", "lock-3"}, _locks(change), _view(OLD, OLD), 1)
@@ -297,7 +295,7 @@ def test_another_member_could_not_stand_in__waits_for_it(
     assert said in finding.message
 
 
-def test_no_majority_tells_who_belongs_to_it__nothing_is_done() -> None:
+def test_membership_unavailable__nothing_is_done() -> None:
     finding = judge(["lock-2"], LOCKS, {"lock-1", "lock-3"}, _locks(), None, 1)
     assert finding.member == ""
     assert "cannot tell" in finding.message

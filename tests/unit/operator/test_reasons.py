@@ -1,4 +1,4 @@
-"""Why pods are missing, in Kubernetes' own words, and what of it can be corrected."""
+"""The status explains why pods are missing or unready, and spec mistakes can be corrected."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ QUOTA = 'pods "demo-lock-2" is forbidden: exceeded quota: few'
 
 
 def _event(lab: Lab, kind: str, plural: str, name: str, reason: str, message: str) -> None:
-    """A warning as another part of Kubernetes records it."""
+    """Record a Warning Event, as another Kubernetes component would."""
     uid = lab.api.get(plural, name)["metadata"]["uid"]
     about = {"kind": kind, "name": name, "namespace": NS, "uid": uid}
     meta = {"name": f"{name}.{len(lab.api.events)}", "namespace": NS}
@@ -23,7 +23,7 @@ def _event(lab: Lab, kind: str, plural: str, name: str, reason: str, message: st
 
 
 def _no_pod(lab: Lab) -> None:
-    """Quota, LimitRange, PriorityClass: the StatefulSet may not make it."""
+    """Simulate a quota that keeps the StatefulSet from creating a pod."""
     lab.api.remove("pods", "demo-lock-2")
     for pod, why in (("demo-lock-3", "another matter"), ("demo-lock-2", QUOTA)):
         message = f"create Pod {pod} in StatefulSet demo-lock failed error: {why}"
@@ -71,7 +71,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("broken", "said"), CASES)
-def test_pod_missing__its_reason_stands_beside_the_member_and_in_the_conditions(
+def test_pod_missing__its_reason_is_in_the_member_status_and_the_conditions(
     broken: Any, said: str
 ) -> None:
     async def scenario() -> None:
@@ -99,7 +99,7 @@ def _pods_wait(lab: Lab) -> None:
                     {"name": "c", "started": False, "state": bad}]}  # fmt: skip
 
 
-def test_mistyped_image_of_a_new_cluster__said_and_corrected_in_place() -> None:
+def test_mistyped_image_of_a_new_cluster__reported_and_corrected_in_place() -> None:
     async def scenario() -> None:
         lab = Lab(image="dss-node:0.1.O")
         for _ in range(6):
@@ -119,7 +119,7 @@ def test_mistyped_image_of_a_new_cluster__said_and_corrected_in_place() -> None:
                   for name in lab.api.names("pods") if "lock" in name}  # fmt: skip
         assert images == {"dss-node:0.1.0"}
         assert lab.condition("Ready") == ("True", "Serving")
-        # Now it has served: from here on an image is an upgrade.
+        # The cluster has been ready, so a new image is now an upgrade.
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(image="dss-node:9"))
         await lab.tick()
         assert lab.condition("Progressing") == ("True", "Upgrading")
@@ -127,7 +127,7 @@ def test_mistyped_image_of_a_new_cluster__said_and_corrected_in_place() -> None:
     run(scenario())
 
 
-def test_missing_storage_class__corrected_also_in_pending_claims() -> None:
+def test_missing_storage_class__corrected_also_in_pending_pvcs() -> None:
     async def scenario() -> None:
         lab = Lab(pod={"storageClassName": "fast-ssd"})
         for _ in range(3):
@@ -148,7 +148,7 @@ def test_missing_storage_class__corrected_also_in_pending_claims() -> None:
     run(scenario())
 
 
-def test_claim_with_a_volume__never_deleted() -> None:
+def test_bound_pvc__never_deleted() -> None:
     async def scenario() -> None:
         lab = Lab(pod={"storageClassName": "fast-ssd"})
         await lab.formed()
@@ -165,7 +165,7 @@ def test_claim_with_a_volume__never_deleted() -> None:
     run(scenario())
 
 
-def test_claims__carry_no_label_of_an_application_and_lose_that_of_a_former_release() -> None:
+def test_pvcs__have_no_instance_label_and_lose_that_of_a_former_release() -> None:
     instance = "app.kubernetes.io/instance"
 
     async def scenario() -> None:

@@ -1,4 +1,4 @@
-"""The task of one cluster over the fake API: creation, quiet ticks, drift, pruning, deletion."""
+"""Reconciling one cluster against the fake API: creation, no-ops, drift, pruning and deletion."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_new_cluster__all_objects_made_and_ready() -> None:
     run(scenario())
 
 
-def test_second_look_at_an_unchanged_cluster__writes_nothing() -> None:
+def test_second_reconcile_of_an_unchanged_cluster__writes_nothing() -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
@@ -63,7 +63,7 @@ def test_restarted_operator_over_an_unchanged_cluster__writes_nothing() -> None:
     run(scenario())
 
 
-def test_each_owned_object_deleted__comes_back_in_one_look() -> None:
+def test_each_owned_object_deleted__recreated_in_one_reconcile() -> None:
     async def scenario() -> None:
         lab = Lab(ingress={"enabled": True, "host": "dss.local"})
         await lab.formed()
@@ -168,7 +168,7 @@ DRIFT = [
 @pytest.mark.parametrize(
     ("plural", "name", "change"), DRIFT, ids=[f"{p}-{n}-{c.__name__[1:]}" for p, n, c in DRIFT]
 )
-def test_object_edited__put_back_in_one_look(plural: str, name: str, change: Any) -> None:
+def test_object_edited__reverted_in_one_reconcile(plural: str, name: str, change: Any) -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
@@ -205,7 +205,7 @@ def test_part_switched_off__its_objects_are_pruned() -> None:
     run(scenario())
 
 
-def test_secret_no_longer_wanted__pruned() -> None:
+def test_secret_no_longer_desired__pruned() -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
@@ -229,7 +229,7 @@ def test_resource_deleted__task_ends_and_nothing_comes_back() -> None:
     run(scenario())
 
 
-def test_resource_being_deleted__nothing_is_made_again() -> None:
+def test_resource_being_deleted__nothing_is_recreated() -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
@@ -245,7 +245,7 @@ def test_resource_being_deleted__nothing_is_made_again() -> None:
     run(scenario())
 
 
-def test_resource_made_again_while_old_objects_go__waits_then_makes_new_ones() -> None:
+def test_resource_recreated_while_old_objects_remain__waits_then_creates_new_ones() -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
@@ -264,7 +264,7 @@ def test_resource_made_again_while_old_objects_go__waits_then_makes_new_ones() -
     run(scenario())
 
 
-def test_foreign_object_of_a_wanted_name__left_alone_and_told() -> None:
+def test_foreign_object_with_a_desired_name__left_alone_and_reported() -> None:
     async def scenario() -> None:
         lab = Lab()
         theirs = {"metadata": {"name": "demo-peers", "namespace": "ns"}, "data": {"mine": "1"}}
@@ -294,7 +294,7 @@ def test_paused__only_the_status_is_written() -> None:
     run(scenario())
 
 
-def test_impossible_spec__changes_nothing_and_says_why() -> None:
+def test_invalid_spec__changes_nothing_and_reports_the_error() -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
@@ -311,7 +311,7 @@ def test_impossible_spec__changes_nothing_and_says_why() -> None:
 
 
 def _waited_for(lab: Lab) -> list[str]:
-    """What `kubectl wait` would go on waiting for; who reads `observedGeneration` waits, too."""
+    """Return the conditions that `kubectl wait` treats as stale, by their `observedGeneration`."""
     generation = lab.resource["metadata"]["generation"]
     assert lab.status["observedGeneration"] == generation - 1
     return [c["type"] for c in lab.status["conditions"] if c["observedGeneration"] < generation]
@@ -325,7 +325,7 @@ def _waited_for(lab: Lab) -> list[str]:
         ({"queue": {"storage": {"size": "1Gi"}}}, "volume claims of demo-queue"),
     ],
 )
-def test_unsupported_change__touches_nothing_and_says_what_to_put_back(
+def test_unsupported_change__touches_nothing_and_reports_what_to_revert(
     change: dict[str, Any], named: str
 ) -> None:
     async def scenario() -> None:
@@ -349,7 +349,7 @@ def test_unsupported_change__touches_nothing_and_says_what_to_put_back(
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_set_deleted_while_a_change_waits__comes_back_as_it_was_founded(
+def test_statefulset_deleted_during_a_pending_change__recreated_as_last_applied(
     restarted: bool,
 ) -> None:
     async def scenario() -> None:
@@ -369,7 +369,7 @@ def test_set_deleted_while_a_change_waits__comes_back_as_it_was_founded(
     run(scenario())
 
 
-def test_note_of_the_founding_spoilt__written_again_from_what_runs() -> None:
+def test_last_applied_annotation_corrupted__rewritten_from_the_live_spec() -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
@@ -419,7 +419,7 @@ def test_secret_lost_its_label_or_owner_while_no_operator_ran__keeps_its_values(
     run(scenario())
 
 
-def test_tokens_secret_of_somebody_else__the_hashes_are_written_once_and_fit_later() -> None:
+def test_foreign_tokens_secret__the_hashes_are_written_once_and_match_later() -> None:
     async def scenario() -> None:
         lab = Lab()
         meta = {"name": "demo-tokens", "namespace": "ns"}
@@ -437,7 +437,7 @@ def test_tokens_secret_of_somebody_else__the_hashes_are_written_once_and_fit_lat
     run(scenario())
 
 
-def test_object_that_never_ends__looked_at_again_at_once_for_two_minutes_only() -> None:
+def test_object_stuck_terminating__fast_follow_ups_stop_after_two_minutes() -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
@@ -453,7 +453,7 @@ def test_object_that_never_ends__looked_at_again_at_once_for_two_minutes_only() 
     run(scenario())
 
 
-def test_tokens_lost_while_no_operator_ran__warned_of() -> None:
+def test_tokens_lost_while_no_operator_ran__emits_a_warning() -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
@@ -480,7 +480,7 @@ def test_authentication_switched_on_later__its_secrets_are_new_and_not_lost() ->
     run(scenario())
 
 
-def test_authentication_switched_off__its_secrets_stay_until_no_pod_asks_for_tokens() -> None:
+def test_authentication_switched_off__its_secrets_stay_until_no_pod_mounts_them() -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
@@ -516,8 +516,8 @@ def test_secret_lost_while_no_operator_ran__new_values_and_a_warning() -> None:
     run(scenario())
 
 
-def test_setting_taken_back__leaves_by_apply_alone_and_is_told_as_an_update() -> None:
-    """What the operator had declared itself needs no merge patch to go."""
+def test_setting_removed__dropped_by_apply_alone_and_reported_as_an_update() -> None:
+    """A field that the operator declared itself can be removed without a merge patch."""
 
     async def scenario() -> None:
         lab = Lab(pod={"nodeSelector": {"disk": "fast"}})
@@ -550,7 +550,7 @@ def test_annotation_restarted_at__rolls_the_pods() -> None:
 
 
 def test_redis_of_a_former_release__keeps_the_memory_that_it_may_have_filled() -> None:
-    """Small volumes got as much as large ones; and its set has to be made anew."""
+    """That release gave small volumes the same maxmemory, and its StatefulSet must be recreated."""
 
     def former(live: Object) -> None:
         command = live["spec"]["template"]["spec"]["containers"][0]["command"]

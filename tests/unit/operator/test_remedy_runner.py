@@ -1,4 +1,4 @@
-"""Remediation carried out by the operator: stored before it acts, never twice, never blind."""
+"""The operator stores each remediation action first, never repeats it, and checks its target."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _stuck(lab: Lab) -> None:
 
 
 async def _watch(lab: Lab, seconds: int, until: str = "") -> None:
-    """Sampling as the task does it, with terms that rise, until an Event of that reason."""
+    """Sample repeatedly while the terms rise, until an Event with the given reason is emitted."""
     for _ in range(seconds // 5):
         if lab.nodes.leader is None:
             lab.nodes.term += 2
@@ -79,7 +79,7 @@ def test_backoff_does_not_help__eviction_of_that_pod_then_alert_then_nothing() -
         assert actions[:2] == ["backoff", "restart"]
         assert "alert" in actions
         touched = [row for row in _history(lab) if row[0] in ("backoff", "restart")]
-        assert len(touched) <= 4  # each rung once in each of the two groups
+        assert len(touched) <= 4  # each escalation step once in each of the two groups
         posts, evictions = len(lab.nodes.posts), len(lab.api.evictions)
         await _watch(lab, 1200)
         assert (len(lab.nodes.posts), len(lab.api.evictions)) == (posts, evictions)
@@ -108,7 +108,7 @@ def test_pod_replaced_meanwhile__no_eviction_is_sent() -> None:
         lab = await _formed()
         _stuck(lab)
         await _watch(lab, 120, until="RemediationBackoff")
-        # Replaced behind the operator's back: same address and process id, another pod.
+        # The pod is replaced between two reconciles, with the same address and boot ID.
         lab.api.objects["pods", "ns", "demo-lock-3"]["metadata"]["uid"] = "another"
         lab.api.forget_calls()
         for _ in range(12):
@@ -152,7 +152,7 @@ def test_unreachable_member__uncertain_and_nothing_is_done() -> None:
     run(scenario())
 
 
-def test_all_lock_pods_go_away_while_stuck__uncertain_and_no_rung_is_burnt() -> None:
+def test_all_lock_pods_disappear_while_stuck__uncertain_and_no_step_is_used_up() -> None:
     async def scenario() -> None:
         lab = await _formed()
         _stuck(lab)
@@ -282,7 +282,7 @@ def test_state_not_on_a_volume__never_touched() -> None:
 
 @pytest.mark.slow
 def test_killed_at_every_call_around_an_action__the_next_process_does_not_repeat_it() -> None:
-    """From just before the decision to the row's outcome; kills before and after each call."""
+    """Crash before and after each API call, from the decision until the outcome is stored."""
 
     async def until_backoff(kill_at: int) -> tuple[Lab, bool]:
         lab = await _formed()
@@ -307,7 +307,7 @@ def test_killed_at_every_call_around_an_action__the_next_process_does_not_repeat
             await lab.tick()
             stored = [row for row in _history(lab) if row[0] == "backoff"]
             done = len(lab.nodes.posts)
-            assert done <= len(stored)  # whatever was done had been stored
+            assert done <= len(stored)  # every executed action was stored first
             await _watch(lab, 25)
             if stored:
                 assert len(lab.nodes.posts) == done
@@ -317,7 +317,7 @@ def test_killed_at_every_call_around_an_action__the_next_process_does_not_repeat
     run(scenario())
 
 
-def test_restarted_after_the_row_was_stored__outcome_unknown_and_next_rung_in_its_time() -> None:
+def test_restarted_after_the_row_was_stored__outcome_unknown_and_escalation_continues() -> None:
     async def scenario() -> None:
         lab = await _formed()
         _stuck(lab)
@@ -341,7 +341,7 @@ def test_restarted_after_the_row_was_stored__outcome_unknown_and_next_rung_in_it
     run(scenario())
 
 
-def test_history_that_nobody_understands__no_action_and_kept_for_a_person() -> None:
+def test_unparsable_history__no_action_and_kept_for_an_administrator() -> None:
     async def scenario() -> None:
         lab = await _formed()
         nonsense = {"history": [{"at": "yesterday", "action": "dance"}]}
@@ -357,7 +357,7 @@ def test_history_that_nobody_understands__no_action_and_kept_for_a_person() -> N
     run(scenario())
 
 
-def test_former_holders_late_write_puts_the_row_back__not_done_again() -> None:
+def test_former_holders_late_write_reverts_the_history__the_action_is_not_repeated() -> None:
     async def scenario() -> None:
         lab = await _formed()
         old = copy.deepcopy(lab.status)

@@ -22,7 +22,7 @@ def _pod(lab: Lab, role: str) -> Object:
 
 
 def _restores(lab: Lab) -> bool:
-    """Whether an init container that started now would run its command."""
+    """Return True if an init container that started now would run the restore command."""
     (container,) = _pod(lab, "queue")["initContainers"]
     env = {"RESTORE_STATE": lab.api.get("configmaps", "demo-restore")["data"]["state"]}
     return bool(subprocess.check_output([*container["command"], "echo", "yes"], env=env))
@@ -51,7 +51,7 @@ def test_cluster_has_served__nothing_restarts_and_nothing_needs_the_backup(place
     run(scenario())
 
 
-def test_made_again_on_its_volumes_when_the_claim_is_gone__gets_ready() -> None:
+def test_recreated_on_its_volumes_without_the_backup_pvc__gets_ready() -> None:
     async def scenario() -> None:
         lab = Lab(restoreFrom=CLAIM)
         for _ in range(6):
@@ -114,7 +114,7 @@ def test_bucket_with_a_private_ca__backup_and_restore_mount_the_bundle() -> None
     run(scenario())
 
 
-def test_restore_fails__its_words_are_the_pods_reason() -> None:
+def test_restore_fails__its_message_is_reported_as_the_pods_problem() -> None:
     ended = {"terminated": {"exitCode": 78, "message": "PARTITIONS: expected 4\n"}}
     waits = {"name": "restore", "state": {"waiting": {"reason": "CrashLoopBackOff"}}}
     pod = {"status": {"initContainerStatuses": [waits | {"lastState": ended}]}}
@@ -123,7 +123,7 @@ def test_restore_fails__its_words_are_the_pods_reason() -> None:
 
 @pytest.mark.slow
 def test_operator_killed_around_each_write__the_next_one_completes_the_restore() -> None:
-    """Killed at a read, it leaves what it left after the write before."""
+    """A crash at a read leaves the same state as a crash after the previous write."""
 
     async def scenario() -> None:
         whole = Lab(restoreFrom=CLAIM, monitoring=UNWATCHED)

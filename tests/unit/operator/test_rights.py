@@ -1,4 +1,4 @@
-"""The operator's rights are the least: everything works with them, and each of them is used."""
+"""The operator's RBAC permissions are minimal: they suffice, and each of them is used."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from dss.topology.kube.rbac import GRANTS
 from dss_operator.keep import keep_definition
 
 WATCHES = {("watch", "dssclusters"), ("list", "dssclusters"), ("watch", "statefulsets")}
-"""kopf's own (test_http.py runs it); its list of StatefulSets is counted as the operator's."""
+"""The permissions that only kopf uses (see test_http.py). The operator also lists StatefulSets."""
 RIGHTS = {(verb, grant.resource) for grant in GRANTS for verb in grant.verbs}
 OPTIONAL = {(verb, grant.resource) for grant in GRANTS if grant.optional for verb in grant.verbs}
 
 
 async def _life(lab: Lab) -> None:
-    """All that a cluster can make its operator do."""
+    """Exercise every kind of API call that a cluster can cause."""
     await lab.leadership.try_once()
     await keep_definition(lab.kube, lab.leadership)
     await lab.settle()
@@ -27,7 +27,7 @@ async def _life(lab: Lab) -> None:
     lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(pod=labels))
     await lab.settle()
     await lab.leadership.try_once()
-    # Drift, also in what can only be made anew.
+    # Drift, including in immutable fields.
     lab.api.edit("services", "demo-lock", lambda obj: obj["spec"]["ports"][0].update(port=1))
     lab.api.edit("configmaps", "demo-peers", lambda obj: obj["data"].update(extra="x"))
     lab.api.remove("secrets", "demo-auth")
@@ -52,7 +52,7 @@ async def _life(lab: Lab) -> None:
 
 
 async def _backups(lab: Lab) -> None:
-    """One by a schedule, and a single one whose claim is corrected."""
+    """Run a scheduled backup, and a one-off backup whose PVC name is corrected."""
     await BackupLab(lab, "nightly", schedule="@daily").tick()
     once = BackupLab(lab, "once")
     await once.tick()
@@ -67,7 +67,7 @@ async def _unschedulable_pod(lab: Lab) -> None:
 
 
 def _spoil_claims(lab: Lab) -> None:
-    """One with a former release's label, one that never had a volume and asks for another size."""
+    """Give one PVC a former release's label, and make another pending with a different size."""
     marked = lab.api.get("persistentvolumeclaims", "data-demo-lock-1")["metadata"]
     marked["labels"]["app.kubernetes.io/instance"] = "demo"
     waiting = lab.api.get("persistentvolumeclaims", "data-demo-prometheus-1")
@@ -76,7 +76,7 @@ def _spoil_claims(lab: Lab) -> None:
 
 
 async def _split_vote(lab: Lab) -> None:
-    """Two restarts: of a ready pod and of one that is not."""
+    """Cause two remediation restarts: one of a ready pod, and one of an unready pod."""
     for ready in (True, False):
         lab.nodes.leader, lab.nodes.candidates = None, ("lock-1", "lock-2", "lock-3")
         for _ in range(40):
@@ -95,7 +95,7 @@ async def _split_vote(lab: Lab) -> None:
         await lab.sample(after_s=7_200)
 
 
-def test_whole_life_under_the_rights_given__nothing_is_refused_and_each_is_used() -> None:
+def test_full_lifecycle_with_the_granted_permissions__none_is_missing_or_unused() -> None:
     async def scenario() -> None:
         lab = Lab(ingress={"enabled": True, "host": "dss.local"})
         lab.api.rights = set(RIGHTS)
@@ -108,7 +108,7 @@ def test_whole_life_under_the_rights_given__nothing_is_refused_and_each_is_used(
     run(scenario())
 
 
-def test_definition__kept_once_the_api_server_answers_given_up_without_the_right() -> None:
+def test_crd_protection__retried_until_applied_and_skipped_without_permission() -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.leadership.try_once()

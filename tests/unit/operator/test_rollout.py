@@ -1,4 +1,4 @@
-"""Changed templates reach the pods one member at a time, whatever else happens meanwhile."""
+"""Rolling restarts take down one member at a time, whatever else happens meanwhile."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ ROLES = {"lock": 3, "queue": 3, "cache": 2}
 
 
 class Park(Lab):
-    """A lab whose pods take a while to end and to get ready, and that counts who is away."""
+    """A `Lab` whose pods take time to terminate and start, and that counts unavailable pods."""
 
     def __init__(self, **spec: Any) -> None:
         super().__init__(**spec)
         self.lost: set[str] = set()
         """Pods that do not get ready."""
         self.most: dict[str, int] = {}
-        """Role -> the most pods that were away at once, but for `lost`."""
+        """The most pods of each role that were unavailable at once, not counting `lost`."""
         self._met: dict[str, tuple[str, int]] = {}
 
     def _ready(self, pod: str) -> bool:
-        """In the second round after it was made."""
+        """Return True from the second round after the pod was created."""
         there = self.api.objects.get(("pods", NS, pod))
         uid = there["metadata"]["uid"] if there else ""
         if there is None or there["metadata"].get("deletionTimestamp"):
@@ -39,7 +39,7 @@ class Park(Lab):
         return pod not in self.lost and self._met[pod][1] > 1
 
     async def round(self) -> None:
-        """What controllers and kubelets do in a few seconds, then a look of the operator."""
+        """Run the controllers and kubelets for a few seconds, then reconcile once."""
         self.api.run_sets(ready=self._ready)
         self.api.graceful = set(self.api.names("pods"))
         self._count()
@@ -75,11 +75,11 @@ class Park(Lab):
         self.api.evictions.clear()
 
     def change(self, value: str) -> None:
-        """A harmless one that no running pod can take over: a taint that no machine has."""
+        """Make a harmless change that requires a restart: tolerate a taint that no node has."""
         self.change_pods(tolerations=[{"key": "change", "value": value}])
 
     def change_pods(self, **changes: Any) -> None:
-        """`spec.pod`."""
+        """Replace `spec.pod`."""
         self.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(pod=changes))
 
     def late(self) -> list[str]:
@@ -93,7 +93,7 @@ class Park(Lab):
         return found
 
     async def follow(self, rounds: int = 40) -> int:
-        """Until every pod is of the newest template and the status says so; the rounds it took."""
+        """Run until the status reports the rollout as complete. Return the number of rounds."""
         for number in range(1, rounds + 1):
             await self.round()
             current = self.status["observedGeneration"] == self.resource["metadata"]["generation"]
@@ -122,12 +122,12 @@ def test_template_changed__each_role_one_by_one_and_the_leader_last() -> None:
     run(scenario())
 
 
-def test_labels_and_annotations_changed__running_pods_take_them_over() -> None:
+def test_labels_and_annotations_changed__running_pods_are_patched_in_place() -> None:
     async def scenario() -> None:
         park = await _park()
         uids = {pod: park.api.get("pods", pod)["metadata"]["uid"] for pod in park.api.names("pods")}
         park.api.edit("pods", "demo-lock-1", lambda pod: pod["metadata"]["labels"].update(mine="x"))
-        # A member that is away holds up no label.
+        # An unavailable member does not block a label change.
         park.lost = {"demo-queue-2"}
         park.api.remove("pods", "demo-queue-2")
         park.change_pods(labels={"team": "a", "tier": "1"}, annotations={"note": "b"})
@@ -151,7 +151,7 @@ def test_labels_and_annotations_changed__running_pods_take_them_over() -> None:
     run(scenario())
 
 
-def test_pod_made_anew_between_two_changes_of_labels__is_made_from_the_newest_template() -> None:
+def test_pod_recreated_between_two_label_changes__uses_the_newest_template() -> None:
     async def scenario() -> None:
         park = await _park()
         park.change_pods(labels={"team": "a"})
@@ -178,7 +178,7 @@ def test_labels_beside_a_real_change__one_restart_brings_both() -> None:
     run(scenario())
 
 
-def test_restart_asked_for_by_annotation__every_pod() -> None:
+def test_restart_requested_by_annotation__restarts_every_pod() -> None:
     async def scenario() -> None:
         park = await _park()
         note = {"dss.io/restartedAt": "now"}
@@ -257,8 +257,8 @@ def test_kubectl_rollout_restart__restarts_that_role_one_by_one_and_once() -> No
 
 
 @pytest.mark.parametrize("status", [403, 422])
-def test_labels_that_the_api_server_refuses_to_change__come_by_restarts(status: int) -> None:
-    """Rights of an earlier release; a webhook."""
+def test_label_patch_refused_by_the_api_server__falls_back_to_restarts(status: int) -> None:
+    """The cause may be the RBAC rules of an earlier release, or a webhook."""
 
     async def scenario() -> None:
         park = await _park()
@@ -273,7 +273,7 @@ def test_labels_that_the_api_server_refuses_to_change__come_by_restarts(status: 
 
 
 @pytest.mark.slow
-def test_second_change_at_any_moment_of_the_first__never_two_members_away() -> None:
+def test_second_change_at_any_moment_of_the_first__never_two_members_down() -> None:
     async def scenario() -> None:
         park = await _park()
         park.change("alone")
@@ -290,7 +290,7 @@ def test_second_change_at_any_moment_of_the_first__never_two_members_away() -> N
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_changed_while_a_member_is_away__its_role_waits_and_says_for_whom(role: str) -> None:
+def test_changed_while_a_member_is_down__its_role_waits_and_names_the_member(role: str) -> None:
     async def scenario() -> None:
         park = await _park()
         park.lost = {f"demo-{role}-2"}
@@ -300,7 +300,7 @@ def test_changed_while_a_member_is_away__its_role_waits_and_says_for_whom(role: 
         for _ in range(60):
             await park.round()
         others = {f"demo-{role}-{at}" for at in range(1, ROLES[role] + 1) if at != 2}
-        assert set(park.late()) == {*others, "demo-redis-1"}  # the other roles have followed
+        assert set(park.late()) == {*others, "demo-redis-1"}  # the other roles were updated
         assert park.most[role] == 0
         assert park.condition("Progressing") == ("True", "Waiting")
         assert f"demo-{role}-2 is not ready" in park.message("Progressing")
@@ -315,7 +315,7 @@ def test_changed_while_a_member_is_away__its_role_waits_and_says_for_whom(role: 
     run(scenario())
 
 
-def test_member_of_five_gone_for_good__the_others_follow_and_may_be_drained() -> None:
+def test_member_of_five_gone_for_good__the_others_are_updated_and_may_be_drained() -> None:
     async def scenario() -> None:
         park = Park(lock={"replicas": 5})
         park.nodes.members["lock"] = 5
@@ -338,8 +338,8 @@ def test_member_of_five_gone_for_good__the_others_follow_and_may_be_drained() ->
     run(scenario())
 
 
-def test_new_pod_without_a_link__nobody_else_goes_before_it_has_one() -> None:
-    """A peer may know its new address only when the name's old one is forgotten."""
+def test_new_pod_without_a_link__no_other_pod_restarts_until_it_has_one() -> None:
+    """A peer may learn the new address only after its cached DNS entry expires."""
 
     async def scenario() -> None:
         park = await _park()
@@ -355,7 +355,7 @@ def test_new_pod_without_a_link__nobody_else_goes_before_it_has_one() -> None:
     run(scenario())
 
 
-def test_disruption_budget_says_no__waits_and_says_so() -> None:
+def test_disruption_budget_refuses__waits_and_reports_it() -> None:
     async def scenario() -> None:
         park = await _park()
         park.api.eviction_status = 429
@@ -378,7 +378,7 @@ def _waiting(reason: str) -> Callable[[Object], None]:
     return change
 
 
-def test_change_that_lets_no_pod_start__halts_at_the_first_and_is_cured_by_the_next() -> None:
+def test_change_that_lets_no_pod_start__halts_at_the_first_and_is_fixed_by_the_next() -> None:
     async def scenario() -> None:
         park = await _park()
         park.change("bad")
@@ -403,7 +403,7 @@ def test_change_that_lets_no_pod_start__halts_at_the_first_and_is_cured_by_the_n
 
 
 @pytest.mark.parametrize("role", ["lock", "queue", "cache"])
-def test_bad_change_of_a_role_of_five__takes_one_of_them_however_long_it_lasts(role: str) -> None:
+def test_bad_change_of_a_role_of_five__never_takes_down_more_than_one(role: str) -> None:
     async def scenario() -> None:
         park = Park(**{role: {"replicas": 5}})
         park.nodes.members[role] = 5
@@ -414,7 +414,7 @@ def test_bad_change_of_a_role_of_five__takes_one_of_them_however_long_it_lasts(r
             park.clock.now += 100
             await park.round()
         assert len(park.lost) == 1
-        park.process()  # an operator that remembers nothing takes one more for a test
+        park.process()  # a restarted operator tries one more pod
         for _ in range(20):
             park.lost = {name for name, _ in park.api.evictions if role in name}
             park.clock.now += 100
@@ -424,7 +424,7 @@ def test_bad_change_of_a_role_of_five__takes_one_of_them_however_long_it_lasts(r
     run(scenario())
 
 
-def test_two_of_five_queue_nodes_not_ready__the_change_that_cures_them_reaches_both() -> None:
+def test_two_of_five_queue_nodes_not_ready__the_change_that_fixes_them_reaches_both() -> None:
     async def scenario() -> None:
         park = Park(queue={"replicas": 5})
         park.nodes.members["queue"] = 5
@@ -467,7 +467,7 @@ def test_every_node_unready_by_a_bad_setting__the_corrected_one_reaches_them() -
 
 @pytest.mark.parametrize("partition", [None, 0])
 def test_set_of_the_former_release__taken_over_without_a_restart(partition: int | None) -> None:
-    """Its controller restarted the pods; somebody may have set a partition besides."""
+    """That release used RollingUpdate, and a user may also have set a rollout partition."""
     strategy: Object = {"type": "RollingUpdate"}
     if partition is not None:
         strategy["rollingUpdate"] = {"partition": partition}
@@ -516,7 +516,7 @@ def test_operator_killed_at_every_call_of_a_rollout__still_one_by_one() -> None:
                 await park.follow()
             except Killed:
                 pass
-            else:  # it was over before
+            else:  # the rollout finished before the crash point
                 assert point > calls // 2
                 break
             park.api.kill_at = 0
@@ -527,7 +527,7 @@ def test_operator_killed_at_every_call_of_a_rollout__still_one_by_one() -> None:
     run(scenario())
 
 
-def test_paused_in_the_middle__nobody_else_goes_until_it_is_resumed() -> None:
+def test_paused_midway__no_other_pod_restarts_until_it_is_resumed() -> None:
     async def scenario() -> None:
         park = await _park()
         park.change("one")

@@ -1,4 +1,4 @@
-"""The operator's settings: defaults, every bad value, the exit of the process."""
+"""The operator's settings: defaults, invalid values and exit codes."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_bad_value__one_line_that_names_it(name: str, value: str, expected: str)
     assert expected in lines[0]
 
 
-def test_several_bad_values__all_said_at_once() -> None:
+def test_several_bad_values__all_reported_at_once() -> None:
     with pytest.raises(ConfigProblem) as caught:
         load_settings({"TICK_S": "x", "LOG_LEVEL": "x"})
     assert len(str(caught.value).splitlines()) == 2

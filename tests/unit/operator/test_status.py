@@ -1,4 +1,4 @@
-"""Conditions and members out of what is there; Events on transitions only; few writes."""
+"""The status: conditions and members, Events only on transitions, and rate-limited writes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def _formed(**spec: Any) -> Lab:
 
 
 async def _look(lab: Lab, gone: tuple[str, ...] = ()) -> None:
-    """Pods named are not ready; two rounds, so that held-back writes get out."""
+    """Make the named pods unready, and reconcile twice so that postponed writes happen."""
     lab.api.run_sets(ready=lambda pod: pod not in gone)
     for _ in range(2):
         await lab.tick()
@@ -66,7 +66,7 @@ def test_loss__named_by_its_condition_and_healed(
     run(scenario())
 
 
-def test_losses_beside_a_pod_of_somebody_else_with_the_labels__named_all_the_same() -> None:
+def test_losses_beside_a_foreign_pod_with_the_labels__still_reported() -> None:
     async def scenario() -> None:
         lab = await _formed()
         copy = {key: lab.api.get("pods", "demo-lock-1")[key] for key in ("apiVersion", "spec")}
@@ -94,7 +94,7 @@ def test_orphaned_pod_that_never_ends_on_a_lost_machine__does_not_hold_up_the_st
     run(scenario())
 
 
-def test_statefulset_lost_and_refused_to_be_made_again__said_and_not_passed_over() -> None:
+def test_statefulset_lost_and_recreation_refused__reported() -> None:
     async def scenario() -> None:
         lab = await _formed()
         for pod in lab.api.names("pods"):
@@ -168,7 +168,7 @@ def test_no_leader_for_long__not_ready() -> None:
             await lab.sample()
         assert lab.condition("Ready") == ("False", "NoLeader")
         assert lab.status["leader"] == ""
-        assert lab.status["term"] == 3  # the last known one: terms rise while nobody wins
+        assert lab.status["term"] == 3  # the last leader's term, although terms keep rising
 
     run(scenario())
 
@@ -203,7 +203,7 @@ def test_member_far_behind__named_and_counted(member: str, monkeypatch: pytest.M
     run(scenario())
 
 
-def test_test_mode_without_permission__ignored_warned_and_said() -> None:
+def test_test_mode_without_permission__ignored_with_a_warning() -> None:
     async def scenario() -> None:
         lab = await _formed()
         before = lab.state()
@@ -217,7 +217,7 @@ def test_test_mode_without_permission__ignored_warned_and_said() -> None:
     run(scenario())
 
 
-def test_unknown_test_mode__ignored_and_said() -> None:
+def test_unknown_test_mode__ignored_and_reported() -> None:
     async def scenario() -> None:
         lab = await _formed()
         lab.process(Settings(pod_id="op", allow_test_mode=True))
@@ -250,7 +250,7 @@ def test_test_mode_where_allowed__reaches_the_lock_nodes_alone() -> None:
     run(scenario())
 
 
-def test_service_monitor_where_its_kind_is_not_served__said_and_the_rest_is_made() -> None:
+def test_service_monitor_kind_unavailable__reported_and_the_rest_is_created() -> None:
     async def scenario() -> None:
         parts = {"grafana": {"enabled": False}, "serviceMonitor": True}
         lab = await _formed(monitoring=parts)
@@ -263,7 +263,7 @@ def test_service_monitor_where_its_kind_is_not_served__said_and_the_rest_is_made
     run(scenario())
 
 
-def test_endpoints__what_there_is() -> None:
+def test_endpoints__list_the_existing_services() -> None:
     async def scenario() -> None:
         lab = await _formed(ingress={"enabled": True, "host": "dss.local"})
         assert lab.status["endpoints"] == {
@@ -295,7 +295,7 @@ def test_flapping_member__status_is_written_at_most_once_in_five_seconds() -> No
     run(scenario())
 
 
-def test_held_back_status__written_when_the_time_has_come() -> None:
+def test_postponed_status__written_when_due() -> None:
     async def scenario() -> None:
         lab = await _formed()
         lab.clock.now += 60
@@ -325,7 +325,7 @@ def test_condition_unchanged__keeps_its_transition_time() -> None:
     run(scenario())
 
 
-def test_status_spoilt_by_a_person__written_again() -> None:
+def test_status_edited_by_a_user__rewritten() -> None:
     async def scenario() -> None:
         lab = await _formed()
         lab.api.objects["dssclusters", "ns", "demo"]["status"]["leader"] = "nobody"
@@ -338,7 +338,7 @@ def test_status_spoilt_by_a_person__written_again() -> None:
 def test_schema_drops_a_field__status_is_not_written_for_ever(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """An older CRD keeps less than this operator writes."""
+    """Drop a status field, as an older CRD's schema would."""
 
     async def scenario() -> None:
         lab = Lab()
@@ -359,7 +359,7 @@ def test_schema_drops_a_field__status_is_not_written_for_ever(
     run(scenario())
 
 
-def test_nodes_are_asked_with_the_operators_token() -> None:
+def test_nodes_are_polled_with_the_operators_token() -> None:
     async def scenario() -> None:
         lab = await _formed()
         lab.nodes.tokens.clear()

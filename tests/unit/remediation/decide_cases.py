@@ -37,7 +37,7 @@ def closed(action: str, age_s: float, recovered_age_s: float, **fields: Any) -> 
 
 
 CASES: list[tuple[str, list[Diagnosis], Policy, list[Attempt], str, str, str]] = [
-    # the ladder
+    # escalation
     ("stuck: back off first", [stuck()], POLICY, [], "", "backoff", "SplitVote"),
     ("still stuck after a window: restart", [stuck()], POLICY, ladder(30), "",
      "restart", "SplitVote"),
@@ -58,7 +58,7 @@ CASES: list[tuple[str, list[Diagnosis], Policy, list[Attempt], str, str, str]] =
      [row("alert", NOW - 200)], "", "backoff", "SplitVote"),
     ("a new episode begins at the first rung", [stuck()], POLICY,
      [closed("backoff", 2 * HOUR, 2 * HOUR - 60)], "", "backoff", "SplitVote"),
-    # nobody may be touched: tell
+    # no member may be disrupted: alert
     ("no safe candidate: alert", [stuck(candidate=None, reason="NoSafeCandidate")], POLICY, [], "",
      "alert", "NoSafeCandidate"),
     ("no safe candidate: alert once", [stuck(candidate=None, reason="NoSafeCandidate")], POLICY,

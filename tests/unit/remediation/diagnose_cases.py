@@ -22,11 +22,11 @@ from scenes import (
 from dss.remediation import Policy
 
 NOT_STUCK: list[tuple[str, Change, dict[str, Any], str, str]] = [
-    # every voter answers
+    # every voter responds
     ("silent now", silent("lock-2"), {}, "Uncertain", "Unreachable"),
     ("silent in the middle", silent("lock-2", 3), {}, "Uncertain", "Unreachable"),
     ("silent at the start", all_of(silent("lock-2", 0), silent("lock-2", 1)), {},
-     "Electing", "Watching"),  # the run of its process begins at its first answer
+     "Electing", "Watching"),  # the samples of its process start at its first response
     ("never asked", without(only("lock-1")), {}, "Uncertain", "Unreachable"),
     ("two silent", all_of(silent("lock-2"), silent("lock-3")), {}, "Uncertain", "Unreachable"),
     ("all silent", all_of(*(silent(v, at) for v in VOTERS for at in range(7))), {},
@@ -42,7 +42,7 @@ NOT_STUCK: list[tuple[str, Change, dict[str, Any], str, str]] = [
     ("links to others than voters", samples_of(only("lock-2"), links_up=("queue-1", "lock-9")), {},
      "Uncertain", "LinksDown"),
     ("nobody has links", samples_of(only(), links_up=()), {}, "Uncertain", "LinksDown"),
-    # the members are settled
+    # the membership is stable
     ("not founded", groups_of(only(), voters=()), {}, "Uncertain", "NotFounded"),
     ("no groups yet", samples_of(only(), groups=()), {}, "Uncertain", "NotFounded"),
     ("one sees another voter", groups_of(only("lock-1"), voters=(*VOTERS, "lock-4")),
@@ -58,7 +58,7 @@ NOT_STUCK: list[tuple[str, Change, dict[str, Any], str, str]] = [
      "Uncertain", "GroupMissing"),
     ("one did not carry the group at first", samples_of(only("lock-2", 0), groups=()), {},
      "Uncertain", "GroupMissing"),
-    # nobody follows a live leader
+    # no member follows a live leader
     ("a leader now, followed by nobody", lambda s: led(s, "lock-1"), {}, "Electing", "LeaderSeen"),
     ("one that leads without saying whom it follows", groups_of(only("lock-1", 3), role="leader"),
      {}, "Electing", "LeaderSeen"),
@@ -75,7 +75,7 @@ NOT_STUCK: list[tuple[str, Change, dict[str, Any], str, str]] = [
     ("a leader whose follower is in an older term",
      lambda s: groups_of(only("lock-2", -1), term=15)(led(s, "lock-1", "lock-2")), {},
      "Electing", "LeaderSeen"),
-    # the whole window, and enough samples of each
+    # the window is complete, with enough samples of each member
     ("the window has not passed", same, {"now_ms": NOW_MS - 5_000}, "Electing", "Watching"),
     ("one was watched from later on", without(only("lock-2", 0)), {}, "Electing", "Watching"),
     ("two samples of one", without(lambda s: s.member == "lock-2" and s.at_ms in TIMES_MS[1:6]),
@@ -100,7 +100,7 @@ NOT_STUCK: list[tuple[str, Change, dict[str, Any], str, str]] = [
     ("one lagged, the highest term stood still",
      all_of(groups_of(only(), term=16), groups_of(only("lock-1", 0), term=3)), {},
      "Electing", "TermsNotRising"),
-    # at least two stand
+    # at least two candidates compete
     ("one stands, others refuse it",
      all_of(groups_of(only("lock-1"), role="follower", voted_for=None),
             groups_of(only("lock-2"), role="follower", voted_for=None)), {},
@@ -112,7 +112,7 @@ NOT_STUCK: list[tuple[str, Change, dict[str, Any], str, str]] = [
                voted_for="lock-3"), {}, "Electing", "OneCandidate"),
     ("pre-candidates in one term", groups_of(only(), role="pre_candidate", voted_for=None, term=16),
      {}, "Electing", "TermsNotRising"),
-    # a leader
+    # a leader exists
     ("all follow", lambda s: led(s, "lock-1", "lock-2", "lock-3"), {}, "Healthy", "HasLeader"),
     ("a quorum follows", lambda s: led(s, "lock-2", "lock-1"), {}, "Healthy", "HasLeader"),
     ("a quorum follows, one is away", lambda s: silent("lock-3")(led(s, "lock-2", "lock-1")), {},
@@ -141,7 +141,7 @@ STILL_STUCK: list[tuple[str, Change, dict[str, Any], str | None]] = [
      samples_of(only("lock-2", 0), at_ms=TIMES_MS[0] - 1), {}, "lock-3"),
     ("candidates are seen by their vote only", groups_of(only(), role="follower"), {}, "lock-3"),
     ("a rise of exactly five", groups_of(only(at=-1), term=15), {}, "lock-3"),
-    # whom to act upon
+    # choosing the candidate
     ("the shorter log", groups_of(only("lock-1"), last_log_index=99), {}, "lock-1"),
     ("the older log, though longer",
      groups_of(only("lock-2"), last_log_term=8, last_log_index=500), {}, "lock-2"),

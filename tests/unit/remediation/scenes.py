@@ -1,4 +1,4 @@
-"""Scenes for the tests of remediation: three voters in a plain split vote, and changes to it."""
+"""Sample sets ("scenes") for remediation tests: a three-voter split vote, and variations."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ VOTERS = ("lock-1", "lock-2", "lock-3")
 POLICY = Policy()
 NOW_MS = 1_000_000
 TIMES_MS = tuple(range(NOW_MS - 30_000, NOW_MS + 1, 5_000))
-"""Seven samples of each voter, the first as old as the window."""
+"""The times of each voter's seven samples. The first is exactly one window old."""
 BASE_TERM = 10
 
 Scene = list[Sample]
@@ -21,7 +21,7 @@ Change = Callable[[Scene], Scene]
 
 
 def split_vote(voters: tuple[str, ...] = VOTERS, groups: tuple[int, ...] = (1,)) -> Scene:
-    """Everybody votes for itself in each of six new terms."""
+    """Return a scene in which every voter votes for itself in each of six new terms."""
     return [
         Sample(
             at_ms=at_ms,
@@ -31,7 +31,7 @@ def split_vote(voters: tuple[str, ...] = VOTERS, groups: tuple[int, ...] = (1,))
             groups=tuple(
                 GroupSample(
                     group_id=group,
-                    role="candidate" if at % 2 else "follower",  # refused by all: a follower again
+                    role="candidate" if at % 2 else "follower",  # it steps down when all reject it
                     leader=None,
                     term=BASE_TERM + at,
                     voted_for=member,
@@ -48,7 +48,7 @@ def split_vote(voters: tuple[str, ...] = VOTERS, groups: tuple[int, ...] = (1,))
 
 
 def led(scene: Scene, leader: str, *followers: str) -> Scene:
-    """In the last samples, `followers` follow `leader`."""
+    """Return the scene with `followers` following `leader` in the latest samples."""
     last = [s for s in scene if s.at_ms == NOW_MS]
     term = max((g.term for s in last for g in s.groups), default=0)
 
@@ -68,7 +68,7 @@ def with_group(sample: Sample, **fields: Any) -> Sample:
 
 
 def only(member: str = "", at: int | None = None) -> Callable[[Sample], bool]:
-    """Picks samples: of one member (all), the at-th of each member (all; -1 is the newest)."""
+    """Return a sample filter by member and by index (-1 is the newest). Both default to all."""
     return lambda sample: (
         (not member or sample.member == member) and (at is None or sample.at_ms == TIMES_MS[at])
     )
@@ -87,7 +87,7 @@ def without(pick: Callable[[Sample], bool]) -> Change:
 
 
 def silent(member: str, at: int = -1) -> Change:
-    """The member does not answer at that moment."""
+    """Return a change that turns the member's sample at index `at` into a failed poll."""
     return samples_of(only(member, at), reason="connection refused", boot_id="", groups=())
 
 
@@ -105,7 +105,7 @@ def same(scene: Scene) -> Scene:
 
 
 def look(scene: Scene, **options: Any) -> Diagnosis:
-    """The diagnosis of group 1."""
+    """Diagnose a scene, and return the diagnosis of group 1."""
     options = {"members": VOTERS, "policy": POLICY, "now_ms": NOW_MS, "groups": (1,)} | options
     [found] = diagnose(scene, **options)
     return found

@@ -1,4 +1,4 @@
-"""What is done about diagnoses: the ladder, and each guard alone in the way of an action."""
+"""Choosing an action: the escalation steps, and each guard that can block an action."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_decision(
         assert (action.member, action.boot_id) == ("", "")
 
 
-def test_action__says_whom_what_and_why() -> None:
+def test_action__names_the_member_the_kind_and_the_reason() -> None:
     action = decide([stuck(0), stuck(1)], POLICY, [], "", NOW)
     assert action == Action(
         kind="backoff", group_id=0, member="lock-3", boot_id="boot-lock-3", term=20,
@@ -41,13 +41,13 @@ def test_action__says_whom_what_and_why() -> None:
     )  # fmt: skip
 
 
-def test_group_that_is_done_with__the_other_group_goes_on() -> None:
+def test_one_group_exhausted__the_other_group_still_escalates() -> None:
     history = ladder(2_000, 1_900, 1_800, group_id=0)
     action = decide([stuck(0), stuck(1)], POLICY, history, "", NOW)
     assert (action.kind, action.group_id) == ("backoff", 1)
 
 
-def test_cooldown__doubles_up_to_an_hour_and_starts_anew_after_an_hour_of_health() -> None:
+def test_cooldown__doubles_up_to_an_hour_and_resets_after_an_hour_of_health() -> None:
     history: list[Attempt] = []
     lengths = []
     at = NOW
@@ -60,7 +60,7 @@ def test_cooldown__doubles_up_to_an_hour_and_starts_anew_after_an_hour_of_health
     assert cooldown_until(history, POLICY) - (at + 100) == 300
 
 
-def test_cooldown__a_group_that_never_recovered_is_no_hour_of_health() -> None:
+def test_cooldown__does_not_reset_while_a_group_never_recovered() -> None:
     history = [closed("restart", 7_100, 7_000), row("backoff", NOW - 6_900, group_id=0)]
     history.append(row("restart", NOW, group_id=0))
     assert cooldown_until(history, POLICY) - NOW == 600

@@ -1,4 +1,4 @@
-"""Which diagnosis a scene gets: every guard has a scene in which it alone prevents the action."""
+"""Diagnosing scenes. For every guard, there is a scene in which it alone prevents an action."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_one_change_to_a_split_vote__still_stuck(
     assert found.boot_id == (f"boot-{candidate}" if candidate else "")
 
 
-def test_five_voters_two_stand__stuck_and_the_tenth_is_after_the_ninth() -> None:
+def test_five_voters_two_candidates__stuck_and_ordinals_sort_numerically() -> None:
     voters = ("lock-9", "lock-10", *FIVE[:3])
     scene = groups_of(lambda s: s.member in FIVE, role="follower", voted_for=None)(
         split_vote(voters)

@@ -1,7 +1,7 @@
-"""Each guard taken out of the rules by itself: a case of the tables must notice.
+"""Mutation tests: removing any single guard from the rules must make a table case fail.
 
-The text of a rule is changed, the changed module is run over the tables. A text that is no longer
-found fails the test: move the planted bug along with the rule.
+Each test edits the source text of a rule, and runs the case tables against the edited module. If
+the text is no longer found, the test fails: update the mutation along with the rule.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ DECIDE = [
 
 
 def changed(name: str, old: str, new: str) -> ModuleType:
-    """The module with the first `old` made `new`."""
+    """Load a remediation module with the first occurrence of `old` replaced by `new`."""
     source = (FOLDER / f"{name}.py").read_text()
     assert old in source, f"{name}.py has no {old!r} any more"
     module = ModuleType(f"planted_{name}")
@@ -136,5 +136,5 @@ def test_guard_taken_out_of_decide__noticed(old: str, new: str) -> None:
 
 
 def test_nothing_taken_out__all_cases_pass() -> None:
-    assert diagnose_cases_pass(changed("diagnose", "Whatever", "Whatever"))
-    assert decide_cases_pass(changed("decide", "Diagnoses", "Diagnoses"))
+    assert diagnose_cases_pass(changed("diagnose", "def diagnose", "def diagnose"))
+    assert decide_cases_pass(changed("decide", "def decide", "def decide"))

@@ -1,4 +1,4 @@
-"""What is stored of decisions: counters, rows, which go first, and the way through JSON."""
+"""The remediation record: counters, history rows, trimming, and the JSON round trip."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_dry_run__a_row_but_no_count() -> None:
 
 
 def test_merged_with_an_older_copy__the_row_its_outcome_and_its_count_stay() -> None:
-    at = NOW + 0.0004567  # finer than what is stored
+    at = NOW + 0.0004567  # more precise than the stored time
     older = Record()
     started = older.begin(BACKOFF, at)
     stored = Record.from_status(json.loads(json.dumps(started.to_status(POLICY))))
@@ -112,7 +112,7 @@ def test_nonsense_stored__refused(status: Any) -> None:
 
 
 def kept(rows: list[Attempt]) -> tuple[Attempt, ...]:
-    """The rows after one more backoff now."""
+    """Return the history after adding one more backoff now."""
     made = Record(history=tuple(rows)).begin(BACKOFF, NOW)
     assert len(made.history) == HISTORY_MAX
     assert made.history[-1].at == NOW
@@ -125,7 +125,7 @@ def test_history_full__closed_rows_older_than_an_hour_go_before_those_within_it(
     assert kept([*old, *new]) == (*old[1:], *new, row("backoff", NOW, outcome="started"))
 
 
-def test_history_full__alerts_that_bind_nothing_go_first() -> None:
+def test_history_full__obsolete_alerts_are_dropped_first() -> None:
     open_rows = [row("backoff", NOW - 9_000), row("restart", NOW - 8_000)]
     alerts = [row("alert", NOW - 7_000), row("alert", NOW - 6_000)]
     new = [row("backoff", NOW - 600 + n, group_id=0, recovered_at=NOW - 100) for n in range(6)]
@@ -141,8 +141,8 @@ def test_history_full__dry_runs_go_before_what_was_done() -> None:
     assert kept([*done, *dry])[:6] == tuple(done)
 
 
-def test_six_an_hour_with_the_other_group_open__all_rows_that_bind_fit() -> None:
-    """The bound that ACTIONS_PER_HOUR_MAX is chosen for."""
+def test_six_an_hour_with_the_other_group_open__all_needed_rows_fit() -> None:
+    """This is the worst case from which ACTIONS_PER_HOUR_MAX is derived."""
     policy = Policy(max_per_hour=99)
     record = Record(
         history=(

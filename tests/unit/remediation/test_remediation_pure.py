@@ -1,4 +1,4 @@
-"""The rules are pure, and light enough for the operator's image: no aiohttp, nothing of a node."""
+"""The remediation package does no I/O, and imports neither aiohttp nor any node code."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ALLOWED = {
 
 
 @pytest.mark.parametrize("path", sorted(FOLDER.glob("*.py")), ids=lambda path: path.name)
-def test_module__imports_nothing_that_asks_or_acts(path: Path) -> None:
+def test_module__imports_no_io_or_clock(path: Path) -> None:
     imported = set()
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):

@@ -1,6 +1,6 @@
-"""Remediation over the real Raft core: equal timeouts split every vote, the decision ends it.
+"""Remediation against the real Raft core, where equal timeouts split every vote.
 
-And what makes it safe: whatever is done to the chosen candidate, no committed entry is lost.
+The chosen action must end the split vote, and must never lose a committed entry.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ TICK_MS = 10
 
 
 class EqualTimeouts:
-    """Every member draws the same timeout, for ever."""
+    """A random source that gives every member the same election timeout."""
 
     def randrange(self, start: int, stop: int, /) -> int:
         return TIMEOUT_MS
 
 
 class Group:
-    """A Raft group without pre-vote, the window that watches it and the record of what was done."""
+    """A Raft group without pre-vote, with its sample window and remediation record."""
 
     def __init__(self, size: int, seed: int) -> None:
         self.cluster = Cluster(
@@ -48,7 +48,7 @@ class Group:
         self.record = Record()
 
     def equal_timeouts(self) -> None:
-        """From here on all members campaign at the same moment, and nobody can win."""
+        """Make all members campaign at the same moment from now on, so that none can win."""
         self.cluster.now += 10 * TIMEOUT_MS
         for node in self.cluster.nodes.values():
             node.raft._rng = EqualTimeouts()
@@ -56,7 +56,7 @@ class Group:
             node.raft._election_ms = self.cluster.now + TIMEOUT_MS
 
     def run(self, ms: int) -> Action:
-        """Time passes; ten times in a window the members are looked at; the first action."""
+        """Advance time, sampling ten times per window. Return the first action."""
         action = Action(kind="none")
         for step in range(ms // TICK_MS):
             self.cluster.run(TICK_MS, TICK_MS)
@@ -96,7 +96,7 @@ class Group:
             node.raft._rng = EqualTimeouts()
 
     def leads(self) -> bool:
-        """A leader that has committed its own first entry."""
+        """Return True if a leader has committed the first entry of its term."""
         node = self.cluster.leader()
         return node is not None and node.raft.commit_index == node.raft.last_index
 
@@ -127,14 +127,14 @@ def test_backoff_that_is_ignored__the_restart_ends_it() -> None:
     second = group.run(3 * POLICY.window_ms)
     assert (first.kind, second.kind, second.member) == ("backoff", "restart", "n3")
     assert second.term > first.term + 5
-    group.cluster.run(TIMEOUT_MS // 2, TICK_MS)  # it is away for a while: out of step after
+    group.cluster.run(TIMEOUT_MS // 2, TICK_MS)  # the downtime desynchronises its election timer
     group.act(second)
     assert group.run(POLICY.window_ms).kind == "recovered"
     assert group.leads()
 
 
 def shuffle_history(group: Group, rng: random.Random) -> set[bytes]:
-    """Leaders come and go, members are cut off: logs differ. What was committed for certain."""
+    """Make the logs diverge with leader changes and partitions. Return the committed entries."""
     cluster = group.cluster
     names = list(cluster.nodes)
     for round_ in range(rng.randrange(1, 5)):
@@ -162,13 +162,13 @@ def test_acting_on_the_chosen_candidate__loses_no_committed_entry(seed: int) -> 
     committed = shuffle_history(group, rng)
     cluster = group.cluster
     group.equal_timeouts()
-    for node in cluster.nodes.values():  # nobody leads any more
+    for node in cluster.nodes.values():  # there is no leader any more
         if node.raft.role == "leader":
             node.restart()
             group.equal_timeouts()
     logs = {n: (x.raft.log.last_term, x.raft.last_index) for n, x in cluster.nodes.items()}
     action = group.run(4 * POLICY.window_ms)
-    if action.kind == "none":  # one member alone had the log to win with: no split vote
+    if action.kind == "none":  # only one member's log could win, so there is no split vote
         assert group.leads()
     else:
         assert action.kind == "backoff"

@@ -1,8 +1,8 @@
-"""Random walks through bad days: the whole pipeline, from samples to what is stored.
+"""Randomised tests of the whole remediation pipeline, from samples to the stored record.
 
-A small world of lock nodes is led, splits its votes, loses members and links, is rolled out; the
-operator looks at it every 5 s, is killed at random and comes back with what it had stored. At
-each action the world itself, not a sample, is asked whether it was allowed.
+A model of the lock nodes randomly elects leaders, splits votes, loses members and links, and is
+rolled out. The operator samples it every 5 s, crashes at random, and restarts from its stored
+record. Each action is checked against the model's true state, not against the samples.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ START = 1_800_000_000
 
 
 class World:
-    """The truth. Times in whole seconds."""
+    """The true state of the simulated cluster. Times are whole seconds."""
 
     def __init__(self, rng: random.Random, voters: int) -> None:
         self.rng = rng
@@ -47,9 +47,9 @@ class World:
         self.leader: dict[int, str | None] = dict.fromkeys(GROUPS, self.members[0])
         self.standing: dict[int, tuple[str, ...]] = dict.fromkeys(GROUPS, ())
         self.log = {(g, m): rng.randrange(98, 101) for g in GROUPS for m in self.members}
-        self.stubborn = rng.random() < 0.3  # nothing ends its split votes
+        self.stubborn = rng.random() < 0.3  # no action ends a split vote
         self.led_at = dict.fromkeys(GROUPS, START)
-        self.away_at = 0  # somebody was down or cut off
+        self.away_at = 0  # when a member was last down or partitioned
 
     def up(self, member: str) -> bool:
         return self.now >= self.down_until[member]
@@ -135,7 +135,7 @@ class World:
 
 
 class Walk:
-    """The operator's loop, and what it was seen to do."""
+    """Simulates the operator's loop, and records its actions."""
 
     def __init__(self, seed: int) -> None:
         rng = random.Random(seed)
@@ -193,7 +193,7 @@ class Walk:
         self.stored = json.dumps(record.to_status(self.policy))
 
     def die(self) -> None:
-        """Killed and started again: the window is gone, what was stored is not."""
+        """Simulate a restart, which loses the sample window but keeps the stored record."""
         self.window = SampleWindow(self.policy.window_ms)
         self.record = Record.from_status(json.loads(self.stored))
 
@@ -229,7 +229,7 @@ def test_random_walks__never_acts_where_it_must_not(first: int) -> None:
             walk.tick()
         for kind, count in walk.kinds.items():
             kinds[kind] = kinds.get(kind, 0) + count
-    # The walks do get where actions are taken.
+    # Check that the walks reach the states in which actions are taken.
     assert min(kinds[kind] for kind in ("backoff", "restart", "alert", "recovered")) >= 3, kinds
 
 

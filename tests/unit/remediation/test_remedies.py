@@ -1,4 +1,4 @@
-"""What `dss doctor --fix` refuses to touch, and how a backoff is asked for."""
+"""How `dss doctor --fix` requests a backoff, and which processes it refuses to restart."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ server.serve_forever()
 
 
 class Stub:
-    """A process that answers like lock-1, with the environment of a node."""
+    """A process that responds like lock-1 and has a node's environment."""
 
     def __init__(self, node_id: str = "lock-1", boot: str = "b1") -> None:
         self.process = subprocess.Popen(
@@ -82,7 +82,7 @@ def stub() -> Iterator[Callable[..., Stub]]:
 
 @pytest.fixture(autouse=True)
 def no_docker(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
-    """No container is ever found here; the words that docker was given."""
+    """Replace docker with a stub that finds no container. Return the recorded arguments."""
     asked: list[tuple[str, ...]] = []
 
     def docker(*words: str) -> str:
@@ -99,7 +99,9 @@ def carry_out(kind: str, url: str, boot_id: str = "b1", token: str = "t") -> str
     return Remediator(HttpClient([url], token=token), lambda text: None).execute(action, url)
 
 
-def test_backoff__asks_the_diagnosed_process_with_the_token(stub: Callable[..., Stub]) -> None:
+def test_backoff__is_sent_to_the_diagnosed_process_with_the_token(
+    stub: Callable[..., Stub],
+) -> None:
     node = stub()
     assert carry_out("backoff", node.url) == "done"
     assert json.loads(node.stdout.readline()) == {
@@ -107,7 +109,9 @@ def test_backoff__asks_the_diagnosed_process_with_the_token(stub: Callable[..., 
     }  # fmt: skip
 
 
-def test_backoff_of_another_process__refused_in_its_words(stub: Callable[..., Stub]) -> None:
+def test_backoff_of_another_process__refused_with_the_nodes_message(
+    stub: Callable[..., Stub],
+) -> None:
     assert carry_out("backoff", stub().url, "b0") == "has been restarted since"
 
 
@@ -116,7 +120,7 @@ def test_token_that_does_not_allow_it__ends_the_command(stub: Callable[..., Stub
         carry_out("backoff", stub().url, token="client")
 
 
-def test_backoff_of_nobody__said(stub: Callable[..., Stub]) -> None:
+def test_backoff_of_a_stopped_node__reported(stub: Callable[..., Stub]) -> None:
     node = stub()
     node.stop()
     assert carry_out("backoff", node.url) == "lock-1 is not responding"
@@ -182,7 +186,7 @@ def test_restart_of_the_node__ended_and_started_as_before(
 def test_restart_of_one_container__that_one(
     stub: Callable[..., Stub], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The port belongs to a process that is no node, as with docker's own proxy."""
+    """Simulate a port that a process other than a node holds, such as docker's proxy."""
     proxy = stub("proxy", "b1")
     done: list[tuple[str, ...]] = []
 

@@ -1,4 +1,4 @@
-"""Answers of members as samples, and the bounded window of them."""
+"""Parsing status responses into samples, and the bounded sample window."""
 
 from __future__ import annotations
 
@@ -58,20 +58,18 @@ def test_status__what_matters_is_taken_and_the_rest_ignored() -> None:
         ({"groups": {}}, "not understood"),
     ],
 )
-def test_status_that_says_something_else__counts_as_no_answer(
-    change: dict[str, Any], reason: str
-) -> None:
+def test_invalid_status__counts_as_a_failed_sample(change: dict[str, Any], reason: str) -> None:
     sample = parse_status("lock-2", BODY | change, 1)
     assert not sample.answered
     assert reason in sample.reason
     assert sample.groups == ()
 
 
-def test_body_that_is_no_object__counts_as_no_answer() -> None:
+def test_body_that_is_no_object__counts_as_a_failed_sample() -> None:
     assert not parse_status("lock-2", ["x"], 1).answered  # type: ignore[arg-type]
 
 
-def test_unanswered_without_a_reason__still_unanswered() -> None:
+def test_failed_sample_without_a_reason__still_counts_as_failed() -> None:
     assert not unanswered("lock-1", 5, "").answered
 
 
