@@ -1,5 +1,6 @@
-"""The operator: makes a `DSSCluster` resource true and keeps it so.
+"""The Kubernetes operator, which reconciles `DSSCluster` and `DSSBackup` resources.
 
-What lives here: talking to the Kubernetes API, kopf, the loop of each cluster. What must not: what
-objects a cluster is made of (dss.topology.kube), what a stuck election is (dss.remediation).
+This package talks to the Kubernetes API and runs one reconcile loop per cluster. The objects that
+make up a cluster are rendered by `dss.topology.kube`, and stuck elections are diagnosed by
+`dss.remediation`. operator/README.md describes the modules.
 """

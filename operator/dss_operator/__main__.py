@@ -1,8 +1,8 @@
-"""`python -m dss_operator`: the operator as a process.
+"""The entry point for `python -m dss_operator`.
 
-Exit code 78 after a bad setting, 1 where packages are missing that only the operator needs.
-
-What must not live here: anything that `kopf run -m dss_operator.handlers` would lack.
+The exit code is 78 for an invalid setting, and 1 if the operator's extra packages are not
+installed. All other startup logic belongs in handlers.py, so that `kopf run -m
+dss_operator.handlers` works too.
 """
 
 from __future__ import annotations

@@ -1,11 +1,13 @@
-"""Carries a plan out: server-side apply without force first, conflicts told apart from drift.
+"""Executes a plan with server-side apply, and distinguishes drift from field conflicts.
 
-A field that someone else changed is forced back once, and what someone added is taken away once.
-Who does the same again within ten minutes means it: that is reported and left alone for as long as
-it is held. (Asked without force in each look: the API server's 409 changes nothing, and the look in
-which the field is let go succeeds.) What comes back from an apply is compared again: a webhook that
-rewrites it is reported, not fought. What must not live here: what is to be done (plan.py), what
-people are told (status.py, events.py).
+Every apply is first sent without force. If another manager changed one of the operator's fields,
+the operator forces the field back once. Fields that another manager added are likewise removed
+once. If the same change returns within ten minutes, it is deliberate: the operator reports a
+conflict and leaves the field alone. Later reconciles keep applying without force. That is harmless,
+because a 409 changes nothing, and it succeeds as soon as the other manager releases the field.
+
+The object that an apply returns is compared with the desired object again, so that a mutating
+webhook is reported instead of causing an endless loop of writes.
 """
 
 from __future__ import annotations
@@ -23,14 +25,14 @@ from dss_operator.observe import api_of
 from dss_operator.state import CLUSTER_LABEL, FIELD_MANAGER, Action, Key, Object, owner_uid
 
 CONFLICT_S: Final = 600.0
-"""Who does again within this time what was undone is left alone."""
+"""A change that returns within this time after the operator reverted it counts as a conflict."""
 SOMEONE: Final = "another manager"
-"""Who added to an object: the API does not say it as plainly as for a conflict."""
+"""The manager name reported for added fields. The API server names managers only in a 409."""
 _MANAGER: Final = re.compile(r'conflict with "([^"]+)"')
 
 
 class Conflict(msgspec.Struct, frozen=True, kw_only=True):
-    """A field that another manager holds on to."""
+    """A field that another field manager keeps setting to a value of its own."""
 
     kind: str
     name: str
@@ -42,20 +44,20 @@ class Conflict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Outcome(msgspec.Struct, kw_only=True):
-    """What became of a plan."""
+    """The result of executing a plan."""
 
     done: list[Action] = msgspec.field(default_factory=list)
     conflicts: list[Conflict] = msgspec.field(default_factory=list)
     waiting: list[str] = msgspec.field(default_factory=list)
-    """Why something could not be done yet."""
+    """One message for each action that must wait for a later reconcile."""
     deferred: set[Key] = msgspec.field(default_factory=set)
     """The objects whose actions were postponed. `waiting` has the reasons."""
     refused: list[str] = msgspec.field(default_factory=list)
-    """What the API server said no to, or what is in the way: a person has to look."""
+    """One message for each action that was rejected or blocked, and needs an administrator."""
     left: int = 0
-    """Actions that were not tried, because the cluster is paused."""
+    """The number of actions that were skipped because the cluster is paused."""
     broken_off: bool = False
-    """The look ended before all was tried: the API server did not answer, or worse."""
+    """True if an error, such as an unreachable API server, ended the reconcile early."""
 
     def defer(self, action: Action, reason: str) -> None:
         """Record that an action must wait for a later reconcile."""
@@ -63,37 +65,37 @@ class Outcome(msgspec.Struct, kw_only=True):
         self.waiting.append(f"{action.kind} {action.name}: {reason}")
 
     def concerns(self, kind: str, name: str) -> bool:
-        """Whether something was done to this object, or has to wait for it."""
+        """Return True if an action on this object was executed or deferred."""
         key = (kind, name)
         return key in self.deferred or any((each.kind, each.name) == key for each in self.done)
 
     @property
     def todo(self) -> tuple[str, ...]:
-        """Why another look right away may find more to do; empty: it will not."""
+        """The deferred and executed actions, as text. If there are any, reconcile again soon."""
         return (*self.waiting, *(f"{each.verb} {each.kind} {each.name}" for each in self.done))
 
 
 class Grudges:
-    """What was taken back from whom, and when last: the memory behind `CONFLICT_S`."""
+    """Remembers recent field conflicts, to distinguish one-off drift from a competing manager."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._at: dict[tuple[Key, str, str], float] = {}
 
     def note(self, key: Key, conflicts: Iterable[Conflict]) -> None:
-        """Now: taken back, or found held again; the time begins anew."""
+        """Record that these conflicts occurred now, which restarts their `CONFLICT_WINDOW_S`."""
         for conflict in conflicts:
             self._at[key, conflict.manager, conflict.field] = self._clock()
 
     def again(self, key: Key, conflicts: Iterable[Conflict]) -> bool:
-        """Whether one of these was noted within the time."""
+        """Return True if any of these conflicts was recorded within `CONFLICT_WINDOW_S`."""
         oldest = self._clock() - CONFLICT_S
         self._at = {noted: at for noted, at in self._at.items() if at > oldest}
         return any((key, each.manager, each.field) in self._at for each in conflicts)
 
 
 class Applier:
-    """Carries out the plans of one cluster."""
+    """Executes the planned actions for one cluster against the API server."""
 
     def __init__(self, kube: Kube, clock: Callable[[], float]) -> None:
         self._kube = kube
@@ -102,14 +104,21 @@ class Applier:
     async def carry_out(
         self, actions: Sequence[Action], namespace: str, uid: str, outcome: Outcome
     ) -> None:
-        """Every action; a refusal of one does not hold up the others. Raises ApiError when the
-        API server cannot be reached, NotHolder when the Lease is lost: `outcome` then has what was
-        done until then."""
+        """Execute the actions in order, and record the results in `outcome`.
+
+        A rejected action does not stop the others. If an exception is raised, `outcome` holds the
+        results so far.
+
+        Raises:
+            ApiError: the API server is unreachable or overloaded.
+            LeaseNotHeld: this process lost the Lease.
+        """
         for action in actions:
             try:
                 await self._carry_out(action, namespace, uid, outcome)
             except ApiError as error:
-                # 500 after all tries is about this object: a webhook of its kind is away.
+                # A 500 that survives the retries affects only this object. The usual cause is an
+                # unavailable admission webhook for its kind.
                 if error.transient and error.status != HTTPStatus.INTERNAL_SERVER_ERROR:
                     raise
                 if error.namespace_ends:
@@ -131,7 +140,8 @@ class Applier:
             await self._kube.merge(api, namespace, name, action.obj)
             outcome.done.append(action)
         else:
-            # A StatefulSet leaves its pods to its successor: nothing stops serving.
+            # Orphan a StatefulSet's pods, so that they keep serving until its replacement adopts
+            # them.
             orphan = action.verb == "recreate" and action.kind == "StatefulSet"
             propagation = "Orphan" if orphan else "Background"
             await self._kube.delete(
@@ -141,8 +151,11 @@ class Applier:
             outcome.done.append(action)
 
     async def _create(self, action: Action, namespace: str, uid: str, outcome: Outcome) -> None:
-        """Unless there is an object of this name that is not ours: server-side apply would take
-        it over. (It may also be ours with its label gone: then apply puts that back.)"""
+        """Create an object, unless its name is taken by an object that the cluster does not own.
+
+        Server-side apply would silently take such an object over. If the existing object is the
+        cluster's own and has only lost its label, the apply restores the label.
+        """
         api = api_of(action.kind)
         if action.kind == "Secret":
             there = await self._kube.get(api, namespace, action.name)
@@ -160,8 +173,11 @@ class Applier:
         await self._apply(action, outcome)
 
     async def _strip(self, action: Action, outcome: Outcome) -> None:
-        """Applying takes away what the operator itself had declared before; what others added
-        takes a merge patch, once."""
+        """Remove the fields of a live object that are not in the desired object.
+
+        An apply removes the fields that the operator itself declared earlier. Fields added by other
+        managers need a merge patch. If they return afterwards, they are reported as a conflict.
+        """
         key = (action.kind, action.name)
         added = [
             Conflict(kind=action.kind, name=action.name, manager=SOMEONE, field=field)
@@ -183,7 +199,10 @@ class Applier:
     async def _take_away(
         self, action: Action, live: Object, extras: Sequence[Difference]
     ) -> Object | None:
-        """The live object then; None: it was changed meanwhile, the next look sees to it."""
+        """Remove `extras` with a merge patch, and return the patched object.
+
+        Return None if the object changed in the meantime. The next reconcile then retries.
+        """
         patch = removal_patch(action.obj, extras)
         version = {"resourceVersion": live["metadata"]["resourceVersion"]}
         patch["metadata"] = patch.get("metadata", {}) | version
@@ -196,7 +215,7 @@ class Applier:
             return None
 
     async def _apply(self, action: Action, outcome: Outcome, *, told: bool = True) -> Object | None:
-        """The live object then; None: others hold on to a field."""
+        """Apply an object and return the live result, or None if there is a recurring conflict."""
         api, key = api_of(action.kind), (action.kind, action.name)
         try:
             live = await self._kube.apply(api, action.obj)
@@ -216,8 +235,11 @@ class Applier:
         return live
 
     def _note_done(self, action: Action, live: Object | None, outcome: Outcome) -> None:
-        """Done, unless what came back is not what was sent: then doing it again is no cure. (Items
-        that others added are the next look's matter.)"""
+        """Record the action as done, or as refused if the live object still differs.
+
+        A remaining difference means that a webhook or the API server rewrites the object, so a
+        retry would not help. After a plain apply, extra fields are left for the next reconcile.
+        """
         left = differences(action.obj, live) if live is not None else []
         changed = [str(each) for each in left if action.verb == "strip" or not each.extra]
         if changed:
@@ -231,7 +253,7 @@ class Applier:
 
 
 def in_the_way(there: Object, uid: str) -> str:
-    """Why an object found by name is not the cluster's own to change; empty: it is."""
+    """Return why the cluster with this UID may not modify an existing object, or "" if it may."""
     owner = owner_uid(there)
     if owner == uid:
         return ""
@@ -242,7 +264,7 @@ def in_the_way(there: Object, uid: str) -> str:
 
 
 def _conflicts(error: ApiError, key: Key) -> list[Conflict]:
-    """The fields that other managers own, out of a 409; empty: another kind of 409."""
+    """Extract the field conflicts from an error. Return [] if it is not a field conflict."""
     if error.status != HTTPStatus.CONFLICT:
         return []
     found = []

@@ -1,8 +1,8 @@
-"""What is done about the claims that StatefulSets have made. Pure.
+"""Plans actions on the PersistentVolumeClaims (PVCs) of a cluster's StatefulSets. No I/O.
 
-Their controller makes claims and never looks at them again: one for a StorageClass that does not
-exist waits for ever, also after the class was corrected. A claim that has a volume is never touched
-here but for its labels, and for its size.
+The StatefulSet controller creates PVCs but never updates them. A PVC for a StorageClass that does
+not exist therefore stays pending forever, even after the spec is corrected, so the operator deletes
+it. A bound PVC is never deleted here: only its labels and its size are changed.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from dss.topology.kube.quantity import canonical, value_of
 from dss_operator.state import Action, Object, Observed
 
 REQUESTED: Final = "dss.io/requested-size"
-"""On a claim: the size that the operator last requested for it."""
+"""The PVC annotation that records the size that the operator last requested."""
 REASON_CHARS_MAX: Final = 200
 
 
 def claims_of(observed: Observed, set_name: str) -> list[Object]:
-    """The claims of one StatefulSet, whichever of its incarnations made them."""
+    """Return a StatefulSet's PVCs, including those created by an earlier set of that name."""
     stem = f"data-{set_name}-"
     return [
         claim
@@ -35,7 +35,7 @@ def is_bound(claim: Object) -> bool:
 
 
 def size_of(claim: Object) -> int:
-    """The bytes that a claim, or a template of claims, asks for."""
+    """Return the number of bytes that a PVC or a PVC template requests."""
     return int(value_of(_asked(claim)))
 
 
@@ -48,7 +48,7 @@ def _capacity(claim: Object) -> str:
 
 
 def _in_use(observed: Observed, set_name: str) -> list[Object]:
-    """Claims with a volume, but for those that are kept of members that have gone."""
+    """Return a StatefulSet's bound PVCs, except those left over from scaling down."""
     live = observed.owned.get(("StatefulSet", set_name))
     count = live["spec"].get("replicas", 1) if live else 0
     claims = (observed.claims.get(f"data-{set_name}-{at}") for at in range(1, count + 1))
@@ -56,14 +56,14 @@ def _in_use(observed: Observed, set_name: str) -> list[Object]:
 
 
 def grown_to(observed: Observed, rendered: Object) -> bool:
-    """Whether a StatefulSet's volumes are as large as it asks."""
+    """Return True if all of a StatefulSet's volumes have reached the size in its template."""
     size = size_of(rendered["spec"]["volumeClaimTemplates"][0])
     claims = _in_use(observed, rendered["metadata"]["name"])
     return bool(claims) and all(value_of(_capacity(claim)) >= size for claim in claims)
 
 
 def _sized(rendered: Iterable[Object], observed: Observed) -> Iterator[tuple[Object, Object]]:
-    """Yield each claim in use, with the template that has the size it should have."""
+    """Yield each PVC in use, with the template that gives its desired size."""
     for obj in rendered:
         if obj["kind"] == "StatefulSet":
             for template in obj["spec"].get("volumeClaimTemplates") or []:
@@ -72,7 +72,7 @@ def _sized(rendered: Iterable[Object], observed: Observed) -> Iterator[tuple[Obj
 
 
 def growing(rendered: Iterable[Object], observed: Observed) -> list[str]:
-    """Describe each claim whose volume has yet to grow, with what its driver reports."""
+    """Describe each PVC whose volume is still expanding, with the storage driver's status."""
     found = []
     for claim, template in _sized(rendered, observed):
         if value_of(_capacity(claim)) < min(size_of(claim), size_of(template)):
@@ -91,7 +91,7 @@ def growing(rendered: Iterable[Object], observed: Observed) -> list[str]:
 
 
 def plan_growth(rendered: Iterable[Object], observed: Observed) -> list[Action]:
-    """Set each claim's request to the size in the spec. The StorageClass may refuse."""
+    """Plan to set each PVC's request to the size in the spec. The StorageClass may refuse."""
     return [
         Action(
             verb="grow",
@@ -109,7 +109,7 @@ def plan_growth(rendered: Iterable[Object], observed: Observed) -> list[Action]:
 
 
 def _next_request(claim: Object, template: Object) -> str:
-    """Return the size that a claim should request instead, or "" to leave the claim alone."""
+    """Return the size that a PVC should request next, or "" to leave the PVC alone."""
     if size_of(claim) < size_of(template):
         return _asked(template)
     if (claim["metadata"].get("annotations") or {}).get(REQUESTED) != _asked(claim):
@@ -121,8 +121,12 @@ def _next_request(claim: Object, template: Object) -> str:
 
 
 def plan_claims(wanted: Iterable[Object], observed: Observed) -> list[Action]:
-    """Claims without a volume that ask for something else than their StatefulSet does now are
-    deleted: its controller makes them anew. Labels that are Argo CD's go from all."""
+    """Plan the deletion of outdated pending PVCs, and the removal of the instance label.
+
+    A pending PVC that differs from the current template is deleted, so that the StatefulSet
+    controller recreates it. The instance label is removed from all other PVCs, because Argo CD
+    treats objects with that label as part of its application.
+    """
     actions = []
     for obj in wanted:
         if obj["kind"] != "StatefulSet":
@@ -148,7 +152,11 @@ def plan_claims(wanted: Iterable[Object], observed: Observed) -> list[Action]:
 
 
 def _asks_else(claim: Object, template: Object) -> bool:
-    """By the note that came with the template; claims of an earlier release have none."""
+    """Return True if a PVC was created from a template with another size or StorageClass.
+
+    The annotation copied from the template decides. PVCs created by an earlier release lack it, so
+    their spec is compared instead.
+    """
     wanted = (template["metadata"].get("annotations") or {}).get(CLAIMED)
     made = (claim["metadata"].get("annotations") or {}).get(CLAIMED)
     if wanted and made:

@@ -1,8 +1,15 @@
-"""The one task of each cluster: woken by events, never idle for longer than a tick, ended with its
-resource. Here reading, planning, applying, sampling and the status come together.
+"""The reconcile loop: one asyncio task per DSSCluster.
 
-Whatever fails, the task goes on: the next tick starts from what is there. What must not live here:
-rules of any kind (plan.py, status.py, dss.remediation), kopf.
+The task alternates between two activities:
+
+* A *reconcile* reads the resource and the observed state, renders the desired state, plans and
+  applies the difference, restarts outdated pods, and writes the status. It runs after a watch
+  event, and at least once per resync interval.
+* A *sample* polls the nodes' Raft status, runs election remediation, and updates the status.
+
+The task survives every error, because each reconcile starts again from the observed state. It ends
+when the resource is deleted. This module only connects the stages: the rules are in plan.py,
+status.py and `dss.remediation`.
 """
 
 from __future__ import annotations
@@ -62,19 +69,19 @@ from dss_operator.told import events_of
 log = logging.getLogger(__name__)
 
 DEBOUNCE_S: Final = 0.3
-"""Events come in swarms: a StatefulSet changes its status with each of its pods."""
+"""How long to collect watch events before reconciling. A StatefulSet emits one per pod change."""
 SPACING_S: Final = 2.0
-"""The shortest time between two ticks of one cluster, whatever wakes it: seventeen reads each."""
+"""The minimum time between two reconciles of a cluster, each of which makes about 17 API reads."""
 UNFINISHED_S: Final = 2.0
-"""After a tick that changed something: look whether that was all."""
+"""The delay before the next reconcile, if the last one changed something or left work pending."""
 UNFINISHED_MAX_S: Final = 120.0
-"""For what waits, or is done again and again, only the regular ticks look after so long."""
+"""After the same work has been pending for this long, fall back to the resync interval."""
 FAILED_FIRST_S: Final = 1.0
 FAILED_MAX_S: Final = 30.0
 
 
 class Deps(msgspec.Struct, frozen=True, kw_only=True):
-    """What all clusters of a process share."""
+    """The dependencies that all reconcilers in the process share."""
 
     kube: Kube
     observer: Observer
@@ -84,14 +91,14 @@ class Deps(msgspec.Struct, frozen=True, kw_only=True):
     settings: Settings
     gate: asyncio.Semaphore
     clock: Callable[[], float]
-    """Monotonic seconds."""
+    """Returns monotonic time in seconds."""
     wall: Callable[[], float]
-    """Unix seconds."""
+    """Returns Unix time in seconds."""
     new_secret: Callable[[], str]
 
 
 class Cluster:
-    """One DSSCluster's task and all that a process remembers of it."""
+    """The reconcile loop of one DSSCluster, and the in-memory state that it keeps."""
 
     def __init__(self, deps: Deps, namespace: str, name: str) -> None:
         self._deps = deps
@@ -101,7 +108,9 @@ class Cluster:
         self._wake = asyncio.Event()
         self._uid = ""
         self.meaning: object = None
-        """Of the newest event that woke it."""
+        """The metadata of the latest watch event, used to ignore events that change only the
+        status.
+        """
         self.failures = 0
         self.next_tick = 0.0
         self._ticked_at = float("-inf")
@@ -109,7 +118,7 @@ class Cluster:
         self._forget()
 
     def _forget(self) -> None:
-        """Another resource of this name: nothing of the last one's counts."""
+        """Reset all per-resource state. Called whenever the resource's UID changes."""
         deps = self._deps
         self._applier = Applier(deps.kube, deps.clock)
         self._recorder = Recorder(deps.kube, deps.settings.pod_id, deps.clock)
@@ -123,7 +132,7 @@ class Cluster:
         )
         self._secrets: dict[str, dict[str, str]] = {}
         self._made: dict[str, dict[str, str]] = {}
-        """The values of the newest look, which may not have become a Secret yet."""
+        """The Secret values rendered by the last reconcile, which may not have been stored yet."""
         self._resource: Resource | None = None
         self._observed: Observed | None = None
         self._outcome = Outcome()
@@ -149,9 +158,9 @@ class Cluster:
     # --- the loop ---
 
     async def run(self) -> None:
-        """Until the resource is gone."""
+        """Reconcile and sample until the resource is deleted."""
         try:
-            # A wake that came while it was found gone may tell of its successor.
+            # A wake-up that arrives as the resource is found deleted may be for a recreated one.
             while await self._turn() or self._wake.is_set():
                 pass
         finally:
@@ -163,7 +172,7 @@ class Cluster:
         if await self._woken(min(self.next_tick, self._next_sample) - clock()):
             await asyncio.sleep(DEBOUNCE_S)
             self._wake.clear()
-            if not self.failures:  # a back-off is for the API server's sake
+            if not self.failures:  # events must not shorten a backoff
                 self.next_tick = min(self.next_tick, self._ticked_at + SPACING_S)
         if clock() >= self.next_tick:
             async with self._deps.gate:
@@ -186,7 +195,10 @@ class Cluster:
         return True
 
     async def tick(self) -> bool:
-        """One look, whatever comes of it; False: the resource is gone."""
+        """Run one reconcile and schedule the next. Return False if the resource is deleted.
+
+        Errors are logged and counted, not raised.
+        """
         deps, began = self._deps, self._deps.clock()
         self._ticked_at = began
         result = "ok"
@@ -208,10 +220,11 @@ class Cluster:
         return alive
 
     def _tick_after(self) -> float:
-        """When to look again: at the latest when a held-back status may be written."""
+        """Return the time of the next reconcile, early enough for a rate-limited status write."""
         return min(self._look_after(), self._reporter.due)
 
     def _look_after(self) -> float:
+        """Return the time of the next retry, follow-up reconcile or periodic resync."""
         now = self._deps.clock()
         if self.failures:
             wait_s = min(FAILED_FIRST_S * 2.0 ** (self.failures - 1), FAILED_MAX_S)
@@ -222,13 +235,14 @@ class Cluster:
             self._todo, self._todo_since = todo, now
         if (todo and now < self._todo_since + UNFINISHED_MAX_S) or self._roller.busy:
             return now + UNFINISHED_S
-        # Clusters of one namespace tick together and share their LISTs, namespaces apart.
+        # Clusters in one namespace resync together, so that they share LIST calls. Different
+        # namespaces are staggered.
         every = self._deps.settings.tick_s
         phase = every * (zlib.crc32(self.namespace.encode()) % 997) / 997
         at = ((now - phase) // every + 1) * every + phase
         return max(min(at, self._reasons.due), now + SPACING_S)
 
-    # --- one look ---
+    # --- reconciling ---
 
     async def _reconcile(self) -> bool:
         deps = self._deps
@@ -243,13 +257,13 @@ class Cluster:
             self._remedy.load(resource.status, keep=True)
         if await self._ownership.keeper(resource):
             self._resource, self._claimed = None, False
-            self._secrets.clear()  # the keeper may give it others
+            self._secrets.clear()  # the other operator may replace the Secrets
             self._made.clear()
             return True
         self._resource = resource
         if resource.deleting:
             return True
-        self._outcome.broken_off = True  # unless this look comes to its end
+        self._outcome.broken_off = True  # cleared when this reconcile completes
         self._resource = resource = await self._claim(resource)
         self._observed = observed = await deps.observer.observe(self.namespace, self.name)
         self._observed_at = deps.clock()
@@ -259,7 +273,7 @@ class Cluster:
         else:
             await self._make_true(resource, observed)
         await self._reasons.look(self.namespace, observed)
-        if not self._rounds.answers:  # a new process says nothing of members before it asked them
+        if not self._rounds.answers:  # after a restart, poll the members before reporting on them
             await self._ask(observed)
         await self._write_status()
         self._observed = slim(observed)
@@ -270,8 +284,11 @@ class Cluster:
         return f"{self._deps.settings.pod_namespace}/{self._deps.leadership.name}"
 
     async def _claim(self, resource: Resource) -> Resource:
-        """Say whose the cluster is before anything is made for it: another operator may look at
-        this moment, and only one of two such writes succeeds."""
+        """Record this operator as the cluster's owner in the status, before creating any object.
+
+        Another operator may be reconciling the same resource right now. The status write is a
+        compare-and-swap, so only one of them succeeds.
+        """
         mine = self._me
         if not self._claimed and resource.status.get("operator") != mine:
             status = resource.status | {"operator": mine}
@@ -280,6 +297,7 @@ class Cluster:
         return resource
 
     async def _make_true(self, resource: Resource, observed: Observed) -> None:
+        """Advance multi-step changes, apply the desired state, and restart outdated pods."""
         kube, look = self._deps.kube, self._look(resource, observed)
         found = look.found
         tokens = await self._own_tokens.look(look)
@@ -292,7 +310,7 @@ class Cluster:
         try:
             rendered = self._render(look, stages, tokens)
         except ConfigProblem as problem:
-            # The counts that are kept may not fit the rest of a changed spec.
+            # The current member counts may be incompatible with the rest of a changed spec.
             self._resource = msgspec.structs.replace(resource, fault=str(problem))
             self._outcome = Outcome()
             return
@@ -309,7 +327,7 @@ class Cluster:
         done = outcome.done
         for action in done:
             self._deps.metrics.actions.labels(action.verb, action.kind).inc()
-        # Secrets that get new values though the cluster had some.
+        # Secrets that pods mount but whose values are unknown were lost, and get new values.
         fresh = {("Secret", name) for name in mounted_secrets(observed) - self._secrets.keys()}
         created = {(a.kind, a.name) for a in done if a.verb == "create"}
         asked = (
@@ -320,7 +338,8 @@ class Cluster:
         changed, self._followed = asked != self._followed, asked
         new_tokens = any((a.verb, a.name) == ("apply", f"{self.name}-auth") for a in done)
         changed = changed or bool(found.under_way) or (new_tokens and bool(tokens))
-        changed = changed or outcome.concerns("ConfigMap", f"{self.name}-restore")  # at its end
+        # this ConfigMap changes when a restore completes
+        changed = changed or outcome.concerns("ConfigMap", f"{self.name}-restore")
         await self._tell(events_of(done, fresh & created, changed=changed))
         peers = ("ConfigMap", f"{self.name}-peers")
         lists = observed.owned.get(peers, {}).get("data")
@@ -366,8 +385,11 @@ class Cluster:
         )
 
     async def _roll(self, look: Look) -> None:
-        """Restart pods whose template was changed, but for those of this very tick: their
-        controller has not seen it yet. Then let in whose disks were lost."""
+        """Restart outdated pods, then replace members that lost their disks.
+
+        A template changed by this reconcile is skipped, because the StatefulSet controller has not
+        observed it yet.
+        """
         observed, ask, now = look.observed, look.ask, look.now
         spec = members_now(look.spec, observed)
         owned = {
@@ -375,7 +397,8 @@ class Cluster:
         }
         rolled = msgspec.structs.replace(observed, owned=owned)
         await self._tell(await self._roller.roll(self.name, self.namespace, spec, rolled, ask, now))
-        if not self._roller.found.restarts:  # who has just gone still counts as ready here
+        # a pod evicted just now still looks ready in `observed`
+        if not self._roller.found.restarts:
             in_transit = look.found.in_transit
             await self._readmitter.look(self.name, spec, observed, ask, look.token, now, in_transit)
 
@@ -391,7 +414,7 @@ class Cluster:
         return [*secrets, *render_stages(look, stages)]
 
     def _test_mode(self, resource: Resource) -> tuple[str, str]:
-        """(the test mode that is on, why one that is asked for is not)."""
+        """Return the active test mode, and the reason if a requested mode was refused."""
         asked = resource.annotations.get(TEST_MODE, "")
         if not asked:
             return "", ""
@@ -402,18 +425,21 @@ class Cluster:
         return asked, ""
 
     def _remember_secrets(self, observed: Observed) -> None:
-        """Values once seen are kept for as long as this process lives: a Secret that is deleted or
-        spoilt comes back as it was, and no node loses its peers."""
+        """Cache the values of the cluster's Secrets for the lifetime of this process.
+
+        A deleted or corrupted Secret is then restored with the same values, so the nodes can still
+        authenticate to each other.
+        """
         for name in secret_names(self.name):
             live = observed.owned.get(("Secret", name))
             if live is not None and owner_uid(live) in ("", self._uid):
                 values = decoded_secret(live)
                 self._secrets[name] = values | self._secrets.get(name, {})
 
-    # --- the nodes ---
+    # --- sampling the nodes ---
 
     async def sample(self) -> None:
-        """Asks the members, lets remediation act, and writes the status if it says more now."""
+        """Poll the members, run election remediation, and write the status if it changed."""
         resource, observed = self._resource, self._observed
         if resource is None or observed is None or resource.deleting:
             return
@@ -429,7 +455,7 @@ class Cluster:
         except ApiError as error:
             if error.status != HTTPStatus.CONFLICT:
                 log.warning("%s/%s: %s", self.namespace, self.name, error)
-            self.next_tick = self._deps.clock()  # read again: it was changed, or worse
+            self.next_tick = self._deps.clock()  # the cached resource may be stale: reconcile now
         except Exception:
             log.exception("%s/%s: sampling failed", self.namespace, self.name)
 
@@ -452,7 +478,7 @@ class Cluster:
         return self._secrets.get(f"{self.name}-tokens", {}).get("operator", "")
 
     def _busy(self, resource: Resource, observed: Observed) -> str:
-        """Why no member may be touched now."""
+        """Return why remediation must not disrupt any member now, or "" if it may."""
         if resource.paused:
             return "spec.paused is true"
         age_s = self._deps.clock() - self._observed_at
@@ -490,11 +516,14 @@ class Cluster:
     # --- status and events ---
 
     async def _store(self, record: Record) -> None:
-        """Remediation's row, before it acts: written at once, or nothing is done."""
+        """Persist the remediation record in the status immediately. A failure aborts the action."""
         await self._write_status(at_once=True)
 
     async def _write_status(self, *, at_once: bool = False) -> None:
-        """If it says something else than the last one, at most once in STATUS_S."""
+        """Write the status if it changed, and emit an Event for each condition transition.
+
+        Writes are rate-limited unless `immediate` is True.
+        """
         resource = self._resource
         assert resource is not None
         status = self._compute(resource)

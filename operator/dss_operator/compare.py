@@ -1,8 +1,8 @@
-"""Where a live object differs from what was declared. Pure.
+"""Detects drift by comparing a live object with its declared form. No I/O.
 
-The API server adds defaults, so a live object may say more than the declared one; it must never
-say less or otherwise. Where "more" is harm (a key in a ConfigMap, a container, a selector's label)
-it counts too, as `Extra`. What must not live here: what is done about it (plan.py).
+The API server fills in defaults, so a live object may have more fields than were declared, but
+every declared field must be present and equal. Additions that change behaviour, such as a ConfigMap
+key, a container or a selector label, also count as differences and are marked `extra`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Path = tuple[str | int, ...]
 EXACT_MAPS: Final = frozenset(
     {"data", "binaryData", "selector", "matchLabels", "nodeSelector", "limits", "requests"}
 )
-"""Maps in which a key that was not declared changes what the object does."""
+"""The maps in which an undeclared key changes the object's behaviour, and so counts as drift."""
 POD_ADDITIONS: Final = frozenset(
     {
         "affinity", "dnsConfig", "hostAliases", "hostIPC", "hostNetwork", "hostPID", "hostUsers",
@@ -27,7 +27,7 @@ POD_ADDITIONS: Final = frozenset(
         "readinessGates", "runtimeClassName", "shareProcessNamespace", "tolerations", "volumes",
     }
 )  # fmt: skip
-"""Fields of a pod template that no API server fills in: who added one changed the pods."""
+"""Pod template fields that the API server never defaults. If undeclared, they count as drift."""
 CONTAINER_ADDITIONS: Final = frozenset(
     {
         "args", "command", "env", "envFrom", "lifecycle", "livenessProbe", "ports",
@@ -35,22 +35,23 @@ CONTAINER_ADDITIONS: Final = frozenset(
         "volumeMounts", "workingDir",
     }
 )  # fmt: skip
-"""Likewise of a container."""
+"""Container fields that the API server never defaults. If undeclared, they count as drift."""
 QUANTITIES: Final = frozenset({"limits", "requests", "sizeLimit"})
-"""Below these, 1Gi and 1024Mi are the same."""
+"""Values under these keys are compared as quantities, so that 1Gi equals 1024Mi."""
 ITEM_KEYS: Final = ("name", "mountPath", "uid", "topologyKey", "port", "containerPort")
-"""What identifies an item of a list of maps, the first that all items have."""
+"""The keys that can identify an item in a list of maps. The first one that all items have is used.
+"""
 OPEN_LISTS: Final = frozenset({"ownerReferences", "finalizers", "secrets"})
-"""Lists that others may add to."""
+"""The lists to which other managers may add items without causing drift."""
 IGNORED: Final = frozenset({"status", "managedFields", "creationTimestamp"})
 
 
 class Difference(msgspec.Struct, frozen=True):
-    """One place where live and declared differ."""
+    """The path of one field in which the live object differs from the declared object."""
 
     path: Path
     extra: bool = False
-    """The live object has something that was not declared; server-side apply leaves that alone."""
+    """True if the field exists only in the live object. Server-side apply does not remove it."""
 
     def __str__(self) -> str:
         text = ""
@@ -60,7 +61,7 @@ class Difference(msgspec.Struct, frozen=True):
 
 
 def differences(declared: dict[str, Any], live: dict[str, Any]) -> list[Difference]:
-    """All differences, in the order of the declared object."""
+    """Return all differences between two objects, in the field order of the declared object."""
     found: list[Difference] = []
     _compare_maps(declared, live, (), found)
     return found
@@ -102,7 +103,7 @@ def _compare_maps(
 
 
 def _is_addition(path: Path, key: str) -> bool:
-    """Whether a field that was not declared is more than a default of the API server's."""
+    """Return True if an undeclared field is a real addition, and not an API server default."""
     if path and path[-1] in EXACT_MAPS:
         return True
     if path[-2:] == ("template", "spec"):
@@ -112,7 +113,7 @@ def _is_addition(path: Path, key: str) -> bool:
 
 
 def _blank(value: Any) -> Any:
-    """What a missing field counts as, so that its parts are compared as missing."""
+    """Return the empty value that replaces a missing field, so that its children are compared."""
     return {} if isinstance(value, dict) else [] if isinstance(value, list) else None
 
 
@@ -150,14 +151,17 @@ def _item_key(declared: list[Any], live: list[Any]) -> str | None:
 
 
 def listed(found: Sequence[Difference]) -> str:
-    """At most five, for people."""
+    """Format the first five differences for a message, and count the rest."""
     names = [str(each) for each in found]
     return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
 
 
 def removal_patch(declared: dict[str, Any], extras: Sequence[Difference]) -> dict[str, Any]:
-    """A JSON merge patch that takes the extras away: null for a map's key, the whole declared list
-    for a list's item (a merge patch knows no items)."""
+    """Build a JSON merge patch that removes the extra fields.
+
+    An extra map key is set to null. A merge patch cannot address list items, so an extra item is
+    removed by replacing the whole list with the declared one.
+    """
     patch: dict[str, Any] = {}
     for difference in extras:
         inner, at = patch, declared

@@ -1,6 +1,6 @@
-"""Kubernetes Events: told when something changes, never because time has passed.
+"""Emits Kubernetes Events for a DSSCluster, and suppresses duplicates.
 
-What must not live here: what is worth telling (status.py, remedy.py, cluster.py decide).
+Events report changes. They are never emitted periodically.
 """
 
 from __future__ import annotations
@@ -19,16 +19,17 @@ from dss_operator.state import FIELD_MANAGER, Object, Resource
 log = logging.getLogger(__name__)
 
 REPEAT_S: Final = 300.0
-"""The same words about the same cluster are told once in this time: a condition that flaps is seen
-in its transition times."""
+"""An identical Event for the same cluster is emitted at most once in this time. A flapping
+condition still shows in its `lastTransitionTime`.
+"""
 MESSAGE_CHARS_MAX: Final = 1_000
-"""The API server refuses more than 1,024."""
+"""The limit on an Event's message. The API server rejects more than 1,024 characters."""
 
 EventType = Literal["Normal", "Warning"]
 
 
 class Event(msgspec.Struct, frozen=True):
-    """What to tell: `reason` is a CamelCase word, `message` a sentence."""
+    """A Kubernetes Event to emit. `reason` is a CamelCase code, and `message` is a sentence."""
 
     type: EventType
     reason: str
@@ -36,7 +37,7 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class Recorder:
-    """Sends the Events of one cluster; a failure is logged and otherwise ignored."""
+    """Emits the Events of one cluster. An API error is logged and otherwise ignored."""
 
     def __init__(self, kube: Kube, identity: str, clock: Callable[[], float]) -> None:
         self._kube = kube
@@ -45,7 +46,7 @@ class Recorder:
         self._told: dict[Event, float] = {}
 
     async def tell(self, resource: Resource, events: list[Event]) -> None:
-        """Each of the events that was not told just now."""
+        """Log and emit each Event, unless it was already emitted within `DEDUP_WINDOW_S`."""
         now = self._clock()
         self._told = {event: at for event, at in self._told.items() if at > now - REPEAT_S}
         for event in events:

@@ -1,11 +1,11 @@
-"""Whose a cluster is, where two operators see it.
+"""Decides which operator manages a cluster when two installations watch it.
 
-`status.operator` is the Lease (`namespace/name`) of the operator that keeps a cluster. Another one
-leaves it alone for as long as that Lease is renewed, and a while longer: its holder may be
-restarting. An operator for chosen namespaces comes before one for all: whoever installs it wants it
-there, and it may not read Leases elsewhere.
+`status.operator` holds the Lease (`namespace/name`) of the managing operator. Other operators
+ignore the cluster while that Lease is renewed, and for a grace period afterwards, because its
+holder may only be restarting. A namespace-scoped operator takes precedence over a cluster-wide one:
+it was installed for that namespace on purpose, and it may not be allowed to read Leases elsewhere.
 
-What must not live here: replicas of one operator (lease.py).
+Leader election among the replicas of a single installation is in lease.py.
 """
 
 from __future__ import annotations
@@ -21,22 +21,25 @@ from dss_operator.state import FIELD_MANAGER, Resource
 log = logging.getLogger(__name__)
 
 SILENT_S: Final = 60.0
-"""An operator that has not renewed its Lease for this long is gone. Its upgrade takes less."""
+"""Take over after the other operator has not renewed its Lease for this long. This is longer than
+an operator upgrade takes.
+"""
 
 
 class Ownership:
-    """Of one cluster, as one operator sees it."""
+    """Tracks whether another operator installation manages a cluster."""
 
     def __init__(self, kube: Kube, settings: Settings, clock: Callable[[], float]) -> None:
         self._kube = kube
         self._settings = settings
         self._clock = clock
         self._seen: tuple[str, str] = ("", "")
-        """(the other operator, what its Lease said)."""
+        """The other operator's Lease name, and that Lease's last observed holder and renewal time.
+        """
         self._seen_at = clock()
 
     async def keeper(self, resource: Resource) -> str:
-        """The operator that this cluster is left to; empty: it is ours."""
+        """Return the Lease name of the operator that manages the cluster, or "" if this one may."""
         other = str(resource.status.get("operator") or "")
         if (
             other.partition("/")[0] in ("", self._settings.pod_namespace)
@@ -56,7 +59,7 @@ class Ownership:
         return other if self._clock() < self._seen_at + SILENT_S else ""
 
     async def _renewed(self, other: str) -> str:
-        """Who holds its Lease, and when it was renewed last."""
+        """Return the holder and renewal time of the other operator's Lease, as one string."""
         namespace, _, name = other.partition("/")
         lease = await self._kube.get(LEASES, namespace, name or FIELD_MANAGER)
         spec = (lease or {}).get("spec") or {}

@@ -1,9 +1,10 @@
-"""What the operator last gave each StatefulSet: images, counts, the memory of Redis. Pure.
+"""The last-applied state of each StatefulSet: images, replica count and Redis memory. No I/O.
 
-A changed `spec.image` is an upgrade, an edited StatefulSet is put back: from the live object alone
-the two cannot be told apart. So it is noted on each StatefulSet, and of all of them together on the
-ConfigMap of the peer lists, which outlives a StatefulSet that somebody deletes. The notes move on
-step by step (changes/).
+A changed `spec.image` must start an upgrade, whereas a manually edited StatefulSet must be
+reverted. The live object alone cannot distinguish the two cases. The operator therefore records
+what it last applied in annotations on each StatefulSet. It keeps a second copy on the peers
+ConfigMap, which survives if a StatefulSet is deleted. The modules in changes/ advance this state
+step by step. The annotation names call it "founded".
 """
 
 from __future__ import annotations
@@ -21,41 +22,41 @@ from dss_operator.compare import differences, listed
 from dss_operator.state import Object, Observed
 
 FOUNDED_IMAGES: Final = "dss.io/founded-images"
-"""On a StatefulSet: `container=image,…`."""
+"""The StatefulSet annotation with the last-applied images, as `container=image,…`."""
 FOUNDED_REPLICAS: Final = "dss.io/founded-replicas"
-"""On a StatefulSet."""
+"""The StatefulSet annotation with the last-applied replica count."""
 LEVEL_MAX: Final = "dss.io/feature-level-max"
 IN_TRANSIT: Final = "dss.io/in-transit"
-"""On a role's StatefulSet, unless they are 0: see Stage."""
+"""The StatefulSet annotation for `Stage.in_transit`. Like `LEVEL_MAX`, it is omitted when 0."""
 FOUNDED: Final = "dss.io/founded"
-"""On the ConfigMap of the peer lists: StatefulSet -> its founding, as JSON."""
+"""The annotation on the peers ConfigMap: a JSON map of StatefulSet name to `LastApplied`."""
 _PEERS: Final = "-peers"
 
 
 class Founding(msgspec.Struct, frozen=True):
-    """Of one StatefulSet."""
+    """The values that the operator last applied to one StatefulSet. Stored as JSON."""
 
     replicas: int
     images: dict[str, str]
-    """Container -> image."""
+    """The image of each container, by container name."""
     maxmemory_mib: int = 0
-    """Of Redis. An earlier release gave small volumes more than this one does."""
+    """Redis's `maxmemory`. Recorded because an earlier release allowed more on small volumes."""
     level_max: int = 0
     in_transit: int = 0
 
 
 class Stage(msgspec.Struct, frozen=True, kw_only=True):
-    """How far a role has followed the resource."""
+    """A role's current image and pod count, which lag behind the spec during a change."""
 
     image: str
     level_max: int
     pods: int
     in_transit: int = 0
-    """So many of the last pods may or may not be members."""
+    """How many of the highest-numbered pods are joining or leaving, so may not be members."""
 
 
 def stage_of(spec: DSSCluster, observed: Observed, role: str) -> Stage:
-    """As it was noted; of a new cluster, what `spec` asks for."""
+    """Return a role's last-applied stage. For a new cluster, return the stage in `spec`."""
     founding = founding_of(observed, f"{spec.name}-{role}")
     if founding is None:
         return Stage(image=spec.image, level_max=spec.feature_level_max, pods=spec.replicas(role))
@@ -73,13 +74,16 @@ def with_counts(spec: DSSCluster, counts: Mapping[str, int]) -> DSSCluster:
 
 
 def members_now(spec: DSSCluster, observed: Observed) -> DSSCluster:
-    """`spec` with the members that can be counted on: what it asks for may not be there yet."""
+    """Return `spec` with each replica count replaced by the number of established members.
+
+    The counts differ from the requested ones while the cluster is scaling.
+    """
     stages = {role: stage_of(spec, observed, role) for role in ROLES}
     return with_counts(spec, {role: each.pods - each.in_transit for role, each in stages.items()})
 
 
 def marked(obj: Object, stage: Stage) -> Object:
-    """A role's rendered StatefulSet with those parts of its stage that are no image or count."""
+    """Return a rendered StatefulSet annotated with the stage's `level_max` and `in_transit`."""
     marks = {LEVEL_MAX: stage.level_max, IN_TRANSIT: stage.in_transit}
     notes = {name: str(number) for name, number in marks.items() if number}
     return obj | {"metadata": obj["metadata"] | {"annotations": notes}}
@@ -88,15 +92,19 @@ def marked(obj: Object, stage: Stage) -> Object:
 def keep_founding(
     rendered: Object, observed: Observed, refused: list[str], *, forming: bool = False
 ) -> Object:
-    """A copy of a rendered StatefulSet with its marks, and with what must stay as it was.
+    """Return a copy of a rendered StatefulSet that keeps the fields that must not change.
+
+    The copy also gets the last-applied annotations.
 
     Args:
-        forming: the cluster has never served.
+        refused: receives a message for each requested change that cannot be made.
+        forming: True if the cluster has never been ready.
     """
     obj: Object = msgspec.json.decode(msgspec.json.encode(rendered))
     name, pod = obj["metadata"]["name"], obj["spec"]["template"]["spec"]
     founding = None if forming else founding_of(observed, name)
-    if founding and founding.maxmemory_mib:  # never less: it may be full. More when there is room
+    # Never lower maxmemory, because Redis may be full. Raise it once the volume has expanded.
+    if founding and founding.maxmemory_mib:
         room = given_maxmemory(pod) if grown_to(observed, obj) else 0
         give_maxmemory(pod, max(founding.maxmemory_mib, room))
     live = observed.owned.get(("StatefulSet", name))
@@ -111,7 +119,7 @@ def keep_founding(
 
 
 def founding_of_set(obj: Object) -> Founding:
-    """What a StatefulSet, rendered or live, says it is."""
+    """Extract the values to record as last applied from a rendered or live StatefulSet."""
     images = {container["name"]: container["image"] for container in _containers(obj)}
     marks = obj["metadata"].get("annotations") or {}
     level_max, in_transit = (marks.get(name, "") for name in (LEVEL_MAX, IN_TRANSIT))
@@ -125,7 +133,7 @@ def founding_of_set(obj: Object) -> Founding:
 
 
 def with_note(obj: Object, foundings: Mapping[str, Founding]) -> Object:
-    """The peer lists with the note of all foundings; any other object as it is."""
+    """Annotate the peers ConfigMap with the last-applied state. Return other objects as is."""
     meta = obj["metadata"]
     if obj["kind"] != "ConfigMap" or not meta["name"].endswith(_PEERS):
         return obj
@@ -135,7 +143,11 @@ def with_note(obj: Object, foundings: Mapping[str, Founding]) -> Object:
 
 
 def founding_of(observed: Observed, name: str) -> Founding | None:
-    """By the marks on the live StatefulSet, else by the note, else by what runs."""
+    """Return the last-applied state of the named StatefulSet, or None if there is no record.
+
+    The sources, in order of preference, are the StatefulSet's annotations, the annotation on the
+    peers ConfigMap, and the live spec.
+    """
     live = observed.owned.get(("StatefulSet", name))
     marks = (live["metadata"].get("annotations") or {}) if live else {}
     pairs = [pair.partition("=") for pair in marks.get(FOUNDED_IMAGES, "").split(",")]
@@ -161,7 +173,7 @@ def _noted(observed: Observed) -> dict[str, Founding]:
             try:
                 return msgspec.json.decode(text, type=dict[str, Founding])
             except msgspec.DecodeError:
-                return {}  # spoilt by hand: what runs counts, and the note is written again
+                return {}  # corrupted: fall back to the live spec, and rewrite the annotation
     return {}
 
 
@@ -171,7 +183,7 @@ def _containers(obj: Object) -> list[dict[str, Any]]:
 
 
 def _keep_selector(obj: Object, live: Object) -> None:
-    """A selector never changes: one of an earlier release stays while it finds the same pods."""
+    """Keep the live selector if it still matches the pods, because selectors are immutable."""
     there = live["spec"].get("selector") or {}
     labels = obj["spec"]["template"].get("metadata", {}).get("labels") or {}
     if there.get("matchLabels", {}).items() <= labels.items() and "matchExpressions" not in there:
@@ -179,7 +191,11 @@ def _keep_selector(obj: Object, live: Object) -> None:
 
 
 def _keep_claims(obj: Object, live: Object, observed: Observed, refused: list[str]) -> None:
-    """The template of claims follows when they have grown, or while none has a volume."""
+    """Keep the live PVC templates, unless the new ones can safely replace them.
+
+    Replacing is safe while no PVC is bound, or once all volumes have expanded to the new size. Any
+    other change is added to `refused`.
+    """
     asked = obj["spec"].get("volumeClaimTemplates") or []
     there = live["spec"].get("volumeClaimTemplates") or []
     specs = [[{"spec": claim["spec"]} for claim in claims] for claims in (asked, there)]
@@ -188,7 +204,8 @@ def _keep_claims(obj: Object, live: Object, observed: Observed, refused: list[st
     if found and not any(is_bound(claim) for claim in claims_of(observed, name)):
         return
     if [each.path[-1] for each in found] == ["storage"] and size_of(asked[0]) > size_of(there[0]):
-        # Another template needs another StatefulSet; one that owns its claims is never deleted.
+        # A new template means recreating the StatefulSet. Never delete a StatefulSet whose
+        # retention policy would delete its PVCs too.
         policy = live["spec"].get("persistentVolumeClaimRetentionPolicy") or {}
         if policy.get("whenDeleted") != "Delete" and grown_to(observed, obj):
             return

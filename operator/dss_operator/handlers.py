@@ -1,7 +1,8 @@
-"""kopf: two watches whose events wake the clusters' tasks, and nothing else.
+"""The kopf handlers: startup, login, and two watches that wake the reconcile loops.
 
-No daemon, no timer, no create/update handler: those bring finalizers and annotations. Run with
-`python -m dss_operator`, or `kopf run -m dss_operator.handlers`. What must not live here: any work.
+The handlers do no work themselves. kopf's daemons, timers and create/update handlers are avoided,
+because they add finalizers and annotations to the resource. Run with `python -m dss_operator` or
+`kopf run -m dss_operator.handlers`.
 """
 
 from __future__ import annotations
@@ -20,13 +21,15 @@ from dss_operator.settings import load_settings
 from dss_operator.state import CLUSTER_LABEL, GROUP, PLURAL, VERSION
 
 WATCH_S: Final = 300
-"""A watch is renewed after this time: a connection that died silently is noticed."""
+"""Restart each watch after this time, so that a silently dropped connection is noticed."""
 RETRY_S_MAX: Final = 10.0
 
 
 class Patience:
-    """1, 2, 4, … seconds between attempts, for ever: an API server that is away for an hour must
-    not end the operator."""
+    """Endless exponential backoff for kopf's API retries: 1, 2, 4, … seconds, up to a cap.
+
+    The sequence never ends, so that the operator survives a long API server outage.
+    """
 
     def __iter__(self) -> Iterator[float]:
         wait_s = 1.0
@@ -41,11 +44,11 @@ class _Process:
 
 @kopf.on.startup()
 async def start(settings: kopf.OperatorSettings, **_: Any) -> None:
-    # A line for each event, and one for each probe.
+    # These loggers would write a line for every watch event and every probe.
     for noisy in ("kopf.objects", "aiohttp.access"):
         logging.getLogger(noisy).setLevel(logging.WARNING)
-    settings.posting.enabled = False  # kopf's own Events
-    settings.scanning.disabled = True  # no watch of CRDs and namespaces: no such rights
+    settings.posting.enabled = False  # disable kopf's own Events
+    settings.scanning.disabled = True  # the operator may not watch CRDs or namespaces
     settings.watching.server_timeout = WATCH_S
     settings.watching.client_timeout = WATCH_S + 60
     settings.networking.error_backoffs = Patience()
@@ -65,8 +68,11 @@ async def stop(**_: Any) -> None:
 
 @kopf.on.login()
 def login(**kwargs: Any) -> kopf.ConnectionInfo | None:
-    """By the pod's token or $KUBECONFIG; not by the `kubernetes` package, whose synchronous half
-    would double the process's memory."""
+    """Log in with the pod's ServiceAccount token, or else with $KUBECONFIG.
+
+    kopf's login through the `kubernetes` package is avoided, because importing the synchronous
+    client would double the process's memory.
+    """
     found = kopf.login_with_service_account(**kwargs)
     if found is None:
         return kopf.login_with_kubeconfig(**kwargs)
@@ -74,10 +80,10 @@ def login(**kwargs: Any) -> kopf.ConnectionInfo | None:
 
 
 def api_address(environ: Mapping[str, str]) -> str:
-    """The API server as every pod is told it; "" outside of one.
+    """Return the API server's URL from the pod's environment, or "" outside a pod.
 
-    kopf's own choice is a name, and the cluster's DNS may be what was lost: on the day on which a
-    node dies with the only DNS pod on it, the operator must still be at work.
+    kopf would use a DNS name. The operator must keep working if the machine with the only DNS pod
+    fails, so it uses the IP address.
     """
     host = environ.get("KUBERNETES_SERVICE_HOST", "")
     port = environ.get("KUBERNETES_SERVICE_PORT_HTTPS") or environ.get("KUBERNETES_SERVICE_PORT")
@@ -101,6 +107,6 @@ async def cluster_changed(
 
 @kopf.on.event("apps", "v1", "statefulsets", labels={CLUSTER_LABEL: kopf.PRESENT})  # type: ignore[arg-type]
 async def set_changed(labels: dict[str, str], namespace: str | None, **_: Any) -> None:
-    """A StatefulSet tells of its pods, too: readiness, deletion, rollout."""
+    """Wake the cluster's reconciler. StatefulSet events also reflect changes to the pods."""
     if _Process.runtime is not None and namespace is not None:
         _Process.runtime.wake(namespace, labels[CLUSTER_LABEL], known_only=True)

@@ -1,11 +1,9 @@
-"""Changed labels and annotations: running pods take them over, and nobody is restarted for them.
+"""Applies label and annotation changes to running pods without restarting them.
 
-A pod is named after the revision of the template that it was made from, and the StatefulSet's
-controller keeps those revisions. Where a pod's differs from the newest in labels and annotations
-alone, the pod gets these, and the newest revision's name: it is up to date then, for the controller
-as for rollout.py. Evicted before that, it is made anew from the newest template.
-
-What must not live here: whom a change restarts, and when (rollout.py).
+Each pod has a label that names the ControllerRevision it was created from. If that revision differs
+from the current template only in labels and annotations, the pod is patched with the new metadata
+and the current revision's name. Both the StatefulSet controller and rollout.py then consider the
+pod up to date. A pod that is evicted before the patch is recreated from the current template.
 """
 
 from __future__ import annotations
@@ -22,22 +20,25 @@ from dss_operator.state import Object, Observed
 log = logging.getLogger(__name__)
 
 RESTARTING: Final = (RESTARTED_AT, CONFIG_CHECKSUM)
-"""Annotations that are there to restart pods."""
+"""The annotations whose purpose is to trigger a restart. They are never patched in place."""
 KUBECTL_RESTARTED_AT: Final = "kubectl.kubernetes.io/restartedAt"
 """`kubectl rollout restart` and Argo CD set this annotation on a StatefulSet's pod template."""
 
 
 class InPlace:
-    """Of one cluster."""
+    """Patches the labels and annotations of one cluster's running pods."""
 
     def __init__(self, kube: Kube) -> None:
         self._kube = kube
         self._templates: dict[str, Object | None] = {}
-        """Revision -> its template; revisions never change."""
+        """A cache of pod templates by revision name. Revisions are immutable."""
 
     async def follow(self, namespace: str, observed: Observed) -> None:
-        """Brings all pods up to date that need no restart, in `observed`, too. Raises ApiError,
-        with 409 when a pod was changed meanwhile: then the next look sees to it."""
+        """Patch every outdated pod that needs no restart, and update `observed` to match.
+
+        Raises:
+            ApiError: with status 409 if a pod changed meanwhile. The next reconcile retries.
+        """
         named = {pod["metadata"].get("labels", {}).get(REVISION) for pod in observed.pods.values()}
         self._templates = {name: each for name, each in self._templates.items() if name in named}
         for (kind, _), live in observed.owned.items():
@@ -52,7 +53,7 @@ class InPlace:
                         await self._change(namespace, name, patch, observed)
 
     async def _template(self, namespace: str, revision: str) -> Object | None:
-        """None: nobody knows any more."""
+        """Return a revision's pod template, or None if the revision is deleted or unreadable."""
         if revision not in self._templates:
             try:
                 found = await self._kube.get(REVISIONS, namespace, revision)
@@ -74,7 +75,7 @@ class InPlace:
                 raise
             if error.status == HTTPStatus.NOT_FOUND:
                 del observed.pods[name]
-            else:  # a webhook's word, or a right that is missing: it has to be made anew
+            else:  # rejected by a webhook or by RBAC: the rollout restarts the pod instead
                 log.warning("%s/%s is restarted for changed labels: %s", namespace, name, error)
 
 
@@ -83,20 +84,20 @@ def _needs_restart(made_from: Object, newest: Object) -> bool:
         (each["metadata"].get("annotations") or {}).get(KUBECTL_RESTARTED_AT)
         for each in (made_from, newest)
     )
-    # A StatefulSet that the operator recreates loses kubectl's annotation: that is no request.
+    # A recreated StatefulSet loses kubectl's annotation, which is not a restart request.
     return new not in (None, old) or _essence(made_from) != _essence(newest)
 
 
 def _essence(template: Object) -> tuple[Any, ...]:
-    """What a pod has to be made anew for."""
+    """Return the parts of a pod template whose change requires a restart."""
     notes = template["metadata"].get("annotations") or {}
-    # How pods are spread changes with their count, and means nothing to one that has its machine.
+    # Spread constraints change with the replica count, and do not affect a scheduled pod.
     spec = {k: v for k, v in template["spec"].items() if k != "topologySpreadConstraints"}
     return spec, [notes.get(name) for name in RESTARTING]
 
 
 def _patch(made_from: Object, newest: Object, revision: str) -> Object:
-    """A merge patch for a pod; labels of others stay."""
+    """Build the merge patch that updates a pod's metadata and keeps other managers' labels."""
     patch: Object = {}
     for part in ("labels", "annotations"):
         before, after = (each["metadata"].get(part) or {} for each in (made_from, newest))

@@ -1,7 +1,8 @@
-"""At the operator's start: the policy by which no uninstallation deletes the clusters.
+"""Installs the admission policy that keeps an uninstall from deleting the DSSCluster CRD.
 
-Not put back while the operator runs: who deletes it means it. What must not live here: the policy
-itself (dss.topology.kube.keep).
+Deleting the CRD would delete every cluster. The policy, defined in `dss.topology.kube.keep`, is
+applied once at startup. It is not restored while the operator runs, so that an administrator can
+remove it on purpose.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ AGAIN_S: Final = 10.0
 async def keep_definition(
     kube: Kube, leadership: Leadership, sleep: Callable[[float], Any] = asyncio.sleep
 ) -> None:
-    """Until it is there, or the API server will not have it."""
+    """Apply the policy, retrying until it succeeds or the API server answers 403 or 404."""
     while True:
         await leadership.wait()
         try:

@@ -1,8 +1,7 @@
-"""A thin client of the Kubernetes API over `kubernetes.aio`: paths, verbs, retries; dicts.
+"""A thin Kubernetes API client over `kubernetes.aio`, with retries. Objects are plain dicts.
 
-Every call of the operator's own goes through `Kube.request`: there it is counted, refused when the
-Lease is lost, and there the kill-point tests end the process. What must not live here: what is
-asked for and why (observe.py, apply.py, …). kopf's two watches have their own connection.
+Every API call goes through `Kube.request`, which counts it, rejects writes once the Lease is lost,
+and provides the exit points for crash tests. Only kopf's two watches use a separate connection.
 """
 
 from __future__ import annotations
@@ -22,21 +21,22 @@ import msgspec
 from dss_operator.state import FIELD_MANAGER, GROUP, PLURAL, VERSION, Object
 
 REQUEST_TIMEOUT_S: Final = 15.0
-"""For one attempt. The API server's own limit for writes is longer, but a tick that hangs for a
-minute is worse than one that is tried again."""
+"""The timeout of one attempt. The API server allows writes more time, but retrying is better than
+blocking a reconcile for a minute.
+"""
 RETRIES_MAX: Final = 3
-"""After these the tick fails as a whole and its cluster backs off."""
+"""Retries per API call. After the last one, the reconcile fails and the cluster backs off."""
 RETRY_FIRST_S: Final = 0.2
 RETRY_AFTER_S_MAX: Final = 5.0
 LIST_LIMIT: Final = 500
-"""Objects in one page of a LIST: bounds the memory that one answer takes."""
+"""The page size of a LIST, which bounds the memory that one response needs."""
 APPLY: Final = "application/apply-patch+yaml"
 MERGE: Final = "application/merge-patch+json"
 KILLED: Final = 137
 
 
 class Api(msgspec.Struct, frozen=True):
-    """Where objects of one kind live."""
+    """A kind of Kubernetes object, with the names needed to build its URL paths."""
 
     api_version: str
     kind: str
@@ -67,7 +67,7 @@ LEASES: Final = Api("coordination.k8s.io/v1", "Lease", "leases")
 
 
 class ApiError(Exception):
-    """The API server (or the way to it) said no. `status` 0: no answer at all."""
+    """A failed API call. `status` is the HTTP status, or 0 if no response arrived."""
 
     def __init__(self, status: int, reason: str, message: str, body: Object | None = None) -> None:
         super().__init__(f"{status} {reason}: {message}" if status else message)
@@ -84,7 +84,7 @@ class ApiError(Exception):
 
     @property
     def namespace_ends(self) -> bool:
-        """Nothing can be made in a namespace that is being deleted."""
+        """True if the call failed because the namespace is being deleted."""
         return any(cause.get("reason") == "NamespaceTerminating" for cause in self.causes)
 
     @property
@@ -93,7 +93,7 @@ class ApiError(Exception):
 
 
 class NotHolder(Exception):
-    """A write was about to leave while another operator may hold the Lease."""
+    """A write was blocked because this process may no longer hold the leader election Lease."""
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -111,7 +111,7 @@ class Transport(Protocol):
 
 
 class ClientTransport:
-    """`kubernetes.aio`'s connection pool, TLS and tokens (refreshed from their file)."""
+    """A `Transport` that uses the connection pool, TLS and token refresh of `kubernetes.aio`."""
 
     def __init__(self, client: Any) -> None:
         self._client = client
@@ -133,7 +133,7 @@ class ClientTransport:
 
 
 async def connect() -> ClientTransport:
-    """By the ServiceAccount's token in a pod, else by $KUBECONFIG."""
+    """Create a transport from the pod's ServiceAccount token, or else from $KUBECONFIG."""
     from kubernetes.aio import config
     from kubernetes.aio.client import ApiClient, Configuration
 
@@ -149,13 +149,13 @@ async def connect() -> ClientTransport:
 
 
 class Kube:
-    """The verbs that the operator uses.
+    """The Kubernetes API client, limited to the verbs that the operator uses.
 
     Args:
-        write_s: asked before every write but the Lease's own: for how many seconds the Lease is
-            held still. A write is given up after them, so none of ours is on its way later.
-        on_call: told (verb, plural, status) after every attempt.
-        exit_at_call: see Settings.
+        lease_remaining_s: returns for how many more seconds the Lease is held. It caps the timeout
+            of every write, except to the Lease itself, so that no write outlives the Lease.
+        on_call: called with (verb, plural, status) after every attempt.
+        exit_at_call: the exit point for crash tests; see `Settings.exit_at_call`.
     """
 
     def __init__(
@@ -180,7 +180,7 @@ class Kube:
     # --- reads ---
 
     async def get(self, api: Api, namespace: str, name: str) -> Object | None:
-        """None: there is no such object."""
+        """Return the object, or None if it does not exist."""
         try:
             return await self.request("get", api, api.path(namespace, name))
         except ApiError as error:
@@ -191,7 +191,7 @@ class Kube:
     async def list(
         self, api: Api, namespace: str, *, labels: str = "", name: str = "", fields: str = ""
     ) -> list[Object]:
-        """All pages; items carry apiVersion and kind as single objects do."""
+        """Return the items of all pages, with `apiVersion` and `kind` filled in."""
         query = {"limit": str(LIST_LIMIT)}
         if labels:
             query["labelSelector"] = labels
@@ -208,8 +208,10 @@ class Kube:
             query["continue"] = token
 
     async def served(self) -> bool:
-        """Whether this API server knows DSSClusters, and names them where kopf looks for them: in
-        the list of groups, which follows a new definition a moment later."""
+        """Return True if the DSSCluster CRD is installed and visible in API discovery.
+
+        kopf relies on the list of API groups, which lags briefly behind a new CRD.
+        """
         groups = await self.request("get", CLUSTERS, "/apis")
         if not any(each.get("name") == GROUP for each in groups.get("groups") or []):
             return False
@@ -225,14 +227,14 @@ class Kube:
     # --- writes ---
 
     async def apply(self, api: Api, obj: Object, *, force: bool = False) -> Object:
-        """Server-side apply. Raises ApiError 409 when another manager owns a field differently."""
+        """Server-side apply an object. Raise ApiError 409 on a conflict with another manager."""
         meta = obj["metadata"]
         query = {"fieldManager": FIELD_MANAGER, "force": "true" if force else "false"}
         path = api.path(meta.get("namespace", ""), meta["name"])
         return await self.request("patch", api, path, query=query, body=obj, content_type=APPLY)
 
     async def merge(self, api: Api, namespace: str, name: str, patch: Object) -> Object:
-        """A JSON merge patch: takes away what server-side apply cannot, other managers' fields."""
+        """Send a JSON merge patch. Unlike an apply, it can remove other managers' fields."""
         query = {"fieldManager": FIELD_MANAGER}
         path = api.path(namespace, name)
         return await self.request("patch", api, path, query=query, body=patch, content_type=MERGE)
@@ -254,8 +256,13 @@ class Kube:
         propagation: str = "Background",
         at_once: bool = False,
     ) -> bool:
-        """Whether it was there. Only the object with this UID: never its successor; with a
-        `version`, only if it has not changed since. `at_once`: without a kubelet's word."""
+        """Delete an object. Return False if it is missing or a precondition fails.
+
+        Args:
+            uid: a precondition that protects a recreated object of the same name.
+            version: if given, delete only if the resourceVersion still matches.
+            immediate: skip the grace period, and do not wait for the kubelet.
+        """
         body: Object = {
             "apiVersion": "v1",
             "kind": "DeleteOptions",
@@ -273,8 +280,11 @@ class Kube:
         return True
 
     async def evict(self, namespace: str, pod: str, uid: str) -> None:
-        """Asks the API server to end a pod within its disruption budget; tried once only: a 429
-        is the budget's word, and an answer lost on the way may have been a yes."""
+        """Evict a pod, subject to its PodDisruptionBudget.
+
+        The call is never retried: a 429 means that the budget refused, and after a lost response
+        the eviction may already have happened.
+        """
         body = {
             "apiVersion": "policy/v1",
             "kind": "Eviction",
@@ -289,12 +299,12 @@ class Kube:
         return await self.request("create", api, api.path(namespace), query=query, body=body)
 
     async def replace(self, api: Api, namespace: str, name: str, body: Object) -> Object:
-        """With the resourceVersion that `body` carries: 409 when someone was faster."""
+        """Replace an object. Raise ApiError 409 if the resourceVersion in `body` is stale."""
         query = {"fieldManager": FIELD_MANAGER}
         path = api.path(namespace, name)
         return await self.request("update", api, path, query=query, body=body)
 
-    # --- the one way out ---
+    # --- the request path ---
 
     async def request(
         self,
@@ -307,7 +317,12 @@ class Kube:
         content_type: str = "application/json",
         retry: bool = True,
     ) -> Object:
-        """One call, repeated while the answer is transient. Raises ApiError, NotHolder."""
+        """Make one API call, retrying transient errors with exponential backoff.
+
+        Raises:
+            ApiError: the call failed.
+            LeaseNotHeld: the call is a write, and this process does not hold the Lease.
+        """
         method = _METHODS[verb]
         url = f"{path}?{urlencode(query)}" if query else path
         for attempt in range(RETRIES_MAX + 1):

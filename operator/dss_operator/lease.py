@@ -1,8 +1,8 @@
-"""One operator at work per scope: a Lease, taken, renewed and given back.
+"""Leader election among operator replicas, with one Lease per watch scope.
 
-Whoever does not hold it waits; whoever could not renew it in time stops writing before another may
-begin (`Kube` asks `held` before every write). A foreign renewal is dated by this process's own
-clock, never by the holder's. What must not live here: what the holder does.
+Replicas that do not hold the Lease wait. A holder that fails to renew stops writing before another
+replica may take over: `Kube` checks the remaining time before every write. Another holder's renewal
+is timed with this process's own clock, so clock skew does not matter.
 """
 
 from __future__ import annotations
@@ -20,17 +20,18 @@ from dss_operator.state import Object
 log = logging.getLogger(__name__)
 
 RENEWALS: Final = 3
-"""Renewals in one Lease time."""
+"""The number of renewal attempts per Lease duration."""
 SAFETY: Final = 0.8
-"""The part of the Lease time after which an unrenewed holder stops and has given up every write;
-the rest covers one that left just before and that the API server has not carried out yet."""
+"""The fraction of the Lease duration for which a holder may write without renewing. The remainder
+is a margin for a write that was sent but that the API server has not processed yet.
+"""
 
 
 class Leadership:
-    """The Lease of one scope, as one process sees it.
+    """Acquires, renews and releases the leader election Lease for this process.
 
     Args:
-        clock: monotonic seconds.
+        clock: returns monotonic time in seconds.
     """
 
     def __init__(
@@ -61,17 +62,17 @@ class Leadership:
 
     @property
     def left_s(self) -> float:
-        """For how long writes may be under way still; at most 0: it is not held."""
+        """The seconds for which this process may still write. Not positive without the Lease."""
         return self._held_until - self._clock()
 
     async def wait(self) -> None:
-        """Until it is held."""
+        """Wait until this process holds the Lease."""
         while not self.held:
             self._changed.clear()
             await self._changed.wait()
 
     async def run(self) -> None:
-        """Takes and renews for ever; gives back when cancelled."""
+        """Acquire and renew the Lease until cancelled, then release it."""
         try:
             while True:
                 await self._round()
@@ -86,11 +87,11 @@ class Leadership:
             await self.try_once()
         except ApiError as error:
             log.warning("lease %s/%s: %s", self.namespace, self.name, error)
-        except Exception:  # a token that cannot be read, an answer that is no Lease: tried again
+        except Exception:  # such as an unreadable token or a malformed response: retry later
             log.exception("lease %s/%s", self.namespace, self.name)
 
     async def try_once(self) -> bool:
-        """One attempt to take or renew it; whether it is held now."""
+        """Try once to acquire or renew the Lease. Return True if this process now holds it."""
         began = self._clock()
         lease = await self._kube.get(LEASES, self.namespace, self.name)
         try:
@@ -103,7 +104,7 @@ class Leadership:
                 self._note_waiting(lease)
                 return False
         except ApiError as error:
-            if error.status == HTTPStatus.CONFLICT:  # another one was faster
+            if error.status == HTTPStatus.CONFLICT:  # another replica wrote first
                 return self.held
             raise
         if not self.held:
@@ -130,7 +131,7 @@ class Leadership:
             log.info("lease %s/%s is held by %s: waiting", self.namespace, self.name, holder)
 
     def _body(self, lease: Object, holder: str) -> Object:
-        """`lease` renewed for `holder`; its resourceVersion makes the write a compare-and-set."""
+        """Return `lease` renewed for `holder`. Its resourceVersion makes a compare-and-swap."""
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         spec: dict[str, Any] = dict(lease.get("spec") or {})
         if spec.get("holderIdentity") != holder:
@@ -146,7 +147,7 @@ class Leadership:
         }  # fmt: skip
 
     async def _give_back(self) -> None:
-        """So that a successor need not wait. Not vital: the Lease runs out by itself."""
+        """Release the Lease so that a successor need not wait. On failure it simply expires."""
         try:
             lease = await self._kube.get(LEASES, self.namespace, self.name)
             if lease and (lease.get("spec") or {}).get("holderIdentity") == self._identity:

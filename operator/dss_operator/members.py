@@ -1,7 +1,4 @@
-"""What is known of a cluster's members: pods and what they say of themselves. Pure.
-
-What must not live here: conditions (status.py), split votes (dss.remediation).
-"""
+"""Derives the state of a cluster's members from their pods and their Raft status. No I/O."""
 
 from __future__ import annotations
 
@@ -18,18 +15,19 @@ from dss_operator.sampling import Answered, member_of
 from dss_operator.state import CLUSTER_LABEL, Object, Observed, Resource, owner_uid
 
 LAG_MAX: Final = 1_000
-"""Log entries that a member may be behind the highest commit index and still count as caught up:
-members are asked one after another while the log grows."""
+"""A member counts as caught up if it is at most this many entries behind the highest commit index.
+Some slack is needed because the log grows while the members are being polled.
+"""
 
 
 class RoleView(msgspec.Struct, frozen=True, kw_only=True):
-    """One role's members."""
+    """The state of all members of one role (lock, queue or cache)."""
 
     replicas: int
     members: tuple[dict[str, Any], ...]
-    """As in status: id, pod, role, healthy, caughtUp, message, and what it runs."""
+    """The members as they appear in the status: id, pod, role, health, image and version."""
     under_replicated: int = 0
-    """Raft groups with fewer caught-up members than voters."""
+    """The number of Raft groups in which at least one voter is not caught up."""
 
     @property
     def ready(self) -> int:
@@ -49,7 +47,10 @@ class RoleView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def slim(observed: Observed) -> Observed:
-    """What is needed between two ticks: of fifty clusters the rest would be fifty megabytes."""
+    """Return only the parts of `observed` that are needed between two reconciles.
+
+    The full objects take about one megabyte per cluster.
+    """
     pods = {
         name: {
             "metadata": pod["metadata"],
@@ -76,8 +77,11 @@ def slim(observed: Observed) -> Observed:
 
 
 def pods_by_member(observed: Observed) -> dict[str, Object]:
-    """member id -> its pod: of the right name, and made by the StatefulSet that is there. Whoever
-    only carries the labels gets no token and is never evicted."""
+    """Return each member's pod, by member ID.
+
+    A pod counts only if it has the expected name and belongs to the live StatefulSet. A pod that
+    merely has the labels is never sent the operator's token and is never evicted.
+    """
     found = {}
     for name, pod in observed.pods.items():
         role, member = member_of(pod)
@@ -91,12 +95,15 @@ def pods_by_member(observed: Observed) -> dict[str, Object]:
 
 
 def changes_hands(observed: Observed) -> bool:
-    """Whether pods wait for a StatefulSet that was made anew: they serve on, and count for none."""
+    """Return True if a recreated StatefulSet has yet to adopt its pods.
+
+    The orphaned pods keep serving, but `pods_by_member` does not find them.
+    """
     sets = [live for (kind, _), live in observed.owned.items() if kind == "StatefulSet"]
     if any(not (live.get("status") or {}).get("observedGeneration") for live in sets):
         return True
-    # A StatefulSet takes over who is named like a member; other pods may carry the labels for ever,
-    # and one that is ending on a lost machine is never taken over.
+    # Ignore pods that will never be adopted: those that have the labels but not a member's name,
+    # and those stuck terminating on a lost machine.
     return any(
         name == f"{pod['metadata']['labels'].get(CLUSTER_LABEL)}-{member_of(pod)[1]}"
         for name, pod in observed.pods.items()
@@ -119,10 +126,10 @@ def unschedulable(pod: Object | None) -> Object:
 
 
 def unready_for(pod: Object, now: float) -> float:
-    """For how many seconds a pod has not been ready, by the API's times; 0: it is.
+    """Return for how many seconds a pod has been unready, or 0 if it is ready.
 
     Args:
-        now: unix seconds.
+        now: Unix time in seconds.
     """
     if pod_ready(pod):
         return 0.0
@@ -130,13 +137,13 @@ def unready_for(pod: Object, now: float) -> float:
     since = meta.get("creationTimestamp")
     for condition in (pod.get("status") or {}).get("conditions") or []:
         if condition["type"] == "Ready":
-            ready = condition["status"] == "True"  # it was, until it was told to end
+            ready = condition["status"] == "True"  # if so, it was ready until its deletion began
             since = meta.get("deletionTimestamp") if ready else condition.get("lastTransitionTime")
     return max(0.0, now - datetime.fromisoformat(since).timestamp()) if since else 0.0
 
 
 def replicas_of(observed: Observed, name: str) -> int:
-    """What the live StatefulSet says; 0 when there is none."""
+    """Return the replica count of the live StatefulSet, or 0 if it does not exist."""
     live = observed.owned.get(("StatefulSet", name))
     return int(live["spec"].get("replicas", 1)) if live else 0
 
@@ -150,7 +157,7 @@ def set_ready(observed: Observed, name: str) -> bool:
 
 
 def volatile_members(observed: Observed) -> frozenset[str]:
-    """Lock members whose data is not on a PersistentVolumeClaim: never acted upon."""
+    """Return the members whose data is not on a PVC. Remediation never acts on them."""
     found = set()
     for member, pod in pods_by_member(observed).items():
         volumes = pod["spec"].get("volumes") or []
@@ -166,11 +173,11 @@ def view_roles(
     leader: str,
     reasons: Mapping[str, str],
 ) -> dict[str, RoleView]:
-    """Every role's view.
+    """Build the `RoleView` of each role.
 
     Args:
-        leader: the lock group's, empty when there is none.
-        reasons: pod -> why it is not ready.
+        leader: the lock group's leader, or "" if there is none.
+        pod_problems: why each unready pod is not ready, by pod name.
     """
     cluster = resource.name
     pods = pods_by_member(observed)
@@ -198,19 +205,19 @@ def view_roles(
 
 
 def image_of(pod: Object) -> str:
-    """Of its own container, which a sidecar may stand before."""
+    """Return the image of the pod's DSS container, even if a sidecar is listed first."""
     containers = pod["spec"].get("containers") or [{}]
     own = (each for each in containers if each.get("name") in ROLES)
     return str(next(own, containers[0]).get("image", ""))
 
 
 def version_of(answer: Answered) -> str:
-    """Empty for one that is silent. The first release does not tell its own."""
+    """Return a member's version, or "" if it did not respond. Release 0.1.0 reports none."""
     return str(answer.body.get("version", "0.1.0")) if answer.body else ""
 
 
 def data_level(answers: Mapping[str, Answered]) -> int:
-    """The highest feature level of any Raft group; 0: nobody has told one."""
+    """Return the highest feature level of any Raft group, or 0 if no group was reported."""
     groups = (group for answer in answers.values() for group in groups_of(answer))
     return max((int(group.get("feature_level", 1)) for group in groups), default=0)
 
@@ -226,7 +233,7 @@ def _release(pod: Object | None, answer: Answered | None) -> dict[str, Any]:
 def leader_of(
     group_id: int, diagnoses: Sequence[Diagnosis], answers: Mapping[str, Answered]
 ) -> tuple[str, int]:
-    """(leader, term) of a lock nodes' group that a quorum follows; ("", 0) when there is none."""
+    """Return the leader and term of a lock nodes' Raft group, or ("", 0) if it is unhealthy."""
     if not any(d.group_id == group_id and d.state == "Healthy" for d in diagnoses):
         return "", 0
     found = ("", 0)
@@ -239,8 +246,10 @@ def leader_of(
 
 
 def groups_of(answer: Answered | None) -> list[dict[str, Any]]:
-    """The Raft groups of which a member has data. Of one that it has left, or is just joining, it
-    knows no members."""
+    """Return the Raft groups for which a member has data.
+
+    A group that the member has left or is just joining lists no members, and is omitted.
+    """
     return [
         group for group in all_groups_of(answer) if group.get("voters") or group.get("learners")
     ]
@@ -254,7 +263,10 @@ def all_groups_of(answer: Answered | None) -> list[dict[str, Any]]:
 
 
 def _raft_role(member: str, answer: Answered | None, leader: str) -> str:
-    """Stable words: who stands for election changes too often for a status."""
+    """Return the member's Raft role for the status. Candidates are reported as "voter".
+
+    Candidacy changes so often that reporting it would cause constant status writes.
+    """
     for group in groups_of(answer):
         if group.get("group_id") == LOCK_GROUP and group.get("role") == "learner":
             return "learner"
@@ -264,7 +276,7 @@ def _raft_role(member: str, answer: Answered | None, leader: str) -> str:
 
 
 def _replication(ids: Sequence[str], answers: Mapping[str, Answered]) -> tuple[dict[str, int], int]:
-    """(member -> how far its furthest-behind group lags, groups with too few copies)."""
+    """Return each member's worst lag in entries, and the number of under-replicated groups."""
     committed: dict[int, int] = {}
     voters: dict[int, set[str]] = {}
     for member in ids:

@@ -1,7 +1,4 @@
-"""The operator's own metrics, served on /metrics.
-
-What must not live here: the nodes' metrics (dss.observe), any decision.
-"""
+"""The operator's own Prometheus metrics, served on /metrics."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ TICK_BUCKETS_S: Final = (0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 30)
 
 
 class Metrics:
-    """One set per process; tests make their own."""
+    """The operator's metrics, in a registry of their own so that tests can create fresh ones."""
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
@@ -77,7 +74,7 @@ class Metrics:
         self.calls.labels(verb, plural, str(status)).inc()
 
     def forget(self, namespace: str, cluster: str) -> None:
-        """A cluster is gone: its series end."""
+        """Remove the time series of a deleted cluster."""
         for gauge in (self.stuck, self.ready, self.lock_nodes):
             gauge.remove_by_labels({"namespace": namespace, "cluster": cluster})
         self.decisions.remove_by_labels({"namespace": namespace, "cluster": cluster})

@@ -1,8 +1,8 @@
-"""Reads what is there: LISTs by label, Secrets by their names. No cache: a LIST begins after it
-was asked for, so what an outage hid is never believed.
+"""Reads a cluster's observed state from the API server.
 
-Clusters of one namespace that ask at the same moment share their LISTs. What must not live here:
-any judgement of what was read.
+Objects are listed by label, and Secrets are read by name. There is no cache: every LIST starts
+after it was requested, so a reconcile never acts on state that went stale during an outage.
+Concurrent requests for clusters in the same namespace are batched into shared LISTs.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from dss_operator.kube import CLUSTERS, PODS, SECRETS, VOLUMES, Api, ApiError, K
 from dss_operator.state import CLUSTER_LABEL, Object, Observed, Resource, key_of
 
 SHARED_MAX: Final = 25
-"""Clusters in one LIST: bounds the answer's size and the selector's length in the URL."""
+"""The most clusters in one LIST. This bounds the response size and the selector's length."""
 LISTS_AT_ONCE: Final = 4
-"""Calls in flight for one namespace: the API server's fairness counts them."""
+"""The most concurrent LISTs per namespace, to stay within API Priority and Fairness limits."""
 
 MISSING_S: Final = 600.0
-"""How long a kind that the API server does not serve is not asked for again."""
+"""How long to wait before listing an unavailable optional kind again."""
 
 MANAGED: Final[Mapping[str, Api]] = {names[1]: Api(*names) for names in MANAGED_KINDS}
-"""Kinds that are listed; Secrets are read one by one, for the operator may not list them."""
+"""The kinds that are listed. Secrets are read individually, as RBAC forbids listing them."""
 OPTIONAL: Final[Mapping[str, Api]] = {names[1]: Api(*names) for names in OPTIONAL_KINDS}
-"""Kinds of someone else's CRD."""
+"""The kinds defined by third-party CRDs, which may not be installed."""
 
 
 def api_of(kind: str) -> Api:
@@ -40,7 +40,7 @@ def api_of(kind: str) -> Api:
 
 
 async def read_resource(kube: Kube, namespace: str, name: str) -> Resource | None:
-    """The DSSCluster as it is now; None: there is none."""
+    """Read and parse a DSSCluster. Return None if it does not exist."""
     obj = await kube.get(CLUSTERS, namespace, name)
     return None if obj is None else parse_resource(obj)
 
@@ -68,8 +68,10 @@ def parse_resource(obj: Object) -> Resource:
 
 
 def _belongs(secret: Object, cluster: str) -> bool:
-    """By its label or its owner: a Secret that lost one of them must not count as missing, for
-    then it would get new values."""
+    """Return True if a Secret has the cluster's label or its owner reference.
+
+    Either is enough: a Secret that was mistaken for missing would get new values.
+    """
     meta = secret["metadata"]
     owners = meta.get("ownerReferences") or []
     by_owner = any((o["kind"], o["name"]) == (CLUSTERS.kind, cluster) for o in owners)
@@ -77,25 +79,25 @@ def _belongs(secret: Object, cluster: str) -> bool:
 
 
 class Lists(msgspec.Struct, frozen=True):
-    """One namespace's objects of all kinds, of some clusters."""
+    """The result of listing every kind for a batch of clusters in one namespace."""
 
     by_cluster: dict[str, list[Object]]
     missing_kinds: frozenset[str]
 
 
 class Observer:
-    """Gathers the wishes of clusters that wake together into common LISTs."""
+    """Reads observed state, and batches concurrent requests into shared LISTs."""
 
     def __init__(self, kube: Kube, clock: Callable[[], float]) -> None:
         self._kube = kube
         self._clock = clock
         self._missing: dict[tuple[str, str], float] = {}
-        """(namespace, kind) -> when it could not be listed. Rights differ between namespaces."""
+        """When each (namespace, kind) was found unavailable. Permissions differ by namespace."""
         self._wishes: dict[str, dict[str, asyncio.Future[Lists]]] = {}
         self._readers: dict[str, asyncio.Task[None]] = {}
 
     async def observe(self, namespace: str, name: str) -> Observed:
-        """Everything of one cluster, read after this call. Raises ApiError."""
+        """Read all objects of one cluster. The reads start after this call. May raise ApiError."""
         lists = await self._wish(namespace, name)
         owned = {}
         pods, claims = {}, {}
@@ -129,7 +131,7 @@ class Observer:
         return await asyncio.shield(wish)
 
     async def _read(self, namespace: str) -> None:
-        """Serves the wishes of one namespace until there are none."""
+        """Serve one namespace's pending requests in batches, until none is left."""
         try:
             while wishes := self._wishes.get(namespace):
                 batch = {name: wishes.pop(name) for name in list(wishes)[:SHARED_MAX]}
@@ -139,7 +141,7 @@ class Observer:
                     for wish in batch.values():
                         if not wish.done():
                             wish.set_exception(error)
-                            wish.exception()  # an asker that went away must not make a warning
+                            wish.exception()  # mark as retrieved, in case the caller was cancelled
                     if not isinstance(error, Exception):
                         raise
                     continue
@@ -181,7 +183,7 @@ class Observer:
         for page in pages:
             for obj in page:
                 owner = obj["metadata"]["labels"][CLUSTER_LABEL]
-                obj["metadata"].pop("managedFields", None)  # half of an object, read by nobody here
+                obj["metadata"].pop("managedFields", None)  # large and unused
                 by_cluster.setdefault(owner, []).append(obj)
         missing = frozenset(kind for where, kind in self._missing if where == namespace)
         return Lists(by_cluster, missing)

@@ -1,8 +1,7 @@
-"""From what is wanted and what is there to what is to be done. Pure and level-based: the same pair
-always gives the same actions, and none when nothing differs.
+"""Computes the actions that turn the observed state into the desired state. No I/O.
 
-What must not live here: I/O, how objects look (dss.topology.kube), what a difference is
-(compare.py).
+Planning is level-based: the same inputs always give the same actions, and none if there is no
+drift.
 """
 
 from __future__ import annotations
@@ -23,9 +22,11 @@ from dss_operator.state import Action, Object, Observed, key_of, owner_uid
 DIGEST_CHARS: Final = 16
 
 DECLARED: Final = "dss.io/declared"
-"""On every object but Secrets: a digest of what was declared. A field that is declared no longer is
-missing from the declaration alone, so comparing would not see it; the digest differs, and
-server-side apply takes the field away."""
+"""The annotation with a digest of the desired object. It is set on everything but Secrets.
+
+A comparison cannot detect that a field was dropped from the desired object. The digest changes,
+however, which triggers a server-side apply that removes the field.
+"""
 
 SETTLED_FIELDS: Final[Mapping[str, tuple[tuple[str, ...], ...]]] = {
     "StatefulSet": (
@@ -35,23 +36,25 @@ SETTLED_FIELDS: Final[Mapping[str, tuple[tuple[str, ...], ...]]] = {
     "Service": (("spec", "clusterIP"),),
     "Secret": (("type",),),
 }  # fmt: skip
-"""What the API server never changes in a live object: it has to be made anew."""
+"""The immutable fields of each kind. Changing one requires recreating the object."""
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
-    """The objects that a resource asks for, as far as it may be followed."""
+    """The desired objects of a cluster, without the changes that cannot be made."""
 
     objects: tuple[Object, ...]
     unsupported: tuple[str, ...] = ()
-    """What was asked for and is left as it is: a sentence each, with what to put back."""
+    """One message for each requested change that is ignored, saying what to revert."""
 
 
 def settle(rendered: Iterable[Object], observed: Observed, *, forming: bool = False) -> Wanted:
-    """The rendered objects with what StatefulSets were founded with, noted on them and on the peer
-    lists; Secrets in the form in which the API keeps them; a digest on all others.
+    """Turn rendered objects into the desired state.
+
+    StatefulSets keep the fields that must not change, and the last-applied state is recorded on
+    them and on the peers ConfigMap. Secrets are base64-encoded. All other objects get a digest.
 
     Args:
-        forming: the cluster has never served.
+        forming: True if the cluster has never been ready.
     """
     refused: list[str] = []
     objects = []
@@ -69,7 +72,7 @@ def settle(rendered: Iterable[Object], observed: Observed, *, forming: bool = Fa
 
 
 def _signed(obj: Object) -> Object:
-    """A copy with its digest."""
+    """Return a copy of the object with its digest annotation."""
     text = json.dumps(obj, sort_keys=True, separators=(",", ":"))
     digest = hashlib.sha256(text.encode()).hexdigest()[:DIGEST_CHARS]
     notes = (obj["metadata"].get("annotations") or {}) | {DECLARED: digest}
@@ -77,7 +80,7 @@ def _signed(obj: Object) -> Object:
 
 
 def encoded_secret(obj: Object) -> Object:
-    """With `data` alone: `stringData` is never in a live object, so it cannot be compared."""
+    """Move a Secret's `stringData` into `data`, so that it can be compared with a live one."""
     data = dict(obj.get("data") or {})
     for key, text in (obj.get("stringData") or {}).items():
         data[key] = base64.b64encode(text.encode()).decode()
@@ -85,7 +88,7 @@ def encoded_secret(obj: Object) -> Object:
 
 
 def decoded_secret(obj: Object) -> dict[str, str]:
-    """The values of a live Secret; what is no text is left out (the operator makes only text)."""
+    """Return a live Secret's values. Binary values are omitted, as the operator uses only text."""
     values = {}
     for key, text in (obj.get("data") or {}).items():
         try:
@@ -96,8 +99,11 @@ def decoded_secret(obj: Object) -> dict[str, str]:
 
 
 def mounted_secrets(observed: Observed) -> set[str]:
-    """The Secrets that live StatefulSets and pods mount, and the tokens that the mounted hashes are
-    made of: nodes ask the operator for one of them."""
+    """Return the names of the Secrets that live StatefulSets and pods still depend on.
+
+    Besides the mounted Secrets, this includes the tokens Secret while its hashes are mounted,
+    because the operator needs its token to call those nodes.
+    """
     specs = [
         live["spec"]["template"]["spec"]
         for (kind, _), live in observed.owned.items()
@@ -113,14 +119,18 @@ def mounted_secrets(observed: Observed) -> set[str]:
 
 
 def plan(wanted: Sequence[Object], observed: Observed, uid: str) -> list[Action]:
-    """Actions in the order of `wanted`, then prunes. `uid` is the DSSCluster's."""
+    """Return the actions for `desired` in order, followed by prunes and PVC actions.
+
+    Args:
+        uid: the UID of the DSSCluster.
+    """
     actions = []
     for obj in wanted:
         action = _plan_object(obj, observed, uid)
         if action is not None:
             actions.append(action)
     kept = {key_of(obj) for obj in wanted}
-    # Pods of an earlier template may be started again before they are replaced.
+    # Keep mounted Secrets: a pod with an old template may restart before it is replaced.
     kept |= {("Secret", name) for name in mounted_secrets(observed)}
     for key in sorted(observed.owned.keys() - kept):
         live = observed.owned[key]
@@ -134,7 +144,7 @@ def _plan_object(obj: Object, observed: Observed, uid: str) -> Action | None:
     kind, name = key = key_of(obj)
     live = observed.owned.get(key)
     if kind in observed.missing_kinds:
-        return None  # nothing can be done; the status tells
+        return None  # the kind is unavailable, which the status reports
     if live is None:
         return Action(verb="create", kind=kind, name=name, obj=obj)
     if owner_uid(live) not in ("", uid):
@@ -164,13 +174,14 @@ def _needs_a_new_one(kind: str, difference: Difference, live: Object) -> bool:
     if live.get("immutable") and difference.path[0] in ("data", "binaryData", "immutable"):
         return True
     if difference.path == ("spec", "updateStrategy", "type"):
-        # Server-side apply takes no foreign field away, and this one fits RollingUpdate alone.
+        # `rollingUpdate` is valid only with the RollingUpdate strategy, and server-side apply
+        # cannot remove it if another manager set it.
         return bool(live["spec"]["updateStrategy"].get("rollingUpdate"))
     settled = SETTLED_FIELDS.get(kind, ())
     return any(difference.path[: len(field)] == field for field in settled)
 
 
 def _fields(found: Sequence[Difference]) -> str:
-    """At most five, for Events and logs."""
+    """Format the differing fields for Events and logs."""
     named = [each for each in found if each.path[-1] != DECLARED]
     return listed(named) if named else "fields that are declared no longer"

@@ -1,8 +1,10 @@
-"""Who came up with an empty disk, and whether it is let in again now or a person decides. Pure.
+"""Decides whether a member that lost its disk can be replaced automatically. No I/O.
 
-Every step shows in what the nodes say afterwards, so nothing is remembered: whoever looks next,
-also after an operator that was killed anywhere, finds the step that is left, or none. What must not
-live here: asking and telling the nodes (readmitter.py).
+Replacement is automatic only if a single member of the role is affected, the role can tolerate its
+loss, and all other members are healthy. Otherwise an administrator must decide.
+
+The decision is stateless. The result of each step is visible in the nodes' responses, so an
+operator that restarts at any point finds the remaining step. replacer.py executes the steps.
 """
 
 from __future__ import annotations
@@ -17,26 +19,29 @@ from dss_operator.rollout import node_problem
 from dss_operator.sampling import Answered
 
 Verb = Literal["remove", "add", "replace"]
-"""A lock node's lost incarnation is removed from the groups, then the new one is added; a queue
-node is replaced in one step."""
+"""A step of member replacement. A lock node is first removed from its Raft groups and then added
+again. A queue node is replaced in one step.
+"""
 
 LOCK_GROUPS: Final = 2
-"""Every lock node votes in both."""
+"""The number of Raft groups in which every lock node votes: metadata and locks."""
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """About one role."""
+    """The next member replacement step for one role, and the message that explains it."""
 
     message: str = ""
-    """For people; empty: it has lost no disk."""
+    """The message for the status, or "" if no member of the role has lost its disk."""
     member: str = ""
-    """Whom to take the step for now; empty: none."""
+    """The member to take the step for, or "" if no step may be taken now."""
     verb: Verb = "add"
 
 
 def is_empty(answer: Answered | None) -> bool:
-    """Whether a member answers and has nothing: no Raft group, or one that knows no members yet.
-    Who was removed on purpose still has its data."""
+    """Return True if a member responds, but has no Raft group or an uninitialised one.
+
+    A member that was removed on purpose still has its data, so it is not empty.
+    """
     if answer is None or answer.body is None:
         return False
     groups = groups_of(answer)
@@ -51,15 +56,16 @@ def judge(
     view: Mapping[str, Any] | None,
     spare: int,
 ) -> Finding:
-    """What to do about the empty members of one role.
+    """Decide what to do about the members of one role that have no data.
 
     Args:
-        members: all of the role.
-        ready: members, of any role, whose pods are ready.
-        answers: member -> its Raft status.
-        view: who belongs to the role, as the lock nodes tell it (`GET /v1/raft/members`, `GET
-            /v1/queue-nodes`); None: they cannot.
-        spare: how many members the role can do without.
+        empty: the members that have no data.
+        members: all members of the role.
+        ready: the members, of any role, whose pods are ready.
+        statuses: the Raft status of each member.
+        view: the role's membership from `GET /v1/raft/members` or `GET /v1/queue-nodes`, or None if
+            the lock nodes cannot report it.
+        tolerated: how many members the role can lose.
     """
     ready = ready.intersection(members)
     if view is None:
@@ -78,8 +84,11 @@ def judge(
 
 
 def _lost(empty: Collection[str], view: Mapping[str, Any]) -> dict[str, Verb]:
-    """Members whom the lock nodes know by another disk, or not at all: and the next step for each.
-    Others that are empty are just being founded or filled."""
+    """Return the next step for each empty member that needs to be replaced.
+
+    These are the members that are registered with a different disk, or not registered at all. Other
+    empty members are still bootstrapping or catching up.
+    """
     if "nodes" in view:
         lost = {row["node_id"] for row in view["nodes"] if row["lost_disk"]}
         return dict.fromkeys(sorted(lost.intersection(empty)), "replace")
@@ -97,10 +106,10 @@ def _lost(empty: Collection[str], view: Mapping[str, Any]) -> dict[str, Verb]:
 
 
 def _problem(member: str, copies: int, ready: set[str], answers: Mapping[str, Answered]) -> str:
-    """Why a member could not do without another one now; empty: it could.
+    """Return why a member is not fully healthy, or "" if it is.
 
     Args:
-        copies: in how many Raft groups it should vote.
+        replicas: the number of Raft groups in which the member should vote.
     """
     if member not in ready:
         return "is not ready"
@@ -110,9 +119,12 @@ def _problem(member: str, copies: int, ready: set[str], answers: Mapping[str, An
 
 
 def _decide(lost: Mapping[str, Verb], others: Mapping[str, str], spare: int) -> Finding:
-    """
+    """Choose between replacing the member, waiting, and leaving it to an administrator.
+
     Args:
-        others: what else is not well, and why.
+        lost: the next step for each member that lost its disk.
+        others: the problem of each other member that is unhealthy.
+        tolerated: how many members the role can lose.
     """
     if not lost:
         return Finding()

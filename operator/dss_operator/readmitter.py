@@ -1,7 +1,6 @@
-"""Lets members in again whose disks were lost, as readmission.py allows it, with the calls of `dss
-members replace`. No claim and no pod is touched for it.
+"""Replaces members that lost their disks, when replacement.py allows it.
 
-What must not live here: who may be let in (readmission.py).
+It makes the same API calls as `dss members replace`, and changes no pod or PVC.
 """
 
 from __future__ import annotations
@@ -20,24 +19,24 @@ from dss_operator.state import Object, Observed
 LOCK_NODES: Final = "/v1/raft/members"
 QUEUE_NODES: Final = "/v1/queue-nodes"
 VIEWS: Final[Mapping[str, str]] = {"lock": LOCK_NODES, "queue": QUEUE_NODES}
-"""Role -> where a lock node tells who belongs to it."""
+"""The lock node endpoint that lists the members of each role."""
 
 
 class Readmitter:
-    """Of one cluster.
+    """Replaces the members of one cluster that came up with an empty disk.
 
     Args:
-        tell: sends Events.
+        emit: emits Events.
 
     Attributes:
-        found: what the newest look found: a sentence for each role that has lost a disk.
+        messages: one status message for each role that had a lost disk in the last reconcile.
     """
 
     def __init__(self, nodes: Nodes, tell: Callable[[list[Event]], Awaitable[None]]) -> None:
         self._nodes = nodes
         self._tell = tell
         self._let_in: set[str] = set()
-        """For whom the newest look took a step."""
+        """The members for which the last reconcile took a step."""
         self.found: tuple[str, ...] = ()
 
     async def look(
@@ -50,12 +49,14 @@ class Readmitter:
         now: float,
         in_transit: set[str],
     ) -> None:
-        """Takes one step for each role at most. Raises NotHolder.
+        """Take at most one replacement step for each role. May raise LeaseNotHeld.
 
         Args:
-            ask: the members' answers as they are now; asked only while one is up and not ready.
-            now: unix seconds.
-            in_transit: members that come or go: they are empty, or not ready, on purpose.
+            poll: fetches the members' current Raft status. It is called only if a member is running
+                but not ready.
+            now: Unix time in seconds.
+            in_transit: the members that are joining or leaving, and are expected to be empty or
+                unready.
         """
         before, self._let_in, self.found = self._let_in, set(), ()
         pods = {m: pod for m, pod in pods_by_member(observed).items() if m not in in_transit}
@@ -65,12 +66,12 @@ class Readmitter:
         empty = {member for member in up if is_empty(answers.get(member))}
         asked = [m for m in sorted(ready) if m.startswith("lock-") and groups_of(answers.get(m))]
         if not empty or not asked:
-            return  # a cluster that is being founded has nobody to ask
+            return  # while a cluster bootstraps, no lock node can report the membership
         address = _address(pods[asked[0]])
         for role, path in VIEWS.items():
             mine = {member for member in empty if member.startswith(role)}
             view = await self._view(address, path, token) if mine else None
-            if view is None:  # then it may be that they have yet to read their data in
+            if view is None:  # without the membership, an empty node may just be loading its data
                 mine = {member for member in mine if unready_for(pods[member], now) >= UNREADY_S}
             if not mine:
                 continue
@@ -94,8 +95,11 @@ class Readmitter:
             return None
 
     async def _carry_out(self, finding: Finding, address: str, token: str) -> str:
-        """Why it was refused; empty: it was not. It has ended before anybody looks again: a removal
-        that came late would hit the new disk."""
+        """Execute one step. Return the text to append to the status message if it fails.
+
+        The call completes before the next reconcile starts, because a delayed removal would remove
+        the member's new disk.
+        """
         change, member = self._nodes.change, finding.member
         try:
             if finding.verb == "remove":

@@ -1,9 +1,8 @@
-"""Why pods are missing or not ready, in the words of Kubernetes and of the nodes themselves.
+"""Finds out why pods are missing or not ready, from Kubernetes and from the nodes themselves.
 
-A StatefulSet that may not make a pod (quota, LimitRange, PriorityClass) says so in an Event alone,
-and so do the kubelet about a Secret that it cannot mount and the provisioner about a StorageClass:
-Events are read, but only of what is missing right now. What must not live here: what becomes of the
-words (status.py).
+Some causes appear only in Events: a StatefulSet that may not create a pod (quota, LimitRange,
+PriorityClass), a Secret that the kubelet cannot mount, or a missing StorageClass. Events are read
+only for pods that are currently missing or unready.
 """
 
 from __future__ import annotations
@@ -22,13 +21,13 @@ from dss_operator.sampling import NodeError, Nodes
 from dss_operator.state import Object, Observed
 
 CHARS_MAX: Final = 300
-"""Of one reason: a status has one for each member."""
+"""The length limit of one problem description. The status holds one for each member."""
 ASKED_MAX: Final = 12
-"""Pods whose Events are read in one look: of a hundred that fail for one reason, a few tell it."""
+"""The most pods investigated per reconcile. When many pods fail, a few show the cause."""
 ASKED_S: Final = 5.0
-"""Pods that are missing for less long are only looked at, nobody is asked about them."""
+"""Events and `/readyz` are queried only for pods that have been unready for this long."""
 PASSING_S: Final = 15.0
-"""What a pod lacks for less long is no failure: volumes are bound, Secrets arrive."""
+"""A younger problem is not a failure yet: binding volumes and mounting Secrets take time."""
 STARTING: Final = ("ContainerCreating", "PodInitializing")
 PULLS: Final = ("ErrImagePull", "ImagePullBackOff")
 _PREEMPTION: Final = re.compile(r" (no new claims to deallocate, )?preemption: .*")
@@ -37,35 +36,38 @@ _CREATES: Final = re.compile(r"^create Pod \S+ in StatefulSet \S+ failed error: 
 
 
 class Reasons:
-    """Of one cluster; what it found last is kept while it is still true, so that two Events that
-    take turns do not change the status each time."""
+    """Tracks why each of a cluster's unready pods is not ready.
+
+    A description is kept for as long as it still applies, so that two alternating Events do not
+    cause a status write on every reconcile.
+    """
 
     def __init__(self, kube: Kube, nodes: Nodes, clock: Callable[[], float]) -> None:
         self._kube = kube
         self._nodes = nodes
         self._clock = clock
         self._since: dict[str, float] = {}
-        """Pod -> when it was first found not ready."""
+        """When each pod was first found unready, by pod name."""
         self.found: dict[str, str] = {}
-        """Pod -> why it is not ready; pods without a known reason are left out."""
+        """Why each pod is not ready, by pod name. Pods with no known cause are omitted."""
         self.oom_killed: frozenset[str] = frozenset()
         """The pods in `problems` that ran out of memory and have not started since."""
 
     @property
     def failing(self) -> dict[str, str]:
-        """Those of `found` that do not pass by themselves: a new pod lacks something at first."""
+        """The entries of `problems` that have outlasted the grace period for starting pods."""
         oldest = self._clock() - PASSING_S
         return {pod: why for pod, why in self.found.items() if self._since[pod] <= oldest}
 
     @property
     def due(self) -> float:
-        """When there may be more to find, on `clock`."""
+        """The next `clock` time at which a pod's query delay or grace period ends."""
         now = self._clock()
         waited = (at + wait_s for at in self._since.values() for wait_s in (ASKED_S, PASSING_S))
         return min((at for at in waited if at > now), default=float("inf"))
 
     async def look(self, namespace: str, observed: Observed) -> None:
-        """Reads what is needed. What cannot be read is left out: it is no reason to stop."""
+        """Investigate the unready pods and update `problems`. Failed queries are ignored."""
         missing = {}
         for (kind, name), live in sorted(observed.owned.items()):
             if kind == "StatefulSet":
@@ -112,7 +114,7 @@ class Reasons:
     async def _events(
         self, namespace: str, kind: str, meta: Mapping[str, Any], named: str = ""
     ) -> list[str]:
-        """What warnings about one object say, the newest first."""
+        """Return the messages of an object's Warning Events, newest first."""
         about = f"involvedObject.kind={kind},involvedObject.name={meta['name']},type=Warning"
         try:
             events = await self._kube.list(EVENTS, namespace, fields=about)
@@ -127,7 +129,7 @@ class Reasons:
         ]
 
     async def _asked(self, pod: Object) -> str:
-        """What a running node itself says about not being ready."""
+        """Return the reason that a running node gives on `/readyz` for not being ready."""
         component = (pod["metadata"].get("labels") or {}).get("app.kubernetes.io/component")
         address = (pod.get("status") or {}).get("podIP")
         if component not in ROLES or not address:
@@ -140,7 +142,11 @@ class Reasons:
 
 
 def pod_words(pod: Object) -> tuple[str, str]:
-    """(what its status says, who knows more: `claim`, `events`, `node` or nobody)."""
+    """Return the problem shown in a pod's status, and where to find more detail.
+
+    The second value is "pvc" (the PVC's Events), "events" (the pod's Events), "node" (the node's
+    `/readyz`) or "".
+    """
     status = pod.get("status") or {}
     if refusal := unschedulable(pod):
         message = _PREEMPTION.sub("", refusal.get("message", ""))
@@ -180,10 +186,10 @@ def _out_of_memory(pod: Object) -> str:
 
 def _waiting_words(container: Object, waiting: Object) -> str:
     reason, message = waiting.get("reason") or "Waiting", waiting.get("message") or ""
-    if reason in PULLS:  # the two take turns, and the second has the first one's words
+    if reason in PULLS:  # the two reasons alternate, so report both the same way
         reason, message = "ImagePullBackOff", message.rpartition("ErrImagePull: ")[2]
     ended = (container.get("lastState") or {}).get("terminated")
-    if reason == "CrashLoopBackOff" and ended:  # its message counts seconds
+    if reason == "CrashLoopBackOff" and ended:  # its message changes with every backoff
         message = f"it ended with exit code {ended.get('exitCode')} ({ended.get('reason')})"
     return _short(f"{reason}: {message}")
 

@@ -1,8 +1,7 @@
-"""Carries out what dss.remediation decides about one cluster's elections.
+"""Executes the decisions of `dss.remediation` about one cluster's stuck elections.
 
-What is about to be done is stored in the resource's status before it is done, and what came of it
-after: an operator that is killed in between finds the row and never does the same again. What must
-not live here: the rules (dss.remediation), the writing of a status (cluster.py).
+Each action is recorded in the resource's status before it is executed, and its outcome afterwards.
+An operator that crashes in between finds the record on restart, and does not repeat the action.
 """
 
 from __future__ import annotations
@@ -41,12 +40,12 @@ REASONS: Final[Mapping[str, str]] = {
     "recovered": "RemediationRecovered",
 }
 SAMPLES_PER_WINDOW: Final = 6
-"""Twice what a diagnosis wants at least."""
+"""The samples taken per remediation window: twice the minimum that a diagnosis needs."""
 RESTARTED_BETWEEN: Final = "unknown: the operator was restarted while it acted"
 
 
 def policy_of(spec: DSSCluster | None) -> Policy:
-    """`spec.remediation`; of an impossible resource: hands off."""
+    """Return the policy in `spec.remediation`. Remediation is off if the spec is invalid."""
     if spec is None:
         return Policy(mode="Off")
     given = spec.remediation
@@ -59,12 +58,12 @@ def policy_of(spec: DSSCluster | None) -> Policy:
 
 
 def sample_every_s(policy: Policy, longest_s: float) -> float:
-    """Between two rounds of questions: a window must hold its samples with room for a late one."""
+    """Return the sampling interval, short enough for a window to tolerate a late sample."""
     return min(longest_s, policy.window_ms / 1_000 / SAMPLES_PER_WINDOW)
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
-    """Where an action goes."""
+    """The pod, address and token needed to execute a remediation action on a member."""
 
     namespace: str
     pod: str
@@ -74,14 +73,13 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Remedy:
-    """The watch over one cluster's elections.
+    """Monitors one cluster's elections, and remediates those that are stuck.
 
     Args:
-        cluster: its name, for the log.
-        store: writes a record into the resource's status; must have returned before anything is
-            done.
-        tell: sends Events.
-        count: told of every decision that is not `none`, (action, reason).
+        cluster: the cluster's name, for log lines.
+        store: persists a record in the resource's status. An action starts only after it returns.
+        emit: emits Events.
+        count: called with (action, reason) to count a decision in the metrics.
     """
 
     def __init__(
@@ -107,10 +105,10 @@ class Remedy:
         self.diagnoses: list[Diagnosis] = []
 
     def load(self, status: Mapping[str, Any], *, keep: bool = False) -> None:
-        """The record that an earlier process, or another one meanwhile, left.
+        """Load the remediation record from the status, where another process may have left it.
 
         Args:
-            keep: rows that this process knows are not forgotten for it.
+            merge: merge it with the record in memory instead of replacing that.
         """
         try:
             found = Record.from_status(status.get("remediation"))
@@ -128,7 +126,7 @@ class Remedy:
         now_ms: int,
         volatile: frozenset[str],
     ) -> list[Diagnosis]:
-        """Takes one round of answers in; the diagnosis of each group."""
+        """Add one sample per member to the window, and return each Raft group's diagnosis."""
         members = sorted(answers)
         if self._window.window_ms != policy.window_ms:
             self._window = SampleWindow(policy.window_ms)
@@ -149,12 +147,12 @@ class Remedy:
         now: float,
         target: Callable[[str], Target | None],
     ) -> Action:
-        """Decides and carries out at most one action.
+        """Decide on at most one action, execute it, and return it.
 
         Args:
-            busy: why nothing may be done now; "" when free.
-            now: unix seconds.
-            target: member -> where to reach it, None: nowhere.
+            busy: why no member may be disrupted now, or "".
+            now: Unix time in seconds.
+            target: returns how to reach a member, or None if it is unreachable.
         """
         if self.fault:
             return Action(kind="none", reason="Unreadable", message=self.fault)
@@ -172,7 +170,7 @@ class Remedy:
         try:
             await self._store(self.record)
         except Exception:
-            self.record = before  # nothing was done: the rung is still to be taken
+            self.record = before  # nothing was executed, so this step is still due
             raise
         self._count(action.kind, action.reason)
         await self._tell([_event(action)])
@@ -186,14 +184,14 @@ class Remedy:
         return action
 
     def _note_idle(self, action: Action) -> None:
-        """Why nothing is done, once for each reason, for the log and the metric."""
+        """Log and count the reason for taking no action, whenever that reason changes."""
         if action.reason != self._idle:
             self._idle = action.reason
             self._count("none", action.reason)
             log.info("%s: nothing to do: %s: %s", self._cluster, action.reason, action.message)
 
     async def _carry_out(self, action: Action, target: Target) -> str:
-        """What came of it: `done`, or why not."""
+        """Execute a backoff or a restart. Return `DONE`, or why it failed."""
         if action.kind == "backoff":
             return await self._back_off(action, target)
         try:
@@ -210,9 +208,12 @@ class Remedy:
         return DONE
 
     async def _restart(self, target: Target) -> str:
-        """Eviction within the disruption budget; the pod is read first, for an eviction that names
-        another UID is refused but still burns the budget. An unready pod is deleted: it is not
-        serving, and the budget would protect it from its cure."""
+        """Restart the target pod. Return `DONE`, or why it was not restarted.
+
+        A ready pod is evicted, which respects its disruption budget. The pod is read first, because
+        an eviction with a stale UID is refused but still consumes the budget. An unready pod is
+        deleted instead: it is not serving, and the budget could block the restart that it needs.
+        """
         pod = await self._kube.get(PODS, target.namespace, target.pod)
         problem = _not_the_one(pod, target)
         if problem or pod is None:

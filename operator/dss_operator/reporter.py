@@ -1,7 +1,4 @@
-"""Writes the status of one cluster: on a change of meaning, and not too often.
-
-What must not live here: what a status says (status.py).
-"""
+"""Writes a cluster's status when it has changed, with a rate limit."""
 
 from __future__ import annotations
 
@@ -14,14 +11,14 @@ from dss_operator.kube import CLUSTERS, Kube
 from dss_operator.state import Resource
 
 STATUS_S: Final = 5.0
-"""The shortest time between two writes of a status, but for what remediation must store."""
+"""The minimum time between two status writes, except for writes marked `immediate`."""
 
 
 class Reporter:
-    """Remembers what it wrote last.
+    """Writes one cluster's status, skipping redundant writes and limiting their rate.
 
     Attributes:
-        due: when a status that was held back may be written, on `clock`; infinite when none was.
+        due: the `clock` time at which a postponed status may be written, or infinity if none is.
     """
 
     def __init__(self, kube: Kube, clock: Callable[[], float]) -> None:
@@ -33,23 +30,26 @@ class Reporter:
         self.due = float("inf")
 
     def overwritten(self, resource: Resource) -> bool:
-        """Whether someone else wrote the status since: another holder of the Lease, or a person."""
+        """Return True if another Lease holder or a user has changed the status since our write."""
         return bool(self._returned) and resource.status != self._returned
 
     async def write(
         self, resource: Resource, status: dict[str, Any], *, at_once: bool
     ) -> Resource | None:
-        """The resource with the status as the API server keeps it; None: nothing was to be
-        written, or not yet. Raises ApiError 409 when the resource was changed since it was read.
+        """Write the status and return the updated resource, or None if skipped or postponed.
 
         Args:
-            at_once: must be stored now, or ApiError, NotHolder is raised.
+            immediate: bypass the rate limit.
+
+        Raises:
+            ApiError: the write failed. The status is 409 if the resource changed since it was read.
+            LeaseNotHeld: this process lost the Lease.
         """
         self.due = float("inf")
         if status == resource.status:
             return None
         if status == self._written and resource.status == self._returned:
-            return None  # the schema keeps less than what was written: again changes nothing
+            return None  # the CRD schema drops some fields, so rewriting would change nothing
         now = self._clock()
         if not at_once and now < self._written_at + STATUS_S:
             self.due = self._written_at + STATUS_S
@@ -59,7 +59,7 @@ class Reporter:
             "kind": CLUSTERS.kind,
             "metadata": {
                 "name": resource.name, "namespace": resource.namespace, "uid": resource.uid,
-                # A write of a former holder of the Lease, late on its way, must find it changed.
+                # This precondition rejects a delayed write from a former Lease holder.
                 "resourceVersion": resource.resource_version,
             },
             "status": status,

@@ -1,7 +1,7 @@
-"""Restarts the pods that follow a changed template, as rollout.py allows it.
+"""Restarts pods with an outdated template, in the order that rollout.py allows.
 
-An operator that is killed anywhere in here leaves pods of an earlier revision behind, and the next
-one goes on with them. What must not live here: who may go (rollout.py).
+If the operator crashes during a rollout, its successor continues with the pods that still have an
+old revision.
 """
 
 from __future__ import annotations
@@ -22,29 +22,32 @@ from dss_operator.sampling import Answered
 from dss_operator.state import Observed
 
 COMING_S: Final = 120.0
-"""A pod that was restarted counts as coming back for this long, then as missing."""
+"""How long a restarted pod may take to become ready before it is reported as missing."""
 GONE_S: Final = 600.0
-"""A member that is away for longer is not waited for where the others can do without it."""
+"""A pod that is unready for this long counts as gone. A rollout may proceed without it, if the role
+can tolerate that.
+"""
 
 
 class Roller:
-    """Of one cluster.
+    """Performs the rolling restarts of one cluster.
 
     Attributes:
-        found: what the newest look found, with what the API server said to it.
+        rollout: the plan of the last reconcile, including restarts that the API server refused.
     """
 
     def __init__(self, kube: Kube, clock: Callable[[], float]) -> None:
         self._kube = kube
         self._clock = clock
         self._restarted: dict[str, tuple[str, float]] = {}
-        """Pod -> (the UID of the one that went, when)."""
+        """The UID of the old pod and the time of the restart, by pod name."""
         self._taken: set[str] = set()
-        """Pods that served when they were restarted, and have not been ready since: the newest
-        template may be at fault, so nobody else goes before they are."""
+        """The pods that were healthy until their restart, and have not been ready since. The new
+        template may be the cause, so they never count as gone, and they halt the rollout.
+        """
         self._inplace = InPlace(kube)
         self._moved_at = float("-inf")
-        """When the last pod went, or when there was first something to do."""
+        """When the rollout started or last restarted a pod."""
         self.found = Rollout()
 
     async def roll(
@@ -56,11 +59,13 @@ class Roller:
         ask: Callable[[], Awaitable[Mapping[str, Answered]]],
         now: float,
     ) -> list[Event]:
-        """One look: restarts whom it may; the Events that tell of it. Raises ApiError, NotHolder.
+        """Restart the pods that may restart now, and return the Events to emit.
+
+        May raise ApiError or LeaseNotHeld.
 
         Args:
-            ask: the members' answers as they are now; asked only while a pod is behind.
-            now: unix seconds.
+            poll: fetches the members' current Raft status. It is called only if a pod is outdated.
+            now: Unix time in seconds.
         """
         was, self.found = self.found, Rollout()
         self._taken = {name for name in self._taken if not pod_ready(observed.pods.get(name))}
@@ -80,7 +85,7 @@ class Roller:
             if problem:
                 refused.append(f"{restart.pod}: {problem}")
                 continue
-            if not restart.idle:  # that one was missing before
+            if not restart.idle:  # an idle pod was already unavailable before the restart
                 self._restarted[restart.pod] = (restart.uid, self._clock())
             if restart.served:
                 self._taken.add(restart.pod)
@@ -91,12 +96,12 @@ class Roller:
 
     @property
     def busy(self) -> bool:
-        """Whether the next look, right away, may find more to do."""
+        """True if a rollout has made progress recently, so the next reconcile should come soon."""
         found = self.found
         return bool(found.restarts or found.waits) and self._clock() < self._moved_at + COMING_S
 
     def coming(self, observed: Observed) -> frozenset[str]:
-        """Pods that are away because of a rollout, and not for long."""
+        """Return the pods that a rollout restarted recently, and that are not ready again yet."""
         oldest = self._clock() - COMING_S
         for name, (uid, at) in list(self._restarted.items()):
             pod = observed.pods.get(name)
@@ -106,7 +111,7 @@ class Roller:
         return frozenset(self._restarted)
 
     async def _restart(self, namespace: str, restart: Restart) -> str:
-        """Why it was refused; empty: it goes, or is another one already."""
+        """Evict or delete a pod. Return why that was refused, or "" if it worked or is obsolete."""
         try:
             if restart.idle:
                 await self._kube.delete(
@@ -119,14 +124,14 @@ class Roller:
                 return "its disruption budget lets no pod go now"
             if error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
                 return ""
-            if not error.status:  # nobody answered
+            if not error.status:  # no response from the API server
                 raise
             return error.message
         return ""
 
 
 def _rolls(observed: Observed) -> bool:
-    """Whether a pod of a set that this operator rolls has yet to follow."""
+    """Return True if a StatefulSet with the OnDelete strategy has an unfinished rollout."""
     return any(
         kind == "StatefulSet" and on_delete(live) and rolling(observed, name)
         for (kind, name), live in observed.owned.items()
@@ -134,13 +139,16 @@ def _rolls(observed: Observed) -> bool:
 
 
 def gone_pods(observed: Observed, now: float) -> frozenset[str]:
-    """Pods that were not ready for so long that nobody waits for them."""
+    """Return the pods that have been unready for at least `GONE_AFTER_S`."""
     return frozenset(n for n, pod in observed.pods.items() if unready_for(pod, now) >= GONE_S)
 
 
 def unavailable(cluster: str, spec: DSSCluster, observed: Observed, now: float) -> dict[str, int]:
-    """Role -> how many of its pods may be away at once: one, and those that are gone for good as
-    far as the role can do without them. A lost member must not hold up drains for ever."""
+    """Return each role's `maxUnavailable` for its PodDisruptionBudget.
+
+    The value is one, plus the pods that are gone, up to the failures that the role tolerates.
+    Otherwise a lost member would block node drains forever.
+    """
     gone = gone_pods(observed, now)
     found = {}
     for role in ROLES:

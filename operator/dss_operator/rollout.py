@@ -1,12 +1,13 @@
-"""Which pods follow a changed template now, and which have to wait. Pure.
+"""Plans rolling restarts: which outdated pods may restart now, and which must wait. No I/O.
 
-The StatefulSets are `OnDelete`: their own controller would restart a second member while the first
-is away, whenever a change meets an unfinished rollout or a lost machine, and it would restart pods
-for a changed label (inplace.py). Here a pod is restarted only while all others of its role serve:
-ready, linked, caught up. Whoever looks next, and whatever is wanted by then, the pods of an earlier
-revision are what is left to do. Redis has no replica, so it restarts after all nodes have.
+The StatefulSets use the `OnDelete` strategy, and the operator restarts the pods itself. The
+StatefulSet controller would restart a second member while the first is down, whenever a change
+coincides with an unfinished rollout or a lost machine. It would also restart pods for a changed
+label (see inplace.py).
 
-What must not live here: asking members, restarting pods (roller.py), what a template is.
+Here a pod restarts only while all other members of its role are healthy: ready, connected to their
+peers, and caught up. The plan is stateless, since the remaining work is always the set of pods with
+an old revision. Redis has no replica, so it restarts after all nodes have.
 """
 
 from __future__ import annotations
@@ -22,52 +23,53 @@ from dss_operator.sampling import Answered
 from dss_operator.state import Object, Observed, owner_uid
 
 REVISION: Final = "controller-revision-hash"
-"""The label by which a pod names the template that it was made from."""
+"""The pod label that names the revision of the template that the pod was created from."""
 UNREADY_S: Final = 30.0
-"""Who was not ready for this long is not waited for where nobody would miss it: whoever is only
-just starting is left to it."""
+"""A pod that has been unready for this long counts as stuck, and no longer as starting."""
 _PLACEMENT: Final = ("nodeSelector", "affinity", "tolerations", "priorityClassName")
 
 
 class Restart(msgspec.Struct, frozen=True, kw_only=True):
-    """A pod that may go now."""
+    """A pod that may be restarted now."""
 
     pod: str
     uid: str
     version: str
-    """Its resourceVersion when it was judged."""
+    """The pod's resourceVersion when the restart was planned."""
     idle: bool
-    """It serves nobody: it is deleted if it still is as it was. Others are evicted, within their
-    disruption budget, so that no drain takes another one at the same moment."""
+    """True if no container has started, so the pod is deleted, provided it has not changed. Other
+    pods are evicted within their disruption budget, so that a concurrent node drain cannot take
+    down a second member.
+    """
     served: bool
-    """Until now."""
+    """True if the pod was healthy when the restart was planned."""
 
 
 class Rollout(msgspec.Struct, frozen=True, kw_only=True):
-    """What a look at all pods found."""
+    """The next step of a cluster's rolling restart."""
 
     restarts: tuple[Restart, ...] = ()
     behind: tuple[str, ...] = ()
-    """StatefulSets of which a pod has not followed its template yet."""
+    """The StatefulSets that still have an outdated pod."""
     waits: tuple[str, ...] = ()
-    """Why no pod of these may go now: a sentence for each set."""
+    """One message for each StatefulSet whose rollout is blocked, with the reason."""
 
 
 class Stand(msgspec.Struct, frozen=True, kw_only=True):
-    """One member, as its role's rollout sees it."""
+    """The facts about one member that determine when its pod may restart."""
 
     name: str
-    """Of its pod."""
+    """The name of the member's pod."""
     member: str
     pod: Object | None
     late: bool
-    """Made from an earlier template."""
+    """True if the pod was created from an earlier template."""
     problem: str
-    """Why it does not serve; empty: it does."""
+    """Why the member is unhealthy, or "" if it is healthy."""
     leads: int = 0
-    """Raft groups."""
+    """The number of Raft groups that the member leads."""
     gone: bool = False
-    """Away for so long that nobody waits for it any more."""
+    """True if the pod has been unready for so long that the rollout may proceed without it."""
 
     @property
     def ending(self) -> bool:
@@ -75,31 +77,31 @@ class Stand(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def on_delete(live: Object) -> bool:
-    """Whether this operator restarts the pods of a live StatefulSet, not its controller."""
+    """Return True if a StatefulSet's strategy is OnDelete, so the operator restarts its pods."""
     strategy = live["spec"].get("updateStrategy") or {}
     return bool(strategy.get("type") == "OnDelete")
 
 
 def unseen(live: Object) -> bool:
-    """Whether the controller has yet to look at the newest template."""
+    """Return True if the StatefulSet controller has not observed the latest generation yet."""
     status = live.get("status") or {}
     return bool(status.get("observedGeneration", 0) < live["metadata"].get("generation", 0))
 
 
 def pods_of(observed: Observed, live: Object) -> dict[str, Object]:
-    """The pods that a StatefulSet has made, by name."""
+    """Return the pods that a live StatefulSet owns, by name."""
     uid = live["metadata"]["uid"]
     return {name: pod for name, pod in observed.pods.items() if owner_uid(pod) == uid}
 
 
 def is_late(pod: Object, live: Object) -> bool:
-    """Whether a pod has yet to follow its StatefulSet's template."""
+    """Return True if a pod's revision is not its StatefulSet's latest."""
     newest = (live.get("status") or {}).get("updateRevision")
     return bool(newest) and (pod["metadata"].get("labels") or {}).get(REVISION) != newest
 
 
 def rolling(observed: Observed, name: str) -> bool:
-    """Whether a StatefulSet is being made or renewed; a lost pod is no rollout."""
+    """Return True if a StatefulSet is being created or updated. A missing pod does not count."""
     live = observed.owned.get(("StatefulSet", name))
     if live is None or unseen(live):
         return True
@@ -110,7 +112,7 @@ def rolling(observed: Observed, name: str) -> bool:
 
 
 def spare(spec: DSSCluster, role: str) -> int:
-    """How many members of a role may be away at once without an end of its service."""
+    """Return how many members of a role can be down at once without causing an outage."""
     if role == "lock":
         return (spec.lock.replicas - 1) // 2
     if role == "queue":
@@ -126,12 +128,12 @@ def plan_rollout(
     unready_s: Mapping[str, float],
     gone: frozenset[str],
 ) -> Rollout:
-    """Of all StatefulSets that this operator rolls.
+    """Plan the next restarts for all StatefulSets with the OnDelete strategy.
 
     Args:
-        answers: member -> its Raft status, asked after `observed` was read.
-        unready_s: pod -> for how long it has not been ready.
-        gone: pods that nobody waits for any more.
+        statuses: the Raft status of each member, polled after `observed` was read.
+        unready_s: for how long each pod has been unready, by pod name.
+        gone: the pods that have been unready for too long to wait for.
     """
     restarts: list[Restart] = []
     behind, waits = [], []
@@ -203,10 +205,10 @@ def _pod_problem(pod: Object | None) -> str:
 
 
 def node_problem(member: str, ready: set[str], answers: Mapping[str, Answered]) -> str:
-    """Why a node whose pod is ready could not stand in for another one yet; empty: it could.
+    """Return why a node with a ready pod is not yet connected and caught up, or "" if it is.
 
     Args:
-        ready: the members of its role whose pods are ready.
+        ready: the members of the node's role whose pods are ready.
     """
     answer = answers.get(member)
     if answer is None or answer.body is None:
@@ -234,7 +236,7 @@ def _next(
     answers: Mapping[str, Answered],
     unready_s: Mapping[str, float],
 ) -> tuple[list[Restart], str]:
-    """(who may go now, why nobody may)."""
+    """Return the pods of one StatefulSet that may restart now, or else the reason to wait."""
     late = [stand for stand in stands if stand.late and not stand.ending]
     idle = [stand for stand in late if stand.pod is not None and is_idle(stand.pod)]
     if idle:
@@ -243,23 +245,25 @@ def _next(
     unready = [s for s in late if s.problem and unready_s.get(s.name, 0.0) >= UNREADY_S]
     if unready and component in ROLES and not _served(component, stands, answers):
         return [_restart(stand, idle=False) for stand in unready], ""
-    # Who does not serve first, then who leads least: a leader hands over once, not at each step.
+    # Restart unhealthy members first and leaders last, so that leadership moves only once.
     late.sort(key=lambda stand: (not stand.problem, stand.leads, -stands.index(stand)))
     if not late:
         return [], _waits_for(away)
     first = late[0]
     others = [stand for stand in away if stand is not first]
     tolerated = spare(spec, component) if component in ROLES else 0
-    # One at most: who is gone may have failed with the newest template, and so would the next.
+    # Skip at most one gone member: the new template may have broken it, and would break the next
+    # one too.
     passed_over = len(others) < min(tolerated, 2) and all(
         other.gone and not _displaced(other, first) for other in others
     )
-    # One that has run with it and is not ready halts all, until another shows that it works.
+    # An unready pod that has run the new template halts the rollout, until another pod proves that
+    # the template works.
     proven = any(not stand.late and not stand.problem for stand in stands)
     tried = any(not s.late and s.pod and s.pod["spec"].get("nodeName") for s in others)
     if not others or (passed_over and (proven or not tried)):
         return [_restart(first, idle=False)], ""
-    for stand in unready:  # two that are not ready must not wait for each other
+    for stand in unready:  # two unready pods must not wait for each other forever
         if not is_needed(stand.member, answers):
             return [_restart(stand, idle=False)], ""
     return [], _waits_for(others)
@@ -277,17 +281,20 @@ def _displaced(new: Stand, old: Stand) -> bool:
 
 
 def _served(component: str, stands: Sequence[Stand], answers: Mapping[str, Answered]) -> bool:
-    """Whether anybody would miss the role's pods that are not ready: they may still vote."""
+    """Return True if the role may still be serving, so that its unready pods may still matter.
+
+    An unready lock or queue node can still vote.
+    """
     if component == "cache":
         return any(not stand.problem for stand in stands)
     asked = [answer for member, answer in answers.items() if member.startswith(f"{component}-")]
     if not any(answer.body is not None for answer in asked):
-        return True  # the operator may be the one that is cut off
+        return True  # it may be the operator that is partitioned
     return any(group.get("leader") for answer in asked for group in groups_of(answer))
 
 
 def is_needed(member: str, answers: Mapping[str, Answered]) -> bool:
-    """Whether a Raft group that is served would lose its majority with a member."""
+    """Return True if a Raft group that has a leader would lose its quorum without `member`."""
     answering = {other for other, answer in answers.items() if answer.body is not None}
     for answer in answers.values():
         for group in groups_of(answer):
@@ -299,7 +306,7 @@ def is_needed(member: str, answers: Mapping[str, Answered]) -> bool:
 
 
 def is_idle(pod: Object) -> bool:
-    """Whether no container of a pod serves: none was started, or none has begun to listen."""
+    """Return True if none of the pod's containers has started and passed its startup probe."""
     status = pod.get("status") or {}
     states = status.get("containerStatuses")
     if not states:

@@ -1,7 +1,4 @@
-"""Rounds of questions to one cluster's members: lock nodes each time, the others now and then.
-
-What must not live here: how one node is asked (sampling.py), what the answers mean.
-"""
+"""Polls the Raft status of a cluster's members: lock nodes every time, the others less often."""
 
 from __future__ import annotations
 
@@ -14,12 +11,13 @@ from dss_operator.sampling import Answered, Nodes, ask_all
 from dss_operator.state import Observed
 
 QUEUES_S: Final = 10.0
-"""Between two questions to the queue nodes: their answers have a part for each partition, and only
-the status needs them."""
+"""The polling interval for queue and cache nodes. A queue node's response has an entry for every
+partition, and is needed only for the resource's status.
+"""
 
 
 class Rounds:
-    """The newest answers of one cluster's members, in `answers`."""
+    """Polls one cluster's members, and keeps the latest result for each in `statuses`."""
 
     def __init__(self, nodes: Nodes, clock: Callable[[], float]) -> None:
         self._nodes = nodes
@@ -30,10 +28,12 @@ class Rounds:
     async def ask(
         self, cluster: str, observed: Observed, token: str, *, everybody: bool = False
     ) -> dict[str, Answered]:
-        """The lock members' answers or silences; none while there is no StatefulSet.
+        """Poll the members that are due, and return the results for the lock nodes.
+
+        The result is empty while the lock StatefulSet does not exist.
 
         Args:
-            everybody: the others, too, whenever they were asked last.
+            all_roles: poll the queue and cache nodes even if they are not due.
         """
         due = everybody or self._clock() >= self._queues_at + QUEUES_S
         roles = ["queue", "cache"] if due else []

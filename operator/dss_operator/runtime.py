@@ -1,6 +1,6 @@
-"""One process's operator: the client, the Lease, the metrics, a task per cluster, one for backups.
+"""Assembles the operator process: API client, leader election, metrics and background tasks.
 
-What must not live here: kopf (handlers.py), what a cluster's task does (cluster.py).
+There is one task per DSSCluster, and one for all DSSBackups. This module does not depend on kopf.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from dss_operator.state import FIELD_MANAGER
 log = logging.getLogger(__name__)
 
 SERVED_S: Final = 2.0
-"""Between two questions whether the CRD is there."""
+"""The interval between checks for the CRD, while it is not installed yet."""
 SECRET_BYTES: Final = 32
-"""Random bytes in each generated secret; 43 characters of base64url."""
+"""The random bytes in each generated secret, which give 43 characters of base64url."""
 
 
 def lease_name(namespaces: tuple[str, ...]) -> str:
-    """One for each scope. Of many namespaces the names may be too long for a name."""
+    """Return the Lease name for a watch scope. Several namespaces are hashed to keep it short."""
     if len(namespaces) > 1:
         scope = hashlib.sha256(",".join(namespaces).encode()).hexdigest()[:12]
         return f"{FIELD_MANAGER}.{scope}"
@@ -42,7 +42,7 @@ def lease_name(namespaces: tuple[str, ...]) -> str:
 
 
 class Runtime:
-    """Started once, closed once."""
+    """Owns the operator's shared resources and tasks. Start it once, and close it once."""
 
     def __init__(
         self, settings: Settings, transport: Transport, nodes: Nodes | None = None
@@ -81,8 +81,10 @@ class Runtime:
         self._own_tasks: list[asyncio.Task[None]] = []
 
     async def served(self) -> None:
-        """Until the API server knows DSSClusters: kopf looks for them only once, and the CRD may
-        be installed after the operator."""
+        """Wait until the API server serves DSSClusters.
+
+        kopf discovers resources only once, and the CRD may be installed after the operator.
+        """
         told = False
         while True:
             try:
@@ -110,8 +112,10 @@ class Runtime:
             self._own_tasks.append(asyncio.create_task(keeping, name="keep"))
 
     def changed(self, namespace: str, name: str, meaning: object) -> None:
-        """A DSSCluster's event. One whose `meaning` its task has seen (a change of the status
-        alone) wakes nothing."""
+        """Handle a DSSCluster watch event by waking the cluster's reconciler.
+
+        An event with an unchanged `fingerprint` changed only the status, and is ignored.
+        """
         cluster = self._clusters.get((namespace, name))
         if cluster is not None and cluster.meaning == meaning:
             return
@@ -119,10 +123,10 @@ class Runtime:
         self._clusters[namespace, name].meaning = meaning
 
     def wake(self, namespace: str, name: str, *, known_only: bool = False) -> None:
-        """Something about a cluster changed; its task looks.
+        """Request a reconcile of a cluster, and start its task if necessary.
 
         Args:
-            known_only: the event is an owned object's: no task is begun for it.
+            known_only: do not start a task. Used for the events of owned objects.
         """
         key = (namespace, name)
         cluster = self._clusters.get(key)
@@ -145,7 +149,7 @@ class Runtime:
                 del self._clusters[key]
 
     async def close(self) -> None:
-        """Ends all tasks, gives the Lease back."""
+        """Cancel all tasks, release the Lease, and close the connections."""
         tasks = [*self._tasks, *self._own_tasks]
         for task in tasks:
             task.cancel()

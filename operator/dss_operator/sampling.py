@@ -1,7 +1,4 @@
-"""Asks nodes over HTTP at their pods' addresses, with the operator's token.
-
-What must not live here: what the answers mean (dss.remediation, status.py).
-"""
+"""The operator's HTTP client for DSS nodes, which it calls at their pod IP addresses."""
 
 from __future__ import annotations
 
@@ -18,14 +15,14 @@ from dss.topology.model import HTTP_PORT
 from dss_operator.state import Object
 
 ASK_TIMEOUT_S: Final = 2.0
-"""A node answers its status in milliseconds; who needs longer counts as silent for this sample."""
+"""The timeout of an ordinary request. A healthy node responds in milliseconds."""
 CHANGE_TIMEOUT_S: Final = 25.0
-"""Lock nodes repeat a change of members for less long."""
+"""The timeout of a membership change. It exceeds the time for which lock nodes retry one."""
 ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024
 
 
 class Answered(msgspec.Struct, frozen=True, kw_only=True):
-    """One member's Raft status, or why there is none."""
+    """The result of polling one member: its Raft status in `body`, or the `reason` for failure."""
 
     member: str
     pod: str
@@ -36,7 +33,7 @@ class Answered(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Nodes(Protocol):
-    """The way to the nodes; tests bring their own."""
+    """The interface for calling DSS nodes. Tests substitute a fake."""
 
     async def get(self, host: str, path: str, token: str) -> dict[str, Any]: ...
 
@@ -48,11 +45,11 @@ class Nodes(Protocol):
     async def change(
         self, method: str, host: str, path: str, token: str, body: dict[str, Any] | None = None
     ) -> dict[str, Any]:
-        """Of the cluster's members: the answer may take CHANGE_TIMEOUT_S."""
+        """Request a membership change, which may take up to `CHANGE_TIMEOUT_S`."""
 
 
 class NodeError(Exception):
-    """A node did not answer, or answered no; the text says which, and `said` is its own reason."""
+    """A node did not respond, or returned an error. `detail` is the node's own explanation."""
 
     def __init__(self, text: str, said: str = "") -> None:
         super().__init__(text)
@@ -60,7 +57,7 @@ class NodeError(Exception):
 
 
 class HttpNodes:
-    """Nodes over one aiohttp session."""
+    """A `NodeClient` that uses one shared aiohttp session."""
 
     def __init__(self) -> None:
         self._session: aiohttp.ClientSession | None = None
@@ -133,7 +130,7 @@ def _json_object(data: bytes) -> dict[str, Any]:
 
 
 def member_of(pod: Object) -> tuple[str, str]:
-    """(role, member id) of a node's pod; empty strings for other pods."""
+    """Return the role and member ID of a node's pod, or two empty strings for any other pod."""
     labels = pod["metadata"].get("labels") or {}
     role = labels.get("app.kubernetes.io/component", "")
     ordinal = pod["metadata"]["name"].rpartition("-")[2]
@@ -145,10 +142,10 @@ def member_of(pod: Object) -> tuple[str, str]:
 async def ask_all(
     nodes: Nodes, pods: Mapping[str, Object], members: list[str], token: str, at_ms: int
 ) -> list[Answered]:
-    """The Raft status of every member, all asked at once.
+    """Fetch the Raft status of all members concurrently.
 
     Args:
-        pods: member -> its pod; a member without one is silent.
+        pods: each member's pod. A member without a pod is reported as not responding.
     """
 
     async def ask(member: str) -> Answered:

@@ -1,7 +1,7 @@
-"""The operator's settings: environment variables, each with unit, default and reason.
+"""The operator's settings, which are read from environment variables.
 
-A bad value ends the process before it talks to anything: one line for each, exit code 78.
-What must not live here: what a cluster looks like (its resource says that).
+Invalid values stop the process before it connects to anything, with one line per variable and exit
+code 78.
 """
 
 from __future__ import annotations
@@ -20,59 +20,67 @@ EXIT_CONFIG: Final = 78
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """What the process was told at its start."""
+    """The operator's configuration. `VARIABLES` maps environment variables to these fields."""
 
     watch_namespaces: tuple[str, ...] = ()
-    """Only DSSClusters of these namespaces; none named: of all. One variable switches the whole
-    scope, for the RBAC of a namespaced install holds nowhere else."""
+    """The namespaces to watch, or empty for all. This one setting determines the whole scope,
+    because a namespaced installation has no permissions elsewhere.
+    """
 
     pod_namespace: str = "dss-system"
-    """Where the operator itself runs: its Lease lives there, and the clusters' NetworkPolicies
-    admit this namespace. From the downward API; the default is the manifests' namespace."""
+    """The operator's own namespace, from the downward API. It holds the Lease, and the clusters'
+    NetworkPolicies admit it. The default matches the manifests.
+    """
 
     pod_id: str = ""
-    """Who holds the Lease. From the downward API, so that a restarted container of the same pod
-    takes its own Lease up again at once; default: host name and process id."""
+    """The identity for leader election. It comes from the downward API, so that a restarted
+    container reacquires its Lease immediately. The default is the host name and process ID.
+    """
 
     pod_ip: str = ""
-    """From the downward API: probes and scrapes come by its address family."""
+    """The pod's IP address, from the downward API. It selects IPv4 or IPv6 for the listeners."""
 
     allow_test_mode: bool = False
-    """Whether the annotation dss.io/test-mode and DSS_TEST_* variables work. Off: a cluster that
-    people use must not be put into a split vote by an annotation."""
+    """Whether the dss.io/test-mode annotation and the DSS_TEST_* variables take effect. Off by
+    default, so that an annotation cannot force a production cluster into a split vote.
+    """
 
     tick_s: float = 30.0
-    """Seconds between two looks at a cluster that nothing woke. Drift in kinds that are not
-    watched is put back within this time; 30 s of 15 reads each is little for the API server."""
+    """The seconds between periodic reconciles. Drift in unwatched kinds is repaired within this
+    time. About 15 reads every 30 s is a light load for the API server.
+    """
 
     sample_s: float = 5.0
-    """Seconds between two questions to the nodes, at most: a sixth of the remediation window where
-    that is shorter, so that a window holds more than the three samples which the design wants."""
+    """The maximum seconds between two polls of the nodes. A sixth of the remediation window is used
+    if that is shorter, so that a window holds more than the three samples required.
+    """
 
     lease_s: float = 15.0
-    """Seconds after which a silent holder's Lease may be taken. Three renewals fit in, so one lost
-    renewal moves nothing; a dead node's operator is replaced in this time."""
+    """The Lease duration in seconds, and so the failover time of the operator. It covers three
+    renewals, so one lost renewal does not cause a failover.
+    """
 
     metrics_port: int = 8_080
-    """Port of /metrics; 0: none. The usual port of controllers."""
+    """The port of /metrics, or 0 to disable it. The default is the usual one for controllers."""
 
     health_port: int = 8_081
-    """Port of /healthz (kopf's liveness endpoint); 0: none."""
+    """The port of /healthz (kopf's liveness endpoint), or 0 to disable it."""
 
     parallel: int = 8
-    """Ticks at once. Bounds memory: one tick of one cluster holds about 40 objects."""
+    """The most concurrent reconciles. This bounds memory: each holds about 40 objects."""
 
     log_level: str = "INFO"
     log_format: str = "text"
-    """`text` or `json`."""
+    """The log format: `text` or `json`."""
 
     exit_at_call: int = 0
-    """Only with ALLOW_TEST_MODE: the process exits before (odd 2n-1) or after (even 2n) its n-th
-    API call, with 137 like a killed one. 0: never."""
+    """A crash point for tests, which requires ALLOW_TEST_MODE. With 2n-1 the process exits before
+    its n-th API call, and with 2n after it, with code 137 as if killed. 0 disables it.
+    """
 
     @property
     def bind_host(self) -> str:
-        """Of /healthz and /metrics, as a URL has it."""
+        """The wildcard address on which /healthz and /metrics listen, in URL form."""
         return "[::]" if ":" in self.pod_ip else "0.0.0.0"  # noqa: S104
 
 
@@ -81,7 +89,7 @@ def _text(value: str) -> str:
 
 
 def _names(value: str) -> tuple[str, ...]:
-    """In one order, whoever wrote them: the Lease is named after them."""
+    """Parse a list of namespaces, sorted so that the Lease name does not depend on the order."""
     names = tuple(sorted({name.strip() for name in value.split(",")}))
     if not all(re.fullmatch(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?", name) for name in names):
         raise ValueError("expected names of namespaces with commas between them")
@@ -146,10 +154,10 @@ VARIABLES: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {
 
 
 def load_settings(environ: Mapping[str, str]) -> Settings:
-    """The settings of an environment; an empty variable counts as not set.
+    """Parse the settings from an environment. An empty variable counts as unset.
 
     Raises:
-        ConfigProblem: one line for each bad variable.
+        ConfigProblem: with one line for each invalid variable.
     """
     values: dict[str, Any] = {}
     faults = []

@@ -1,7 +1,7 @@
-"""What one tick knows of one cluster: the resource, what is wanted, what is there.
+"""The data passed between the stages of a reconcile: resource, observed state and actions.
 
-Plain data between observe (reads the API), plan (pure), status (pure) and apply (writes).
-What must not live here: any I/O, any decision.
+observe.py reads the state, plan.py and status.py compute from it, and apply.py executes the
+actions.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ TEST_MODE: Final = "dss.io/test-mode"
 RESTARTED_AT: Final = "dss.io/restartedAt"
 
 Object = dict[str, Any]
-"""A Kubernetes object as the API has it."""
+"""A Kubernetes object in its JSON form."""
 
 Key = tuple[str, str]
-"""(kind, name) within the cluster's namespace."""
+"""The (kind, name) that identifies an object within the cluster's namespace."""
 
 
 def key_of(obj: Object) -> Key:
@@ -34,7 +34,7 @@ def key_of(obj: Object) -> Key:
 
 
 def owner_uid(obj: Object) -> str:
-    """The UID of the controller that an object belongs to; empty: of none."""
+    """Return the UID of the object's controlling owner, or "" if it has none."""
     for owner in obj["metadata"].get("ownerReferences") or []:
         if owner.get("controller"):
             uid: str = owner.get("uid", "")
@@ -43,7 +43,7 @@ def owner_uid(obj: Object) -> str:
 
 
 class Resource(msgspec.Struct, frozen=True, kw_only=True):
-    """The DSSCluster as read at the start of a tick."""
+    """A DSSCluster resource, as read at the start of a reconcile."""
 
     name: str
     namespace: str
@@ -52,12 +52,12 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     resource_version: str
     annotations: dict[str, str]
     spec: DSSCluster | None
-    """None: the resource says something impossible, `fault` says what."""
+    """The parsed spec, or None if it is invalid. `spec_error` then has the reason."""
     status: dict[str, Any]
     fault: str = ""
     deleting: bool = False
     created: float = 0.0
-    """Unix seconds."""
+    """The creation time, in Unix seconds."""
 
     @property
     def paused(self) -> bool:
@@ -65,17 +65,16 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Observed(msgspec.Struct, frozen=True, kw_only=True):
-    """What the API server lists for one cluster."""
+    """The observed state of one cluster: its live objects, as read from the API server."""
 
     owned: dict[Key, Object]
-    """Every object with the cluster's label of a kind that the operator manages, Secrets (read by
-    their fixed names) included."""
+    """The objects of managed kinds that have the cluster's label, and the cluster's Secrets."""
     pods: dict[str, Object]
-    """By name; the nodes', Redis' and monitoring's."""
+    """The pods of the nodes, Redis and monitoring, by name."""
     claims: dict[str, Object] = {}
-    """PersistentVolumeClaims with the cluster's label, by name: nobody owns them."""
+    """The PersistentVolumeClaims with the cluster's label, by name. They have no owner."""
     missing_kinds: frozenset[str] = frozenset()
-    """Kinds that this API server does not serve (a ServiceMonitor without its operator)."""
+    """The optional kinds that are unavailable, such as ServiceMonitor without its CRD."""
 
 
 Verb = Literal[
@@ -84,18 +83,18 @@ Verb = Literal[
 
 
 class Action(msgspec.Struct, frozen=True, kw_only=True):
-    """One write, or the reason why one has to wait."""
+    """One planned write to a Kubernetes object, or a decision to wait for that object."""
 
     verb: Verb
     kind: str
     name: str
     obj: Object = {}
-    """What to apply (create, apply), and what must be left alone afterwards (strip)."""
+    """The desired object (create, apply, strip), or the merge patch to send (unlabel, grow)."""
     uid: str = ""
-    """Of the live object, for recreate, prune and discard."""
+    """The live object's UID, as a precondition for deleting it (recreate, prune, discard)."""
     version: str = ""
-    """Of the live object, where it may only go as it was seen (discard)."""
+    """The live object's resourceVersion, so that it is deleted only if unchanged (discard)."""
     why: str = ""
-    """The fields that differ, or what is waited for."""
+    """Text for messages: the fields that differ, the new size, or the reason to wait."""
     extras: tuple[str, ...] = ()
-    """Of strip: what others added."""
+    """The paths of the undeclared fields that a strip action removes."""

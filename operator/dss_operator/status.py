@@ -1,7 +1,7 @@
-"""The status of a DSSCluster out of what is known. Pure: same facts, same status.
+"""Computes the status of a DSSCluster. No I/O: the same inputs always give the same status.
 
-Messages carry nothing that changes by itself (durations, indexes): every change of a status is a
-write. What must not live here: I/O, when it is written (cluster.py).
+Messages must not contain values that change on their own, such as durations or log indexes, because
+every change of the status costs an API write.
 """
 
 from __future__ import annotations
@@ -43,14 +43,16 @@ GOOD: Final[Mapping[str, State]] = {
     "Restored": "True",
 }
 LEADERLESS_GRACE_MS: Final = 5_000
-"""A change of leaders takes one or two seconds and is no outage: Ready stays True that long."""
+"""Ready stays True for this long without a leader. A normal election takes one or two seconds."""
 LISTED_MAX: Final = 5
 FAILED_LOOKS_MAX: Final = 4
-"""While nothing was asked for: some seconds of trouble with the API server are no news."""
+"""Failed reconciles are reported only beyond this count, unless a spec change is pending. A few
+seconds of API server trouble are not worth a condition change.
+"""
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """A condition before it has a time."""
+    """A condition's status, reason and message, without its transition time and generation."""
 
     status: State
     reason: str
@@ -58,7 +60,7 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
-    """All that a status is made of."""
+    """The inputs from which a cluster's status is computed."""
 
     resource: Resource
     observed: Observed
@@ -67,35 +69,37 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     record: Record
     policy: Policy
     outcome: Outcome
-    """Of the newest tick."""
+    """The result of applying the last reconcile's plan."""
     failed_looks: int = 0
-    """How many ticks have failed since the last good one."""
+    """The number of consecutive failed reconciles."""
     rollout: Rollout = Rollout()
-    """Likewise."""
+    """The state of the rolling restart after the last reconcile."""
     lost_disks: Sequence[str] = ()
-    """Members that came up empty, and what becomes of them: a sentence for each role."""
+    """One message for each role that has a member with a lost disk."""
     coming: frozenset[str] = frozenset()
-    """Pods that were just restarted on purpose."""
+    """The pods that a rollout restarted recently, and that are not ready again yet."""
     reasons: Mapping[str, str] = {}
-    """Pod -> why it is not ready, in Kubernetes' words."""
+    """Why each unready pod is not ready, by pod name."""
     failing: Mapping[str, str] = {}
-    """Those of `reasons` that do not pass by themselves."""
+    """The entries of `pod_problems` that have outlasted the grace period for starting pods."""
     oom_killed: frozenset[str] = frozenset()
     """The pods that ran out of memory and have not started since."""
     changes: Found = msgspec.field(default_factory=Found)
-    """Upgrades, scaling and the like: how far they are, and which are refused."""
+    """The progress of upgrades, scaling and other multi-step changes, and any refusals."""
     test_mode: str = ""
-    """The test mode that is on."""
+    """The active test mode, or ""."""
     test_mode_refused: str = ""
-    """Why a test mode that is asked for is not on."""
+    """Why a requested test mode was refused, or ""."""
     record_fault: str = ""
-    """Why status.remediation cannot be understood; then nothing is acted upon."""
+    """Why `status.remediation` cannot be parsed, or "". Remediation is suspended while it is set.
+    """
 
 
 def compute(facts: Facts, now: str) -> dict[str, Any]:
-    """The whole status; `now` (RFC 3339) becomes the time of what changed."""
+    """Compute the complete status. Conditions that changed get `now` (RFC 3339) as their time."""
     resource = facts.resource
-    held = resource.paused or resource.fault or facts.outcome.refused  # it may last
+    # adoption may then be blocked indefinitely
+    held = resource.paused or resource.fault or facts.outcome.refused
     if ever_ready(resource) and not held and changes_hands(facts.observed):
         return resource.status | {"remediation": _remediation(facts)}
     leader, term = leader_of(LOCK_GROUP, facts.diagnoses, facts.answers)
@@ -132,23 +136,25 @@ def compute(facts: Facts, now: str) -> dict[str, Any]:
 
 
 def _carried_out(facts: Facts) -> int:
-    """The newest generation of the spec that the cluster follows: every object is as it asks, and
-    every pod was made from it. A change that is refused or held up leaves the last one standing;
-    so does a loss later on."""
+    """Return the latest spec generation that has been fully applied and rolled out.
+
+    A refused or blocked change does not advance the generation. A later failure does not lower it.
+    """
     resource, outcome = facts.resource, facts.outcome
     last = int(resource.status.get("observedGeneration") or 0)
     if last == resource.generation:
         return last
     refused = resource.spec is None or resource.fault or facts.changes.refused or outcome.refused
     moving = any(_moving(facts)) or outcome.waiting or outcome.left or outcome.broken_off
-    # The last pod of a rollout is part of it; in a cluster that is being made all are awaited yet.
+    # A rollout is complete only once its last pod is ready. This does not apply to a new cluster,
+    # where no pod is ready yet.
     awaited = ever_ready(resource) and facts.coming
     changing = facts.changes.under_way or any(each.verb == "grow" for each in outcome.done)
     return last if refused or moving or awaited or changing else resource.generation
 
 
 def transitions(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[Event]:
-    """An Event for each condition whose status or reason changed."""
+    """Return an Event for each condition whose status or reason changed."""
     old = {each["type"]: each for each in before.get("conditions") or []}
     events = []
     for condition in after["conditions"]:
@@ -157,7 +163,7 @@ def transitions(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[Eve
         if was and (was["status"], was["reason"]) == (status, reason):
             continue
         if was is None and status == GOOD[kind] and kind != "Restored":
-            continue  # a new cluster that is not stuck and not degraded is no news
+            continue  # a new cluster's healthy conditions need no Event
         warns = status != GOOD[kind] and kind != "Progressing"
         warns = warns and reason not in ("Forming", "Off", "Unseen", "Restoring")
         warns = warns or reason in ("NotSupported", "InvalidSpec")
@@ -169,8 +175,11 @@ def transitions(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[Eve
 def _conditions(
     resource: Resource, verdicts: Mapping[str, Verdict], carried_out: int, now: str
 ) -> list[dict[str, Any]]:
-    """`kubectl wait` takes a condition for an answer when it is of the newest generation: Ready is
-    of the one that was carried out, so that a refused change is not taken for a rollout done."""
+    """Build the status conditions, keeping the transition time of those that did not change.
+
+    `kubectl wait` accepts a condition only if it has the latest generation. Ready therefore gets
+    the applied generation, so that a refused change is not mistaken for a finished rollout.
+    """
     old = {each["type"]: each for each in resource.status.get("conditions") or []}
     made = []
     for kind in (*CONDITIONS, *(verdicts.keys() - CONDITIONS)):
@@ -193,7 +202,7 @@ def _conditions(
 
 
 def _ready(facts: Facts, roles: Mapping[str, RoleView]) -> Verdict:
-    """Whether the data plane serves; a member more or less is Degraded's matter."""
+    """Evaluate Ready: whether the cluster serves requests. Degraded covers tolerated failures."""
     counts = ", ".join(f"{role} {view.ready}/{view.replicas}" for role, view in roles.items())
     problem = (
         _lock_problem(facts, roles["lock"])
@@ -288,14 +297,14 @@ def _progressing(facts: Facts) -> Verdict:
 
 
 def _moving(facts: Facts) -> list[str]:
-    """StatefulSets that were just changed, or of which a pod has yet to follow."""
+    """Return the StatefulSets that were just changed, or that still have an outdated pod."""
     done = facts.outcome.done
     renewed = {a.name for a in done if a.kind == "StatefulSet" and a.verb != "prune"}
     return [name for name in _sets(facts) if name in renewed or rolling(facts.observed, name)]
 
 
 def _sets(facts: Facts) -> list[str]:
-    """The StatefulSets that the cluster has or should have."""
+    """Return the names of the StatefulSets that the cluster has or should have."""
     wanted = {f"{facts.resource.name}-{role}" for role in ROLES}
     return sorted(wanted | {name for kind, name in facts.observed.owned if kind == "StatefulSet"})
 
@@ -403,7 +412,7 @@ def _data_mismatch(facts: Facts) -> list[tuple[str, str]]:
 
 
 def _restored(facts: Facts) -> Verdict | None:
-    """Only a cluster with `spec.restoreFrom` has this condition. Its outcome is final."""
+    """Evaluate Restored, which exists only with `spec.restoreFrom`. Its result is final."""
     spec, was = facts.resource.spec, _was(facts.resource, "Restored")
     if facts.changes.restored:
         restored, message = facts.changes.restored
@@ -423,7 +432,7 @@ def _restored(facts: Facts) -> Verdict | None:
 
 
 def _election_stuck(facts: Facts, forming: bool) -> Verdict:
-    """The worst group's; the message of an unchanged reason stays, for it names durations."""
+    """Evaluate ElectionStuck from the Raft group with the worst diagnosis."""
     if facts.resource.spec is None:
         return Verdict("Unknown", "InvalidSpec", "nobody looks while the resource is invalid")
     if facts.policy.mode == "Off":
@@ -440,13 +449,14 @@ def _election_stuck(facts: Facts, forming: bool) -> Verdict:
                 return _kept(facts.resource, Verdict(status, found.reason, message))
     if not facts.diagnoses:
         was = _was(facts.resource, "ElectionStuck")
-        if was:  # an operator that has just started: the last one's word holds for a moment
+        if was:  # after an operator restart, keep the previous value until there are samples
             return Verdict(was["status"], was["reason"], was["message"])
         return Verdict("Unknown", "Unseen", "the lock nodes have not been asked yet")
     return Verdict("False", "HasLeader", "every Raft group of the lock nodes has a leader")
 
 
 def _kept(resource: Resource, verdict: Verdict) -> Verdict:
+    """Keep the previous message if the reason is unchanged, because it contains durations."""
     was = _was(resource, "ElectionStuck")
     if was and (was["status"], was["reason"]) == (verdict.status, verdict.reason):
         return msgspec.structs.replace(verdict, message=was["message"])
@@ -483,7 +493,7 @@ def _monitoring(facts: Facts) -> Verdict:
     return Verdict("True", "Serving", f"ready: {', '.join(there)}")
 
 
-# --- the rest ---
+# --- other status fields and helpers ---
 
 
 def _endpoints(facts: Facts) -> dict[str, str]:
@@ -503,7 +513,7 @@ def _endpoints(facts: Facts) -> dict[str, str]:
 
 
 def _remediation(facts: Facts) -> dict[str, Any]:
-    if facts.record_fault:  # what is there is kept for a person to look at
+    if facts.record_fault:  # keep the unparsable record for an administrator to inspect
         kept: dict[str, Any] = facts.resource.status.get("remediation") or {}
         return kept
     return {"mode": facts.policy.mode} | facts.record.to_status(facts.policy)
@@ -523,7 +533,7 @@ def _is(resource: Resource, kind: str, status: State, *, default: bool = False) 
 
 
 def ever_ready(resource: Resource) -> bool:
-    """Whether it served before: then a missing member is a loss, not a beginning."""
+    """Return True if the cluster has ever been ready, so that it is no longer bootstrapping."""
     return _ever_true(resource, "Ready")
 
 
@@ -533,7 +543,7 @@ def _ever_true(resource: Resource, kind: str) -> bool:
 
 
 def _failing(facts: Facts) -> list[str]:
-    """Pods that something is wrong with, and what. One reason of many pods is told once."""
+    """Describe the failing pods, with one entry for each distinct problem."""
     by_reason: dict[str, list[str]] = {}
     for pod, why in sorted(facts.failing.items()):
         by_reason.setdefault(why.replace(pod, ""), []).append(pod)

@@ -1,8 +1,4 @@
-"""Which Events tell what a tick did. Pure.
-
-What must not live here: sending them (events.py), Events of conditions (status.py) and of
-elections (remedy.py).
-"""
+"""Builds the Events that report the actions of a reconcile. No I/O."""
 
 from __future__ import annotations
 
@@ -11,11 +7,12 @@ from dss_operator.state import Action, Key
 
 
 def events_of(done: list[Action], fresh: set[Key], *, changed: bool) -> list[Event]:
-    """Events of what was done: creations and removals in one each, repairs one by one.
+    """Return one Event for all creations, one for all prunes, and one for each other change.
 
     Args:
-        changed: the resource asks for something else than in the last look (or this is the first):
-            then what differs is followed, not repaired.
+        replaced_secrets: the Secrets that were lost, and recreated with new values.
+        changed: True if the desired state changed since the last reconcile, or if this is the first
+            one. Writes are then reported as `Updated` instead of `Repaired`.
     """
     events = []
     made = [f"{a.kind} {a.name}" for a in done if a.verb == "create"]

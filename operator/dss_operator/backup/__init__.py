@@ -1,6 +1,6 @@
-"""DSSBackups (docs/kubernetes-backup.md).
+"""The DSSBackup controller (docs/kubernetes-backup.md).
 
-* `controller.py`: the one task for all DSSBackups: reads, makes Jobs and CronJobs, writes status
-* `runs.py`: what became of a Job, by its status and its pods
-* `report.py`: from those to the status of a DSSBackup
+* `controller.py`: the task that reconciles all DSSBackups into Jobs and CronJobs
+* `runs.py`: derives the result of a Job from its status and its pods
+* `report.py`: derives a DSSBackup's status from those results
 """

@@ -1,8 +1,8 @@
-"""The one task for all DSSBackups: reads them, makes Jobs and CronJobs, writes their status.
+"""The task that reconciles all DSSBackups: it creates Jobs and CronJobs, and writes the status.
 
-It lists them every few seconds and has no watch of kopf's: their definition and the rights on them
-may be missing or come later, and the clusters must be kept all the same. What it finds decides, so
-it may be killed at any call.
+The task polls every few seconds instead of using a kopf watch. The DSSBackup CRD or its permissions
+may be missing or installed later, and that must not stop the reconciling of clusters. Every
+decision is based on the observed state, so the operator may crash at any API call.
 """
 
 from __future__ import annotations
@@ -44,16 +44,16 @@ _REFUSALS: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.UNPROCESSABLE_ENTITY)
 
 
 class Backups:
-    """Of all namespaces that the operator watches."""
+    """Reconciles the DSSBackups in all watched namespaces."""
 
     def __init__(self, deps: Deps) -> None:
         self._deps = deps
         self._kube = deps.kube
         self._listed: dict[str, list[Object]] = {}
-        """Namespace ("" for all) -> what it had when it could last be read."""
+        """The metadata from the last successful LIST, by namespace ("" for all namespaces)."""
         self._unreadable: set[str] = set()
         self._rests_until: dict[tuple[str, int], float] = {}
-        """(uid, generation) -> when to look again at one that has no Job under way."""
+        """When to reconcile each backup that has no active Job again, by (UID, generation)."""
 
     async def run(self) -> None:
         while True:
@@ -62,7 +62,7 @@ class Backups:
             await asyncio.sleep(self._deps.settings.sample_s)
 
     async def tick(self) -> None:
-        """One look at each that is due, whatever comes of it."""
+        """Reconcile each DSSBackup that is due. Errors are logged, not raised."""
         now = self._deps.clock()
         self._rests_until = {key: at for key, at in self._rests_until.items() if at > now}
         for namespace in self._deps.settings.watch_namespaces or ("",):
@@ -98,7 +98,7 @@ class Backups:
         return found
 
     async def _look(self, obj: Object) -> bool:
-        """Whether something is under way."""
+        """Reconcile one DSSBackup. Return True if a backup is in progress."""
         meta, status = obj["metadata"], obj.get("status") or {}
         try:
             spec = backup_of_resource(obj)
@@ -117,7 +117,7 @@ class Backups:
         me = f"{self._deps.settings.pod_namespace}/{self._deps.leadership.name}"
         if cluster is not None and cluster.status.get("operator") != me:
             self._deps.metrics.forget_backup(backup.namespace, backup.name)
-            return False  # who keeps a cluster keeps its backups
+            return False  # the operator that manages a cluster also manages its backups
         runs: list[Run] = []
         try:
             runs = await self._runs(backup)
@@ -136,8 +136,10 @@ class Backups:
         return state.reason == "Running" or any(not run.at for run in runs)
 
     async def _runs(self, backup: Backup) -> list[Run]:
-        """Its Jobs. One that waits for what an earlier spec asked for is removed: with a mistyped
-        claim it would stand in the way until its time is up."""
+        """Return the state of the backup's Jobs, and delete pending Jobs of an outdated spec.
+
+        A Job with a mistyped PVC name would otherwise block its replacement until its deadline.
+        """
         labels = f"{BACKUP_LABEL}={backup.name}"
         jobs = await self._kube.list(JOBS, backup.namespace, labels=labels)
         pods = await self._kube.list(PODS, backup.namespace, labels=labels) if jobs else []
@@ -157,7 +159,7 @@ class Backups:
         return runs
 
     async def _warning(self, meta: Object) -> str:
-        """A quota, or a volume that cannot be mounted, is told in an Event alone."""
+        """Return a Warning Event's text for an object. Quota and mount errors appear only there."""
         fields = f"involvedObject.uid={meta['uid']},type=Warning"
         events = await self._kube.list(EVENTS, meta["namespace"], fields=fields)
         return event_words(events[0]) if events else ""
@@ -165,7 +167,7 @@ class Backups:
     async def _make_true(
         self, backup: Backup, cluster: Resource | None, runs: list[Run]
     ) -> State | None:
-        """Its Job or its CronJob; what is in the way, if anything."""
+        """Create or update the backup's Job or CronJob. Return the state that blocks it, if any."""
         spec, namespace, name = backup.spec, backup.namespace, backup.cron_job_name
         live = await self._kube.get(CRON_JOBS, namespace, name) if spec.schedule else None
         if live is not None and owner_uid(live) != backup.uid:
@@ -190,7 +192,7 @@ class Backups:
         return None
 
     async def _as_it_runs(self, namespace: str, cluster: DSSCluster) -> DSSCluster:
-        """With the image of a lock node that serves: `spec.image` may be one that cannot start."""
+        """Return the spec with a ready lock node's image, since `spec.image` may be broken."""
         pods = await self._kube.list(PODS, namespace, labels=f"{CLUSTER_LABEL}={cluster.name}")
         images = [
             container["image"]
@@ -213,7 +215,7 @@ class Backups:
             metrics.backup_due.labels(*labels).set(due)
 
     async def _write(self, obj: Object, status: Object, state: State) -> None:
-        """The status where it says something new, and an Event for a new state."""
+        """Write the status if it changed, and emit an Event if the state changed."""
         meta, was = obj["metadata"], obj.get("status") or {}
         status = report.with_state(status, state, meta["generation"], self._deps.wall())
         if status == was:

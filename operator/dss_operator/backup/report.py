@@ -1,6 +1,6 @@
-"""From a DSSBackup's Jobs to its status. Pure.
+"""Computes a DSSBackup's status from its Jobs. No I/O.
 
-Jobs are removed after a while. The status keeps the last success and the last failure.
+Finished Jobs are eventually deleted, so the status records the last success and the last failure.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ SUCCESS: Final = "lastSuccessfulBackup"
 FAILURE: Final = "lastFailure"
 PREVIOUS: Final = "previousClusters"
 GOOD: Final = ("Succeeded", "Scheduled")
-"""The reasons with which Ready is true."""
+"""The reasons for which the Ready condition is True."""
 ALARMING: Final = ("Stalled", "Failed", "Overdue", "Refused", "NoCluster")
 
 
 class State(NamedTuple):
-    """What the condition Ready says."""
+    """The reason and message of a DSSBackup's Ready condition."""
 
     reason: str
     message: str
@@ -34,7 +34,7 @@ def state_of(status: Object) -> State:
 
 
 def is_over(backup: Backup, status: Object) -> bool:
-    """A single backup that has succeeded, or has failed and was not changed since."""
+    """Return True if a one-off backup succeeded, or failed and has not been edited since."""
     if backup.spec.schedule:
         return False
     unchanged = status.get("observedGeneration") == backup.generation
@@ -42,7 +42,7 @@ def is_over(backup: Backup, status: Object) -> bool:
 
 
 def with_ends(status: Object, runs: Sequence[Run]) -> Object:
-    """With the Jobs that have ended since."""
+    """Return a copy of the status with the results of newly finished Jobs."""
     status = dict(status)
     for run in runs:
         key = SUCCESS if run.state == "succeeded" else FAILURE
@@ -50,7 +50,7 @@ def with_ends(status: Object, runs: Sequence[Run]) -> Object:
             continue
         status[key] = {"at": run.at, "job": run.job}
         if key == FAILURE:
-            # A Job that runs out of time loses its pods, and with them their reason.
+            # A Job that exceeds its deadline loses its pods, so reuse the last known problem.
             was = state_of(status)
             why = run.why or (was.message if was.reason == "Stalled" else "")
             status[key]["message"] = ": ".join(filter(None, (run.verdict, why)))
@@ -75,14 +75,14 @@ def previous_clusters_note(status: Object) -> str:
 
 
 def due_at(backup: Backup, status: Object, created: str) -> float | None:
-    """The Unix time from which a schedule is overdue; None: no backup is expected."""
+    """Return the Unix time at which a scheduled backup is overdue, or None if none is due."""
     if not backup.spec.schedule or backup.spec.suspend:
         return None
     return unix(status.get(SUCCESS, {}).get("at", created)) + 3_600 * backup.spec.max_age_hours
 
 
 def judge(backup: Backup, status: Object, runs: Sequence[Run], *, overdue: bool) -> State:
-    """What matters most now. A schedule that works stays Ready while its next backup runs."""
+    """Choose the state to report. A healthy schedule stays Ready while its next backup runs."""
     spec, success, failure = backup.spec, status.get(SUCCESS, {}), status.get(FAILURE, {})
     made = f"backed up to {success.get('path', backup.folder)}"
     succeeded = State("Succeeded", "; ".join(filter(None, (made, previous_clusters_note(status)))))

@@ -1,4 +1,4 @@
-"""What became of a backup's Job, by its status and its pods. Pure."""
+"""Derives the result of a backup Job from its status and its pods. No I/O."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ MESSAGE_CHARS_MAX: Final = 600
 
 
 class Run(msgspec.Struct, kw_only=True):
-    """One Job."""
+    """The state and result of one backup Job."""
 
     job: str
     uid: str
     made_from: str
     state: Literal["waiting", "running", "succeeded", "failed"] = "waiting"
     at: str = ""
-    """When it ended."""
+    """When the Job finished (RFC 3339), or "" while it is active."""
     why: str = ""
-    """What its pods say is wrong."""
+    """The problem that the Job's pods report, or ""."""
     verdict: str = ""
-    """Why Kubernetes gave it up."""
+    """The reason of the Job's final condition, such as BackoffLimitExceeded."""
     path: str = ""
-    """Empty where the pod was removed before anybody read its result."""
+    """The backup's path, or "" if the pod was deleted before its result was read."""
     size_bytes: int = 0
     previous_clusters: list[Object] = []
-    """As in `status.previousClusters`."""
+    """The last backup of each earlier cluster of this name, for `status.previousClusters`."""
 
 
 class _Previous(msgspec.Struct):
@@ -40,7 +40,7 @@ class _Previous(msgspec.Struct):
 
 
 class _Line(msgspec.Struct):
-    """What `dss backup --json` prints, as a result or as an error."""
+    """The last line that `dss backup --json` prints: either a result or an error."""
 
     name: str = ""
     bytes: int = 0
@@ -49,7 +49,7 @@ class _Line(msgspec.Struct):
 
 
 def run_of(job: Object, pods: Sequence[Object]) -> Run:
-    """`pods` may hold those of other Jobs, too."""
+    """Derive a Job's state and result. Pods that belong to other Jobs are ignored."""
     meta = job["metadata"]
     notes = meta.get("annotations") or {}
     run = Run(job=meta["name"], uid=meta["uid"], made_from=notes.get(MADE_FROM, ""))
@@ -65,7 +65,7 @@ def run_of(job: Object, pods: Sequence[Object]) -> Run:
                 {"path": f"{notes.get(FOLDER)}/{last.name}", "messages": last.messages}
                 for last in line.previous_clusters
             ]
-        elif status.get("message"):  # the kubelet has evicted it
+        elif status.get("message"):  # the kubelet evicted the pod
             run.why = status["message"]
         elif ended.get("reason") == "OOMKilled":
             run.why = "OOMKilled: raise spec.resources.limits.memory of the DSSBackup"

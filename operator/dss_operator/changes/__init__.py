@@ -1,14 +1,16 @@
-"""Changes that take many looks. Each look finds the next step from the API and from what the nodes
-say, so an operator may be killed anywhere.
+"""Changes that take several reconciles, such as upgrades and scaling.
 
-* `look.py`: what one look knows, and what it found
-* `steps.py`: how far the objects follow the resource in this look
-* `upgrade.py`: which role gets a new image when, and which images are refused
-* `trial.py`: the pod that tells an image's release
-* `scaling.py`: members are let in and taken out, before their pods go
-* `layout.py`: a new resource on old volumes starts from the members that they have
-* `restore.py`: whether `spec.restoreFrom` restored the cluster
+Each reconcile derives the next step from the Kubernetes API and the nodes' responses, so the
+operator may crash at any point.
+
+* `context.py`: the inputs and findings of one reconcile
+* `stages.py`: advances each role's image and pod count, and renders the objects
+* `upgrade.py`: upgrades the roles in order, and refuses incompatible images
+* `trial.py`: runs a trial pod to learn an image's version
+* `scaling.py`: adds and removes members
+* `layout.py`: starts a new resource from the membership found on existing volumes
+* `restore.py`: checks whether `spec.restoreFrom` restored the cluster
 * `healing.py`: replaces the volumes of machines that are gone
-* `machines.py`: the evidence that a machine is gone
-* `tokens.py`: tokens from other people's Secrets
+* `machines.py`: determines whether a machine is gone
+* `tokens.py`: loads API tokens from user-provided Secrets
 """

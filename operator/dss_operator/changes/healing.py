@@ -1,8 +1,9 @@
 """Replaces the volume of a pod whose machine is gone, so that the pod can start elsewhere.
 
-A claim is deleted only if its pod is unschedulable, its volume is on one machine, and that machine
+A PVC is deleted only if its pod is unschedulable, its volume is on one machine, and that machine
 has been gone (machines.py) for `spec.healing.afterSeconds`. In every other case the operator keeps
-the volume and reports what to do. The empty member then rejoins through readmission.py.
+the volume and reports what to do. The empty member then rejoins through member replacement
+(replacement.py).
 """
 
 from __future__ import annotations
@@ -29,20 +30,23 @@ from dss_operator.rollout import pods_of, spare
 from dss_operator.state import Object
 
 NOTICED_S: Final = 60.0
-"""A pod that has been stuck for less time may only be slow."""
+"""A pod is investigated only after being stuck for this long. Before that it may just be slow."""
 
 
 class Healer:
-    """Heals one cluster."""
+    """Replaces one cluster's volumes that were lost with their machines."""
 
     def __init__(self, kube: Kube) -> None:
         self._kube = kube
         self._gone_since: dict[str, float] = {}
-        """Claim UID -> since when every reconcile has found its machine gone. The pod may have
-        been pending for much longer, for another reason. A new operator starts the wait again."""
+        """When each PVC's machine was first found gone, by PVC UID.
+
+        The pod's own timestamps cannot be used, because it may have been pending for another
+        reason. The wait restarts if the machine reappears or the operator restarts.
+        """
 
     async def heal(self, look: Look) -> None:
-        """Delete at most one claim. Raises ApiError, NotHolder."""
+        """Check the stuck pods, and delete at most one PVC. May raise ApiError or LeaseNotHeld."""
         before, self._gone_since = self._gone_since, {}
         for component, pod, claim in _stuck_pods(look):
             if not unschedulable(pod):
@@ -83,7 +87,7 @@ class Healer:
 
 
 def _stuck_pods(look: Look) -> Iterator[tuple[str, Object, Object]]:
-    """Yield the component, pod and bound claim of each pod that cannot start or terminate."""
+    """Yield the component, pod and bound PVC of each pod that cannot start or terminate."""
     noticed_s = min(NOTICED_S, look.spec.healing.after_seconds or NOTICED_S)
     for component in (*ROLES, "redis"):
         live = look.observed.owned.get(("StatefulSet", f"{look.ref.name}-{component}"))
@@ -143,19 +147,19 @@ async def _objection(look: Look, component: str, pod: Object) -> str:
         if answer.body and (other == member or answer.body["links"].get(member, {}).get("up")):
             return "the node still runs"
     if component == "cache":
-        return ""  # its values are in main memory
+        return ""  # the cached values are also in the backing store
     if not spare(members_now(look.spec, look.observed), component):
         return "it has the only copy of its data"
     if component == "queue" and await look.below_level(LEVEL):
         return f"below feature level {LEVEL} an empty queue node cannot be let in"
     count = replicas_of(look.observed, f"{look.ref.name}-{component}")
     others = [each for each in member_ids(component, count) if each != member]
-    # Those in transit may wait for this very member; what they count for is looked at below.
+    # Skip members in transit, which may be waiting for this one. Their votes are checked below.
     if unwell := await look.unwell(m for m in others if m not in look.found.in_transit):
         return unwell
     groups = {other: groups_of(answers.get(other)) for other in others}
     for group in (group for own in groups.values() for group in own):
-        if component == "queue" and len(group["voters"]) == 1:  # whatever the spec says
+        if component == "queue" and len(group["voters"]) == 1:  # the data overrides the spec
             return "it has the only copy of its data"
         rest = [voter for voter in group["voters"] if groups.get(voter)]
         if member in group["voters"] and 2 * len(rest) <= len(group["voters"]):

@@ -38,7 +38,7 @@ async def adopt_layout(look: Look, stages: Mapping[str, Stage], nodes: Nodes) ->
             return after
         copies = {row["node_id"]: row["partitions"] for row in view["nodes"] if row["partitions"]}
         count = _highest(copies)
-        # With fewer copies than nodes, the last nodes are empty in any cluster.
+        # With fewer replicas than nodes, the last nodes are empty in any cluster.
         if count > stages["queue"].pods or sum(copies.values()) >= stages["queue"].pods:
             after["queue"] = _with_members(stages["queue"], count)
     if after == stages:
@@ -47,7 +47,7 @@ async def adopt_layout(look: Look, stages: Mapping[str, Stage], nodes: Nodes) ->
 
 
 async def _lock_stage(look: Look, stage: Stage) -> tuple[Stage, str]:
-    """Return the corrected stage, and the lock group's leader if there is one."""
+    """Return the lock stage corrected to the stored membership, and the leader if there is one."""
     views = [
         (member, group)
         for member, answer in (await look.ask()).items()
@@ -72,7 +72,7 @@ async def _lock_stage(look: Look, stage: Stage) -> tuple[Stage, str]:
 
 
 def _with_members(stage: Stage, count: int) -> Stage:
-    """Start a pod for each of `count` members. Further pods have yet to join."""
+    """Return a stage with a pod for each of `count` members. Any further pods must still join."""
     return replace(stage, pods=max(stage.pods, count), in_transit=max(0, stage.pods - count))
 
 

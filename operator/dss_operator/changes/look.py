@@ -1,4 +1,4 @@
-"""What one look knows of a cluster that is being changed, and what it found."""
+"""The inputs that the steps of a reconcile share, and the findings that they report."""
 
 from __future__ import annotations
 
@@ -17,57 +17,60 @@ from dss_operator.state import Object, Observed
 
 
 class Found(msgspec.Struct, kw_only=True):
-    """For the status and the Events; a sentence each."""
+    """What the steps of one reconcile report, for the status and for Events."""
 
     under_way: list[tuple[str, str]] = []
-    """(the reason of Progressing, how far it is)."""
+    """The changes in progress, as (reason, message) for the Progressing condition."""
     refused: list[str] = []
     trouble: list[tuple[str, str]] = []
-    """(the reason of Degraded, what is wrong and what to do)."""
+    """The problems found, as (reason, message) for the Degraded condition."""
     hints: dict[str, str] = {}
-    """Unschedulable pod -> what to do about it."""
+    """Advice for each unschedulable pod, by pod name."""
     layout: dict[str, int] = {}
-    """`partitions` and `replicationFactor` of the data, when they are first known."""
+    """The data's `partitions` and `replicationFactor`, in the reconcile that discovers them."""
     restored: tuple[bool, str] | None = None
-    """Whether `spec.restoreFrom` was restored and the details, when that is first known."""
+    """Whether `spec.restoreFrom` was restored, and a message, in the reconcile that finds out."""
     in_transit: set[str] = set()
-    """Members that come or go: nobody misses them."""
+    """The members that are joining or leaving. They do not count towards Ready or Degraded."""
     withdrawn: set[str] = set()
-    """StatefulSets on their way to an image that is wanted no more: no further pod gets it."""
+    """The StatefulSets whose rollout is suspended, because its image is no longer desired."""
     events: list[Event] = []
     members_changed: bool = False
-    """What the members said in this look holds no more."""
+    """True if this reconcile changed the membership, so the polled Raft status is stale."""
 
 
 class Look(msgspec.Struct, frozen=True, kw_only=True):
-    """Of one cluster."""
+    """The inputs of one reconcile of a cluster, and the findings collected so far."""
 
     spec: DSSCluster
-    """As the resource asks for it."""
+    """The spec as the user wrote it, which the cluster may not have reached yet."""
     ref: ClusterRef
     observed: Observed
     status: Object
-    """As it was written last."""
+    """The resource's status, as last written."""
     served: bool
-    """It was Ready once."""
+    """True if the cluster has ever been ready."""
     ask: Callable[[], Awaitable[Mapping[str, Answered]]]
-    """All members' Raft status; they are asked at the first call."""
+    """Returns the Raft status of all members. Only the first call polls them."""
     token: str
     now: float
-    """Unix seconds."""
+    """The time at which the reconcile started, in Unix seconds."""
     found: Found
 
     def addresses(self) -> dict[str, str]:
-        """Member -> where it is, of those that are ready."""
+        """Return the pod IP address of each ready member."""
         pods = pods_by_member(self.observed)
         return {m: pod["status"]["podIP"] for m, pod in sorted(pods.items()) if pod_ready(pod)}
 
     def staying(self, role: str, stage: Stage) -> list[str]:
-        """Those of a role that are members, and are to be."""
+        """Return the role's established members that the spec also keeps."""
         return member_ids(role, min(self.spec.replicas(role), stage.pods - stage.in_transit))
 
     async def unwell(self, members: Iterable[str]) -> str:
-        """Which of these, all of one role, are not ready, linked and caught up; empty: none."""
+        """Describe the members that are not ready, connected and caught up, or return "".
+
+        All `members` must have the same role.
+        """
         members = list(members)
         ready, answers = self.addresses().keys() & members, await self.ask()
         problems = {
@@ -81,12 +84,12 @@ class Look(msgspec.Struct, frozen=True, kw_only=True):
         return answer is not None and answer.body is not None
 
     async def silent(self) -> str:
-        """Who is ready and has not said its feature level; empty: nobody."""
+        """Describe the ready members that did not report their feature level, or return ""."""
         silent = [member for member in self.addresses() if not await self.answers(member)]
         return f"{', '.join(silent)} cannot be asked for the feature level" if silent else ""
 
     async def below_level(self, level: int) -> list[str]:
-        """Members that say that they support less."""
+        """Return the members that report a feature level below `level`."""
         answers = await self.ask()
         return [
             m

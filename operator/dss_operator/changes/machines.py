@@ -20,8 +20,11 @@ _SELECTED_NODE: Final = "volume.kubernetes.io/selected-node"
 
 
 class Machine(NamedTuple):
-    """`down`: the Node is not ready, and may come back. `gone`: the Node is deleted, or it is not
-    ready and has the out-of-service taint."""
+    """The name and state of the Kubernetes Node that holds a volume.
+
+    `down` means that the Node is not ready, but may come back. `gone` means that the Node is
+    deleted, or is not ready and has the out-of-service taint.
+    """
 
     state: Literal["unknown", "up", "down", "gone"]
     name: str = ""
@@ -31,7 +34,7 @@ UNKNOWN: Final = Machine("unknown")
 
 
 async def machine_of_volume(kube: Kube, claim: Object) -> Machine:
-    """Find the one machine that holds a claim's volume. Network and zonal volumes have none."""
+    """Find the one machine that holds a PVC's volume. Network and zonal volumes have none."""
     name = claim["spec"].get("volumeName")
     try:
         volume = await kube.get(PERSISTENT_VOLUMES, "", name) if name else None

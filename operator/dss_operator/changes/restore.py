@@ -25,7 +25,7 @@ class _Metadata(msgspec.Struct):
 
 
 async def check_restore(look: Look, nodes: Nodes, created: float) -> None:
-    """Set `look.found.restored`, unless the outcome is in the status or cannot be known yet.
+    """Set `context.findings.restored`, unless the result is already recorded or not yet known.
 
     Args:
         created: the Unix time at which the DSSCluster was created.

@@ -1,8 +1,9 @@
-"""Members are let in after their pods have come, and taken out before their pods go.
+"""Scales a role: adds members after their pods start, and removes them before their pods stop.
 
-The last pods of a role are first noted as *in transit*, on their StatefulSet. From then on each of
-them is brought to where the resource wants it now, in or out, one call a look. So a change may turn
-round at any moment. The note goes, and with it the pods, when the members say that all is done.
+First the role's highest-numbered pods are marked as *in transit*, in an annotation on the
+StatefulSet. Each reconcile then makes at most one membership call, which moves one of those members
+towards what the spec currently requests. A change can therefore be reversed at any time. Once the
+nodes report that the membership is complete, the annotation and any surplus pods are removed.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ from dss_operator.rollout import spare
 from dss_operator.sampling import Answered, NodeError, Nodes
 
 LEVEL: Final = 3
-"""The feature level from which on nodes learn of others while they run."""
+"""The lowest feature level at which nodes support membership changes at run time."""
 
 
 async def scale(look: Look, role: str, stage: Stage, nodes: Nodes, *, upgrading: bool) -> Stage:
-    """A role's stage after the step that is due."""
+    """Take the next scaling step for a role, and return the role's new stage."""
     asked, found = look.spec.replicas(role), look.found
     if asked == stage.pods and not stage.in_transit:
         return stage
@@ -41,7 +42,7 @@ async def scale(look: Look, role: str, stage: Stage, nodes: Nodes, *, upgrading:
         return stage
     if look.spec.paused:
         waits = "paused"
-    elif not look.served and role != "lock":  # other nodes may be waiting for new lock nodes
+    elif not look.served and role != "lock":  # lock nodes go first, since others may need them
         waits = f"the {stage.pods - stage.in_transit} that the volumes belong to must serve first"
     elif upgrading and not stage.in_transit:
         waits = "after the upgrade"
@@ -68,7 +69,7 @@ async def scale(look: Look, role: str, stage: Stage, nodes: Nodes, *, upgrading:
 
 
 class _Transit:
-    """One look at the members in transit of one role."""
+    """One reconcile's scaling step for the members of a role that are joining or leaving."""
 
     def __init__(self, look: Look, role: str, stage: Stage, nodes: Nodes) -> None:
         self._look, self._role, self._nodes = look, role, nodes
@@ -80,7 +81,7 @@ class _Transit:
         self._address = next(locks, "")
 
     async def step(self) -> str:
-        """What is waited for after it; empty: all are where they should be."""
+        """Take one step. Return what scaling is waiting for, or "" if it is complete."""
         try:
             if self._role == "cache":
                 waits = await self._caches()
@@ -101,7 +102,10 @@ class _Transit:
         return await self._nodes.change(method, self._address, path, self._look.token, body)
 
     async def _caches(self) -> str:
-        """They go by their peer list. One that left without it would be waited for by the rest."""
+        """Return a message until every cache node has loaded the new peer list, then "".
+
+        If a node stopped while still listed, the other cache nodes would wait for it.
+        """
         for member, address in self._look.addresses().items():
             if member.startswith("cache-"):
                 view = await self._nodes.get(address, "/v1/cluster", self._look.token)
@@ -122,7 +126,7 @@ class _Transit:
             return ""
         if unwell := await self._look.unwell(self._staying):
             return unwell
-        # Who is away goes first: it counts for the majority, and adds nothing to it.
+        # Remove unreachable members first: they raise the quorum size but cannot vote.
         for member in sorted(rows, key=lambda member: all(row["up"] for row in rows[member])):
             if any(member in self._going or row["lost_disk"] for row in rows[member]):
                 await self._change("DELETE", f"{LOCK_NODES}/{member}")
@@ -154,23 +158,24 @@ class _Transit:
                 continue
             if stays and not await self._look.answers(member):
                 return f"{member} has not started yet"
-            # Those that take copies in are not ready, and that must not keep a change from turning.
+            # Require a response, not readiness. Nodes that are receiving replicas are unready, and
+            # that must not block a reversal.
             if silent := [each for each in self._staying if not await self._look.answers(each)]:
                 return f"{', '.join(silent)} does not answer"
             plan = await self._change("POST", path, body)
-            if plan["new_copies"] or not stays:  # of very few partitions, none may be left for it
+            if plan["new_copies"] or not stays:  # with very few partitions, a new node may get none
                 return f"{len(plan['new_copies'])} copies begin to move for {member}"
         answers = await look.ask()
         copies = _copies(answers)
         if copies != shares:
             return f"{(copies & shares).total()} of {shares.total()} copies are in place"
-        # A node gives a group up when it knows that its removal is committed.
+        # A node drops a group only after learning that its removal is committed.
         holding = [member for member in self._going if groups_of(answers.get(member))]
         return f"{', '.join(holding)} gives its last copies up" if holding else ""
 
 
 def _copies(answers: Mapping[str, Answered]) -> Counter[str]:
-    """Queue node -> in how many partitions it votes, as their newest leaders say."""
+    """Count the partitions in which each queue node votes, according to the latest leaders."""
     led = [
         group
         for member, answer in answers.items()

@@ -1,4 +1,4 @@
-"""How far the objects follow the resource in this look: each role's image and count of pods."""
+"""Advances each role's stage (image and pod count) towards the spec, and renders the objects."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ FILES_CHANGED: Final = "dss.io/files-changed"
 
 
 async def next_stages(look: Look, kube: Kube, nodes: Nodes) -> dict[str, Stage]:
-    """Takes the steps that are due; each role's stage after them. Raises ApiError, NotHolder."""
+    """Take the next upgrade and scaling steps, and return each role's new stage.
+
+    May raise ApiError or LeaseNotHeld.
+    """
     stages = {role: stage_of(look.spec, look.observed, role) for role in ROLES}
     stages = await upgrade(look, stages, kube)
     upgrading = any(reason == "Upgrading" for reason, _ in look.found.under_way)
@@ -34,7 +37,7 @@ async def next_stages(look: Look, kube: Kube, nodes: Nodes) -> dict[str, Stage]:
 
 
 def render_stages(look: Look, stages: Mapping[str, Stage]) -> list[Object]:
-    """All objects but the Secrets. Raises ConfigProblem."""
+    """Render all objects except Secrets for the given stages. May raise ConfigProblem."""
     spec = with_counts(look.spec, {role: stage.pods for role, stage in stages.items()})
     spec, ref = _with_running_defaults(spec, look), look.ref
     objects = {key_of(obj): obj for obj in render_objects(spec, ref)}
@@ -44,7 +47,7 @@ def render_stages(look: Look, stages: Mapping[str, Stage]) -> list[Object]:
         if own != spec:
             objects[key] = next(obj for obj in render_objects(own, ref) if key_of(obj) == key)
         objects[key] = marked(objects[key], stage)
-    if (cache := stages["cache"]).in_transit:  # they leave their list before their pods go
+    if (cache := stages["cache"]).in_transit:  # leave the peer list before the pods stop
         listed = with_counts(spec, {"cache": min(cache.pods, look.spec.cache.replicas)})
         peers = peers_config_map(listed, ref)
         objects[key_of(peers)] = peers
@@ -52,7 +55,10 @@ def render_stages(look: Look, stages: Mapping[str, Stage]) -> list[Object]:
 
 
 def _with_running_defaults(spec: DSSCluster, look: Look) -> DSSCluster:
-    """An empty image stays what it was: a new operator with newer defaults restarts nothing."""
+    """Fill in unset Redis, Prometheus and Grafana images with the last-applied ones.
+
+    An operator upgrade that brings newer default images then restarts nothing.
+    """
 
     def image(component: str, asked: str) -> str:
         founding = founding_of(look.observed, f"{spec.name}-{component}") if look.served else None
@@ -71,7 +77,11 @@ def _with_running_defaults(spec: DSSCluster, look: Look) -> DSSCluster:
 
 
 async def hurry_files(look: Look, kube: Kube) -> None:
-    """A kubelet renews a pod's mounted files about once a minute, and whenever the pod changes."""
+    """Annotate the members' pods, so that the kubelets refresh mounted files immediately.
+
+    Without a change to the pod, a kubelet refreshes ConfigMaps and Secrets only about once a
+    minute.
+    """
     patch = {"metadata": {"annotations": {FILES_CHANGED: f"{look.now:.0f}"}}}
     for pod in pods_by_member(look.observed).values():
         try:

@@ -1,7 +1,8 @@
-"""Tokens from Secrets that others make (`spec.auth.tokenSecrets`).
+"""Loads API tokens from user-provided Secrets (`spec.auth.tokenSecrets`).
 
-The nodes' own list of hashes is the memory: a token that has gone from its Secret stays in it for a
-while, under a name that says since when.
+A token that is removed from its Secret stays valid for `spec.auth.overlapSeconds`. The only state
+is the list of token hashes that the nodes mount: a removed token stays in that list, under a name
+that records when it was removed.
 """
 
 from __future__ import annotations
@@ -25,24 +26,29 @@ from dss_operator.plan import decoded_secret
 from dss_operator.sampling import NodeError, Nodes
 
 CHARS: Final = range(16, 1_025)
-"""Nodes keep a quick hash, which protects only what cannot be guessed; a header must hold it."""
+"""The allowed token lengths. Nodes store a fast hash, which protects only tokens that are too long
+to guess, and a token must fit in an HTTP header.
+"""
 ROOM: Final = AUTH_TOKENS_MAX - len(TOKENS)
 OWN_MAX: Final = ROOM // 2
-"""All of them may be replaced at once."""
+"""The most user tokens: half the capacity, so that all of them can be rotated at once."""
 _OWN: Final = re.compile(r"own\.|gone-(\d+)\.")
 
 
 class OwnTokens:
-    """Of one cluster."""
+    """Tracks the user-provided API tokens of one cluster."""
 
     def __init__(self, kube: Kube, nodes: Nodes) -> None:
         self._kube = kube
         self._nodes = nodes
         self._accepted: set[str] = set()
-        """Hashes of those that every node has taken."""
+        """The hashes of the tokens that every node is known to accept."""
 
     async def look(self, look: Look) -> list[TokenSpec]:
-        """What the nodes are to accept beside the cluster's own tokens. Raises ApiError."""
+        """Return the tokens that the nodes must accept besides the generated ones.
+
+        The list includes removed tokens that are still in their overlap period. May raise ApiError.
+        """
         if not look.spec.auth.enabled:
             return []
         present = await self._read(look)
@@ -60,7 +66,7 @@ class OwnTokens:
         return [*present.values(), *gone][:ROOM]
 
     async def _read(self, look: Look) -> dict[str, TokenSpec]:
-        """By their values. One that stands twice has its first role."""
+        """Read the tokens from their Secrets, keyed by value. A duplicate keeps its first role."""
         found: dict[str, TokenSpec] = {}
         problems = []
         for source in look.spec.auth.token_secrets:
@@ -90,7 +96,7 @@ class OwnTokens:
         return found
 
     async def _confirm(self, look: Look, present: dict[str, TokenSpec]) -> None:
-        """Tries new tokens at every node: only then may they be handed to clients."""
+        """Try new tokens on every ready node, and emit an Event once clients can use them."""
         self._accepted &= {token.sha256 for token in present.values()}
         new = {value: t for value, t in present.items() if t.sha256 not in self._accepted}
         addresses = look.addresses().values()

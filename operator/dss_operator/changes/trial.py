@@ -1,6 +1,7 @@
-"""The pod that tells an image's release, before any node gets that image.
+"""Runs a trial pod that reports an image's version before any node is upgraded to that image.
 
-It stays for as long as the image is asked for and not taken: its last words are the reason.
+The pod is kept while the image is requested but refused, because its termination message is the
+evidence for the refusal.
 """
 
 from __future__ import annotations
@@ -17,17 +18,17 @@ from dss_operator.state import Object, owner_uid
 
 
 class Release(msgspec.Struct, frozen=True):
-    """What an image says of itself."""
+    """The version and feature level that an image reports in its trial pod."""
 
     version: str
     level: int
-    """The newest feature level that it supports."""
+    """The highest feature level that the image supports."""
     failure: str = ""
-    """Why it has said nothing."""
+    """Why the trial pod reported no version, or "" if it succeeded."""
 
 
 async def try_image(look: Look, kube: Kube) -> Release | str:
-    """The release of `spec.image`, or what is waited for."""
+    """Return the release in `spec.image`, or a progress message while the trial is running."""
     wanted, pod = trial_pod(look.spec, look.ref), _pod(look)
     waits = f"pod {wanted['metadata']['name']} tries the image"
     if pod is None:
@@ -41,7 +42,7 @@ async def try_image(look: Look, kube: Kube) -> Release | str:
         return waits
     status = pod.get("status") or {}
     tried = (pod["metadata"].get("annotations") or {}).get(TRIED)
-    # A reason of the whole pod: it was evicted, or its kubelet had no room.
+    # A pod-level reason means that the pod was evicted, or that the kubelet rejected it.
     if tried != wanted["metadata"]["annotations"][TRIED] or status.get("reason"):
         await end_trial(look, kube)
         return waits

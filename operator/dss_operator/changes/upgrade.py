@@ -1,8 +1,8 @@
-"""Which role gets a new image when, and which images are refused.
+"""Upgrades the roles one after another, and refuses incompatible images.
 
-A role's template keeps the old image until the roles before it are done, so a pod that is lost
-meanwhile comes back as it was. Within a role, rollout.py chooses. The lock nodes' template is the
-memory that an image has passed its trial.
+A role's template keeps the old image until the preceding roles have finished, so a pod that is lost
+in the meantime comes back with its old image. Within a role, rollout.py chooses the order. The lock
+nodes go first, so an image in their template is known to have passed its trial.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from dss_operator.state import Object
 
 
 async def upgrade(look: Look, stages: Mapping[str, Stage], kube: Kube) -> dict[str, Stage]:
-    """The stages, with the asked image for one more role if it is its turn."""
+    """Return the stages, with the requested image set for the next role if that role may start."""
     image, level_max = look.spec.image, look.spec.feature_level_max
     goals = {role: replace(stages[role], image=image, level_max=level_max) for role in ROLES}
     if not look.served:
-        return goals  # a correction: nothing is there that another image could lose
+        return goals  # the cluster has no data yet, so any image is safe
     behind = [role for role in ROLES if stages[role] != goals[role]]
     if "lock" not in behind and not look.spec.paused:
         await end_trial(look, kube)
@@ -57,7 +57,7 @@ async def upgrade(look: Look, stages: Mapping[str, Stage], kube: Kube) -> dict[s
             found.refused.append(f"spec.image: {image} {problem}; put {back} back")
             return after
         else:
-            waits = await look.silent()  # who does not serve may need the other image
+            waits = await look.silent()  # ignore unready members, which may need the new image
     if not waits:
         after[role] = goals[role]
         waits = f"the {role} nodes restart"
@@ -70,12 +70,12 @@ async def upgrade(look: Look, stages: Mapping[str, Stage], kube: Kube) -> dict[s
 
 
 def refusal(new: Release, level_max: int, answers: Mapping[str, Answered], status: Object) -> str:
-    """Why the members that gave these answers cannot change to a release; empty: they can."""
+    """Return why the cluster cannot change to the release `new`, or "" if it can."""
     if new.failure:
         return f"is no image of DSS nodes ({new.failure})"
     if level_max > new.level:
         return f"supports feature level {new.level}, less than spec.featureLevelMax"
-    level = max(data_level(answers), status.get("featureLevel", 0))  # all may be down
+    level = max(data_level(answers), status.get("featureLevel", 0))  # all members may be down
     if (level_max or new.level) < level:
         return (
             f"would run at feature level {level_max or new.level}, but the data is at "
@@ -88,7 +88,7 @@ def refusal(new: Release, level_max: int, answers: Mapping[str, Answered], statu
 
 
 def _neighbours(one: str, other: str) -> bool:
-    """Of one minor release, or of two that may follow each other: 0.1 and 0.2, 0.9 and 1.0."""
+    """Return True if two versions have the same or adjacent minor releases, like 0.9 and 1.0."""
     (major, minor), newer = sorted(
         [int(part) for part in (*re.findall(r"\d+", version), 0, 0)][:2] for version in (one, other)
     )
@@ -96,7 +96,10 @@ def _neighbours(one: str, other: str) -> bool:
 
 
 async def _scales(look: Look, stages: Mapping[str, Stage]) -> bool:
-    """Whether members come or go, and can: one that is down may need the other image first."""
+    """Return True if scaling is in progress and can finish, so that an upgrade should wait.
+
+    If a remaining member is down, it may need the new image first.
+    """
     staying = [m for r, stage in stages.items() if stage.in_transit for m in look.staying(r, stage)]
     return bool(staying) and all([await look.answers(member) for member in staying])
 
@@ -109,7 +112,10 @@ async def _unfinished(look: Look, role: str, stage: Stage) -> str:
 
 
 def _rolls_to(look: Look, role: str, image: str) -> bool:
-    """Only while pods have to follow: an admission webhook may give images other names."""
+    """Return True if a role's rollout is in progress, and some pod does not run `image` yet.
+
+    Comparing images is not enough, because an admission webhook may rewrite their names.
+    """
     pods = [pod for m, pod in pods_by_member(look.observed).items() if m.startswith(role)]
     differs = any(image_of(pod) != image for pod in pods)
     return differs and rolling(look.observed, f"{look.ref.name}-{role}")
