@@ -1,18 +1,19 @@
-"""Split votes: what the members say -> what is wrong -> what to do. Pure: no clock, no I/O.
+"""Detects Raft elections that are stuck in a split vote, and decides how to end them.
 
-    window.add(parse_status(member, body, at_ms))            # or unanswered(member, at_ms, why)
+The package reads no clock and does no I/O. Its callers, the operator and `dss doctor`, poll the
+members and execute the actions:
+
+    window.add(parse_status(member, body, at_ms))            # or failed_sample(...)
     diagnoses = diagnose(window.samples(), members, policy, now_ms)
     action = decide(diagnoses, policy, record.history, busy, now)
     record = record.begin(action, now)                       # store it, then act, then:
-    record = record.ended("done")
+    record = record.finish("done")
 
-The operator and `dss doctor` share it: they ask the members, and act.
-
-* `model.py`: what goes into a diagnosis, and what comes out of a decision
-* `samples.py`: what members answer, over some time
-* `diagnose.py`: what is wrong with each group
-* `decide.py`: the one thing to do now
-* `record.py`: what was done, as `status.remediation` shows it
+* `model.py`: the data types: samples, diagnoses, policy and actions
+* `samples.py`: parses status responses, and keeps a sliding window of them
+* `diagnose.py`: classifies the state of each Raft group
+* `decide.py`: chooses the next action
+* `record.py`: the action history, as stored in `status.remediation`
 """
 
 from dss.remediation.decide import TOUCHING, cooldown_until, decide

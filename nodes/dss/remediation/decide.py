@@ -1,16 +1,19 @@
-"""Diagnoses, policy and history -> the one thing to do now.
+"""Chooses the next remediation action from the diagnoses, the policy and the history.
 
-The ladder of an episode, of each group by itself: `backoff`, then `restart` of the competing
-candidate, then `alert`, then nothing more. An episode of a group lasts from its first row until
-its rows are marked as recovered; so it is known from the history alone, and who is restarted in
-the middle forgets nothing. Each rung is taken at most once in an episode, whatever came of it.
+Each Raft group escalates separately: `backoff` of a competing candidate, then `restart` of the
+candidate, then `alert`, then nothing more. Each step is taken at most once per episode, whatever
+its outcome. An *episode* lasts from a group's first history row until its rows are marked as
+recovered. It is derived from the history alone, so a caller that restarts loses nothing. A group
+that has been leaderless for two windows without a split vote only gets an `alert`.
 
-A group that has had no leader for two windows and is no split vote is only told of (`alert`).
+Three limits apply:
 
-Between two actions the whole window passes, so that what is seen then was caused by nothing
-before the first one. After a restart a cooldown runs, doubled by each further one until the
-cluster has been left alone, recovered, for an hour; and so many actions an hour are the most:
-beyond them a person is told, and the ladder goes on when the hour has passed.
+* A full observation window passes between two actions, so the next diagnosis uses only samples
+  taken after the previous action.
+* A restart starts a cooldown. Each further restart doubles it, until the cluster has been recovered
+  for an hour.
+* The number of actions per hour is capped. At the cap an alert is raised, and escalation resumes
+  when the hour has passed.
 """
 
 from __future__ import annotations
@@ -22,11 +25,12 @@ from dss.remediation.model import HISTORY_MAX, Action, ActionKind, Attempt, Diag
 
 HOUR_S: Final = 3_600.0
 ACTIONS_PER_HOUR_MAX: Final = HISTORY_MAX - 4
-"""A higher `max_per_hour` counts as this: the history has to hold these rows beside the open
-episode of the other group (backoff, restart, alert) and this group's alert."""
+"""The upper bound on `max_per_hour`. The history must hold an hour's actions, plus the other
+group's open episode (backoff, restart, alert) and this group's alert.
+"""
 DRY_RUN: Final = "dry-run"
 TOUCHING: Final[tuple[ActionKind, ...]] = ("backoff", "restart")
-"""The actions that touch a member."""
+"""The actions that disrupt a member, as opposed to those that are only reported."""
 
 
 def decide(
@@ -36,12 +40,12 @@ def decide(
     busy: str,
     now: float,
 ) -> Action:
-    """The next action; its `kind` is `none` when there is nothing to do, or not yet.
+    """Return the next action. Its `kind` is `none` if there is nothing to do now.
 
     Args:
-        history: rows in the order in which they were made.
-        busy: why nothing may be done now (rollout, scaling, deletion, paused); "" when free.
-        now: unix seconds.
+        history: the past actions, oldest first.
+        busy: why no member may be disrupted now (rollout, scaling, deletion, pause), or "".
+        now: Unix time in seconds.
     """
     if policy.mode == "Off":
         return _none("Off", "remediation is switched off")
@@ -67,16 +71,17 @@ def decide(
 
 
 def counted(history: Sequence[Attempt], policy: Policy) -> list[Attempt]:
-    """The rows that bear on this mode: what was only withheld binds no later `Enforce`."""
+    """Return the history rows that count under the policy. Dry runs count only in DryRun mode."""
     return [row for row in history if policy.mode == "DryRun" or row.outcome != DRY_RUN]
 
 
 def is_open(row: Attempt) -> bool:
+    """Return True if the row's Raft group has not recovered since the action."""
     return row.recovered_at <= 0
 
 
 def cooldown_until(history: Sequence[Attempt], policy: Policy) -> float:
-    """Until when no member is touched after the last restart, unix seconds; 0 when none was."""
+    """Return the Unix time at which the last restart's cooldown ends, or 0 if there was none."""
     until, restarts = 0.0, 0
     before: list[Attempt] = []
     for row in counted(history, policy):
@@ -93,7 +98,7 @@ def cooldown_until(history: Sequence[Attempt], policy: Policy) -> float:
 
 
 def _left_alone(rows: Sequence[Attempt], now: float) -> bool:
-    """All of them recovered, and that an hour ago."""
+    """Return True if every row's episode ended at least an hour ago."""
     return not any(map(is_open, rows)) and now - max(r.recovered_at for r in rows) >= HOUR_S
 
 
@@ -116,13 +121,13 @@ def _recovered(diagnoses: Sequence[Diagnosis], history: Sequence[Attempt]) -> Ac
 
 
 def _acted_lately(rows: Sequence[Attempt], policy: Policy, now: float) -> bool:
-    """A member that was restarted may still be away."""
+    """Return True if a member was disrupted within two windows, and so may still be down."""
     since = now - 2 * policy.window_ms / 1000
     return any(row.action in TOUCHING and is_open(row) and row.at > since for row in rows)
 
 
 def _in_flight(rows: Sequence[Attempt], policy: Policy, now: float) -> Action | None:
-    """One action at a time in a cluster; an action has the window to show what it did."""
+    """Return a `none` action if an earlier action, in any group, is still within its window."""
     effect_s = policy.window_ms / 1000
     for row in rows:
         if row.action in TOUCHING and is_open(row) and now < row.at + effect_s:
@@ -140,7 +145,7 @@ def _while_busy(
     busy: str,
     now: float,
 ) -> Action:
-    """Nothing is touched; but what keeps the cluster busy may itself never end."""
+    """Take no disruptive action, but alert on a long outage, since the busy state may never end."""
     for found in leaderless:
         long = found.leaderless_ms >= 2 * policy.window_ms
         if long and not _acted_lately(rows, policy, now):
@@ -197,7 +202,7 @@ def _touch(kind: ActionKind, found: Diagnosis, policy: Policy) -> Action:
 def _alert(
     found: Diagnosis, policy: Policy, episode: Sequence[Attempt], reason: str, why: str
 ) -> Action:
-    """Tell a person, unless that was the last thing done in this episode."""
+    """Return an alert, or a `none` action if the episode's last action was already an alert."""
     if episode and episode[-1].action == "alert":
         return _none("Alerted", f"{why}{found.message}; an alert has been raised")
     return Action(

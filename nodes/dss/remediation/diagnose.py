@@ -1,8 +1,8 @@
-"""Samples -> one diagnosis for each Raft group.
+"""Diagnoses the election state of each Raft group from a window of samples.
 
-A split vote is believed only when nothing else can explain what is seen: every voter answers, is
-linked to a quorum, follows nobody, and terms rise because at least two stand against each other.
-Whatever cannot be seen makes the group `Uncertain`, never `ElectionStuck`.
+A split vote is diagnosed only if nothing else explains the samples: every voter responds, is
+connected to a quorum and follows no leader, and terms rise because at least two candidates compete.
+Missing information makes a group `Uncertain`, never `ElectionStuck`.
 
 Source: Raft thesis §3.4 (split votes), §9.3.
 """
@@ -32,20 +32,21 @@ def diagnose(
     volatile: frozenset[str] = frozenset(),
     groups: Sequence[int] = (META_GROUP, LOCK_GROUP),
 ) -> list[Diagnosis]:
-    """One diagnosis for each of `groups`, in their order.
+    """Return one diagnosis for each of `groups`, in the same order.
 
     Args:
-        samples: of all members, in any order; `SampleWindow.samples()` has what is needed.
-        members: the configured members. A group's voters are what its members say.
-        volatile: members whose Raft state is not on a persistent volume: never acted upon.
-        now_ms: on the clock of the samples' `at_ms`.
+        samples: the samples of all members in any order, as from `SampleWindow.samples()`.
+        members: the configured members. Each group's voters are taken from the samples.
+        volatile: the members whose Raft state is not on a persistent volume. They are never chosen
+            for an action.
+        now_ms: the current time, on the same clock as the samples' `at_ms`.
     """
     watch = _Watch.of(samples, members, policy, now_ms)
     return [_Group(watch, group_id, volatile).diagnosis() for group_id in groups]
 
 
 def ordinal(member: str) -> int:
-    """2 of `lock-2`; -1 of a name without a number."""
+    """Return the number that ends a member ID (2 for `lock-2`), or -1 if there is none."""
     found = re.search(r"(\d+)$", member)
     return int(found[1]) if found else -1
 
@@ -55,7 +56,7 @@ def quorum(voters: Sequence[str]) -> int:
 
 
 class _Seen(msgspec.Struct, frozen=True):
-    """One member's group in one of its samples."""
+    """One member's view of a Raft group, with the sample that it came from."""
 
     sample: Sample
     group: GroupSample
@@ -66,13 +67,13 @@ class _Seen(msgspec.Struct, frozen=True):
 
 
 class _Watch(msgspec.Struct, frozen=True):
-    """What the window holds: of each member the samples since its process started."""
+    """The samples of one observation window. `runs` has those of each member's current process."""
 
     policy: Policy
     now_ms: int
     members: tuple[str, ...]
     samples: tuple[Sample, ...]
-    """All of them, also of earlier processes and from before the window."""
+    """All samples in time order, including those of earlier processes and before the window."""
     runs: Mapping[str, tuple[Sample, ...]]
 
     @classmethod
@@ -86,12 +87,15 @@ class _Watch(msgspec.Struct, frozen=True):
 
     @property
     def gap_ms(self) -> int:
-        """The longest stretch without a sample that still counts as watching: two thirds of the
-        window, so that the fewest samples need not be taken to the millisecond."""
+        """The longest allowed gap between two samples of a member.
+
+        It is two thirds of the window, so that a caller who takes the minimum number of samples
+        need not be punctual.
+        """
         return self.policy.window_ms * 2 // 3
 
     def silence(self, member: str) -> str:
-        """Why nothing is known of the member now; "" when it answered just now."""
+        """Return why there is no current sample of a member, or "" if there is one."""
         run = self.runs.get(member, ())
         if not run:
             return "was not asked yet"
@@ -101,7 +105,7 @@ class _Watch(msgspec.Struct, frozen=True):
         return f"was last asked {_s(age_ms)} ago" if age_ms > self.gap_ms else ""
 
     def covered(self, member: str) -> bool:
-        """The whole window was watched, by one process's answers, often enough."""
+        """Return True if the member's current process was sampled throughout the window."""
         run = self.runs.get(member, ())
         if len(run) < self.policy.min_samples:
             return False
@@ -111,7 +115,7 @@ class _Watch(msgspec.Struct, frozen=True):
 
 
 class _Group:
-    """One group's share of the watch."""
+    """Diagnoses one Raft group from the samples in a window."""
 
     def __init__(self, watch: _Watch, group_id: int, volatile: frozenset[str]) -> None:
         self.watch = watch
@@ -172,10 +176,10 @@ class _Group:
     def _top(seen: Iterable[_Seen]) -> int:
         return max((s.group.term for s in seen), default=0)
 
-    # --- is there a leader ------------------------------------------------------------------
+    # --- Healthy: the group has a leader ---
 
     def _leader(self) -> _Seen | None:
-        """A member that says it leads and that a quorum of its voters follows in its term."""
+        """Return the view of a leader that a quorum of voters follows in its term, or None."""
         for seen in self.latest.values():
             if seen.group.role != _LEADER:
                 continue
@@ -191,10 +195,10 @@ class _Group:
             (view.group.leader, view.group.term) == (leader.member, leader.group.term)
         )
 
-    # --- is there anything that cannot be seen ------------------------------------------------
+    # --- Uncertain: information is missing ---
 
     def _unseen(self) -> tuple[str, str] | None:
-        """(reason, sentence) when what is known of this group does not suffice to judge it."""
+        """Return (reason, message) if there is too little information to diagnose the group."""
         return self._strangers() or self._silent() or self._changing_members() or self._lost_links()
 
     def _strangers(self) -> tuple[str, str] | None:
@@ -232,7 +236,7 @@ class _Group:
         return None
 
     def _carries(self, member: str) -> bool:
-        """In every sample of its run: a group that has just appeared is still being founded."""
+        """Return True if all the member's samples list the group. A new one is bootstrapping."""
         return sum(s.member == member for s in self.seen) == len(self.watch.runs[member])
 
     def _lost_links(self) -> tuple[str, str] | None:
@@ -248,7 +252,7 @@ class _Group:
                     )
         return None
 
-    # --- a leaderless group that is not stuck -------------------------------------------------
+    # --- Electing: leaderless, but not stuck ---
 
     def _of_voters(self) -> list[_Seen]:
         return [seen for seen in self.seen if seen.member in self.voters]
@@ -281,11 +285,11 @@ class _Group:
         return None
 
     def _base_term(self) -> int:
-        """The highest term when the window began."""
+        """Return the highest term of any voter at the start of the window."""
         return self._top(next(s for s in self.seen if s.member == voter) for voter in self.voters)
 
     def _candidates(self) -> tuple[str, ...]:
-        """Who stood for election in a term that began within the window."""
+        """Return the voters that campaigned in a term that began within the window."""
         base = self._base_term()
         stood = {
             seen.member: None
@@ -295,7 +299,7 @@ class _Group:
         }
         return tuple(sorted(stood, key=ordinal))
 
-    # --- stuck: upon whom may one act -----------------------------------------------------------
+    # --- ElectionStuck: choosing the candidate to act on ---
 
     def _stuck(self) -> Diagnosis:
         standing = self._candidates()
@@ -318,7 +322,10 @@ class _Group:
         )
 
     def _chosen(self, standing: Sequence[str]) -> str | None:
-        """The one with least to lose: its log is behind, or equal to, another voter's."""
+        """Return the eligible candidate with the least recent log, or None if none is eligible.
+
+        Another voter's log must be at least as recent, so that disrupting the candidate is safe.
+        """
         allowed = [
             member
             for member in standing
@@ -338,8 +345,10 @@ class _Group:
 
 
 def _run(samples: Sequence[Sample], since_ms: int) -> tuple[Sample, ...]:
-    """A member's samples since its present process was first seen, and no older than the newest
-    one before the window: what an earlier process said is no evidence against this one."""
+    """Return the samples of a member's current process, from the last one before the window.
+
+    Samples of an earlier process are dropped, because they are no evidence about the current one.
+    """
     before = [sample for sample in samples if sample.at_ms <= since_ms][-1:]
     recent = [*before, *(sample for sample in samples if sample.at_ms > since_ms)]
     boots = [sample.boot_id for sample in recent if sample.answered]
@@ -358,7 +367,7 @@ def _knows_leader(group: GroupSample) -> bool:
 
 
 def _and(names: Sequence[str]) -> str:
-    """`a`, `a and b`, `a, b and c`."""
+    """Join names for a message: `a`, `a and b`, or `a, b and c`."""
     if len(names) < 2:
         return "".join(names)
     return f"{', '.join(names[:-1])} and {names[-1]}"

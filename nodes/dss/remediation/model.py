@@ -1,4 +1,4 @@
-"""What goes into a diagnosis and what comes out of a decision. Times: ms of a monotonic clock."""
+"""The data types of remediation. Fields ending in `_ms` are milliseconds on a monotonic clock."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import msgspec
 
 
 class GroupSample(msgspec.Struct, frozen=True, kw_only=True):
-    """One Raft group as one member sees it, out of `GET /v1/raft/status`."""
+    """One member's view of one Raft group, from `GET /v1/raft/status`."""
 
     group_id: int
     role: str
@@ -18,17 +18,17 @@ class GroupSample(msgspec.Struct, frozen=True, kw_only=True):
     last_log_term: int
     last_log_index: int
     voters: tuple[str, ...]
-    """The ids of the group's voters, this member's view."""
+    """The IDs of the group's voters, according to this member."""
 
 
 class Sample(msgspec.Struct, frozen=True, kw_only=True):
-    """What one member answered at one moment; `reason` says why when it did not."""
+    """One member's Raft status at one moment. If the poll failed, `reason` says why."""
 
     at_ms: int
     member: str
     boot_id: str = ""
     links_up: tuple[str, ...] = ()
-    """Peers that this member has an established link to."""
+    """The peers to which this member has an established connection."""
     groups: tuple[GroupSample, ...] = ()
     reason: str = ""
 
@@ -41,52 +41,52 @@ State = Literal["Healthy", "Electing", "ElectionStuck", "Uncertain"]
 
 
 class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known of one group.
+    """The election state of one Raft group.
 
-    `Healthy`: a leader that a quorum follows. `Electing`: no leader, but not (yet) a stuck split
-    vote. `ElectionStuck`: every guard of the design holds; `candidate` may be acted upon.
-    `Uncertain`: something cannot be seen, so nothing is done.
+    * `Healthy`: a quorum follows a leader.
+    * `Electing`: there is no leader, but no stuck split vote has been established.
+    * `ElectionStuck`: all criteria for a split vote hold, and `candidate` may be acted on.
+    * `Uncertain`: information is missing, so no member is disrupted.
     """
 
     group_id: int
     state: State
     reason: str
-    """A CamelCase word for conditions and metrics."""
+    """A CamelCase code for conditions and metrics."""
     message: str
-    """A sentence for a person."""
+    """A human-readable explanation of the diagnosis."""
     candidates: tuple[str, ...] = ()
-    """The competing candidates."""
+    """The members that are competing in the split vote."""
     candidate: str | None = None
-    """The one to act upon: lowest (last log term, last log index), highest ordinal on a tie."""
+    """The candidate to act on: the one with the least recent log, then the highest ordinal."""
     boot_id: str = ""
-    """The candidate's process, so that an action never hits its successor."""
+    """The boot ID of the candidate's process, so that an action never hits a restarted one."""
     term: int = 0
     leaderless_ms: int = 0
-    """For how long the samples show no leader; 0 when there is one."""
+    """For how long the samples show no leader, or 0 if there is one."""
 
 
 ActionKind = Literal["none", "backoff", "restart", "alert", "recovered"]
-"""`backoff` and `restart` touch a member; `alert` and `recovered` are only recorded and told."""
+"""The kinds of action. `backoff` and `restart` disrupt a member; the others are only reported."""
 
 
 class Attempt(msgspec.Struct, frozen=True, kw_only=True):
-    """One action taken (or, in DryRun, withheld); lives in status.remediation.history."""
+    """One row of `status.remediation.history`: an action that was taken, or simulated in DryRun."""
 
     at: float
-    """Unix seconds: the history outlives processes."""
+    """The time of the action in Unix seconds, because the history outlives the process."""
     group_id: int
     action: ActionKind
     member: str
     term: int
     outcome: str
-    """`started` (written before acting), `done`, `dry-run`, or why it could not be carried out."""
+    """The result: `started` (stored before acting), `done`, `dry-run`, or why the action failed."""
     recovered_at: float = 0.0
-    """When the group had a leader again, unix seconds: the row belongs to a closed episode. 0: the
-    episode is still open."""
+    """The Unix time at which the group regained a leader, or 0 while the episode is open."""
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
-    """`spec.remediation`, and what the cluster's timing makes of it."""
+    """The remediation settings: `spec.remediation`, plus the thresholds for a diagnosis."""
 
     mode: Literal["Enforce", "DryRun", "Off"] = "Enforce"
     window_ms: int = 30_000
@@ -97,8 +97,11 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Action(msgspec.Struct, frozen=True, kw_only=True):
-    """What to do now; `none` says why nothing. Everything else becomes a history row, an Event and
-    a metric; only `backoff` and `restart` without `dry_run` are carried out."""
+    """A remediation decision. For the kind `none`, `reason` says why nothing is done.
+
+    Every other kind is recorded in the history, an Event and a metric. Only `backoff` and `restart`
+    are executed, and only if `dry_run` is False.
+    """
 
     kind: ActionKind
     group_id: int = -1
@@ -106,11 +109,11 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     boot_id: str = ""
     term: int = 0
     reason: str = ""
-    """A CamelCase word for Events and metrics."""
+    """A CamelCase code for Events and metrics."""
     dry_run: bool = False
     message: str = ""
-    """A sentence for a person."""
+    """A human-readable explanation of the decision."""
 
 
 HISTORY_MAX: Final = 10
-"""Rows of history: enough for every guard (record.py says why), few enough to read."""
+"""The most rows in the history: enough for the rate limits (see record.py), yet readable."""

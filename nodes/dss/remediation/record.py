@@ -1,7 +1,8 @@
-"""`status.remediation`: the history with its counters, and which rows are dropped first.
+"""The remediation history and its counters, as stored in `status.remediation`.
 
-It is what the operator must not forget, so it is stored before anything is done:
-`begin` makes the row, the caller stores it, acts, and stores `ended` with what came of it.
+The record works like a write-ahead log, so that a restarted operator never repeats an action. The
+caller adds a row with `begin`, stores the record, executes the action, and stores the result of
+`finish`.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ DONE: Final = "done"
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
-    """History and counters. Counters never fall; dry runs are not counted."""
+    """The remediation history and action counters. Counters never decrease, and omit dry runs."""
 
     backoffs: int = 0
     restarts: int = 0
@@ -30,14 +31,14 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def attempts(self) -> int:
-        """Actions that touched a member."""
+        """The total number of disruptive actions: backoffs and restarts."""
         return self.backoffs + self.restarts
 
     def begin(self, action: Action, now: float) -> Record:
-        """The record to store before `action` is carried out (or told, or withheld)."""
+        """Return the record with `action` added. Store it before executing the action."""
         if action.kind == "none":
             return self
-        now = round(now, 3)  # what is stored is the same row again
+        now = round(now, 3)  # the stored precision, so that a reloaded row compares equal
         if action.kind == "recovered":
             history = tuple(
                 msgspec.structs.replace(row, recovered_at=now)
@@ -61,15 +62,18 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(counted, **{name: getattr(self, name) + 1})
 
     def ended(self, outcome: str) -> Record:
-        """What came of the newest row: `done`, or why it could not be carried out."""
+        """Return the record with the outcome of the started action: `done`, or why it failed."""
         if not self.history or self.history[-1].outcome != STARTED:
             return self
         last = msgspec.structs.replace(self.history[-1], outcome=outcome)
         return msgspec.structs.replace(self, history=(*self.history[:-1], last))
 
     def merged(self, other: Record) -> Record:
-        """With the rows that only `other` has, and the higher of each counter: of two writers none
-        may forget what the other did. A row that both have is taken with what came of it."""
+        """Return the union of both histories, with the higher value of each counter.
+
+        Neither of two writers may lose the other's actions. For a row that both records have, a
+        final outcome takes precedence over `started`.
+        """
 
         def key_of(row: Attempt) -> tuple[float, int, str]:
             return (round(row.at, 3), row.group_id, row.action)
@@ -93,7 +97,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def to_status(self, policy: Policy) -> dict[str, Any]:
-        """As JSON for `status.remediation`; times as RFC 3339 for people."""
+        """Return the JSON form for `status.remediation`, with RFC 3339 times."""
         status: dict[str, Any] = {
             "attempts": self.attempts,
             "backoffs": self.backoffs,
@@ -111,10 +115,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def from_status(cls, status: Mapping[str, Any] | None) -> Record:
-        """What `to_status` wrote; nothing at all is an empty record.
+        """Parse the output of `to_status`. A missing status gives an empty record.
 
         Raises:
-            ValueError: somebody wrote something else there. Do not act upon a guess.
+            ValueError: the status is malformed. The caller must not act without the history.
         """
         status = status or {}
         try:
@@ -130,10 +134,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _trimmed(rows: Sequence[Attempt], now: float) -> tuple[Attempt, ...]:
-    """At most HISTORY_MAX rows. First go rows on which no guard depends any more.
+    """Trim the history to `HISTORY_MAX` rows, dropping first those that `decide` does not need.
 
-    Guards need: the actions of the last hour (at most ACTIONS_PER_HOUR_MAX), the rows of open
-    episodes, of alerts only the newest of each group. The newest row always stays.
+    `decide` needs the last hour's actions (at most `ACTIONS_PER_HOUR_MAX`) and the rows of open
+    episodes, but only each group's newest alert. The newest row is always kept.
     """
     kept = list(rows)
     while len(kept) > HISTORY_MAX:
@@ -142,7 +146,7 @@ def _trimmed(rows: Sequence[Attempt], now: float) -> tuple[Attempt, ...]:
 
 
 def _worth(index: int, rows: Sequence[Attempt], now: float) -> tuple[int, int]:
-    """The lowest is dropped first; among equals the oldest."""
+    """Return a row's sort key for trimming. The lowest is dropped first, the oldest on a tie."""
     row = rows[index]
     if row.action == "alert":
         newer = any(

@@ -1,4 +1,4 @@
-"""From what members answer to samples, and the bounded window of them that a diagnosis needs."""
+"""Parses members' status responses into samples, and keeps a bounded sliding window of them."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ import msgspec
 from dss.remediation.model import GroupSample, Sample
 
 SAMPLES_MAX: Final = 2_048
-"""Samples kept of one member: two windows of 85 minutes at one in 5 s (the longest window is an
-hour). Who samples so often that a window does not fit never sees all of it, and so never acts."""
+"""The most samples kept per member. At one sample every 5 s, that is two windows of 85 minutes, and
+the longest window is an hour. If a caller samples so often that a window does not fit, the window
+is never complete and no action is taken.
+"""
 
 
 class _Link(msgspec.Struct):
@@ -20,7 +22,7 @@ class _Link(msgspec.Struct):
 
 
 class _Group(msgspec.Struct, kw_only=True):
-    """The fields of one `groups` item that a diagnosis reads; others are for other readers."""
+    """The fields of a `groups` item in the status response that a diagnosis needs."""
 
     group_id: int
     role: str
@@ -40,11 +42,12 @@ class _Status(msgspec.Struct, kw_only=True):
 
 
 def parse_status(member: str, body: Mapping[str, Any], at_ms: int) -> Sample:
-    """The body of `GET /v1/raft/status` as a sample; one that is not understood says why.
+    """Parse the body of `GET /v1/raft/status`. An invalid body gives a failed sample.
 
     Args:
-        member: who was asked. An answer of another node (an address given anew) counts as none.
-        at_ms: when it was asked, ms of the caller's monotonic clock.
+        member: the member that was polled. A response from another node, after an address was
+            reused, counts as a failure.
+        at_ms: the time of the poll, on the caller's monotonic clock.
     """
     try:
         status = msgspec.convert(body, _Status)
@@ -74,14 +77,14 @@ def parse_status(member: str, body: Mapping[str, Any], at_ms: int) -> Sample:
 
 
 def unanswered(member: str, at_ms: int, reason: str) -> Sample:
-    """A member that did not answer, and why (never empty)."""
+    """Return the sample for a failed poll. An empty `reason` is replaced by a default."""
     return Sample(at_ms=at_ms, member=member, reason=reason or "does not answer")
 
 
 class SampleWindow:
-    """The samples of the last two windows, and of each member the newest one before them.
+    """Keeps each member's samples for the last two windows, plus the newest one before them.
 
-    One window is what a diagnosis rests upon, the other tells for how long there was no leader.
+    A diagnosis is based on one window. The second shows for how long a group has been leaderless.
     """
 
     def __init__(self, window_ms: int) -> None:
@@ -89,7 +92,7 @@ class SampleWindow:
         self._of: dict[str, deque[Sample]] = {}
 
     def add(self, sample: Sample) -> None:
-        """Samples of one member come in the order of their times."""
+        """Add a sample and drop expired ones. A member's samples must arrive in time order."""
         kept = self._of.setdefault(sample.member, deque(maxlen=SAMPLES_MAX))
         kept.append(sample)
         since_ms = sample.at_ms - 2 * self.window_ms
@@ -97,7 +100,7 @@ class SampleWindow:
             kept.popleft()
 
     def keep(self, members: Sequence[str]) -> None:
-        """Forget members that are gone."""
+        """Drop the samples of every member that is not in `members`."""
         for gone in [member for member in self._of if member not in members]:
             del self._of[gone]
 
