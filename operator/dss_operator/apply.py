@@ -24,9 +24,9 @@ from dss_operator.kube import ApiError, Kube
 from dss_operator.observe import api_of
 from dss_operator.state import CLUSTER_LABEL, FIELD_MANAGER, Action, Key, Object, owner_uid
 
-CONFLICT_S: Final = 600.0
+CONFLICT_WINDOW_S: Final = 600.0
 """A change that returns within this time after the operator reverted it counts as a conflict."""
-SOMEONE: Final = "another manager"
+UNKNOWN_MANAGER: Final = "another manager"
 """The manager name reported for added fields. The API server names managers only in a 409."""
 _MANAGER: Final = re.compile(r'conflict with "([^"]+)"')
 
@@ -54,9 +54,9 @@ class Outcome(msgspec.Struct, kw_only=True):
     """The objects whose actions were postponed. `waiting` has the reasons."""
     refused: list[str] = msgspec.field(default_factory=list)
     """One message for each action that was rejected or blocked, and needs an administrator."""
-    left: int = 0
+    skipped: int = 0
     """The number of actions that were skipped because the cluster is paused."""
-    broken_off: bool = False
+    interrupted: bool = False
     """True if an error, such as an unreachable API server, ended the reconcile early."""
 
     def defer(self, action: Action, reason: str) -> None:
@@ -64,34 +64,34 @@ class Outcome(msgspec.Struct, kw_only=True):
         self.deferred.add((action.kind, action.name))
         self.waiting.append(f"{action.kind} {action.name}: {reason}")
 
-    def concerns(self, kind: str, name: str) -> bool:
+    def affects(self, kind: str, name: str) -> bool:
         """Return True if an action on this object was executed or deferred."""
         key = (kind, name)
         return key in self.deferred or any((each.kind, each.name) == key for each in self.done)
 
     @property
-    def todo(self) -> tuple[str, ...]:
+    def pending_work(self) -> tuple[str, ...]:
         """The deferred and executed actions, as text. If there are any, reconcile again soon."""
         return (*self.waiting, *(f"{each.verb} {each.kind} {each.name}" for each in self.done))
 
 
-class Grudges:
+class ConflictTracker:
     """Remembers recent field conflicts, to distinguish one-off drift from a competing manager."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._at: dict[tuple[Key, str, str], float] = {}
+        self._last_seen: dict[tuple[Key, str, str], float] = {}
 
-    def note(self, key: Key, conflicts: Iterable[Conflict]) -> None:
+    def record(self, key: Key, conflicts: Iterable[Conflict]) -> None:
         """Record that these conflicts occurred now, which restarts their `CONFLICT_WINDOW_S`."""
         for conflict in conflicts:
-            self._at[key, conflict.manager, conflict.field] = self._clock()
+            self._last_seen[key, conflict.manager, conflict.field] = self._clock()
 
-    def again(self, key: Key, conflicts: Iterable[Conflict]) -> bool:
+    def is_recurring(self, key: Key, conflicts: Iterable[Conflict]) -> bool:
         """Return True if any of these conflicts was recorded within `CONFLICT_WINDOW_S`."""
-        oldest = self._clock() - CONFLICT_S
-        self._at = {noted: at for noted, at in self._at.items() if at > oldest}
-        return any((key, each.manager, each.field) in self._at for each in conflicts)
+        oldest = self._clock() - CONFLICT_WINDOW_S
+        self._last_seen = {entry: at for entry, at in self._last_seen.items() if at > oldest}
+        return any((key, each.manager, each.field) in self._last_seen for each in conflicts)
 
 
 class Applier:
@@ -99,9 +99,9 @@ class Applier:
 
     def __init__(self, kube: Kube, clock: Callable[[], float]) -> None:
         self._kube = kube
-        self._grudges = Grudges(clock)
+        self._conflicts = ConflictTracker(clock)
 
-    async def carry_out(
+    async def execute(
         self, actions: Sequence[Action], namespace: str, uid: str, outcome: Outcome
     ) -> None:
         """Execute the actions in order, and record the results in `outcome`.
@@ -115,21 +115,21 @@ class Applier:
         """
         for action in actions:
             try:
-                await self._carry_out(action, namespace, uid, outcome)
+                await self._execute(action, namespace, uid, outcome)
             except ApiError as error:
                 # A 500 that survives the retries affects only this object. The usual cause is an
                 # unavailable admission webhook for its kind.
                 if error.transient and error.status != HTTPStatus.INTERNAL_SERVER_ERROR:
                     raise
-                if error.namespace_ends:
+                if error.namespace_terminating:
                     outcome.waiting.append("the namespace is being deleted")
                     return
                 outcome.refused.append(f"{action.kind} {action.name}: {error.message}")
 
-    async def _carry_out(self, action: Action, namespace: str, uid: str, outcome: Outcome) -> None:
+    async def _execute(self, action: Action, namespace: str, uid: str, outcome: Outcome) -> None:
         api, name = api_of(action.kind), action.name
         if action.verb == "wait":
-            outcome.defer(action, action.why)
+            outcome.defer(action, action.detail)
         elif action.verb == "create":
             await self._create(action, namespace, uid, outcome)
         elif action.verb == "apply":
@@ -158,13 +158,13 @@ class Applier:
         """
         api = api_of(action.kind)
         if action.kind == "Secret":
-            there = await self._kube.get(api, namespace, action.name)
+            existing = await self._kube.get(api, namespace, action.name)
         else:
-            found = await self._kube.list(api, namespace, name=action.name)
-            there = found[0] if found else None
-        if there is not None:
-            problem = in_the_way(there, uid)
-            if problem and owner_uid(there):
+            matches = await self._kube.list(api, namespace, name=action.name)
+            existing = matches[0] if matches else None
+        if existing is not None:
+            problem = ownership_problem(existing, uid)
+            if problem and owner_uid(existing):
                 outcome.defer(action, problem)
                 return
             if problem:
@@ -180,23 +180,23 @@ class Applier:
         """
         key = (action.kind, action.name)
         added = [
-            Conflict(kind=action.kind, name=action.name, manager=SOMEONE, field=field)
+            Conflict(kind=action.kind, name=action.name, manager=UNKNOWN_MANAGER, field=field)
             for field in action.extras
         ]
-        if self._grudges.again(key, added):
-            self._grudges.note(key, added)
+        if self._conflicts.is_recurring(key, added):
+            self._conflicts.record(key, added)
             outcome.conflicts.extend(added)
             return
-        live = await self._apply(action, outcome, told=False)
+        live = await self._apply(action, outcome, record_result=False)
         if live is None:
             return
         extras = [each for each in differences(action.obj, live) if each.extra]
         if extras:
-            self._grudges.note(key, added)
-            live = await self._take_away(action, live, extras)
-        self._note_done(action, live, outcome)
+            self._conflicts.record(key, added)
+            live = await self._remove_extras(action, live, extras)
+        self._record_result(action, live, outcome)
 
-    async def _take_away(
+    async def _remove_extras(
         self, action: Action, live: Object, extras: Sequence[Difference]
     ) -> Object | None:
         """Remove `extras` with a merge patch, and return the patched object.
@@ -214,34 +214,36 @@ class Applier:
                 raise
             return None
 
-    async def _apply(self, action: Action, outcome: Outcome, *, told: bool = True) -> Object | None:
+    async def _apply(
+        self, action: Action, outcome: Outcome, *, record_result: bool = True
+    ) -> Object | None:
         """Apply an object and return the live result, or None if there is a recurring conflict."""
         api, key = api_of(action.kind), (action.kind, action.name)
         try:
             live = await self._kube.apply(api, action.obj)
         except ApiError as error:
-            conflicts = _conflicts(error, key)
+            conflicts = _parse_conflicts(error, key)
             if not conflicts:
                 raise
             others = [each for each in conflicts if each.manager != FIELD_MANAGER]
-            held = self._grudges.again(key, others)
-            self._grudges.note(key, others)
-            if held:
+            recurring = self._conflicts.is_recurring(key, others)
+            self._conflicts.record(key, others)
+            if recurring:
                 outcome.conflicts.extend(others)
                 return None
             live = await self._kube.apply(api, action.obj, force=True)
-        if told:
-            self._note_done(action, live, outcome)
+        if record_result:
+            self._record_result(action, live, outcome)
         return live
 
-    def _note_done(self, action: Action, live: Object | None, outcome: Outcome) -> None:
+    def _record_result(self, action: Action, live: Object | None, outcome: Outcome) -> None:
         """Record the action as done, or as refused if the live object still differs.
 
         A remaining difference means that a webhook or the API server rewrites the object, so a
         retry would not help. After a plain apply, extra fields are left for the next reconcile.
         """
-        left = differences(action.obj, live) if live is not None else []
-        changed = [str(each) for each in left if action.verb == "strip" or not each.extra]
+        remaining = differences(action.obj, live) if live is not None else []
+        changed = [str(each) for each in remaining if action.verb == "strip" or not each.extra]
         if changed:
             fields = ", ".join(changed[:5])
             outcome.refused.append(
@@ -252,26 +254,26 @@ class Applier:
             outcome.done.append(action)
 
 
-def in_the_way(there: Object, uid: str) -> str:
+def ownership_problem(existing: Object, uid: str) -> str:
     """Return why the cluster with this UID may not modify an existing object, or "" if it may."""
-    owner = owner_uid(there)
+    owner = owner_uid(existing)
     if owner == uid:
         return ""
-    labels = there["metadata"].get("labels") or {}
+    labels = existing["metadata"].get("labels") or {}
     if owner and CLUSTER_LABEL in labels:
         return "the last cluster of this name is still being removed"
     return "an object of this name exists and is not this cluster's: rename or delete it"
 
 
-def _conflicts(error: ApiError, key: Key) -> list[Conflict]:
+def _parse_conflicts(error: ApiError, key: Key) -> list[Conflict]:
     """Extract the field conflicts from an error. Return [] if it is not a field conflict."""
     if error.status != HTTPStatus.CONFLICT:
         return []
-    found = []
+    conflicts = []
     for cause in error.causes:
         match = _MANAGER.search(cause.get("message", ""))
         if match:
             kind, name = key
             field = cause.get("field", "").removeprefix(".")
-            found.append(Conflict(kind=kind, name=name, manager=match.group(1), field=field))
-    return found
+            conflicts.append(Conflict(kind=kind, name=name, manager=match.group(1), field=field))
+    return conflicts

@@ -62,24 +62,24 @@ class Difference(msgspec.Struct, frozen=True):
 
 def differences(declared: dict[str, Any], live: dict[str, Any]) -> list[Difference]:
     """Return all differences between two objects, in the field order of the declared object."""
-    found: list[Difference] = []
-    _compare_maps(declared, live, (), found)
-    return found
+    diffs: list[Difference] = []
+    _compare_maps(declared, live, (), diffs)
+    return diffs
 
 
 def _empty(value: Any) -> bool:
     return value is None or value is False or value in ("", 0) or value == {} or value == []
 
 
-def _compare(declared: Any, live: Any, path: Path, found: list[Difference]) -> None:
+def _compare(declared: Any, live: Any, path: Path, diffs: list[Difference]) -> None:
     if isinstance(declared, dict) and isinstance(live, dict):
-        _compare_maps(declared, live, path, found)
+        _compare_maps(declared, live, path, diffs)
     elif isinstance(declared, list) and isinstance(live, list):
-        _compare_lists(declared, live, path, found)
+        _compare_lists(declared, live, path, diffs)
     elif declared == live or (_empty(declared) and _empty(live)):
         return
     elif not _same_quantity(declared, live, path):
-        found.append(Difference(path))
+        diffs.append(Difference(path))
 
 
 def _same_quantity(declared: Any, live: Any, path: Path) -> bool:
@@ -92,14 +92,14 @@ def _same_quantity(declared: Any, live: Any, path: Path) -> bool:
 
 
 def _compare_maps(
-    declared: dict[str, Any], live: dict[str, Any], path: Path, found: list[Difference]
+    declared: dict[str, Any], live: dict[str, Any], path: Path, diffs: list[Difference]
 ) -> None:
     for key, value in declared.items():
         if not (path == () and key in IGNORED):
-            _compare(value, live.get(key, _blank(value)), (*path, key), found)
+            _compare(value, live.get(key, _blank(value)), (*path, key), diffs)
     for key in sorted(live.keys() - declared.keys()):
         if _is_addition(path, key) and not _empty(live[key]):
-            found.append(Difference((*path, key), extra=True))
+            diffs.append(Difference((*path, key), extra=True))
 
 
 def _is_addition(path: Path, key: str) -> bool:
@@ -118,24 +118,24 @@ def _blank(value: Any) -> Any:
 
 
 def _compare_lists(
-    declared: list[Any], live: list[Any], path: Path, found: list[Difference]
+    declared: list[Any], live: list[Any], path: Path, diffs: list[Difference]
 ) -> None:
     key = _item_key(declared, live)
     if key is None:
         if len(declared) != len(live):
-            found.append(Difference(path))
+            diffs.append(Difference(path))
             return
-        for at, (wanted, there) in enumerate(zip(declared, live, strict=True)):
-            _compare(wanted, there, (*path, at), found)
+        for at, (desired, live_item) in enumerate(zip(declared, live, strict=True)):
+            _compare(desired, live_item, (*path, at), diffs)
         return
     by_key = {item[key]: item for item in live}
-    for at, wanted in enumerate(declared):
-        if wanted[key] in by_key:
-            _compare(wanted, by_key.pop(wanted[key]), (*path, at), found)
+    for at, desired in enumerate(declared):
+        if desired[key] in by_key:
+            _compare(desired, by_key.pop(desired[key]), (*path, at), diffs)
         else:
-            found.append(Difference((*path, at)))
+            diffs.append(Difference((*path, at)))
     if by_key and not OPEN_LISTS.intersection(path):
-        found.append(Difference(path, extra=True))
+        diffs.append(Difference(path, extra=True))
 
 
 def _item_key(declared: list[Any], live: list[Any]) -> str | None:
@@ -150,9 +150,9 @@ def _item_key(declared: list[Any], live: list[Any]) -> str | None:
     return None
 
 
-def listed(found: Sequence[Difference]) -> str:
+def format_differences(diffs: Sequence[Difference]) -> str:
     """Format the first five differences for a message, and count the rest."""
-    names = [str(each) for each in found]
+    names = [str(each) for each in diffs]
     return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
 
 

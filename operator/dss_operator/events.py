@@ -18,7 +18,7 @@ from dss_operator.state import FIELD_MANAGER, Object, Resource
 
 log = logging.getLogger(__name__)
 
-REPEAT_S: Final = 300.0
+DEDUP_WINDOW_S: Final = 300.0
 """An identical Event for the same cluster is emitted at most once in this time. A flapping
 condition still shows in its `lastTransitionTime`.
 """
@@ -36,23 +36,25 @@ class Event(msgspec.Struct, frozen=True):
     message: str
 
 
-class Recorder:
+class EventRecorder:
     """Emits the Events of one cluster. An API error is logged and otherwise ignored."""
 
     def __init__(self, kube: Kube, identity: str, clock: Callable[[], float]) -> None:
         self._kube = kube
         self._identity = identity
         self._clock = clock
-        self._told: dict[Event, float] = {}
+        self._emitted_at: dict[Event, float] = {}
 
-    async def tell(self, resource: Resource, events: list[Event]) -> None:
+    async def emit(self, resource: Resource, events: list[Event]) -> None:
         """Log and emit each Event, unless it was already emitted within `DEDUP_WINDOW_S`."""
         now = self._clock()
-        self._told = {event: at for event, at in self._told.items() if at > now - REPEAT_S}
+        self._emitted_at = {
+            event: at for event, at in self._emitted_at.items() if at > now - DEDUP_WINDOW_S
+        }
         for event in events:
-            if event in self._told:
+            if event in self._emitted_at:
                 continue
-            self._told[event] = now
+            self._emitted_at[event] = now
             log.log(
                 logging.WARNING if event.type == "Warning" else logging.INFO,
                 "%s/%s: %s: %s", resource.namespace, resource.name, event.reason, event.message,
@@ -60,7 +62,7 @@ class Recorder:
             try:
                 await self._kube.create(EVENTS, resource.namespace, self._body(resource, event))
             except ApiError as error:
-                if not error.namespace_ends:
+                if not error.namespace_terminating:
                     log.warning("event %s not recorded: %s", event.reason, error)
 
     def _body(self, resource: Resource, event: Event) -> Object:

@@ -20,12 +20,12 @@ from dss_operator.runtime import Runtime
 from dss_operator.settings import load_settings
 from dss_operator.state import CLUSTER_LABEL, GROUP, PLURAL, VERSION
 
-WATCH_S: Final = 300
+WATCH_TIMEOUT_S: Final = 300
 """Restart each watch after this time, so that a silently dropped connection is noticed."""
 RETRY_S_MAX: Final = 10.0
 
 
-class Patience:
+class Backoff:
     """Endless exponential backoff for kopf's API retries: 1, 2, 4, … seconds, up to a cap.
 
     The sequence never ends, so that the operator survives a long API server outage.
@@ -49,12 +49,12 @@ async def start(settings: kopf.OperatorSettings, **_: Any) -> None:
         logging.getLogger(noisy).setLevel(logging.WARNING)
     settings.posting.enabled = False  # disable kopf's own Events
     settings.scanning.disabled = True  # the operator may not watch CRDs or namespaces
-    settings.watching.server_timeout = WATCH_S
-    settings.watching.client_timeout = WATCH_S + 60
-    settings.networking.error_backoffs = Patience()
-    own = load_settings(os.environ)
-    runtime = Runtime(own, await connect())
-    await runtime.served()
+    settings.watching.server_timeout = WATCH_TIMEOUT_S
+    settings.watching.client_timeout = WATCH_TIMEOUT_S + 60
+    settings.networking.error_backoffs = Backoff()
+    operator_settings = load_settings(os.environ)
+    runtime = Runtime(operator_settings, await connect())
+    await runtime.wait_for_crd()
     runtime.start()
     _Process.runtime = runtime
 
@@ -73,10 +73,10 @@ def login(**kwargs: Any) -> kopf.ConnectionInfo | None:
     kopf's login through the `kubernetes` package is avoided, because importing the synchronous
     client would double the process's memory.
     """
-    found = kopf.login_with_service_account(**kwargs)
-    if found is None:
+    info = kopf.login_with_service_account(**kwargs)
+    if info is None:
         return kopf.login_with_kubeconfig(**kwargs)
-    return dataclasses.replace(found, server=api_address(os.environ) or found.server)
+    return dataclasses.replace(info, server=api_address(os.environ) or info.server)
 
 
 def api_address(environ: Mapping[str, str]) -> str:
@@ -98,15 +98,15 @@ async def cluster_changed(
 ) -> None:
     if _Process.runtime is None or namespace is None or name is None:
         return
-    meaning = (
+    fingerprint = (
         event["type"] == "DELETED", meta.get("uid"), meta.get("generation"),
         dict(meta.get("annotations") or {}), meta.get("deletionTimestamp"),
     )  # fmt: skip
-    _Process.runtime.changed(namespace, name, meaning)
+    _Process.runtime.changed(namespace, name, fingerprint)
 
 
 @kopf.on.event("apps", "v1", "statefulsets", labels={CLUSTER_LABEL: kopf.PRESENT})  # type: ignore[arg-type]
-async def set_changed(labels: dict[str, str], namespace: str | None, **_: Any) -> None:
+async def stateful_set_changed(labels: dict[str, str], namespace: str | None, **_: Any) -> None:
     """Wake the cluster's reconciler. StatefulSet events also reflect changes to the pods."""
     if _Process.runtime is not None and namespace is not None:
         _Process.runtime.wake(namespace, labels[CLUSTER_LABEL], known_only=True)

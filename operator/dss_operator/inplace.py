@@ -14,18 +14,24 @@ from typing import Any, Final
 
 from dss.topology.kube.pods import CONFIG_CHECKSUM, RESTARTED_AT
 from dss_operator.kube import PODS, REVISIONS, ApiError, Kube
-from dss_operator.rollout import REVISION, is_late, on_delete, pods_of, unseen
+from dss_operator.rollout import (
+    REVISION,
+    generation_unobserved,
+    is_outdated,
+    pods_of,
+    uses_on_delete,
+)
 from dss_operator.state import Object, Observed
 
 log = logging.getLogger(__name__)
 
-RESTARTING: Final = (RESTARTED_AT, CONFIG_CHECKSUM)
+RESTART_ANNOTATIONS: Final = (RESTARTED_AT, CONFIG_CHECKSUM)
 """The annotations whose purpose is to trigger a restart. They are never patched in place."""
 KUBECTL_RESTARTED_AT: Final = "kubectl.kubernetes.io/restartedAt"
 """`kubectl rollout restart` and Argo CD set this annotation on a StatefulSet's pod template."""
 
 
-class InPlace:
+class InPlaceUpdater:
     """Patches the labels and annotations of one cluster's running pods."""
 
     def __init__(self, kube: Kube) -> None:
@@ -33,24 +39,30 @@ class InPlace:
         self._templates: dict[str, Object | None] = {}
         """A cache of pod templates by revision name. Revisions are immutable."""
 
-    async def follow(self, namespace: str, observed: Observed) -> None:
+    async def update_pods(self, namespace: str, observed: Observed) -> None:
         """Patch every outdated pod that needs no restart, and update `observed` to match.
 
         Raises:
             ApiError: with status 409 if a pod changed meanwhile. The next reconcile retries.
         """
-        named = {pod["metadata"].get("labels", {}).get(REVISION) for pod in observed.pods.values()}
-        self._templates = {name: each for name, each in self._templates.items() if name in named}
+        revisions = {
+            pod["metadata"].get("labels", {}).get(REVISION) for pod in observed.pods.values()
+        }
+        self._templates = {
+            name: each for name, each in self._templates.items() if name in revisions
+        }
         for (kind, _), live in observed.owned.items():
-            if kind != "StatefulSet" or not on_delete(live) or unseen(live):
+            if kind != "StatefulSet" or not uses_on_delete(live) or generation_unobserved(live):
                 continue
             for name, pod in pods_of(observed, live).items():
-                if is_late(pod, live) and not pod["metadata"].get("deletionTimestamp"):
-                    made_from = await self._template(namespace, pod["metadata"]["labels"][REVISION])
+                if is_outdated(pod, live) and not pod["metadata"].get("deletionTimestamp"):
+                    old_template = await self._template(
+                        namespace, pod["metadata"]["labels"][REVISION]
+                    )
                     newest = live["spec"]["template"]
-                    if made_from is not None and not _needs_restart(made_from, newest):
-                        patch = _patch(made_from, newest, live["status"]["updateRevision"])
-                        await self._change(namespace, name, patch, observed)
+                    if old_template is not None and not _needs_restart(old_template, newest):
+                        patch = _patch(old_template, newest, live["status"]["updateRevision"])
+                        await self._patch_pod(namespace, name, patch, observed)
 
     async def _template(self, namespace: str, revision: str) -> Object | None:
         """Return a revision's pod template, or None if the revision is deleted or unreadable."""
@@ -65,7 +77,9 @@ class InPlace:
             self._templates[revision] = found["data"]["spec"]["template"] if found else None
         return self._templates[revision]
 
-    async def _change(self, namespace: str, name: str, patch: Object, observed: Observed) -> None:
+    async def _patch_pod(
+        self, namespace: str, name: str, patch: Object, observed: Observed
+    ) -> None:
         version = observed.pods[name]["metadata"]["resourceVersion"]
         patch["metadata"]["resourceVersion"] = version
         try:
@@ -79,28 +93,28 @@ class InPlace:
                 log.warning("%s/%s is restarted for changed labels: %s", namespace, name, error)
 
 
-def _needs_restart(made_from: Object, newest: Object) -> bool:
+def _needs_restart(old_template: Object, newest: Object) -> bool:
     old, new = (
         (each["metadata"].get("annotations") or {}).get(KUBECTL_RESTARTED_AT)
-        for each in (made_from, newest)
+        for each in (old_template, newest)
     )
     # A recreated StatefulSet loses kubectl's annotation, which is not a restart request.
-    return new not in (None, old) or _essence(made_from) != _essence(newest)
+    return new not in (None, old) or _restart_fields(old_template) != _restart_fields(newest)
 
 
-def _essence(template: Object) -> tuple[Any, ...]:
+def _restart_fields(template: Object) -> tuple[Any, ...]:
     """Return the parts of a pod template whose change requires a restart."""
     notes = template["metadata"].get("annotations") or {}
     # Spread constraints change with the replica count, and do not affect a scheduled pod.
     spec = {k: v for k, v in template["spec"].items() if k != "topologySpreadConstraints"}
-    return spec, [notes.get(name) for name in RESTARTING]
+    return spec, [notes.get(name) for name in RESTART_ANNOTATIONS]
 
 
-def _patch(made_from: Object, newest: Object, revision: str) -> Object:
+def _patch(old_template: Object, newest: Object, revision: str) -> Object:
     """Build the merge patch that updates a pod's metadata and keeps other managers' labels."""
     patch: Object = {}
     for part in ("labels", "annotations"):
-        before, after = (each["metadata"].get(part) or {} for each in (made_from, newest))
+        before, after = (each["metadata"].get(part) or {} for each in (old_template, newest))
         patch[part] = dict.fromkeys(before.keys() - after.keys()) | after
     patch["labels"][REVISION] = revision
     return {"metadata": patch}

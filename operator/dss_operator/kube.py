@@ -32,7 +32,7 @@ LIST_LIMIT: Final = 500
 """The page size of a LIST, which bounds the memory that one response needs."""
 APPLY: Final = "application/apply-patch+yaml"
 MERGE: Final = "application/merge-patch+json"
-KILLED: Final = 137
+EXIT_KILLED: Final = 137
 
 
 class Api(msgspec.Struct, frozen=True):
@@ -57,7 +57,7 @@ class Api(msgspec.Struct, frozen=True):
 
 CLUSTERS: Final = Api(f"{GROUP}/{VERSION}", "DSSCluster", PLURAL)
 PODS: Final = Api("v1", "Pod", "pods")
-VOLUMES: Final = Api("v1", "PersistentVolumeClaim", "persistentvolumeclaims")
+PVCS: Final = Api("v1", "PersistentVolumeClaim", "persistentvolumeclaims")
 PERSISTENT_VOLUMES: Final = Api("v1", "PersistentVolume", "persistentvolumes")
 NODES: Final = Api("v1", "Node", "nodes")
 REVISIONS: Final = Api("apps/v1", "ControllerRevision", "controllerrevisions")
@@ -83,7 +83,7 @@ class ApiError(Exception):
         return causes
 
     @property
-    def namespace_ends(self) -> bool:
+    def namespace_terminating(self) -> bool:
         """True if the call failed because the namespace is being deleted."""
         return any(cause.get("reason") == "NamespaceTerminating" for cause in self.causes)
 
@@ -92,11 +92,11 @@ class ApiError(Exception):
         return self.status == 0 or self.status == HTTPStatus.TOO_MANY_REQUESTS or self.status >= 500
 
 
-class NotHolder(Exception):
+class LeaseNotHeld(Exception):
     """A write was blocked because this process may no longer hold the leader election Lease."""
 
 
-class Answer(msgspec.Struct, frozen=True):
+class Response(msgspec.Struct, frozen=True):
     status: int
     headers: Mapping[str, str]
     body: bytes
@@ -105,7 +105,7 @@ class Answer(msgspec.Struct, frozen=True):
 class Transport(Protocol):
     async def send(
         self, method: str, path: str, headers: dict[str, str], body: Object | None, timeout_s: float
-    ) -> Answer: ...
+    ) -> Response: ...
 
     async def close(self) -> None: ...
 
@@ -118,7 +118,7 @@ class ClientTransport:
 
     async def send(
         self, method: str, path: str, headers: dict[str, str], body: Object | None, timeout_s: float
-    ) -> Answer:
+    ) -> Response:
         await self._client.update_params_for_auth(headers, [], ["BearerToken"], path, method, body)
         url = self._client.configuration.host + path
         timeout = aiohttp.ClientTimeout(total=timeout_s)
@@ -126,7 +126,7 @@ class ClientTransport:
             method, url, headers=headers, body=body, _request_timeout=timeout
         )
         data = await response.read()
-        return Answer(response.status, dict(response.headers), data)
+        return Response(response.status, dict(response.headers), data)
 
     async def close(self) -> None:
         await self._client.close()
@@ -162,12 +162,12 @@ class Kube:
         self,
         transport: Transport,
         *,
-        write_s: Callable[[], float] = lambda: float("inf"),
+        lease_remaining_s: Callable[[], float] = lambda: float("inf"),
         on_call: Callable[[str, str, int], None] = lambda verb, plural, status: None,
         exit_at_call: int = 0,
         sleep: Callable[[float], Any] = asyncio.sleep,
     ) -> None:
-        self.write_s = write_s
+        self.lease_remaining_s = lease_remaining_s
         self.on_call = on_call
         self.calls = 0
         self._transport = transport
@@ -207,7 +207,7 @@ class Kube:
                 return items
             query["continue"] = token
 
-    async def served(self) -> bool:
+    async def crd_installed(self) -> bool:
         """Return True if the DSSCluster CRD is installed and visible in API discovery.
 
         kopf relies on the list of API groups, which lags briefly behind a new CRD.
@@ -254,7 +254,7 @@ class Kube:
         uid: str,
         version: str = "",
         propagation: str = "Background",
-        at_once: bool = False,
+        immediate: bool = False,
     ) -> bool:
         """Delete an object. Return False if it is missing or a precondition fails.
 
@@ -269,7 +269,7 @@ class Kube:
             "preconditions": {"uid": uid} | ({"resourceVersion": version} if version else {}),
             "propagationPolicy": propagation,
         }
-        if at_once:
+        if immediate:
             body["gracePeriodSeconds"] = 0
         try:
             await self.request("delete", api, api.path(namespace, name), body=body)
@@ -328,17 +328,17 @@ class Kube:
         for attempt in range(RETRIES_MAX + 1):
             timeout_s = REQUEST_TIMEOUT_S
             if method != "GET" and api != LEASES:
-                timeout_s = min(timeout_s, self.write_s())
+                timeout_s = min(timeout_s, self.lease_remaining_s())
                 if timeout_s <= 0:
-                    raise NotHolder(f"{verb} {path}")
+                    raise LeaseNotHeld(f"{verb} {path}")
             try:
                 return await self._attempt(verb, api, method, url, body, content_type, timeout_s)
             except ApiError as error:
                 if not retry or not error.transient or attempt == RETRIES_MAX:
                     raise
                 wait_s = RETRY_FIRST_S * 2**attempt * random.uniform(0.75, 1.25)  # noqa: S311
-                asked_s = float(error.body.get("retry_after_s", 0))
-                await self._sleep(min(max(wait_s, asked_s), RETRY_AFTER_S_MAX))
+                retry_after_s = float(error.body.get("retry_after_s", 0))
+                await self._sleep(min(max(wait_s, retry_after_s), RETRY_AFTER_S_MAX))
         raise AssertionError("the loop ends by return or raise")
 
     async def _attempt(
@@ -356,18 +356,18 @@ class Kube:
         self._maybe_exit(2 * number - 1)
         headers = {"Accept": "application/json", "Content-Type": content_type}
         try:
-            answer = await self._transport.send(method, url, headers, body, timeout_s)
+            response = await self._transport.send(method, url, headers, body, timeout_s)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             self.on_call(verb, api.plural, 0)
             text = str(error) or type(error).__name__
             raise ApiError(0, "Unreachable", f"{method} {url}: {text}") from error
         self._maybe_exit(2 * number)
-        self.on_call(verb, api.plural, answer.status)
-        return _parsed(method, url, answer)
+        self.on_call(verb, api.plural, response.status)
+        return _parsed(method, url, response)
 
     def _maybe_exit(self, point: int) -> None:
         if point == self._exit_at_call:
-            os._exit(KILLED)
+            os._exit(EXIT_KILLED)
 
 
 _METHODS: Final = {
@@ -380,18 +380,18 @@ _METHODS: Final = {
 }
 
 
-def _parsed(method: str, url: str, answer: Answer) -> Object:
+def _parsed(method: str, url: str, response: Response) -> Object:
     try:
-        body = json.loads(answer.body) if answer.body else {}
+        body = json.loads(response.body) if response.body else {}
     except ValueError:
         body = {}
     if not isinstance(body, dict):
         body = {}
-    if answer.status < 400:
+    if response.status < 400:
         return body
-    seconds = answer.headers.get("Retry-After", "")
+    seconds = response.headers.get("Retry-After", "")
     if seconds.isdigit():
         body["retry_after_s"] = int(seconds)
-    reason = str(body.get("reason") or answer.status)
-    message = str(body.get("message") or answer.body[:200].decode(errors="replace"))
-    raise ApiError(answer.status, reason, f"{method} {url.partition('?')[0]}: {message}", body)
+    reason = str(body.get("reason") or response.status)
+    message = str(body.get("message") or response.body[:200].decode(errors="replace"))
+    raise ApiError(response.status, reason, f"{method} {url.partition('?')[0]}: {message}", body)

@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 RENEWALS: Final = 3
 """The number of renewal attempts per Lease duration."""
-SAFETY: Final = 0.8
+WRITABLE_FRACTION: Final = 0.8
 """The fraction of the Lease duration for which a holder may write without renewing. The remainder
 is a margin for a write that was sent but that the API server has not processed yet.
 """
@@ -58,10 +58,10 @@ class Leadership:
 
     @property
     def held(self) -> bool:
-        return self.left_s > 0
+        return self.remaining_s > 0
 
     @property
-    def left_s(self) -> float:
+    def remaining_s(self) -> float:
         """The seconds for which this process may still write. Not positive without the Lease."""
         return self._held_until - self._clock()
 
@@ -75,33 +75,33 @@ class Leadership:
         """Acquire and renew the Lease until cancelled, then release it."""
         try:
             while True:
-                await self._round()
+                await self._attempt()
                 await asyncio.sleep(self._lease_s / RENEWALS)
         finally:
             if self.held:
                 self._held_until = float("-inf")
-                await asyncio.shield(self._give_back())
+                await asyncio.shield(self._release())
 
-    async def _round(self) -> None:
+    async def _attempt(self) -> None:
         try:
-            await self.try_once()
+            await self.try_acquire_or_renew()
         except ApiError as error:
             log.warning("lease %s/%s: %s", self.namespace, self.name, error)
         except Exception:  # such as an unreadable token or a malformed response: retry later
             log.exception("lease %s/%s", self.namespace, self.name)
 
-    async def try_once(self) -> bool:
+    async def try_acquire_or_renew(self) -> bool:
         """Try once to acquire or renew the Lease. Return True if this process now holds it."""
-        began = self._clock()
+        started = self._clock()
         lease = await self._kube.get(LEASES, self.namespace, self.name)
         try:
             if lease is None:
                 await self._kube.create(LEASES, self.namespace, self._body({}, self._identity))
-            elif self._may_take(lease):
+            elif self._may_acquire(lease):
                 body = self._body(lease, self._identity)
                 await self._kube.replace(LEASES, self.namespace, self.name, body)
             else:
-                self._note_waiting(lease)
+                self._log_waiting(lease)
                 return False
         except ApiError as error:
             if error.status == HTTPStatus.CONFLICT:  # another replica wrote first
@@ -109,12 +109,12 @@ class Leadership:
             raise
         if not self.held:
             log.info("lease %s/%s is held by %s", self.namespace, self.name, self._identity)
-        self._held_until = began + self._lease_s * SAFETY
+        self._held_until = started + self._lease_s * WRITABLE_FRACTION
         self._waiting = False
         self._changed.set()
         return True
 
-    def _may_take(self, lease: Object) -> bool:
+    def _may_acquire(self, lease: Object) -> bool:
         spec: dict[str, Any] = lease.get("spec") or {}
         holder = spec.get("holderIdentity") or ""
         if holder in ("", self._identity):
@@ -124,7 +124,7 @@ class Leadership:
             self._seen, self._seen_at = seen, self._clock()
         return self._clock() - self._seen_at > float(spec.get("leaseDurationSeconds") or 0)
 
-    def _note_waiting(self, lease: Object) -> None:
+    def _log_waiting(self, lease: Object) -> None:
         if not self._waiting:
             self._waiting = True
             holder = (lease.get("spec") or {}).get("holderIdentity")
@@ -146,7 +146,7 @@ class Leadership:
             "apiVersion": LEASES.api_version, "kind": LEASES.kind, "metadata": meta, "spec": spec,
         }  # fmt: skip
 
-    async def _give_back(self) -> None:
+    async def _release(self) -> None:
         """Release the Lease so that a successor need not wait. On failure it simply expires."""
         try:
             lease = await self._kube.get(LEASES, self.namespace, self.name)

@@ -11,7 +11,7 @@ import msgspec
 from dss.base.ids import LOCK_GROUP
 from dss.remediation import Diagnosis
 from dss.topology.model import ROLES
-from dss_operator.sampling import Answered, member_of
+from dss_operator.node_client import MemberStatus, member_of
 from dss_operator.state import CLUSTER_LABEL, Object, Observed, Resource, owner_uid
 
 LAG_MAX: Final = 1_000
@@ -46,7 +46,7 @@ class RoleView(msgspec.Struct, frozen=True, kw_only=True):
         }
 
 
-def slim(observed: Observed) -> Observed:
+def trimmed(observed: Observed) -> Observed:
     """Return only the parts of `observed` that are needed between two reconciles.
 
     The full objects take about one megabyte per cluster.
@@ -82,7 +82,7 @@ def pods_by_member(observed: Observed) -> dict[str, Object]:
     A pod counts only if it has the expected name and belongs to the live StatefulSet. A pod that
     merely has the labels is never sent the operator's token and is never evicted.
     """
-    found = {}
+    pods = {}
     for name, pod in observed.pods.items():
         role, member = member_of(pod)
         cluster = (pod["metadata"].get("labels") or {}).get(CLUSTER_LABEL, "")
@@ -90,11 +90,11 @@ def pods_by_member(observed: Observed) -> dict[str, Object]:
         if not member or live is None or name != f"{cluster}-{member}":
             continue
         if owner_uid(pod) == live["metadata"]["uid"]:
-            found[member] = pod
-    return found
+            pods[member] = pod
+    return pods
 
 
-def changes_hands(observed: Observed) -> bool:
+def adoption_pending(observed: Observed) -> bool:
     """Return True if a recreated StatefulSet has yet to adopt its pods.
 
     The orphaned pods keep serving, but `pods_by_member` does not find them.
@@ -158,20 +158,20 @@ def set_ready(observed: Observed, name: str) -> bool:
 
 def volatile_members(observed: Observed) -> frozenset[str]:
     """Return the members whose data is not on a PVC. Remediation never acts on them."""
-    found = set()
+    volatile = set()
     for member, pod in pods_by_member(observed).items():
         volumes = pod["spec"].get("volumes") or []
         if not any(v.get("name") == "data" and v.get("persistentVolumeClaim") for v in volumes):
-            found.add(member)
-    return frozenset(found)
+            volatile.add(member)
+    return frozenset(volatile)
 
 
 def view_roles(
     resource: Resource,
     observed: Observed,
-    answers: Mapping[str, Answered],
+    statuses: Mapping[str, MemberStatus],
     leader: str,
-    reasons: Mapping[str, str],
+    pod_problems: Mapping[str, str],
 ) -> dict[str, RoleView]:
     """Build the `RoleView` of each role.
 
@@ -187,20 +187,24 @@ def view_roles(
         if not replicas and resource.spec is not None:
             replicas = resource.spec.replicas(role)
         ids = [f"{role}-{ordinal}" for ordinal in range(1, replicas + 1)]
-        lags, under = _replication(ids, answers)
+        lags, under_replicated = _replication(ids, statuses)
         members = tuple(
             {
                 "id": member,
                 "pod": f"{cluster}-{member}",
-                "role": _raft_role(member, answers.get(member), leader) if role == "lock" else role,
+                "role": _raft_role(member, statuses.get(member), leader)
+                if role == "lock"
+                else role,
                 "healthy": pod_ready(pods.get(member)),
                 "caughtUp": pod_ready(pods.get(member)) and lags.get(member, 0) <= LAG_MAX,
-                "message": reasons.get(f"{cluster}-{member}", ""),
-                **_release(pods.get(member), answers.get(member)),
+                "message": pod_problems.get(f"{cluster}-{member}", ""),
+                **_release_fields(pods.get(member), statuses.get(member)),
             }
             for member in ids
         )
-        views[role] = RoleView(replicas=replicas, members=members, under_replicated=under)
+        views[role] = RoleView(
+            replicas=replicas, members=members, under_replicated=under_replicated
+        )
     return views
 
 
@@ -211,63 +215,70 @@ def image_of(pod: Object) -> str:
     return str(next(own, containers[0]).get("image", ""))
 
 
-def version_of(answer: Answered) -> str:
+def version_of(member_status: MemberStatus) -> str:
     """Return a member's version, or "" if it did not respond. Release 0.1.0 reports none."""
-    return str(answer.body.get("version", "0.1.0")) if answer.body else ""
+    return str(member_status.body.get("version", "0.1.0")) if member_status.body else ""
 
 
-def data_level(answers: Mapping[str, Answered]) -> int:
+def data_level(statuses: Mapping[str, MemberStatus]) -> int:
     """Return the highest feature level of any Raft group, or 0 if no group was reported."""
-    groups = (group for answer in answers.values() for group in groups_of(answer))
+    groups = (group for member_status in statuses.values() for group in groups_of(member_status))
     return max((int(group.get("feature_level", 1)) for group in groups), default=0)
 
 
-def _release(pod: Object | None, answer: Answered | None) -> dict[str, Any]:
-    found: dict[str, Any] = {"image": image_of(pod)} if pod else {}
-    if pod and answer and answer.body and answer.pod_uid == pod["metadata"]["uid"]:
-        level = answer.body.get("feature_level", 1)
-        found |= {"version": version_of(answer), "featureLevel": level}
-    return found
+def _release_fields(pod: Object | None, member_status: MemberStatus | None) -> dict[str, Any]:
+    fields: dict[str, Any] = {"image": image_of(pod)} if pod else {}
+    if (
+        pod
+        and member_status
+        and member_status.body
+        and member_status.pod_uid == pod["metadata"]["uid"]
+    ):
+        level = member_status.body.get("feature_level", 1)
+        fields |= {"version": version_of(member_status), "featureLevel": level}
+    return fields
 
 
 def leader_of(
-    group_id: int, diagnoses: Sequence[Diagnosis], answers: Mapping[str, Answered]
+    group_id: int, diagnoses: Sequence[Diagnosis], statuses: Mapping[str, MemberStatus]
 ) -> tuple[str, int]:
     """Return the leader and term of a lock nodes' Raft group, or ("", 0) if it is unhealthy."""
     if not any(d.group_id == group_id and d.state == "Healthy" for d in diagnoses):
         return "", 0
-    found = ("", 0)
-    for member, answer in answers.items():
-        for group in groups_of(answer) if member.startswith("lock-") else []:
+    latest = ("", 0)
+    for member, member_status in statuses.items():
+        for group in groups_of(member_status) if member.startswith("lock-") else []:
             leads = group.get("group_id") == group_id and group.get("role") == "leader"
-            if leads and group.get("term", 0) > found[1]:
-                found = (member, int(group["term"]))
-    return found
+            if leads and group.get("term", 0) > latest[1]:
+                latest = (member, int(group["term"]))
+    return latest
 
 
-def groups_of(answer: Answered | None) -> list[dict[str, Any]]:
+def groups_of(member_status: MemberStatus | None) -> list[dict[str, Any]]:
     """Return the Raft groups for which a member has data.
 
     A group that the member has left or is just joining lists no members, and is omitted.
     """
     return [
-        group for group in all_groups_of(answer) if group.get("voters") or group.get("learners")
+        group
+        for group in all_groups_of(member_status)
+        if group.get("voters") or group.get("learners")
     ]
 
 
-def all_groups_of(answer: Answered | None) -> list[dict[str, Any]]:
-    if answer is None or answer.body is None:
+def all_groups_of(member_status: MemberStatus | None) -> list[dict[str, Any]]:
+    if member_status is None or member_status.body is None:
         return []
-    groups = answer.body.get("groups")
+    groups = member_status.body.get("groups")
     return [group for group in groups if isinstance(group, dict)] if groups else []
 
 
-def _raft_role(member: str, answer: Answered | None, leader: str) -> str:
+def _raft_role(member: str, member_status: MemberStatus | None, leader: str) -> str:
     """Return the member's Raft role for the status. Candidates are reported as "voter".
 
     Candidacy changes so often that reporting it would cause constant status writes.
     """
-    for group in groups_of(answer):
+    for group in groups_of(member_status):
         if group.get("group_id") == LOCK_GROUP and group.get("role") == "learner":
             return "learner"
     if member == leader:
@@ -275,23 +286,29 @@ def _raft_role(member: str, answer: Answered | None, leader: str) -> str:
     return "follower" if leader else "voter"
 
 
-def _replication(ids: Sequence[str], answers: Mapping[str, Answered]) -> tuple[dict[str, int], int]:
+def _replication(
+    ids: Sequence[str], statuses: Mapping[str, MemberStatus]
+) -> tuple[dict[str, int], int]:
     """Return each member's worst lag in entries, and the number of under-replicated groups."""
     committed: dict[int, int] = {}
     voters: dict[int, set[str]] = {}
     for member in ids:
-        for group in groups_of(answers.get(member)):
-            at = int(group.get("group_id", -1))
-            committed[at] = max(committed.get(at, 0), int(group.get("commit_index") or 0))
-            voters.setdefault(at, set()).update(group.get("voters") or [])
+        for group in groups_of(statuses.get(member)):
+            group_id = int(group.get("group_id", -1))
+            committed[group_id] = max(
+                committed.get(group_id, 0), int(group.get("commit_index") or 0)
+            )
+            voters.setdefault(group_id, set()).update(group.get("voters") or [])
     lags: dict[str, int] = {}
-    good: dict[int, int] = {}
+    caught_up: dict[int, int] = {}
     for member in ids:
-        for group in groups_of(answers.get(member)):
-            at = int(group.get("group_id", -1))
-            lag = committed[at] - int(group.get("applied_index") or 0)
+        for group in groups_of(statuses.get(member)):
+            group_id = int(group.get("group_id", -1))
+            lag = committed[group_id] - int(group.get("applied_index") or 0)
             lags[member] = max(lags.get(member, 0), lag)
-            if lag <= LAG_MAX and member in voters[at]:
-                good[at] = good.get(at, 0) + 1
-    under = sum(good.get(at, 0) < len(named) for at, named in voters.items())
-    return lags, under
+            if lag <= LAG_MAX and member in voters[group_id]:
+                caught_up[group_id] = caught_up.get(group_id, 0) + 1
+    under_replicated = sum(
+        caught_up.get(group_id, 0) < len(named) for group_id, named in voters.items()
+    )
+    return lags, under_replicated

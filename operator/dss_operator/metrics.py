@@ -9,7 +9,7 @@ from prometheus_client.gc_collector import GCCollector
 from prometheus_client.platform_collector import PlatformCollector
 from prometheus_client.process_collector import ProcessCollector
 
-TICK_BUCKETS_S: Final = (0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 30)
+RECONCILE_BUCKETS_S: Final = (0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 30)
 
 
 class Metrics:
@@ -26,13 +26,13 @@ class Metrics:
         self.holder = Gauge(
             "dss_operator_lease_held", "1 while this process may write.", registry=self.registry
         )
-        self.ticks = Counter(
+        self.reconciles = Counter(
             "dss_operator_reconciles", "Looks at a cluster, by how they ended.", ["result"],
             registry=self.registry,
         )  # fmt: skip
-        self.tick_seconds = Histogram(
+        self.reconcile_seconds = Histogram(
             "dss_operator_reconcile_seconds", "Duration of one look at a cluster.",
-            buckets=TICK_BUCKETS_S, registry=self.registry,
+            buckets=RECONCILE_BUCKETS_S, registry=self.registry,
         )  # fmt: skip
         self.calls = Counter(
             "dss_operator_api_calls", "Calls to the API server, by verb, resource and status.",

@@ -18,15 +18,15 @@ import msgspec
 from dss.base.errors import ConfigProblem
 from dss.topology.crd import cluster_of_resource
 from dss.topology.kube import MANAGED_KINDS, OPTIONAL_KINDS, secret_names
-from dss_operator.kube import CLUSTERS, PODS, SECRETS, VOLUMES, Api, ApiError, Kube
+from dss_operator.kube import CLUSTERS, PODS, PVCS, SECRETS, Api, ApiError, Kube
 from dss_operator.state import CLUSTER_LABEL, Object, Observed, Resource, key_of
 
-SHARED_MAX: Final = 25
+BATCH_CLUSTERS_MAX: Final = 25
 """The most clusters in one LIST. This bounds the response size and the selector's length."""
-LISTS_AT_ONCE: Final = 4
+CONCURRENT_LISTS_MAX: Final = 4
 """The most concurrent LISTs per namespace, to stay within API Priority and Fairness limits."""
 
-MISSING_S: Final = 600.0
+MISSING_KIND_RETRY_S: Final = 600.0
 """How long to wait before listing an unavailable optional kind again."""
 
 MANAGED: Final[Mapping[str, Api]] = {names[1]: Api(*names) for names in MANAGED_KINDS}
@@ -36,7 +36,7 @@ OPTIONAL: Final[Mapping[str, Api]] = {names[1]: Api(*names) for names in OPTIONA
 
 
 def api_of(kind: str) -> Api:
-    return {"Secret": SECRETS, VOLUMES.kind: VOLUMES, **MANAGED, **OPTIONAL}[kind]
+    return {"Secret": SECRETS, PVCS.kind: PVCS, **MANAGED, **OPTIONAL}[kind]
 
 
 async def read_resource(kube: Kube, namespace: str, name: str) -> Resource | None:
@@ -47,11 +47,11 @@ async def read_resource(kube: Kube, namespace: str, name: str) -> Resource | Non
 
 def parse_resource(obj: Object) -> Resource:
     meta = obj["metadata"]
-    spec, fault, created = None, "", meta.get("creationTimestamp")
+    spec, spec_error, created = None, "", meta.get("creationTimestamp")
     try:
         spec = cluster_of_resource(obj)
     except ConfigProblem as problem:
-        fault = str(problem)
+        spec_error = str(problem)
     return Resource(
         name=meta["name"],
         namespace=meta["namespace"],
@@ -61,7 +61,7 @@ def parse_resource(obj: Object) -> Resource:
         annotations=meta.get("annotations") or {},
         spec=spec,
         status=obj.get("status") or {},
-        fault=fault,
+        spec_error=spec_error,
         deleting=bool(meta.get("deletionTimestamp")),
         created=datetime.fromisoformat(created).timestamp() if created else 0.0,
     )
@@ -78,7 +78,7 @@ def _belongs(secret: Object, cluster: str) -> bool:
     return by_owner or (meta.get("labels") or {}).get(CLUSTER_LABEL) == cluster
 
 
-class Lists(msgspec.Struct, frozen=True):
+class ListResult(msgspec.Struct, frozen=True):
     """The result of listing every kind for a batch of clusters in one namespace."""
 
     by_cluster: dict[str, list[Object]]
@@ -93,25 +93,25 @@ class Observer:
         self._clock = clock
         self._missing: dict[tuple[str, str], float] = {}
         """When each (namespace, kind) was found unavailable. Permissions differ by namespace."""
-        self._wishes: dict[str, dict[str, asyncio.Future[Lists]]] = {}
+        self._pending: dict[str, dict[str, asyncio.Future[ListResult]]] = {}
         self._readers: dict[str, asyncio.Task[None]] = {}
 
     async def observe(self, namespace: str, name: str) -> Observed:
         """Read all objects of one cluster. The reads start after this call. May raise ApiError."""
-        lists = await self._wish(namespace, name)
+        lists = await self._request(namespace, name)
         owned = {}
-        pods, claims = {}, {}
+        pods, pvcs = {}, {}
         for obj in lists.by_cluster.get(name, ()):
             if obj["kind"] == PODS.kind:
                 pods[obj["metadata"]["name"]] = obj
-            elif obj["kind"] == VOLUMES.kind:
-                claims[obj["metadata"]["name"]] = obj
+            elif obj["kind"] == PVCS.kind:
+                pvcs[obj["metadata"]["name"]] = obj
             else:
                 owned[key_of(obj)] = obj
         for secret in await self._secrets(namespace, secret_names(name)):
             if _belongs(secret, name):
                 owned[key_of(secret)] = secret
-        return Observed(owned=owned, pods=pods, claims=claims, missing_kinds=lists.missing_kinds)
+        return Observed(owned=owned, pods=pods, pvcs=pvcs, missing_kinds=lists.missing_kinds)
 
     async def _secrets(self, namespace: str, names: Iterable[str]) -> list[Object]:
         found = []
@@ -121,47 +121,47 @@ class Observer:
                 found.append({"apiVersion": "v1", "kind": "Secret", **secret})
         return found
 
-    async def _wish(self, namespace: str, name: str) -> Lists:
-        wishes = self._wishes.setdefault(namespace, {})
-        if name not in wishes:
-            wishes[name] = asyncio.get_running_loop().create_future()
-        wish = wishes[name]
+    async def _request(self, namespace: str, name: str) -> ListResult:
+        pending = self._pending.setdefault(namespace, {})
+        if name not in pending:
+            pending[name] = asyncio.get_running_loop().create_future()
+        future = pending[name]
         if namespace not in self._readers:
             self._readers[namespace] = asyncio.create_task(self._read(namespace))
-        return await asyncio.shield(wish)
+        return await asyncio.shield(future)
 
     async def _read(self, namespace: str) -> None:
         """Serve one namespace's pending requests in batches, until none is left."""
         try:
-            while wishes := self._wishes.get(namespace):
-                batch = {name: wishes.pop(name) for name in list(wishes)[:SHARED_MAX]}
+            while pending := self._pending.get(namespace):
+                batch = {name: pending.pop(name) for name in list(pending)[:BATCH_CLUSTERS_MAX]}
                 try:
                     lists = await self._list_all(namespace, sorted(batch))
                 except BaseException as error:
-                    for wish in batch.values():
-                        if not wish.done():
-                            wish.set_exception(error)
-                            wish.exception()  # mark as retrieved, in case the caller was cancelled
+                    for future in batch.values():
+                        if not future.done():
+                            future.set_exception(error)
+                            future.exception()  # mark it retrieved: the caller may be cancelled
                     if not isinstance(error, Exception):
                         raise
                     continue
-                for wish in batch.values():
-                    if not wish.done():
-                        wish.set_result(lists)
+                for future in batch.values():
+                    if not future.done():
+                        future.set_result(lists)
         finally:
-            self._wishes.pop(namespace, None)
+            self._pending.pop(namespace, None)
             self._readers.pop(namespace, None)
 
-    async def _list_all(self, namespace: str, names: list[str]) -> Lists:
+    async def _list_all(self, namespace: str, names: list[str]) -> ListResult:
         labels = f"{CLUSTER_LABEL} in ({','.join(names)})"
         if len(names) == 1:
             labels = f"{CLUSTER_LABEL}={names[0]}"
-        gate = asyncio.Semaphore(LISTS_AT_ONCE)
-        oldest = self._clock() - MISSING_S
+        slots = asyncio.Semaphore(CONCURRENT_LISTS_MAX)
+        oldest = self._clock() - MISSING_KIND_RETRY_S
         self._missing = {key: at for key, at in self._missing.items() if at > oldest}
 
         async def list_kind(api: Api) -> list[Object]:
-            async with gate:
+            async with slots:
                 return await self._kube.list(api, namespace, labels=labels)
 
         async def list_optional(api: Api) -> list[Object]:
@@ -176,7 +176,7 @@ class Observer:
                 return []
 
         pages = await asyncio.gather(
-            *(list_kind(api) for api in (*MANAGED.values(), PODS, VOLUMES)),
+            *(list_kind(api) for api in (*MANAGED.values(), PODS, PVCS)),
             *(list_optional(api) for api in OPTIONAL.values()),
         )
         by_cluster: dict[str, list[Object]] = {}
@@ -186,4 +186,4 @@ class Observer:
                 obj["metadata"].pop("managedFields", None)  # large and unused
                 by_cluster.setdefault(owner, []).append(obj)
         missing = frozenset(kind for where, kind in self._missing if where == namespace)
-        return Lists(by_cluster, missing)
+        return ListResult(by_cluster, missing)

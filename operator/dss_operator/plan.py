@@ -14,9 +14,14 @@ from typing import Final
 
 import msgspec
 
-from dss_operator.claims import plan_claims
-from dss_operator.compare import Difference, differences, listed
-from dss_operator.founding import Founding, founding_of_set, keep_founding, with_note
+from dss_operator.compare import Difference, differences, format_differences
+from dss_operator.last_applied import (
+    LastApplied,
+    last_applied_from_set,
+    with_last_applied,
+    with_preserved_fields,
+)
+from dss_operator.pvcs import plan_pvcs
 from dss_operator.state import Action, Object, Observed, key_of, owner_uid
 
 DIGEST_CHARS: Final = 16
@@ -28,7 +33,7 @@ A comparison cannot detect that a field was dropped from the desired object. The
 however, which triggers a server-side apply that removes the field.
 """
 
-SETTLED_FIELDS: Final[Mapping[str, tuple[tuple[str, ...], ...]]] = {
+IMMUTABLE_FIELDS: Final[Mapping[str, tuple[tuple[str, ...], ...]]] = {
     "StatefulSet": (
         ("spec", "selector"), ("spec", "serviceName"), ("spec", "podManagementPolicy"),
         ("spec", "volumeClaimTemplates"),
@@ -39,7 +44,7 @@ SETTLED_FIELDS: Final[Mapping[str, tuple[tuple[str, ...], ...]]] = {
 """The immutable fields of each kind. Changing one requires recreating the object."""
 
 
-class Wanted(msgspec.Struct, frozen=True, kw_only=True):
+class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     """The desired objects of a cluster, without the changes that cannot be made."""
 
     objects: tuple[Object, ...]
@@ -47,7 +52,9 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     """One message for each requested change that is ignored, saying what to revert."""
 
 
-def settle(rendered: Iterable[Object], observed: Observed, *, forming: bool = False) -> Wanted:
+def desired_state(
+    rendered: Iterable[Object], observed: Observed, *, forming: bool = False
+) -> DesiredState:
     """Turn rendered objects into the desired state.
 
     StatefulSets keep the fields that must not change, and the last-applied state is recorded on
@@ -58,20 +65,22 @@ def settle(rendered: Iterable[Object], observed: Observed, *, forming: bool = Fa
     """
     refused: list[str] = []
     objects = []
-    foundings: dict[str, Founding] = {}
+    last_applied_by_set: dict[str, LastApplied] = {}
     for obj in rendered:
         if obj["kind"] == "StatefulSet":
-            obj = keep_founding(obj, observed, refused, forming=forming)
-            foundings[obj["metadata"]["name"]] = founding_of_set(obj)
+            obj = with_preserved_fields(obj, observed, refused, forming=forming)
+            last_applied_by_set[obj["metadata"]["name"]] = last_applied_from_set(obj)
         objects.append(obj)
     finished = [
-        encoded_secret(obj) if obj["kind"] == "Secret" else _signed(with_note(obj, foundings))
+        encoded_secret(obj)
+        if obj["kind"] == "Secret"
+        else _with_digest(with_last_applied(obj, last_applied_by_set))
         for obj in objects
     ]
-    return Wanted(objects=tuple(finished), unsupported=tuple(dict.fromkeys(refused)))
+    return DesiredState(objects=tuple(finished), unsupported=tuple(dict.fromkeys(refused)))
 
 
-def _signed(obj: Object) -> Object:
+def _with_digest(obj: Object) -> Object:
     """Return a copy of the object with its digest annotation."""
     text = json.dumps(obj, sort_keys=True, separators=(",", ":"))
     digest = hashlib.sha256(text.encode()).hexdigest()[:DIGEST_CHARS]
@@ -109,35 +118,35 @@ def mounted_secrets(observed: Observed) -> set[str]:
         for (kind, _), live in observed.owned.items()
         if kind == "StatefulSet"
     ]
-    found = {
+    names = {
         (volume.get("secret") or {}).get("secretName", "")
         for spec in (*specs, *(pod["spec"] for pod in observed.pods.values()))
         for volume in spec.get("volumes") or []
     }
-    tokens = {f"{name.removesuffix('-auth')}-tokens" for name in found if name.endswith("-auth")}
-    return (found | tokens) - {""}
+    tokens = {f"{name.removesuffix('-auth')}-tokens" for name in names if name.endswith("-auth")}
+    return (names | tokens) - {""}
 
 
-def plan(wanted: Sequence[Object], observed: Observed, uid: str) -> list[Action]:
+def plan(desired: Sequence[Object], observed: Observed, uid: str) -> list[Action]:
     """Return the actions for `desired` in order, followed by prunes and PVC actions.
 
     Args:
         uid: the UID of the DSSCluster.
     """
     actions = []
-    for obj in wanted:
+    for obj in desired:
         action = _plan_object(obj, observed, uid)
         if action is not None:
             actions.append(action)
-    kept = {key_of(obj) for obj in wanted}
+    kept = {key_of(obj) for obj in desired}
     # Keep mounted Secrets: a pod with an old template may restart before it is replaced.
     kept |= {("Secret", name) for name in mounted_secrets(observed)}
     for key in sorted(observed.owned.keys() - kept):
         live = observed.owned[key]
-        if owner_uid(live) == uid and not _ending(live):
+        if owner_uid(live) == uid and not _terminating(live):
             kind, name = key
             actions.append(Action(verb="prune", kind=kind, name=name, uid=live["metadata"]["uid"]))
-    return actions + plan_claims(wanted, observed)
+    return actions + plan_pvcs(desired, observed)
 
 
 def _plan_object(obj: Object, observed: Observed, uid: str) -> Action | None:
@@ -148,40 +157,42 @@ def _plan_object(obj: Object, observed: Observed, uid: str) -> Action | None:
     if live is None:
         return Action(verb="create", kind=kind, name=name, obj=obj)
     if owner_uid(live) not in ("", uid):
-        why = "the last cluster of this name is still being removed"
-        return Action(verb="wait", kind=kind, name=name, why=why)
-    if _ending(live):
-        return Action(verb="wait", kind=kind, name=name, why="it is being deleted")
-    found = differences(obj, live)
-    if not found:
+        detail = "the last cluster of this name is still being removed"
+        return Action(verb="wait", kind=kind, name=name, detail=detail)
+    if _terminating(live):
+        return Action(verb="wait", kind=kind, name=name, detail="it is being deleted")
+    diffs = differences(obj, live)
+    if not diffs:
         return None
-    settled = [difference for difference in found if _needs_a_new_one(kind, difference, live)]
-    if settled:
-        why = _fields(settled)
-        return Action(verb="recreate", kind=kind, name=name, uid=live["metadata"]["uid"], why=why)
-    missing = [difference for difference in found if not difference.extra]
+    immutable = [difference for difference in diffs if _requires_recreate(kind, difference, live)]
+    if immutable:
+        detail = _fields(immutable)
+        return Action(
+            verb="recreate", kind=kind, name=name, uid=live["metadata"]["uid"], detail=detail
+        )
+    missing = [difference for difference in diffs if not difference.extra]
     if missing:
-        return Action(verb="apply", kind=kind, name=name, obj=obj, why=_fields(missing))
-    extras = tuple(str(difference) for difference in found)
-    return Action(verb="strip", kind=kind, name=name, obj=obj, why=_fields(found), extras=extras)
+        return Action(verb="apply", kind=kind, name=name, obj=obj, detail=_fields(missing))
+    extras = tuple(str(difference) for difference in diffs)
+    return Action(verb="strip", kind=kind, name=name, obj=obj, detail=_fields(diffs), extras=extras)
 
 
-def _ending(live: Object) -> bool:
+def _terminating(live: Object) -> bool:
     return bool(live["metadata"].get("deletionTimestamp"))
 
 
-def _needs_a_new_one(kind: str, difference: Difference, live: Object) -> bool:
+def _requires_recreate(kind: str, difference: Difference, live: Object) -> bool:
     if live.get("immutable") and difference.path[0] in ("data", "binaryData", "immutable"):
         return True
     if difference.path == ("spec", "updateStrategy", "type"):
         # `rollingUpdate` is valid only with the RollingUpdate strategy, and server-side apply
         # cannot remove it if another manager set it.
         return bool(live["spec"]["updateStrategy"].get("rollingUpdate"))
-    settled = SETTLED_FIELDS.get(kind, ())
-    return any(difference.path[: len(field)] == field for field in settled)
+    immutable = IMMUTABLE_FIELDS.get(kind, ())
+    return any(difference.path[: len(field)] == field for field in immutable)
 
 
-def _fields(found: Sequence[Difference]) -> str:
+def _fields(diffs: Sequence[Difference]) -> str:
     """Format the differing fields for Events and logs."""
-    named = [each for each in found if each.path[-1] != DECLARED]
-    return listed(named) if named else "fields that are declared no longer"
+    named = [each for each in diffs if each.path[-1] != DECLARED]
+    return format_differences(named) if named else "fields that are declared no longer"

@@ -14,22 +14,29 @@ import msgspec
 
 from dss.topology.model import ROLES, DSSCluster
 from dss_operator.events import Event
-from dss_operator.inplace import InPlace
+from dss_operator.inplace import InPlaceUpdater
 from dss_operator.kube import PODS, ApiError, Kube
 from dss_operator.members import pod_ready, unready_for
-from dss_operator.rollout import Restart, Rollout, on_delete, plan_rollout, rolling, spare
-from dss_operator.sampling import Answered
+from dss_operator.node_client import MemberStatus
+from dss_operator.rollout import (
+    Restart,
+    Rollout,
+    is_rolling,
+    plan_rollout,
+    tolerated_failures,
+    uses_on_delete,
+)
 from dss_operator.state import Observed
 
-COMING_S: Final = 120.0
+RESTART_GRACE_S: Final = 120.0
 """How long a restarted pod may take to become ready before it is reported as missing."""
-GONE_S: Final = 600.0
+GONE_AFTER_S: Final = 600.0
 """A pod that is unready for this long counts as gone. A rollout may proceed without it, if the role
 can tolerate that.
 """
 
 
-class Roller:
+class PodRoller:
     """Performs the rolling restarts of one cluster.
 
     Attributes:
@@ -41,14 +48,14 @@ class Roller:
         self._clock = clock
         self._restarted: dict[str, tuple[str, float]] = {}
         """The UID of the old pod and the time of the restart, by pod name."""
-        self._taken: set[str] = set()
+        self._unproven: set[str] = set()
         """The pods that were healthy until their restart, and have not been ready since. The new
         template may be the cause, so they never count as gone, and they halt the rollout.
         """
-        self._inplace = InPlace(kube)
-        self._moved_at = float("-inf")
+        self._inplace = InPlaceUpdater(kube)
+        self._progress_at = float("-inf")
         """When the rollout started or last restarted a pod."""
-        self.found = Rollout()
+        self.rollout = Rollout()
 
     async def roll(
         self,
@@ -56,7 +63,7 @@ class Roller:
         namespace: str,
         spec: DSSCluster,
         observed: Observed,
-        ask: Callable[[], Awaitable[Mapping[str, Answered]]],
+        poll: Callable[[], Awaitable[Mapping[str, MemberStatus]]],
         now: float,
     ) -> list[Event]:
         """Restart the pods that may restart now, and return the Events to emit.
@@ -67,42 +74,45 @@ class Roller:
             poll: fetches the members' current Raft status. It is called only if a pod is outdated.
             now: Unix time in seconds.
         """
-        was, self.found = self.found, Rollout()
-        self._taken = {name for name in self._taken if not pod_ready(observed.pods.get(name))}
-        if _rolls(observed):
-            await self._inplace.follow(namespace, observed)
-        if not _rolls(observed):
+        previous, self.rollout = self.rollout, Rollout()
+        self._unproven = {name for name in self._unproven if not pod_ready(observed.pods.get(name))}
+        if _rollout_pending(observed):
+            await self._inplace.update_pods(namespace, observed)
+        if not _rollout_pending(observed):
             return []
-        gone = gone_pods(observed, now) - self._taken
+        gone = gone_pods(observed, now) - self._unproven
         unready = {name: unready_for(pod, now) for name, pod in observed.pods.items()}
-        answers = await ask()
-        self.found = found = plan_rollout(cluster, spec, observed, answers, unready, gone)
-        if found.restarts or not was.waits:
-            self._moved_at = self._clock()
+        statuses = await poll()
+        self.rollout = rollout = plan_rollout(cluster, spec, observed, statuses, unready, gone)
+        if rollout.restarts or not previous.waits:
+            self._progress_at = self._clock()
         events, refused = [], []
-        for restart in found.restarts:
+        for restart in rollout.restarts:
             problem = await self._restart(namespace, restart)
             if problem:
                 refused.append(f"{restart.pod}: {problem}")
                 continue
             if not restart.idle:  # an idle pod was already unavailable before the restart
                 self._restarted[restart.pod] = (restart.uid, self._clock())
-            if restart.served:
-                self._taken.add(restart.pod)
-            why = f"{restart.pod} is restarted: its template was changed"
-            events.append(Event("Normal", "Restarted", why))
-        self.found = msgspec.structs.replace(found, waits=(*found.waits, *refused))
+            if restart.was_healthy:
+                self._unproven.add(restart.pod)
+            message = f"{restart.pod} is restarted: its template was changed"
+            events.append(Event("Normal", "Restarted", message))
+        self.rollout = msgspec.structs.replace(rollout, waits=(*rollout.waits, *refused))
         return events
 
     @property
     def busy(self) -> bool:
         """True if a rollout has made progress recently, so the next reconcile should come soon."""
-        found = self.found
-        return bool(found.restarts or found.waits) and self._clock() < self._moved_at + COMING_S
+        rollout = self.rollout
+        return (
+            bool(rollout.restarts or rollout.waits)
+            and self._clock() < self._progress_at + RESTART_GRACE_S
+        )
 
-    def coming(self, observed: Observed) -> frozenset[str]:
+    def restarting(self, observed: Observed) -> frozenset[str]:
         """Return the pods that a rollout restarted recently, and that are not ready again yet."""
-        oldest = self._clock() - COMING_S
+        oldest = self._clock() - RESTART_GRACE_S
         for name, (uid, at) in list(self._restarted.items()):
             pod = observed.pods.get(name)
             back = pod is not None and pod["metadata"]["uid"] != uid and pod_ready(pod)
@@ -130,28 +140,30 @@ class Roller:
         return ""
 
 
-def _rolls(observed: Observed) -> bool:
+def _rollout_pending(observed: Observed) -> bool:
     """Return True if a StatefulSet with the OnDelete strategy has an unfinished rollout."""
     return any(
-        kind == "StatefulSet" and on_delete(live) and rolling(observed, name)
+        kind == "StatefulSet" and uses_on_delete(live) and is_rolling(observed, name)
         for (kind, name), live in observed.owned.items()
     )
 
 
 def gone_pods(observed: Observed, now: float) -> frozenset[str]:
     """Return the pods that have been unready for at least `GONE_AFTER_S`."""
-    return frozenset(n for n, pod in observed.pods.items() if unready_for(pod, now) >= GONE_S)
+    return frozenset(n for n, pod in observed.pods.items() if unready_for(pod, now) >= GONE_AFTER_S)
 
 
-def unavailable(cluster: str, spec: DSSCluster, observed: Observed, now: float) -> dict[str, int]:
+def max_unavailable(
+    cluster: str, spec: DSSCluster, observed: Observed, now: float
+) -> dict[str, int]:
     """Return each role's `maxUnavailable` for its PodDisruptionBudget.
 
     The value is one, plus the pods that are gone, up to the failures that the role tolerates.
     Otherwise a lost member would block node drains forever.
     """
     gone = gone_pods(observed, now)
-    found = {}
+    limits = {}
     for role in ROLES:
         lost = sum(name.startswith(f"{cluster}-{role}-") for name in gone)
-        found[role] = max(1, min(1 + lost, spare(spec, role)))
-    return found
+        limits[role] = max(1, min(1 + lost, tolerated_failures(spec, role)))
+    return limits

@@ -19,12 +19,12 @@ import msgspec
 
 from dss.topology.model import ROLES, SUPPORT_SERVICES, DSSCluster
 from dss_operator.members import LAG_MAX, groups_of, pod_ready, unschedulable
-from dss_operator.sampling import Answered
+from dss_operator.node_client import MemberStatus
 from dss_operator.state import Object, Observed, owner_uid
 
 REVISION: Final = "controller-revision-hash"
 """The pod label that names the revision of the template that the pod was created from."""
-UNREADY_S: Final = 30.0
+STUCK_AFTER_S: Final = 30.0
 """A pod that has been unready for this long counts as stuck, and no longer as starting."""
 _PLACEMENT: Final = ("nodeSelector", "affinity", "tolerations", "priorityClassName")
 
@@ -41,7 +41,7 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True):
     pods are evicted within their disruption budget, so that a concurrent node drain cannot take
     down a second member.
     """
-    served: bool
+    was_healthy: bool
     """True if the pod was healthy when the restart was planned."""
 
 
@@ -55,14 +55,14 @@ class Rollout(msgspec.Struct, frozen=True, kw_only=True):
     """One message for each StatefulSet whose rollout is blocked, with the reason."""
 
 
-class Stand(msgspec.Struct, frozen=True, kw_only=True):
+class MemberState(msgspec.Struct, frozen=True, kw_only=True):
     """The facts about one member that determine when its pod may restart."""
 
     name: str
     """The name of the member's pod."""
     member: str
     pod: Object | None
-    late: bool
+    outdated: bool
     """True if the pod was created from an earlier template."""
     problem: str
     """Why the member is unhealthy, or "" if it is healthy."""
@@ -72,17 +72,17 @@ class Stand(msgspec.Struct, frozen=True, kw_only=True):
     """True if the pod has been unready for so long that the rollout may proceed without it."""
 
     @property
-    def ending(self) -> bool:
+    def terminating(self) -> bool:
         return self.pod is not None and bool(self.pod["metadata"].get("deletionTimestamp"))
 
 
-def on_delete(live: Object) -> bool:
+def uses_on_delete(live: Object) -> bool:
     """Return True if a StatefulSet's strategy is OnDelete, so the operator restarts its pods."""
     strategy = live["spec"].get("updateStrategy") or {}
     return bool(strategy.get("type") == "OnDelete")
 
 
-def unseen(live: Object) -> bool:
+def generation_unobserved(live: Object) -> bool:
     """Return True if the StatefulSet controller has not observed the latest generation yet."""
     status = live.get("status") or {}
     return bool(status.get("observedGeneration", 0) < live["metadata"].get("generation", 0))
@@ -94,24 +94,24 @@ def pods_of(observed: Observed, live: Object) -> dict[str, Object]:
     return {name: pod for name, pod in observed.pods.items() if owner_uid(pod) == uid}
 
 
-def is_late(pod: Object, live: Object) -> bool:
+def is_outdated(pod: Object, live: Object) -> bool:
     """Return True if a pod's revision is not its StatefulSet's latest."""
     newest = (live.get("status") or {}).get("updateRevision")
     return bool(newest) and (pod["metadata"].get("labels") or {}).get(REVISION) != newest
 
 
-def rolling(observed: Observed, name: str) -> bool:
+def is_rolling(observed: Observed, name: str) -> bool:
     """Return True if a StatefulSet is being created or updated. A missing pod does not count."""
     live = observed.owned.get(("StatefulSet", name))
-    if live is None or unseen(live):
+    if live is None or generation_unobserved(live):
         return True
-    if on_delete(live):
-        return any(is_late(pod, live) for pod in pods_of(observed, live).values())
+    if uses_on_delete(live):
+        return any(is_outdated(pod, live) for pod in pods_of(observed, live).values())
     status = live.get("status") or {}
     return bool(status.get("currentRevision") != status.get("updateRevision"))
 
 
-def spare(spec: DSSCluster, role: str) -> int:
+def tolerated_failures(spec: DSSCluster, role: str) -> int:
     """Return how many members of a role can be down at once without causing an outage."""
     if role == "lock":
         return (spec.lock.replicas - 1) // 2
@@ -124,7 +124,7 @@ def plan_rollout(
     cluster: str,
     spec: DSSCluster,
     observed: Observed,
-    answers: Mapping[str, Answered],
+    statuses: Mapping[str, MemberStatus],
     unready_s: Mapping[str, float],
     gone: frozenset[str],
 ) -> Rollout:
@@ -137,61 +137,67 @@ def plan_rollout(
     """
     restarts: list[Restart] = []
     behind, waits = [], []
-    nodes: list[Stand] = []
+    nodes: list[MemberState] = []
     for component in (*ROLES, *SUPPORT_SERVICES):
         name = f"{cluster}-{component}"
         live = observed.owned.get(("StatefulSet", name))
-        if live is None or not on_delete(live):
+        if live is None or not uses_on_delete(live):
             continue
-        if unseen(live):
+        if generation_unobserved(live):
             behind.append(name)
             continue
-        stands = _stands(component, live, observed, answers, gone)
-        nodes += stands if component in ROLES else []
-        if not any(stand.late for stand in stands):
+        states = _member_states(component, live, observed, statuses, gone)
+        nodes += states if component in ROLES else []
+        if not any(state.outdated for state in states):
             continue
         behind.append(name)
-        if component == "redis" and not any(stand.problem for stand in stands):
+        if component == "redis" and not any(state.problem for state in states):
             if any(f"{cluster}-{role}" in behind for role in ROLES):
                 continue
-            if away := [s for s in nodes if s.problem and (not s.gone or _displaced(s, stands[0]))]:
-                waits.append(f"{name} restarts last: {_waits_for(away)}")
+            if unhealthy := [
+                s for s in nodes if s.problem and (not s.gone or _displaced(s, states[0]))
+            ]:
+                waits.append(f"{name} restarts last: {_describe_problems(unhealthy)}")
                 continue
-        found, why = _next(component, spec, stands, answers, unready_s)
-        restarts += found
-        if why:
-            waits.append(f"{name}: {why}")
+        allowed, wait_reason = _next_restarts(component, spec, states, statuses, unready_s)
+        restarts += allowed
+        if wait_reason:
+            waits.append(f"{name}: {wait_reason}")
     return Rollout(restarts=tuple(restarts), behind=tuple(behind), waits=tuple(waits))
 
 
-def _stands(
+def _member_states(
     component: str,
     live: Object,
     observed: Observed,
-    answers: Mapping[str, Answered],
+    statuses: Mapping[str, MemberStatus],
     gone: frozenset[str],
-) -> list[Stand]:
+) -> list[MemberState]:
     set_name, pods = live["metadata"]["name"], pods_of(observed, live)
     members = range(1, int(live["spec"].get("replicas", 1)) + 1)
-    ready = {f"{component}-{at}" for at in members if pod_ready(pods.get(f"{set_name}-{at}"))}
-    found = []
-    for at in members:
-        pod, member = pods.get(f"{set_name}-{at}"), f"{component}-{at}"
+    ready = {
+        f"{component}-{ordinal}"
+        for ordinal in members
+        if pod_ready(pods.get(f"{set_name}-{ordinal}"))
+    }
+    states = []
+    for ordinal in members:
+        pod, member = pods.get(f"{set_name}-{ordinal}"), f"{component}-{ordinal}"
         problem = _pod_problem(pod)
         if not problem and component in ROLES:
-            problem = node_problem(member, ready, answers)
-        found.append(
-            Stand(
-                name=f"{set_name}-{at}",
+            problem = node_problem(member, ready, statuses)
+        states.append(
+            MemberState(
+                name=f"{set_name}-{ordinal}",
                 member=member,
                 pod=pod,
-                late=pod is not None and is_late(pod, live),
+                outdated=pod is not None and is_outdated(pod, live),
                 problem=problem,
-                leads=sum(g.get("role") == "leader" for g in groups_of(answers.get(member))),
-                gone=f"{set_name}-{at}" in gone,
+                leads=sum(g.get("role") == "leader" for g in groups_of(statuses.get(member))),
+                gone=f"{set_name}-{ordinal}" in gone,
             )
         )
-    return found
+    return states
 
 
 def _pod_problem(pod: Object | None) -> str:
@@ -204,72 +210,74 @@ def _pod_problem(pod: Object | None) -> str:
     return "" if pod_ready(pod) else "is not ready"
 
 
-def node_problem(member: str, ready: set[str], answers: Mapping[str, Answered]) -> str:
+def node_problem(member: str, ready: set[str], statuses: Mapping[str, MemberStatus]) -> str:
     """Return why a node with a ready pod is not yet connected and caught up, or "" if it is.
 
     Args:
         ready: the members of the node's role whose pods are ready.
     """
-    answer = answers.get(member)
-    if answer is None or answer.body is None:
-        return answer.reason if answer and answer.reason else "was not asked yet"
-    links = answer.body.get("links") or {}
+    member_status = statuses.get(member)
+    if member_status is None or member_status.body is None:
+        return (
+            member_status.reason if member_status and member_status.reason else "was not asked yet"
+        )
+    links = member_status.body.get("links") or {}
     unlinked = sorted(p for p in ready - {member} if not (links.get(p) or {}).get("up"))
     if unlinked:
         return f"has no link to {', '.join(unlinked)} yet"
-    mine = {group.get("group_id"): group for group in groups_of(answer)}
+    own_groups = {group.get("group_id"): group for group in groups_of(member_status)}
     for other in ready:
-        for group in groups_of(answers.get(other)):
+        for group in groups_of(statuses.get(other)):
             if group.get("role") != "leader" or member not in (group.get("voters") or []):
                 continue
-            own: Mapping[str, Any] = mine.get(group.get("group_id")) or {}
+            own: Mapping[str, Any] = own_groups.get(group.get("group_id")) or {}
             lag = int(group.get("commit_index") or 0) - int(own.get("applied_index") or 0)
             if not own or lag > LAG_MAX:
                 return f"is catching up with {other}"
     return ""
 
 
-def _next(
+def _next_restarts(
     component: str,
     spec: DSSCluster,
-    stands: Sequence[Stand],
-    answers: Mapping[str, Answered],
+    states: Sequence[MemberState],
+    statuses: Mapping[str, MemberStatus],
     unready_s: Mapping[str, float],
 ) -> tuple[list[Restart], str]:
     """Return the pods of one StatefulSet that may restart now, or else the reason to wait."""
-    late = [stand for stand in stands if stand.late and not stand.ending]
-    idle = [stand for stand in late if stand.pod is not None and is_idle(stand.pod)]
+    outdated = [state for state in states if state.outdated and not state.terminating]
+    idle = [state for state in outdated if state.pod is not None and is_idle(state.pod)]
     if idle:
-        return [_restart(stand, idle=True) for stand in idle], ""
-    away = [stand for stand in stands if stand.problem]
-    unready = [s for s in late if s.problem and unready_s.get(s.name, 0.0) >= UNREADY_S]
-    if unready and component in ROLES and not _served(component, stands, answers):
-        return [_restart(stand, idle=False) for stand in unready], ""
+        return [_restart(state, idle=True) for state in idle], ""
+    unhealthy = [state for state in states if state.problem]
+    unready = [s for s in outdated if s.problem and unready_s.get(s.name, 0.0) >= STUCK_AFTER_S]
+    if unready and component in ROLES and not _is_serving(component, states, statuses):
+        return [_restart(state, idle=False) for state in unready], ""
     # Restart unhealthy members first and leaders last, so that leadership moves only once.
-    late.sort(key=lambda stand: (not stand.problem, stand.leads, -stands.index(stand)))
-    if not late:
-        return [], _waits_for(away)
-    first = late[0]
-    others = [stand for stand in away if stand is not first]
-    tolerated = spare(spec, component) if component in ROLES else 0
+    outdated.sort(key=lambda state: (not state.problem, state.leads, -states.index(state)))
+    if not outdated:
+        return [], _describe_problems(unhealthy)
+    first = outdated[0]
+    others = [state for state in unhealthy if state is not first]
+    tolerated = tolerated_failures(spec, component) if component in ROLES else 0
     # Skip at most one gone member: the new template may have broken it, and would break the next
     # one too.
-    passed_over = len(others) < min(tolerated, 2) and all(
+    may_skip = len(others) < min(tolerated, 2) and all(
         other.gone and not _displaced(other, first) for other in others
     )
     # An unready pod that has run the new template halts the rollout, until another pod proves that
     # the template works.
-    proven = any(not stand.late and not stand.problem for stand in stands)
-    tried = any(not s.late and s.pod and s.pod["spec"].get("nodeName") for s in others)
-    if not others or (passed_over and (proven or not tried)):
+    proven = any(not state.outdated and not state.problem for state in states)
+    tried = any(not s.outdated and s.pod and s.pod["spec"].get("nodeName") for s in others)
+    if not others or (may_skip and (proven or not tried)):
         return [_restart(first, idle=False)], ""
-    for stand in unready:  # two unready pods must not wait for each other forever
-        if not is_needed(stand.member, answers):
-            return [_restart(stand, idle=False)], ""
-    return [], _waits_for(others)
+    for state in unready:  # two unready pods must not wait for each other forever
+        if not is_needed_for_quorum(state.member, statuses):
+            return [_restart(state, idle=False)], ""
+    return [], _describe_problems(others)
 
 
-def _displaced(new: Stand, old: Stand) -> bool:
+def _displaced(new: MemberState, old: MemberState) -> bool:
     """Return True if a change since `old` was created may have made `new` unschedulable."""
     if new.pod is None or old.pod is None or not unschedulable(new.pod):
         return False
@@ -280,26 +288,36 @@ def _displaced(new: Stand, old: Stand) -> bool:
     return placements[0] != placements[1] or (same_role and resources[0] != resources[1])
 
 
-def _served(component: str, stands: Sequence[Stand], answers: Mapping[str, Answered]) -> bool:
+def _is_serving(
+    component: str, states: Sequence[MemberState], statuses: Mapping[str, MemberStatus]
+) -> bool:
     """Return True if the role may still be serving, so that its unready pods may still matter.
 
     An unready lock or queue node can still vote.
     """
     if component == "cache":
-        return any(not stand.problem for stand in stands)
-    asked = [answer for member, answer in answers.items() if member.startswith(f"{component}-")]
-    if not any(answer.body is not None for answer in asked):
+        return any(not state.problem for state in states)
+    role_statuses = [
+        member_status
+        for member, member_status in statuses.items()
+        if member.startswith(f"{component}-")
+    ]
+    if not any(member_status.body is not None for member_status in role_statuses):
         return True  # it may be the operator that is partitioned
-    return any(group.get("leader") for answer in asked for group in groups_of(answer))
+    return any(
+        group.get("leader") for member_status in role_statuses for group in groups_of(member_status)
+    )
 
 
-def is_needed(member: str, answers: Mapping[str, Answered]) -> bool:
+def is_needed_for_quorum(member: str, statuses: Mapping[str, MemberStatus]) -> bool:
     """Return True if a Raft group that has a leader would lose its quorum without `member`."""
-    answering = {other for other, answer in answers.items() if answer.body is not None}
-    for answer in answers.values():
-        for group in groups_of(answer):
+    responding = {
+        other for other, member_status in statuses.items() if member_status.body is not None
+    }
+    for member_status in statuses.values():
+        for group in groups_of(member_status):
             voters = set(group.get("voters") or [])
-            rest = voters & answering - {member}
+            rest = voters & responding - {member}
             if group.get("leader") and member in voters and 2 * len(rest) <= len(voters) > 1:
                 return True
     return False
@@ -314,13 +332,15 @@ def is_idle(pod: Object) -> bool:
     return not any(each.get("started") for each in states)
 
 
-def _restart(stand: Stand, *, idle: bool) -> Restart:
-    assert stand.pod is not None
-    meta = stand.pod["metadata"]
+def _restart(state: MemberState, *, idle: bool) -> Restart:
+    assert state.pod is not None
+    meta = state.pod["metadata"]
     version = meta.get("resourceVersion", "")
-    served = not stand.problem
-    return Restart(pod=stand.name, uid=meta["uid"], version=version, idle=idle, served=served)
+    was_healthy = not state.problem
+    return Restart(
+        pod=state.name, uid=meta["uid"], version=version, idle=idle, was_healthy=was_healthy
+    )
 
 
-def _waits_for(away: Sequence[Stand]) -> str:
-    return "; ".join(f"{stand.name} {stand.problem}" for stand in away)
+def _describe_problems(unhealthy: Sequence[MemberState]) -> str:
+    return "; ".join(f"{state.name} {state.problem}" for state in unhealthy)

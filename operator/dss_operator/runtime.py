@@ -14,20 +14,20 @@ from typing import Final
 
 from prometheus_client import start_http_server
 
-from dss_operator.backup.controller import Backups
-from dss_operator.cluster import Cluster, Deps
-from dss_operator.keep import keep_definition
+from dss_operator.backup.controller import BackupController
+from dss_operator.cluster import ClusterReconciler, Deps
+from dss_operator.crd_protection import protect_crd
 from dss_operator.kube import ApiError, Kube, Transport
 from dss_operator.lease import Leadership
 from dss_operator.metrics import Metrics
+from dss_operator.node_client import HttpNodeClient, NodeClient
 from dss_operator.observe import Observer
-from dss_operator.sampling import HttpNodes, Nodes
 from dss_operator.settings import Settings
 from dss_operator.state import FIELD_MANAGER
 
 log = logging.getLogger(__name__)
 
-SERVED_S: Final = 2.0
+CRD_POLL_INTERVAL_S: Final = 2.0
 """The interval between checks for the CRD, while it is not installed yet."""
 SECRET_BYTES: Final = 32
 """The random bytes in each generated secret, which give 43 characters of base64url."""
@@ -45,13 +45,13 @@ class Runtime:
     """Owns the operator's shared resources and tasks. Start it once, and close it once."""
 
     def __init__(
-        self, settings: Settings, transport: Transport, nodes: Nodes | None = None
+        self, settings: Settings, transport: Transport, nodes: NodeClient | None = None
     ) -> None:
         self.settings = settings
         self.metrics = Metrics()
         self.kube = Kube(
             transport,
-            write_s=lambda: self.leadership.left_s,
+            lease_remaining_s=lambda: self.leadership.remaining_s,
             on_call=self.metrics.on_call,
             exit_at_call=settings.exit_at_call,
         )
@@ -63,64 +63,64 @@ class Runtime:
             lease_s=settings.lease_s,
             clock=time.monotonic,
         )
-        self._own_nodes = HttpNodes() if nodes is None else None
+        self._own_nodes = HttpNodeClient() if nodes is None else None
         self._deps = Deps(
             kube=self.kube,
             observer=Observer(self.kube, time.monotonic),
-            nodes=nodes or self._own_nodes or HttpNodes(),
+            nodes=nodes or self._own_nodes or HttpNodeClient(),
             leadership=self.leadership,
             metrics=self.metrics,
             settings=settings,
-            gate=asyncio.Semaphore(settings.parallel),
+            reconcile_slots=asyncio.Semaphore(settings.parallel),
             clock=time.monotonic,
             wall=time.time,
             new_secret=lambda: secrets.token_urlsafe(SECRET_BYTES),
         )
-        self._clusters: dict[tuple[str, str], Cluster] = {}
+        self._clusters: dict[tuple[str, str], ClusterReconciler] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._own_tasks: list[asyncio.Task[None]] = []
+        self._background_tasks: list[asyncio.Task[None]] = []
 
-    async def served(self) -> None:
+    async def wait_for_crd(self) -> None:
         """Wait until the API server serves DSSClusters.
 
         kopf discovers resources only once, and the CRD may be installed after the operator.
         """
-        told = False
+        logged = False
         while True:
             try:
-                if await self.kube.served():
+                if await self.kube.crd_installed():
                     return
                 problem = "the CRD dssclusters.dss.io is not installed"
             except ApiError as error:
                 problem = str(error)
-            if not told:
+            if not logged:
                 log.warning("waiting: %s", problem)
-            told = True
-            await asyncio.sleep(SERVED_S)
+            logged = True
+            await asyncio.sleep(CRD_POLL_INTERVAL_S)
 
     def start(self) -> None:
         if self.settings.metrics_port:
             host = self.settings.bind_host.strip("[]")
             start_http_server(self.settings.metrics_port, host, registry=self.metrics.registry)
         self.metrics.holder.set_function(lambda: float(self.leadership.held))
-        self._own_tasks = [
+        self._background_tasks = [
             asyncio.create_task(self.leadership.run(), name="lease"),
-            asyncio.create_task(Backups(self._deps).run(), name="backups"),
+            asyncio.create_task(BackupController(self._deps).run(), name="backups"),
         ]
         if not self.settings.watch_namespaces:
-            keeping = keep_definition(self.kube, self.leadership)
-            self._own_tasks.append(asyncio.create_task(keeping, name="keep"))
+            protection = protect_crd(self.kube, self.leadership)
+            self._background_tasks.append(asyncio.create_task(protection, name="keep"))
 
-    def changed(self, namespace: str, name: str, meaning: object) -> None:
+    def changed(self, namespace: str, name: str, fingerprint: object) -> None:
         """Handle a DSSCluster watch event by waking the cluster's reconciler.
 
         An event with an unchanged `fingerprint` changed only the status, and is ignored.
         """
         cluster = self._clusters.get((namespace, name))
-        if cluster is not None and cluster.meaning == meaning:
+        if cluster is not None and cluster.fingerprint == fingerprint:
             return
         self.wake(namespace, name)
-        self._clusters[namespace, name].meaning = meaning
+        self._clusters[namespace, name].fingerprint = fingerprint
 
     def wake(self, namespace: str, name: str, *, known_only: bool = False) -> None:
         """Request a reconcile of a cluster, and start its task if necessary.
@@ -133,13 +133,13 @@ class Runtime:
         if cluster is None:
             if known_only:
                 return
-            cluster = self._clusters[key] = Cluster(self._deps, namespace, name)
+            cluster = self._clusters[key] = ClusterReconciler(self._deps, namespace, name)
             task = asyncio.create_task(self._run(key, cluster), name=f"{namespace}/{name}")
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         cluster.wake()
 
-    async def _run(self, key: tuple[str, str], cluster: Cluster) -> None:
+    async def _run(self, key: tuple[str, str], cluster: ClusterReconciler) -> None:
         self.metrics.clusters.inc()
         try:
             await cluster.run()
@@ -150,7 +150,7 @@ class Runtime:
 
     async def close(self) -> None:
         """Cancel all tasks, release the Lease, and close the connections."""
-        tasks = [*self._tasks, *self._own_tasks]
+        tasks = [*self._tasks, *self._background_tasks]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -45,7 +45,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     default, so that an annotation cannot force a production cluster into a split vote.
     """
 
-    tick_s: float = 30.0
+    resync_s: float = 30.0
     """The seconds between periodic reconciles. Drift in unwatched kinds is repaired within this
     time. About 15 reads every 30 s is a light load for the API server.
     """
@@ -124,12 +124,12 @@ def _integer(low: int, high: int) -> Callable[[str], int]:
     return parse
 
 
-def _one_of(*words: str, **others: str) -> Callable[[str], str]:
-    known = {word.lower(): word for word in words} | others
+def _one_of(*choices: str, **aliases: str) -> Callable[[str], str]:
+    known = {choice.lower(): choice for choice in choices} | aliases
 
     def parse(value: str) -> str:
         if value.lower() not in known:
-            raise ValueError(f"expected one of {', '.join(words)}")
+            raise ValueError(f"expected one of {', '.join(choices)}")
         return known[value.lower()]
 
     return parse
@@ -141,7 +141,7 @@ VARIABLES: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {
     "POD_ID": ("pod_id", _text),
     "POD_IP": ("pod_ip", _text),
     "ALLOW_TEST_MODE": ("allow_test_mode", _flag),
-    "TICK_S": ("tick_s", _number(1, 3_600)),
+    "TICK_S": ("resync_s", _number(1, 3_600)),
     "SAMPLE_S": ("sample_s", _number(0.5, 60)),
     "LEASE_S": ("lease_s", _number(3, 300)),
     "METRICS_PORT": ("metrics_port", _integer(0, 65_535)),
@@ -160,18 +160,18 @@ def load_settings(environ: Mapping[str, str]) -> Settings:
         ConfigProblem: with one line for each invalid variable.
     """
     values: dict[str, Any] = {}
-    faults = []
+    errors = []
     for name, (field, parse) in VARIABLES.items():
         text = environ.get(name, "").strip()
         if not text:
             continue
         try:
             values[field] = parse(text)
-        except ValueError as fault:
-            faults.append(f"{name}: {fault}, found {text!r}.")
+        except ValueError as error:
+            errors.append(f"{name}: {error}, found {text!r}.")
     if values.get("exit_at_call") and not values.get("allow_test_mode"):
-        faults.append("DSS_TEST_EXIT_AT_CALL: refused without ALLOW_TEST_MODE=1.")
-    if faults:
-        raise ConfigProblem("\n".join(faults))
+        errors.append("DSS_TEST_EXIT_AT_CALL: refused without ALLOW_TEST_MODE=1.")
+    if errors:
+        raise ConfigProblem("\n".join(errors))
     values.setdefault("pod_id", f"{socket.gethostname()}-{os.getpid()}")
     return Settings(**values)

@@ -54,7 +54,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     spec: DSSCluster | None
     """The parsed spec, or None if it is invalid. `spec_error` then has the reason."""
     status: dict[str, Any]
-    fault: str = ""
+    spec_error: str = ""
     deleting: bool = False
     created: float = 0.0
     """The creation time, in Unix seconds."""
@@ -71,7 +71,7 @@ class Observed(msgspec.Struct, frozen=True, kw_only=True):
     """The objects of managed kinds that have the cluster's label, and the cluster's Secrets."""
     pods: dict[str, Object]
     """The pods of the nodes, Redis and monitoring, by name."""
-    claims: dict[str, Object] = {}
+    pvcs: dict[str, Object] = {}
     """The PersistentVolumeClaims with the cluster's label, by name. They have no owner."""
     missing_kinds: frozenset[str] = frozenset()
     """The optional kinds that are unavailable, such as ServiceMonitor without its CRD."""
@@ -94,7 +94,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     """The live object's UID, as a precondition for deleting it (recreate, prune, discard)."""
     version: str = ""
     """The live object's resourceVersion, so that it is deleted only if unchanged (discard)."""
-    why: str = ""
+    detail: str = ""
     """Text for messages: the fields that differ, the new size, or the reason to wait."""
     extras: tuple[str, ...] = ()
     """The paths of the undeclared fields that a strip action removes."""

@@ -27,11 +27,11 @@ from dss_operator.backup.runs import Run, run_of
 from dss_operator.cluster import Deps
 from dss_operator.compare import differences
 from dss_operator.events import MESSAGE_CHARS_MAX
-from dss_operator.kube import CLUSTERS, EVENTS, PODS, Api, ApiError, NotHolder
+from dss_operator.kube import CLUSTERS, EVENTS, PODS, Api, ApiError, LeaseNotHeld
 from dss_operator.members import pod_ready
 from dss_operator.observe import read_resource
 from dss_operator.plan import DECLARED, DIGEST_CHARS
-from dss_operator.reasons import PASSING_S, event_words
+from dss_operator.pod_problems import STARTUP_GRACE_S, describe_event
 from dss_operator.state import CLUSTER_LABEL, FIELD_MANAGER, Object, Resource, owner_uid
 from dss_operator.status import ever_ready
 
@@ -43,7 +43,7 @@ CRON_JOBS: Final = Api("batch/v1", "CronJob", "cronjobs")
 _REFUSALS: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.UNPROCESSABLE_ENTITY)
 
 
-class Backups:
+class BackupController:
     """Reconciles the DSSBackups in all watched namespaces."""
 
     def __init__(self, deps: Deps) -> None:
@@ -52,29 +52,29 @@ class Backups:
         self._listed: dict[str, list[Object]] = {}
         """The metadata from the last successful LIST, by namespace ("" for all namespaces)."""
         self._unreadable: set[str] = set()
-        self._rests_until: dict[tuple[str, int], float] = {}
+        self._idle_until: dict[tuple[str, int], float] = {}
         """When to reconcile each backup that has no active Job again, by (UID, generation)."""
 
     async def run(self) -> None:
         while True:
             await self._deps.leadership.wait()
-            await self.tick()
+            await self.reconcile()
             await asyncio.sleep(self._deps.settings.sample_s)
 
-    async def tick(self) -> None:
+    async def reconcile(self) -> None:
         """Reconcile each DSSBackup that is due. Errors are logged, not raised."""
         now = self._deps.clock()
-        self._rests_until = {key: at for key, at in self._rests_until.items() if at > now}
+        self._idle_until = {key: at for key, at in self._idle_until.items() if at > now}
         for namespace in self._deps.settings.watch_namespaces or ("",):
             for obj in await self._list(namespace):
                 meta = obj["metadata"]
                 key = (meta["uid"], meta["generation"])
-                if key in self._rests_until or meta.get("deletionTimestamp"):
+                if key in self._idle_until or meta.get("deletionTimestamp"):
                     continue
                 try:
-                    if not await self._look(obj):
-                        self._rests_until[key] = now + self._deps.settings.tick_s
-                except NotHolder:
+                    if not await self._reconcile_backup(obj):
+                        self._idle_until[key] = now + self._deps.settings.resync_s
+                except LeaseNotHeld:
                     return
                 except ApiError as error:
                     log.warning("backup %s/%s: %s", meta["namespace"], meta["name"], error)
@@ -90,14 +90,14 @@ class Backups:
             self._unreadable.add(namespace)
             return []
         self._unreadable.discard(namespace)
-        there = {obj["metadata"]["uid"] for obj in found}
+        present = {obj["metadata"]["uid"] for obj in found}
         for meta in self._listed.get(namespace, ()):
-            if meta["uid"] not in there:
+            if meta["uid"] not in present:
                 self._deps.metrics.forget_backup(meta["namespace"], meta["name"])
         self._listed[namespace] = [obj["metadata"] for obj in found]
         return found
 
-    async def _look(self, obj: Object) -> bool:
+    async def _reconcile_backup(self, obj: Object) -> bool:
         """Reconcile one DSSBackup. Return True if a backup is in progress."""
         meta, status = obj["metadata"], obj.get("status") or {}
         try:
@@ -109,31 +109,31 @@ class Backups:
             name=meta["name"], namespace=meta["namespace"], uid=meta["uid"],
             generation=meta["generation"], spec=spec,
         )  # fmt: skip
-        if report.is_over(backup, status):
-            self._measure(backup, status, None)
+        if report.is_finished(backup, status):
+            self._update_metrics(backup, status, None)
             await self._write(obj, status, report.state_of(status))
             return False
         cluster = await read_resource(self._kube, backup.namespace, spec.cluster)
-        me = f"{self._deps.settings.pod_namespace}/{self._deps.leadership.name}"
-        if cluster is not None and cluster.status.get("operator") != me:
+        operator_id = f"{self._deps.settings.pod_namespace}/{self._deps.leadership.name}"
+        if cluster is not None and cluster.status.get("operator") != operator_id:
             self._deps.metrics.forget_backup(backup.namespace, backup.name)
             return False  # the operator that manages a cluster also manages its backups
         runs: list[Run] = []
         try:
             runs = await self._runs(backup)
-            status = report.with_ends(status, runs)
-            over = report.is_over(backup, status)
-            obstacle = None if over else await self._make_true(backup, cluster, runs)
+            status = report.with_finished_runs(status, runs)
+            finished = report.is_finished(backup, status)
+            obstacle = None if finished else await self._converge(backup, cluster, runs)
         except ApiError as error:
             if error.status not in _REFUSALS:
                 raise
             obstacle = State("Refused", error.message)
         due = report.due_at(backup, status, meta["creationTimestamp"])
         overdue = due is not None and self._deps.wall() > due
-        state = obstacle or report.judge(backup, status, runs, overdue=overdue)
-        self._measure(backup, status, due)
+        state = obstacle or report.choose_state(backup, status, runs, overdue=overdue)
+        self._update_metrics(backup, status, due)
         await self._write(obj, status, state)
-        return state.reason == "Running" or any(not run.at for run in runs)
+        return state.reason == "Running" or any(not run.finished_at for run in runs)
 
     async def _runs(self, backup: Backup) -> list[Run]:
         """Return the state of the backup's Jobs, and delete pending Jobs of an outdated spec.
@@ -152,9 +152,9 @@ class Backups:
                 await self._kube.delete(JOBS, backup.namespace, run.job, uid=run.uid)
                 continue
             age_s = self._deps.wall() - report.unix(job["metadata"]["creationTimestamp"])
-            if run.state == "waiting" and not run.why and age_s > PASSING_S:
+            if run.state == "waiting" and not run.problem and age_s > STARTUP_GRACE_S:
                 about = next((pod for pod in pods if owner_uid(pod) == run.uid), job)
-                run.why = await self._warning(about["metadata"])
+                run.problem = await self._warning(about["metadata"])
             runs.append(run)
         return runs
 
@@ -162,9 +162,9 @@ class Backups:
         """Return a Warning Event's text for an object. Quota and mount errors appear only there."""
         fields = f"involvedObject.uid={meta['uid']},type=Warning"
         events = await self._kube.list(EVENTS, meta["namespace"], fields=fields)
-        return event_words(events[0]) if events else ""
+        return describe_event(events[0]) if events else ""
 
-    async def _make_true(
+    async def _converge(
         self, backup: Backup, cluster: Resource | None, runs: list[Run]
     ) -> State | None:
         """Create or update the backup's Job or CronJob. Return the state that blocks it, if any."""
@@ -179,19 +179,23 @@ class Backups:
                 return State("NoCluster", f"there is no DSSCluster {spec.cluster} in {namespace}")
             return State("Waiting", f"the DSSCluster {spec.cluster} has not served yet")
         if cluster.spec is None:
-            return State("Refused", f"the DSSCluster {spec.cluster}: {cluster.fault}")
+            return State("Refused", f"the DSSCluster {spec.cluster}: {cluster.spec_error}")
         if spec.schedule:
-            wanted = backup_cron_job(backup, await self._as_it_runs(namespace, cluster.spec))
-            digest = hashlib.sha256(json.dumps(wanted, sort_keys=True).encode()).hexdigest()
-            wanted["metadata"]["annotations"] = {DECLARED: digest[:DIGEST_CHARS]}
-            if live is None or any(not each.extra for each in differences(wanted, live)):
-                await self._kube.apply(CRON_JOBS, wanted, force=True)
-        elif not spec.suspend and all(run.at and run.made_from != backup.made_from for run in runs):
-            job = backup_job(backup, await self._as_it_runs(namespace, cluster.spec))
+            desired = backup_cron_job(
+                backup, await self._with_running_image(namespace, cluster.spec)
+            )
+            digest = hashlib.sha256(json.dumps(desired, sort_keys=True).encode()).hexdigest()
+            desired["metadata"]["annotations"] = {DECLARED: digest[:DIGEST_CHARS]}
+            if live is None or any(not each.extra for each in differences(desired, live)):
+                await self._kube.apply(CRON_JOBS, desired, force=True)
+        elif not spec.suspend and all(
+            run.finished_at and run.made_from != backup.made_from for run in runs
+        ):
+            job = backup_job(backup, await self._with_running_image(namespace, cluster.spec))
             await self._kube.create(JOBS, namespace, job)
         return None
 
-    async def _as_it_runs(self, namespace: str, cluster: DSSCluster) -> DSSCluster:
+    async def _with_running_image(self, namespace: str, cluster: DSSCluster) -> DSSCluster:
         """Return the spec with a ready lock node's image, since `spec.image` may be broken."""
         pods = await self._kube.list(PODS, namespace, labels=f"{CLUSTER_LABEL}={cluster.name}")
         images = [
@@ -204,7 +208,7 @@ class Backups:
             return cluster
         return msgspec.structs.replace(cluster, image=images[0])
 
-    def _measure(self, backup: Backup, status: Object, due: float | None) -> None:
+    def _update_metrics(self, backup: Backup, status: Object, due: float | None) -> None:
         metrics = self._deps.metrics
         labels = (backup.namespace, backup.spec.cluster, backup.name)
         if success := status.get(report.SUCCESS):
@@ -216,18 +220,18 @@ class Backups:
 
     async def _write(self, obj: Object, status: Object, state: State) -> None:
         """Write the status if it changed, and emit an Event if the state changed."""
-        meta, was = obj["metadata"], obj.get("status") or {}
+        meta, previous = obj["metadata"], obj.get("status") or {}
         status = report.with_state(status, state, meta["generation"], self._deps.wall())
-        if status == was:
+        if status == previous:
             return
         kind = {"apiVersion": BACKUPS.api_version, "kind": KIND}
-        which = {key: meta[key] for key in ("name", "namespace", "uid")}
-        await self._kube.apply_status(kind | {"metadata": which, "status": status}, BACKUPS)
-        if state != report.state_of(was):
-            await self._emit(kind | which, state, warning=state.reason in report.ALARMING)
+        identity = {key: meta[key] for key in ("name", "namespace", "uid")}
+        await self._kube.apply_status(kind | {"metadata": identity, "status": status}, BACKUPS)
+        if state != report.state_of(previous):
+            await self._emit(kind | identity, state, warning=state.reason in report.ALARMING)
         note = report.previous_clusters_note(status)
-        if note and note != report.previous_clusters_note(was):
-            await self._emit(kind | which, State("PreviousCluster", note), warning=True)
+        if note and note != report.previous_clusters_note(previous):
+            await self._emit(kind | identity, State("PreviousCluster", note), warning=True)
 
     async def _emit(self, about: Object, state: State, *, warning: bool) -> None:
         log.info("backup %s/%s: %s: %s", about["namespace"], about["name"], *state)

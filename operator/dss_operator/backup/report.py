@@ -33,7 +33,7 @@ def state_of(status: Object) -> State:
     return State(ready.get("reason", ""), ready.get("message", ""))
 
 
-def is_over(backup: Backup, status: Object) -> bool:
+def is_finished(backup: Backup, status: Object) -> bool:
     """Return True if a one-off backup succeeded, or failed and has not been edited since."""
     if backup.spec.schedule:
         return False
@@ -41,19 +41,19 @@ def is_over(backup: Backup, status: Object) -> bool:
     return SUCCESS in status or (unchanged and state_of(status).reason == "Failed")
 
 
-def with_ends(status: Object, runs: Sequence[Run]) -> Object:
+def with_finished_runs(status: Object, runs: Sequence[Run]) -> Object:
     """Return a copy of the status with the results of newly finished Jobs."""
     status = dict(status)
     for run in runs:
         key = SUCCESS if run.state == "succeeded" else FAILURE
-        if run.at <= status.get(key, {}).get("at", ""):
+        if run.finished_at <= status.get(key, {}).get("at", ""):
             continue
-        status[key] = {"at": run.at, "job": run.job}
+        status[key] = {"at": run.finished_at, "job": run.job}
         if key == FAILURE:
             # A Job that exceeds its deadline loses its pods, so reuse the last known problem.
-            was = state_of(status)
-            why = run.why or (was.message if was.reason == "Stalled" else "")
-            status[key]["message"] = ": ".join(filter(None, (run.verdict, why)))
+            previous = state_of(status)
+            problem = run.problem or (previous.message if previous.reason == "Stalled" else "")
+            status[key]["message"] = ": ".join(filter(None, (run.end_reason, problem)))
         elif run.path:
             status[key] |= {"path": run.path, "bytes": run.size_bytes}
             status.pop(PREVIOUS, None)
@@ -81,16 +81,18 @@ def due_at(backup: Backup, status: Object, created: str) -> float | None:
     return unix(status.get(SUCCESS, {}).get("at", created)) + 3_600 * backup.spec.max_age_hours
 
 
-def judge(backup: Backup, status: Object, runs: Sequence[Run], *, overdue: bool) -> State:
+def choose_state(backup: Backup, status: Object, runs: Sequence[Run], *, overdue: bool) -> State:
     """Choose the state to report. A healthy schedule stays Ready while its next backup runs."""
     spec, success, failure = backup.spec, status.get(SUCCESS, {}), status.get(FAILURE, {})
-    made = f"backed up to {success.get('path', backup.folder)}"
-    succeeded = State("Succeeded", "; ".join(filter(None, (made, previous_clusters_note(status)))))
+    message = f"backed up to {success.get('path', backup.folder)}"
+    succeeded = State(
+        "Succeeded", "; ".join(filter(None, (message, previous_clusters_note(status))))
+    )
     if success and not spec.schedule:
         return succeeded
-    active = [run for run in runs if not run.at]
-    if why := next((run.why for run in active if run.why), ""):
-        return State("Stalled", why)
+    active = [run for run in runs if not run.finished_at]
+    if problem := next((run.problem for run in active if run.problem), ""):
+        return State("Stalled", problem)
     if spec.suspend and not active:
         return State("Suspended", "spec.suspend is true")
     if not spec.schedule:
@@ -105,13 +107,15 @@ def judge(backup: Backup, status: Object, runs: Sequence[Run], *, overdue: bool)
 
 
 def with_state(status: Object, state: State, generation: int, now: float) -> Object:
-    was, holds = _ready(status), str(state.reason in GOOD)
+    previous, holds = _ready(status), str(state.reason in GOOD)
     since = timestamp(now)
     ready = {
         "type": "Ready",
         "status": holds,
         **state._asdict(),
-        "lastTransitionTime": was["lastTransitionTime"] if was.get("status") == holds else since,
+        "lastTransitionTime": previous["lastTransitionTime"]
+        if previous.get("status") == holds
+        else since,
         "observedGeneration": generation,
     }
     return status | {"observedGeneration": generation, "conditions": [ready]}

@@ -8,7 +8,7 @@ from typing import Final, Literal
 import msgspec
 
 from dss.topology.kube.backup import FOLDER, MADE_FROM
-from dss_operator.reasons import pod_words
+from dss_operator.pod_problems import describe_pod
 from dss_operator.state import Object, owner_uid
 
 MESSAGE_CHARS_MAX: Final = 600
@@ -21,11 +21,11 @@ class Run(msgspec.Struct, kw_only=True):
     uid: str
     made_from: str
     state: Literal["waiting", "running", "succeeded", "failed"] = "waiting"
-    at: str = ""
+    finished_at: str = ""
     """When the Job finished (RFC 3339), or "" while it is active."""
-    why: str = ""
+    problem: str = ""
     """The problem that the Job's pods report, or ""."""
-    verdict: str = ""
+    end_reason: str = ""
     """The reason of the Job's final condition, such as BackoffLimitExceeded."""
     path: str = ""
     """The backup's path, or "" if the pod was deleted before its result was read."""
@@ -66,18 +66,21 @@ def run_of(job: Object, pods: Sequence[Object]) -> Run:
                 for last in line.previous_clusters
             ]
         elif status.get("message"):  # the kubelet evicted the pod
-            run.why = status["message"]
+            run.problem = status["message"]
         elif ended.get("reason") == "OOMKilled":
-            run.why = "OOMKilled: raise spec.resources.limits.memory of the DSSBackup"
+            run.problem = "OOMKilled: raise spec.resources.limits.memory of the DSSBackup"
         elif ended.get("exitCode"):
-            run.why = f"{line.message} (exit code {ended['exitCode']}, {ended.get('reason')})"
+            run.problem = f"{line.message} (exit code {ended['exitCode']}, {ended.get('reason')})"
         else:
-            run.why = pod_words(pod)[0] or run.why
-    run.why = run.why.strip()[:MESSAGE_CHARS_MAX]
+            run.problem = describe_pod(pod)[0] or run.problem
+    run.problem = run.problem.strip()[:MESSAGE_CHARS_MAX]
     for condition in (job.get("status") or {}).get("conditions") or []:
         if condition["status"] == "True" and condition["type"] in ("Complete", "Failed"):
             run.state = "succeeded" if condition["type"] == "Complete" else "failed"
-            run.at, run.verdict = condition["lastTransitionTime"], condition.get("reason", "")
+            run.finished_at, run.end_reason = (
+                condition["lastTransitionTime"],
+                condition.get("reason", ""),
+            )
     return run
 
 

@@ -13,23 +13,23 @@ from datetime import datetime
 from typing import Final
 
 from dss.topology.model import ROLES
-from dss_operator.changes.look import Look, member_ids
+from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.changes.machines import (
     OUT_OF_SERVICE,
     Machine,
     machine_named,
     machine_of_volume,
 )
-from dss_operator.changes.scaling import LEVEL
-from dss_operator.claims import is_bound
+from dss_operator.changes.scaling import MEMBERSHIP_LEVEL
 from dss_operator.events import Event
-from dss_operator.founding import members_now
-from dss_operator.kube import PODS, VOLUMES, Kube
+from dss_operator.kube import PODS, PVCS, Kube
+from dss_operator.last_applied import with_current_members
 from dss_operator.members import groups_of, replicas_of, unschedulable
-from dss_operator.rollout import pods_of, spare
+from dss_operator.pvcs import is_bound
+from dss_operator.rollout import pods_of, tolerated_failures
 from dss_operator.state import Object
 
-NOTICED_S: Final = 60.0
+INVESTIGATE_AFTER_S: Final = 60.0
 """A pod is investigated only after being stuck for this long. Before that it may just be slow."""
 
 
@@ -45,56 +45,58 @@ class Healer:
         reason. The wait restarts if the machine reappears or the operator restarts.
         """
 
-    async def heal(self, look: Look) -> None:
+    async def heal(self, context: ReconcileContext) -> None:
         """Check the stuck pods, and delete at most one PVC. May raise ApiError or LeaseNotHeld."""
         before, self._gone_since = self._gone_since, {}
-        for component, pod, claim in _stuck_pods(look):
+        for component, pod, pvc in _stuck_pods(context):
             if not unschedulable(pod):
                 # Kubernetes removes such a pod once its Node is gone. A network volume then
                 # follows the new pod, and must not be deleted.
                 machine = await machine_named(self._kube, pod["spec"]["nodeName"])
                 if machine.state != "up":
-                    look.found.trouble.append(("MachineLost", _unconfirmed(pod, machine)))
+                    context.findings.degraded.append(("MachineLost", _unconfirmed(pod, machine)))
                 continue
-            machine = await machine_of_volume(self._kube, claim)
+            machine = await machine_of_volume(self._kube, pvc)
             if machine.state == "gone":
-                uid = claim["metadata"]["uid"]
-                self._gone_since[uid] = before.get(uid, look.now)
-                await self._replace(look, component, pod, claim, machine)
+                uid = pvc["metadata"]["uid"]
+                self._gone_since[uid] = before.get(uid, context.now)
+                await self._replace(context, component, pod, pvc, machine)
             elif machine.state == "down":
-                look.found.trouble.append(("MachineLost", _unconfirmed(pod, machine)))
+                context.findings.degraded.append(("MachineLost", _unconfirmed(pod, machine)))
             else:
-                look.found.hints[pod["metadata"]["name"]] = _scheduling_hint(pod, machine)
+                context.findings.hints[pod["metadata"]["name"]] = _scheduling_hint(pod, machine)
 
     async def _replace(
-        self, look: Look, component: str, pod: Object, claim: Object, machine: Machine
+        self, context: ReconcileContext, component: str, pod: Object, pvc: Object, machine: Machine
     ) -> None:
-        name, namespace = pod["metadata"]["name"], look.ref.namespace
-        uid, after_s = claim["metadata"]["uid"], look.spec.healing.after_seconds
+        name, namespace = pod["metadata"]["name"], context.ref.namespace
+        uid, after_s = pvc["metadata"]["uid"], context.spec.healing.after_seconds
         text = f"the volume of {name} is on {machine.name}, which is deleted or out of service"
-        if why := await _objection(look, component, pod):
-            text += f". The volume is kept: {why}. To discard its data: {_discard_command(pod)}"
-        elif look.now - self._gone_since[uid] < after_s or look.found.members_changed:
+        if reason := await _reason_to_keep_volume(context, component, pod):
+            text += f". The volume is kept: {reason}. To discard its data: {_discard_command(pod)}"
+        elif context.now - self._gone_since[uid] < after_s or context.findings.members_changed:
             text += f": after {after_s} s (spec.healing.afterSeconds) the pod gets a new volume"
         else:
-            await self._kube.delete(VOLUMES, namespace, f"data-{name}", uid=uid)
+            await self._kube.delete(PVCS, namespace, f"data-{name}", uid=uid)
             await self._kube.delete(PODS, namespace, name, uid=pod["metadata"]["uid"])
             text = f"{name} gets a new, empty volume: {machine.name} is deleted or out of service"
-            look.found.events.append(Event("Warning", "VolumeGivenUp", text))
-            look.found.members_changed = True
+            context.findings.events.append(Event("Warning", "VolumeGivenUp", text))
+            context.findings.members_changed = True
             return
-        look.found.trouble.append(("MachineLost", text))
+        context.findings.degraded.append(("MachineLost", text))
 
 
-def _stuck_pods(look: Look) -> Iterator[tuple[str, Object, Object]]:
+def _stuck_pods(context: ReconcileContext) -> Iterator[tuple[str, Object, Object]]:
     """Yield the component, pod and bound PVC of each pod that cannot start or terminate."""
-    noticed_s = min(NOTICED_S, look.spec.healing.after_seconds or NOTICED_S)
+    threshold_s = min(
+        INVESTIGATE_AFTER_S, context.spec.healing.after_seconds or INVESTIGATE_AFTER_S
+    )
     for component in (*ROLES, "redis"):
-        live = look.observed.owned.get(("StatefulSet", f"{look.ref.name}-{component}"))
-        for name, pod in sorted(pods_of(look.observed, live).items()) if live else ():
-            since, claim = _stuck_since(pod), look.observed.claims.get(f"data-{name}")
-            if since is not None and look.now - since >= noticed_s and claim and is_bound(claim):
-                yield component, pod, claim
+        live = context.observed.owned.get(("StatefulSet", f"{context.ref.name}-{component}"))
+        for name, pod in sorted(pods_of(context.observed, live).items()) if live else ():
+            since, pvc = _stuck_since(pod), context.observed.pvcs.get(f"data-{name}")
+            if since is not None and context.now - since >= threshold_s and pvc and is_bound(pvc):
+                yield component, pod, pvc
 
 
 def _stuck_since(pod: Object) -> float | None:
@@ -132,32 +134,36 @@ def _discard_command(pod: Object) -> str:
     return f"kubectl -n {namespace} delete --wait=false pvc/data-{name} pod/{name}"
 
 
-async def _objection(look: Look, component: str, pod: Object) -> str:
+async def _reason_to_keep_volume(context: ReconcileContext, component: str, pod: Object) -> str:
     """Return why a person must decide, or "" if the cluster can do without the volume."""
-    if not look.spec.healing.after_seconds:
+    if not context.spec.healing.after_seconds:
         return "spec.healing.afterSeconds is 0"
     if component == "redis":
-        replace = look.spec.healing.redis_volume == "Replace"
+        replace = context.spec.healing.redis_volume == "Replace"
         return (
             "" if replace else "Redis has no replica, and spec.healing.redisVolume is not Replace"
         )
-    member = pod["metadata"]["name"].removeprefix(f"{look.ref.name}-")
-    answers = await look.ask()
-    for other, answer in answers.items():
-        if answer.body and (other == member or answer.body["links"].get(member, {}).get("up")):
+    member = pod["metadata"]["name"].removeprefix(f"{context.ref.name}-")
+    statuses = await context.poll()
+    for other, member_status in statuses.items():
+        if member_status.body and (
+            other == member or member_status.body["links"].get(member, {}).get("up")
+        ):
             return "the node still runs"
     if component == "cache":
         return ""  # the cached values are also in the backing store
-    if not spare(members_now(look.spec, look.observed), component):
+    if not tolerated_failures(with_current_members(context.spec, context.observed), component):
         return "it has the only copy of its data"
-    if component == "queue" and await look.below_level(LEVEL):
-        return f"below feature level {LEVEL} an empty queue node cannot be let in"
-    count = replicas_of(look.observed, f"{look.ref.name}-{component}")
+    if component == "queue" and await context.below_level(MEMBERSHIP_LEVEL):
+        return f"below feature level {MEMBERSHIP_LEVEL} an empty queue node cannot be let in"
+    count = replicas_of(context.observed, f"{context.ref.name}-{component}")
     others = [each for each in member_ids(component, count) if each != member]
     # Skip members in transit, which may be waiting for this one. Their votes are checked below.
-    if unwell := await look.unwell(m for m in others if m not in look.found.in_transit):
-        return unwell
-    groups = {other: groups_of(answers.get(other)) for other in others}
+    if unhealthy := await context.describe_unhealthy(
+        m for m in others if m not in context.findings.in_transit
+    ):
+        return unhealthy
+    groups = {other: groups_of(statuses.get(other)) for other in others}
     for group in (group for own in groups.values() for group in own):
         if component == "queue" and len(group["voters"]) == 1:  # the data overrides the spec
             return "it has the only copy of its data"

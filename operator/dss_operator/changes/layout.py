@@ -12,46 +12,49 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP
-from dss_operator.changes.look import Look, member_ids
-from dss_operator.changes.scaling import LEVEL
-from dss_operator.founding import Stage
+from dss_operator.changes.context import ReconcileContext, member_ids
+from dss_operator.changes.scaling import MEMBERSHIP_LEVEL
+from dss_operator.last_applied import Stage
 from dss_operator.members import groups_of
-from dss_operator.readmitter import QUEUE_NODES
-from dss_operator.sampling import NodeError, Nodes
+from dss_operator.node_client import NodeClient, NodeError
+from dss_operator.replacer import QUEUE_NODES
 
 
-async def adopt_layout(look: Look, stages: Mapping[str, Stage], nodes: Nodes) -> dict[str, Stage]:
+async def adopt_layout(
+    context: ReconcileContext, stages: Mapping[str, Stage], nodes: NodeClient
+) -> dict[str, Stage]:
     """Return the stages, corrected to the members that the data has."""
     after = dict(stages)
-    recorded = "partitions" in look.status.get("queue", {})
+    recorded = "partitions" in context.status.get("queue", {})
     scaling = any(stage.in_transit for stage in stages.values())
-    if recorded or scaling or look.spec.paused or not look.observed.pods:
+    if recorded or scaling or context.spec.paused or not context.observed.pods:
         return after
-    after["lock"], leader = await _lock_stage(look, stages["lock"])
-    address = look.addresses().get(leader)
+    after["lock"], leader = await _lock_stage(context, stages["lock"])
+    address = context.addresses().get(leader)
     if after != stages or not address:
         return after
-    if not await look.below_level(LEVEL):  # older nodes can neither list nor change queue nodes
+    # Older nodes can neither list nor change queue nodes.
+    if not await context.below_level(MEMBERSHIP_LEVEL):
         try:
-            view = await nodes.get(address, QUEUE_NODES, look.token)
+            view = await nodes.get(address, QUEUE_NODES, context.token)
         except NodeError:
             return after
-        copies = {row["node_id"]: row["partitions"] for row in view["nodes"] if row["partitions"]}
-        count = _highest(copies)
+        replicas = {row["node_id"]: row["partitions"] for row in view["nodes"] if row["partitions"]}
+        count = _highest(replicas)
         # With fewer replicas than nodes, the last nodes are empty in any cluster.
-        if count > stages["queue"].pods or sum(copies.values()) >= stages["queue"].pods:
+        if count > stages["queue"].pods or sum(replicas.values()) >= stages["queue"].pods:
             after["queue"] = _with_members(stages["queue"], count)
     if after == stages:
-        await _record_partitions(look, stages["queue"])
+        await _record_partitions(context, stages["queue"])
     return after
 
 
-async def _lock_stage(look: Look, stage: Stage) -> tuple[Stage, str]:
+async def _lock_stage(context: ReconcileContext, stage: Stage) -> tuple[Stage, str]:
     """Return the lock stage corrected to the stored membership, and the leader if there is one."""
     views = [
         (member, group)
-        for member, answer in (await look.ask()).items()
-        for group in groups_of(answer)
+        for member, member_status in (await context.poll()).items()
+        for group in groups_of(member_status)
         if member.startswith("lock-") and group["group_id"] == LOCK_GROUP
     ]
     if not views:
@@ -66,7 +69,7 @@ async def _lock_stage(look: Look, stage: Stage) -> tuple[Stage, str]:
         return _with_members(stage, count | 1), leader  # the number of lock pods is always odd
     if not leader or count == stage.pods:
         return stage, leader
-    if await look.below_level(LEVEL):
+    if await context.below_level(MEMBERSHIP_LEVEL):
         return replace(stage, pods=count | 1), leader  # scaling.py refuses to add the others
     return _with_members(stage, count), leader
 
@@ -80,14 +83,14 @@ def _highest(members: Iterable[str]) -> int:
     return max((int(member.rpartition("-")[2]) for member in members), default=0)
 
 
-async def _record_partitions(look: Look, stage: Stage) -> None:
+async def _record_partitions(context: ReconcileContext, stage: Stage) -> None:
     members = member_ids("queue", stage.pods)
-    if await look.unwell(members):
+    if await context.describe_unhealthy(members):
         return  # only a ready node has opened all its partitions
-    answers = await look.ask()
-    groups = [group for member in members for group in groups_of(answers[member])]
+    statuses = await context.poll()
+    groups = [group for member in members for group in groups_of(statuses[member])]
     if groups:
-        look.found.layout = {
+        context.findings.layout = {
             "partitions": max(group["group_id"] for group in groups) - FIRST_PARTITION_GROUP + 1,
             "replicationFactor": min(len(group["voters"]) for group in groups),
         }

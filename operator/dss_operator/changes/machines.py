@@ -33,19 +33,19 @@ class Machine(NamedTuple):
 UNKNOWN: Final = Machine("unknown")
 
 
-async def machine_of_volume(kube: Kube, claim: Object) -> Machine:
+async def machine_of_volume(kube: Kube, pvc: Object) -> Machine:
     """Find the one machine that holds a PVC's volume. Network and zonal volumes have none."""
-    name = claim["spec"].get("volumeName")
+    name = pvc["spec"].get("volumeName")
     try:
         volume = await kube.get(PERSISTENT_VOLUMES, "", name) if name else None
-        pin = _pin(volume, claim) if volume else None
+        pin = _pin(volume, pvc) if volume else None
         if pin is None:
             return UNKNOWN
         label, value = pin
         # Look up both: a hostname label may differ from the Node's name, and a Node that has just
         # registered again may still lack its storage driver's label.
         nodes = await kube.list(NODES, "", labels=f"{label}={value}")
-        return _judge(value, nodes or await kube.list(NODES, "", name=value))
+        return _machine_state(value, nodes or await kube.list(NODES, "", name=value))
     except ApiError as error:
         log.debug("the machine of volume %s is unknown: %s", name, error)
         return UNKNOWN
@@ -53,13 +53,13 @@ async def machine_of_volume(kube: Kube, claim: Object) -> Machine:
 
 async def machine_named(kube: Kube, name: str) -> Machine:
     try:
-        return _judge(name, await kube.list(NODES, "", name=name))
+        return _machine_state(name, await kube.list(NODES, "", name=name))
     except ApiError as error:
         log.debug("the state of machine %s is unknown: %s", name, error)
         return Machine("unknown", name)
 
 
-def _pin(volume: Object, claim: Object) -> tuple[str, str] | None:
+def _pin(volume: Object, pvc: Object) -> tuple[str, str] | None:
     """Return the Node label and value that tie a volume to a single machine.
 
     Drivers of local disks use the hostname label, or their own label with the Node's name. A zone
@@ -69,7 +69,7 @@ def _pin(volume: Object, claim: Object) -> tuple[str, str] | None:
     terms = affinity.get("nodeSelectorTerms") or []
     if len(terms) != 1:
         return None
-    selected = (claim["metadata"].get("annotations") or {}).get(_SELECTED_NODE)
+    selected = (pvc["metadata"].get("annotations") or {}).get(_SELECTED_NODE)
     for rule in terms[0].get("matchExpressions") or []:
         values = rule.get("values") or []
         if rule["operator"] != "In" or len(values) != 1:
@@ -79,7 +79,7 @@ def _pin(volume: Object, claim: Object) -> tuple[str, str] | None:
     return None
 
 
-def _judge(name: str, nodes: list[Object]) -> Machine:
+def _machine_state(name: str, nodes: list[Object]) -> Machine:
     if not nodes:
         return Machine("gone", name)
     if len(nodes) > 1:

@@ -12,9 +12,9 @@ from typing import Final
 import msgspec
 
 from dss.base.ids import META_GROUP
-from dss_operator.changes.look import Look
+from dss_operator.changes.context import ReconcileContext
 from dss_operator.members import groups_of
-from dss_operator.sampling import NodeError, Nodes
+from dss_operator.node_client import NodeClient, NodeError
 
 _STATE: Final = f"/v1/raft/groups/{META_GROUP}/state"
 
@@ -24,28 +24,28 @@ class _Metadata(msgspec.Struct):
     """The backup's name, and the Unix time of the restore in microseconds."""
 
 
-async def check_restore(look: Look, nodes: Nodes, created: float) -> None:
+async def check_restore(context: ReconcileContext, nodes: NodeClient, created: float) -> None:
     """Set `context.findings.restored`, unless the result is already recorded or not yet known.
 
     Args:
         created: the Unix time at which the DSSCluster was created.
     """
-    path, conditions = look.spec.restore_from.path, look.status.get("conditions") or []
+    path, conditions = context.spec.restore_from.path, context.status.get("conditions") or []
     if not path or any(c["type"] == "Restored" and c["status"] != "Unknown" for c in conditions):
         return
-    metadata = await _read_metadata(look, nodes)
+    metadata = await _read_metadata(context, nodes)
     if metadata is None:
         return
     earlier = ""
     if metadata.origin:
         backup, restored_us = metadata.origin
         at = datetime.fromtimestamp(restored_us / 1e6, UTC)
-        what = f"restored from backup {backup} at {at:%Y-%m-%d %H:%M:%S} UTC"
+        summary = f"restored from backup {backup} at {at:%Y-%m-%d %H:%M:%S} UTC"
         if at.timestamp() >= created:
-            look.found.restored = (True, f"{what} (path {path})")
+            context.findings.restored = (True, f"{summary} (path {path})")
             return
-        earlier = f", which was {what}"
-    look.found.restored = (
+        earlier = f", which was {summary}"
+    context.findings.restored = (
         False,
         f"{path} was not restored: the volumes already held the data of an earlier DSSCluster"
         f"{earlier}. That data is being served. To restore the backup, create a cluster with "
@@ -53,12 +53,12 @@ async def check_restore(look: Look, nodes: Nodes, created: float) -> None:
     )
 
 
-async def _read_metadata(look: Look, nodes: Nodes) -> _Metadata | None:
-    for member, address in look.addresses().items():
-        groups = groups_of((await look.ask()).get(member)) if member.startswith("lock-") else []
+async def _read_metadata(context: ReconcileContext, nodes: NodeClient) -> _Metadata | None:
+    for member, address in context.addresses().items():
+        groups = groups_of((await context.poll()).get(member)) if member.startswith("lock-") else []
         if any((group["group_id"], group["role"]) == (META_GROUP, "leader") for group in groups):
             try:
-                state = await nodes.read(address, _STATE, look.token)
+                state = await nodes.read(address, _STATE, context.token)
                 return msgspec.msgpack.decode(state, type=_Metadata)
             except (NodeError, msgspec.DecodeError):
                 continue

@@ -14,126 +14,135 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dss_operator.changes.look import Look, member_ids
+from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.events import Event
-from dss_operator.founding import Stage
+from dss_operator.last_applied import Stage
 from dss_operator.members import groups_of
-from dss_operator.readmitter import LOCK_NODES, QUEUE_NODES
-from dss_operator.rollout import spare
-from dss_operator.sampling import Answered, NodeError, Nodes
+from dss_operator.node_client import MemberStatus, NodeClient, NodeError
+from dss_operator.replacer import LOCK_NODES, QUEUE_NODES
+from dss_operator.rollout import tolerated_failures
 
-LEVEL: Final = 3
+MEMBERSHIP_LEVEL: Final = 3
 """The lowest feature level at which nodes support membership changes at run time."""
 
 
-async def scale(look: Look, role: str, stage: Stage, nodes: Nodes, *, upgrading: bool) -> Stage:
+async def scale(
+    context: ReconcileContext, role: str, stage: Stage, nodes: NodeClient, *, upgrading: bool
+) -> Stage:
     """Take the next scaling step for a role, and return the role's new stage."""
-    asked, found = look.spec.replicas(role), look.found
-    if asked == stage.pods and not stage.in_transit:
+    requested, findings = context.spec.replicas(role), context.findings
+    if requested == stage.pods and not stage.in_transit:
         return stage
-    staying = len(look.staying(role, stage))
-    pods = max(asked, stage.pods)
-    noted, after = replace(stage, pods=pods, in_transit=pods - staying), stage
-    if not look.served and not any(map(groups_of, (await look.ask()).values())):
-        found.refused.append(
+    retained = len(context.retained_members(role, stage))
+    pods = max(requested, stage.pods)
+    with_transit, after = replace(stage, pods=pods, in_transit=pods - retained), stage
+    if not context.ever_ready and not any(map(groups_of, (await context.poll()).values())):
+        findings.refused.append(
             f"spec.{role}.replicas: the count changes once the cluster has served with "
             f"{stage.pods}. If it cannot, delete it and its claims, and make it anew"
         )
         return stage
-    if look.spec.paused:
-        waits = "paused"
-    elif not look.served and role != "lock":  # lock nodes go first, since others may need them
-        waits = f"the {stage.pods - stage.in_transit} that the volumes belong to must serve first"
+    if context.spec.paused:
+        progress = "paused"
+    elif not context.ever_ready and role != "lock":
+        # Lock nodes are exempt, because the other nodes may be waiting for new lock nodes.
+        progress = (
+            f"the {stage.pods - stage.in_transit} that the volumes belong to must serve first"
+        )
     elif upgrading and not stage.in_transit:
-        waits = "after the upgrade"
-    elif old := await look.below_level(LEVEL):
-        found.refused.append(
-            f"spec.{role}.replicas: a change needs feature level {LEVEL}, and {old[0]} supports "
-            f"less: upgrade, without featureLevelMax, or put {stage.pods} back"
+        progress = "after the upgrade"
+    elif old := await context.below_level(MEMBERSHIP_LEVEL):
+        findings.refused.append(
+            f"spec.{role}.replicas: a change needs feature level {MEMBERSHIP_LEVEL}, and "
+            f"{old[0]} supports less: upgrade, without featureLevelMax, or put {stage.pods} back"
         )
         return stage
-    elif not stage.in_transit and (silent := await look.silent()):
-        waits = silent
-    elif stage != noted:
-        after, waits = noted, "it begins"
+    elif not stage.in_transit and (unresponsive := await context.describe_unresponsive()):
+        progress = unresponsive
+    elif stage != with_transit:
+        after, progress = with_transit, "it begins"
     else:
-        waits = await _Transit(look, role, stage, nodes).step()
-    if not waits:
-        after, waits = replace(stage, pods=asked, in_transit=0), "it ends"
-        gone = [f"data-{look.ref.name}-{each}" for each in member_ids(role, pods, asked + 1)]
+        progress = await _ScalingStep(context, role, stage, nodes).step()
+    if not progress:
+        after, progress = replace(stage, pods=requested, in_transit=0), "it ends"
+        gone = [f"data-{context.ref.name}-{each}" for each in member_ids(role, pods, requested + 1)]
         kept = f"; no longer needed, and kept: {', '.join(gone)}" if gone else ""
-        found.events.append(Event("Normal", "Scaled", f"there are {asked} {role} nodes{kept}"))
-    found.in_transit.update(member_ids(role, stage.pods, stage.pods - stage.in_transit + 1))
-    found.under_way.append(("Scaling", f"to {asked} {role} nodes: {waits}"))
+        findings.events.append(
+            Event("Normal", "Scaled", f"there are {requested} {role} nodes{kept}")
+        )
+    findings.in_transit.update(member_ids(role, stage.pods, stage.pods - stage.in_transit + 1))
+    findings.in_progress.append(("Scaling", f"to {requested} {role} nodes: {progress}"))
     return after
 
 
-class _Transit:
+class _ScalingStep:
     """One reconcile's scaling step for the members of a role that are joining or leaving."""
 
-    def __init__(self, look: Look, role: str, stage: Stage, nodes: Nodes) -> None:
-        self._look, self._role, self._nodes = look, role, nodes
-        asked, staying = look.spec.replicas(role), stage.pods - stage.in_transit
-        self._staying = member_ids(role, staying)
-        self._coming = member_ids(role, asked, staying + 1)
-        self._going = member_ids(role, stage.pods, asked + 1)[::-1]
-        locks = (at for member, at in look.addresses().items() if member.startswith("lock-"))
+    def __init__(
+        self, context: ReconcileContext, role: str, stage: Stage, nodes: NodeClient
+    ) -> None:
+        self._context, self._role, self._nodes = context, role, nodes
+        requested, retained = context.spec.replicas(role), stage.pods - stage.in_transit
+        self._retained = member_ids(role, retained)
+        self._joining = member_ids(role, requested, retained + 1)
+        self._leaving = member_ids(role, stage.pods, requested + 1)[::-1]
+        locks = (at for member, at in context.addresses().items() if member.startswith("lock-"))
         self._address = next(locks, "")
 
     async def step(self) -> str:
         """Take one step. Return what scaling is waiting for, or "" if it is complete."""
         try:
             if self._role == "cache":
-                waits = await self._caches()
+                progress = await self._caches()
             elif not self._address:
-                waits = "no lock node is ready"
+                progress = "no lock node is ready"
             else:
-                waits = await (self._locks() if self._role == "lock" else self._queues())
+                progress = await (self._locks() if self._role == "lock" else self._queues())
         except NodeError as error:
-            return error.said or f"a node {error}"
-        if waits or not self._coming:
-            return waits
-        return await self._look.unwell([*self._staying, *self._coming])
+            return error.detail or f"a node {error}"
+        if progress or not self._joining:
+            return progress
+        return await self._context.describe_unhealthy([*self._retained, *self._joining])
 
     async def _change(
         self, method: str, path: str, body: dict[str, Any] | None = None
     ) -> dict[str, Any]:
-        self._look.found.members_changed = True
-        return await self._nodes.change(method, self._address, path, self._look.token, body)
+        self._context.findings.members_changed = True
+        return await self._nodes.change(method, self._address, path, self._context.token, body)
 
     async def _caches(self) -> str:
         """Return a message until every cache node has loaded the new peer list, then "".
 
         If a node stopped while still listed, the other cache nodes would wait for it.
         """
-        for member, address in self._look.addresses().items():
+        for member, address in self._context.addresses().items():
             if member.startswith("cache-"):
-                view = await self._nodes.get(address, "/v1/cluster", self._look.token)
+                view = await self._nodes.get(address, "/v1/cluster", self._context.token)
                 listed = [node["id"] for node in view["nodes"] if node["role"] == "cache"]
-                if listed != [*self._staying, *self._coming]:
+                if listed != [*self._retained, *self._joining]:
                     return f"{member} has not read the new peer list yet"
         return ""
 
     async def _locks(self) -> str:
-        groups = (await self._nodes.get(self._address, LOCK_NODES, self._look.token))["groups"]
+        groups = (await self._nodes.get(self._address, LOCK_NODES, self._context.token))["groups"]
         if any(group["change_under_way"] for group in groups):
             return "a change of members is being committed"
         rows = {
             member: [row for g in groups for row in g["members"] if row["node_id"] == member]
-            for member in (*self._going, *self._coming)
+            for member in (*self._leaving, *self._joining)
         }
-        if not self._coming and not any(rows.values()):
+        if not self._joining and not any(rows.values()):
             return ""
-        if unwell := await self._look.unwell(self._staying):
-            return unwell
+        if unhealthy := await self._context.describe_unhealthy(self._retained):
+            return unhealthy
         # Remove unreachable members first: they raise the quorum size but cannot vote.
         for member in sorted(rows, key=lambda member: all(row["up"] for row in rows[member])):
-            if any(member in self._going or row["lost_disk"] for row in rows[member]):
+            if any(member in self._leaving or row["lost_disk"] for row in rows[member]):
                 await self._change("DELETE", f"{LOCK_NODES}/{member}")
                 return f"{member} leaves the Raft groups"
-        for member in self._coming:
+        for member in self._joining:
             if len(rows[member]) < len(groups):
-                if not await self._look.answers(member):
+                if not await self._context.responds(member):
                     return f"{member} has not started yet"
                 await self._change("POST", LOCK_NODES, {"node_id": member})
                 return f"{member} joins as a learner"
@@ -142,44 +151,47 @@ class _Transit:
         return ""
 
     async def _queues(self) -> str:
-        look = self._look
-        view = await self._nodes.get(self._address, QUEUE_NODES, look.token)
+        context = self._context
+        view = await self._nodes.get(self._address, QUEUE_NODES, context.token)
         shares = Counter({row["node_id"]: row["partitions"] for row in view["nodes"]})
         lost = {row["node_id"] for row in view["nodes"] if row["lost_disk"]}
-        for member in (*self._coming, *self._going):
-            stays = member in self._coming
-            if stays and not shares[member]:
+        for member in (*self._joining, *self._leaving):
+            joining = member in self._joining
+            if joining and not shares[member]:
                 path, body = QUEUE_NODES, {"node_id": member}
-            elif stays and lost == {member} and spare(look.spec, "queue"):
+            elif joining and lost == {member} and tolerated_failures(context.spec, "queue"):
                 path, body = f"{QUEUE_NODES}/{member}/replace", None
-            elif not stays and shares[member]:
+            elif not joining and shares[member]:
                 path, body = f"{QUEUE_NODES}/{member}/remove", {}
             else:
                 continue
-            if stays and not await self._look.answers(member):
+            if joining and not await self._context.responds(member):
                 return f"{member} has not started yet"
             # Require a response, not readiness. Nodes that are receiving replicas are unready, and
             # that must not block a reversal.
-            if silent := [each for each in self._staying if not await self._look.answers(each)]:
-                return f"{', '.join(silent)} does not answer"
+            if unresponsive := [
+                each for each in self._retained if not await self._context.responds(each)
+            ]:
+                return f"{', '.join(unresponsive)} does not answer"
             plan = await self._change("POST", path, body)
-            if plan["new_copies"] or not stays:  # with very few partitions, a new node may get none
+            # With very few partitions, a new node may get none.
+            if plan["new_copies"] or not joining:
                 return f"{len(plan['new_copies'])} copies begin to move for {member}"
-        answers = await look.ask()
-        copies = _copies(answers)
-        if copies != shares:
-            return f"{(copies & shares).total()} of {shares.total()} copies are in place"
+        statuses = await context.poll()
+        replicas = _replica_counts(statuses)
+        if replicas != shares:
+            return f"{(replicas & shares).total()} of {shares.total()} copies are in place"
         # A node drops a group only after learning that its removal is committed.
-        holding = [member for member in self._going if groups_of(answers.get(member))]
+        holding = [member for member in self._leaving if groups_of(statuses.get(member))]
         return f"{', '.join(holding)} gives its last copies up" if holding else ""
 
 
-def _copies(answers: Mapping[str, Answered]) -> Counter[str]:
+def _replica_counts(statuses: Mapping[str, MemberStatus]) -> Counter[str]:
     """Count the partitions in which each queue node votes, according to the latest leaders."""
     led = [
         group
-        for member, answer in answers.items()
-        for group in groups_of(answer)
+        for member, member_status in statuses.items()
+        for group in groups_of(member_status)
         if member.startswith("queue-") and group["role"] == "leader"
     ]
     newest = {group["group_id"]: group for group in sorted(led, key=lambda group: group["term"])}

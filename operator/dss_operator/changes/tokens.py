@@ -19,58 +19,58 @@ from dss.base.limits import AUTH_TOKENS_MAX
 from dss.topology.kube.secrets import TOKENS, sha256_of
 from dss.topology.nodes import TokenSpec
 from dss.topology.tokens import parse_tokens
-from dss_operator.changes.look import Look
+from dss_operator.changes.context import ReconcileContext
 from dss_operator.events import Event
 from dss_operator.kube import SECRETS, Kube
+from dss_operator.node_client import NodeClient, NodeError
 from dss_operator.plan import decoded_secret
-from dss_operator.sampling import NodeError, Nodes
 
-CHARS: Final = range(16, 1_025)
+TOKEN_CHARS: Final = range(16, 1_025)
 """The allowed token lengths. Nodes store a fast hash, which protects only tokens that are too long
 to guess, and a token must fit in an HTTP header.
 """
-ROOM: Final = AUTH_TOKENS_MAX - len(TOKENS)
-OWN_MAX: Final = ROOM // 2
+CAPACITY: Final = AUTH_TOKENS_MAX - len(TOKENS)
+USER_TOKENS_MAX: Final = CAPACITY // 2
 """The most user tokens: half the capacity, so that all of them can be rotated at once."""
-_OWN: Final = re.compile(r"own\.|gone-(\d+)\.")
+_USER_TOKEN_NAME: Final = re.compile(r"own\.|gone-(\d+)\.")
 
 
-class OwnTokens:
+class UserTokens:
     """Tracks the user-provided API tokens of one cluster."""
 
-    def __init__(self, kube: Kube, nodes: Nodes) -> None:
+    def __init__(self, kube: Kube, nodes: NodeClient) -> None:
         self._kube = kube
         self._nodes = nodes
         self._accepted: set[str] = set()
         """The hashes of the tokens that every node is known to accept."""
 
-    async def look(self, look: Look) -> list[TokenSpec]:
+    async def reconcile(self, context: ReconcileContext) -> list[TokenSpec]:
         """Return the tokens that the nodes must accept besides the generated ones.
 
         The list includes removed tokens that are still in their overlap period. May raise ApiError.
         """
-        if not look.spec.auth.enabled:
+        if not context.spec.auth.enabled:
             return []
-        present = await self._read(look)
-        live = look.observed.owned.get(("Secret", f"{look.ref.name}-auth"), {})
+        present = await self._read(context)
+        live = context.observed.owned.get(("Secret", f"{context.ref.name}-auth"), {})
         listed = parse_tokens(decoded_secret(live).get("tokens.json", "[]"))[0]
         hashes = {token.sha256 for token in present.values()}
-        gone = []
+        retiring = []
         for token in listed:
-            if (named := _OWN.match(token.name)) and token.sha256 not in hashes:
-                since = int(named[1] or look.now)
-                if look.now < since + look.spec.auth.overlap_seconds:
+            if (named := _USER_TOKEN_NAME.match(token.name)) and token.sha256 not in hashes:
+                since = int(named[1] or context.now)
+                if context.now < since + context.spec.auth.overlap_seconds:
                     name = f"gone-{since}.{token.sha256[:12]}"
-                    gone.append(msgspec.structs.replace(token, name=name))
-        await self._confirm(look, present)
-        return [*present.values(), *gone][:ROOM]
+                    retiring.append(msgspec.structs.replace(token, name=name))
+        await self._confirm(context, present)
+        return [*present.values(), *retiring][:CAPACITY]
 
-    async def _read(self, look: Look) -> dict[str, TokenSpec]:
+    async def _read(self, context: ReconcileContext) -> dict[str, TokenSpec]:
         """Read the tokens from their Secrets, keyed by value. A duplicate keeps its first role."""
-        found: dict[str, TokenSpec] = {}
+        tokens: dict[str, TokenSpec] = {}
         problems = []
-        for source in look.spec.auth.token_secrets:
-            secret = await self._kube.get(SECRETS, look.ref.namespace, source.name)
+        for source in context.spec.auth.token_secrets:
+            secret = await self._kube.get(SECRETS, context.ref.namespace, source.name)
             if secret is None:
                 problems.append(f"Secret {source.name} of spec.auth.tokenSecrets is not there")
                 continue
@@ -82,24 +82,27 @@ class OwnTokens:
                 except Invalid as error:
                     problems.append(error.message)
                     continue
-                if len(value) not in CHARS:
+                if len(value) not in TOKEN_CHARS:
                     problems.append(
-                        f"{place}: expected text of {CHARS[0]} to {CHARS[-1]} characters"
+                        f"{place}: expected text of {TOKEN_CHARS[0]} to {TOKEN_CHARS[-1]} "
+                        "characters"
                     )
-                elif len(found) == OWN_MAX:
-                    problems.append(f"{place} is left out: expected at most {OWN_MAX} tokens")
+                elif len(tokens) == USER_TOKENS_MAX:
+                    problems.append(
+                        f"{place} is left out: expected at most {USER_TOKENS_MAX} tokens"
+                    )
                 else:
                     digest = sha256_of(value)
                     name = f"own.{source.name}.{key}"[:50] + f".{digest[:12]}"
-                    found.setdefault(value, TokenSpec(name, digest, source.role))
-        look.found.trouble += [("TokensUnusable", problem) for problem in problems]
-        return found
+                    tokens.setdefault(value, TokenSpec(name, digest, source.role))
+        context.findings.degraded += [("TokensUnusable", problem) for problem in problems]
+        return tokens
 
-    async def _confirm(self, look: Look, present: dict[str, TokenSpec]) -> None:
+    async def _confirm(self, context: ReconcileContext, present: dict[str, TokenSpec]) -> None:
         """Try new tokens on every ready node, and emit an Event once clients can use them."""
         self._accepted &= {token.sha256 for token in present.values()}
         new = {value: t for value, t in present.items() if t.sha256 not in self._accepted}
-        addresses = look.addresses().values()
+        addresses = context.addresses().values()
         if not new or not addresses:
             return
         try:
@@ -108,8 +111,8 @@ class OwnTokens:
                     *(self._nodes.get(at, "/v1/cluster", value) for at in addresses)
                 )
         except NodeError:
-            look.found.under_way.append(("NewTokens", "not every node accepts them yet"))
+            context.findings.in_progress.append(("NewTokens", "not every node accepts them yet"))
             return
         self._accepted.update(token.sha256 for token in new.values())
         names = ", ".join(token.name.removeprefix("own.") for token in new.values())
-        look.found.events.append(Event("Normal", "TokensValid", f"all nodes accept {names}"))
+        context.findings.events.append(Event("Normal", "TokensValid", f"all nodes accept {names}"))

@@ -11,9 +11,9 @@ from http import HTTPStatus
 import msgspec
 
 from dss.topology.kube.trial import TRIAL, TRIED, trial_pod
-from dss_operator.changes.look import Look
+from dss_operator.changes.context import ReconcileContext
 from dss_operator.kube import PODS, ApiError, Kube
-from dss_operator.reasons import pod_words
+from dss_operator.pod_problems import describe_pod
 from dss_operator.state import Object, owner_uid
 
 
@@ -27,25 +27,25 @@ class Release(msgspec.Struct, frozen=True):
     """Why the trial pod reported no version, or "" if it succeeded."""
 
 
-async def try_image(look: Look, kube: Kube) -> Release | str:
+async def try_image(context: ReconcileContext, kube: Kube) -> Release | str:
     """Return the release in `spec.image`, or a progress message while the trial is running."""
-    wanted, pod = trial_pod(look.spec, look.ref), _pod(look)
-    waits = f"pod {wanted['metadata']['name']} tries the image"
+    desired, pod = trial_pod(context.spec, context.ref), _pod(context)
+    progress = f"pod {desired['metadata']['name']} tries the image"
     if pod is None:
         try:
-            await kube.create(PODS, look.ref.namespace, wanted)
+            await kube.create(PODS, context.ref.namespace, desired)
         except ApiError as error:
             if error.transient:
                 raise
             if error.status != HTTPStatus.CONFLICT:
-                return f"{waits}: {error.message}"
-        return waits
+                return f"{progress}: {error.message}"
+        return progress
     status = pod.get("status") or {}
     tried = (pod["metadata"].get("annotations") or {}).get(TRIED)
     # A pod-level reason means that the pod was evicted, or that the kubelet rejected it.
-    if tried != wanted["metadata"]["annotations"][TRIED] or status.get("reason"):
-        await end_trial(look, kube)
-        return waits
+    if tried != desired["metadata"]["annotations"][TRIED] or status.get("reason"):
+        await end_trial(context, kube)
+        return progress
     for container in status.get("containerStatuses") or []:
         ended = (container.get("state") or {}).get("terminated")
         if ended and container["name"] == TRIAL:
@@ -53,16 +53,18 @@ async def try_image(look: Look, kube: Kube) -> Release | str:
                 return msgspec.json.decode(ended.get("message") or "", type=Release)
             except msgspec.DecodeError:
                 return Release("", 0, f"{ended.get('reason')}, exit code {ended.get('exitCode')}")
-    why = pod_words(pod)[0]
-    return f"{waits}: {why}" if why else waits
+    problem = describe_pod(pod)[0]
+    return f"{progress}: {problem}" if problem else progress
 
 
-async def end_trial(look: Look, kube: Kube) -> None:
-    if pod := _pod(look):
+async def end_trial(context: ReconcileContext, kube: Kube) -> None:
+    if pod := _pod(context):
         meta = pod["metadata"]
-        await kube.delete(PODS, look.ref.namespace, meta["name"], uid=meta["uid"], at_once=True)
+        await kube.delete(
+            PODS, context.ref.namespace, meta["name"], uid=meta["uid"], immediate=True
+        )
 
 
-def _pod(look: Look) -> Object | None:
-    pod = look.observed.pods.get(f"{look.ref.name}-{TRIAL}")
-    return pod if pod and owner_uid(pod) == look.ref.uid else None
+def _pod(context: ReconcileContext) -> Object | None:
+    pod = context.observed.pods.get(f"{context.ref.name}-{TRIAL}")
+    return pod if pod and owner_uid(pod) == context.ref.uid else None

@@ -13,81 +13,90 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from dss.topology.model import ROLES
-from dss_operator.changes.look import Look
+from dss_operator.changes.context import ReconcileContext
 from dss_operator.changes.trial import Release, end_trial, try_image
 from dss_operator.events import Event
-from dss_operator.founding import Stage
 from dss_operator.kube import Kube
+from dss_operator.last_applied import Stage
 from dss_operator.members import data_level, image_of, pods_by_member, version_of
-from dss_operator.rollout import is_late, rolling, unseen
-from dss_operator.sampling import Answered
+from dss_operator.node_client import MemberStatus
+from dss_operator.rollout import generation_unobserved, is_outdated, is_rolling
 from dss_operator.state import Object
 
 
-async def upgrade(look: Look, stages: Mapping[str, Stage], kube: Kube) -> dict[str, Stage]:
+async def upgrade(
+    context: ReconcileContext, stages: Mapping[str, Stage], kube: Kube
+) -> dict[str, Stage]:
     """Return the stages, with the requested image set for the next role if that role may start."""
-    image, level_max = look.spec.image, look.spec.feature_level_max
+    image, level_max = context.spec.image, context.spec.feature_level_max
     goals = {role: replace(stages[role], image=image, level_max=level_max) for role in ROLES}
-    if not look.served:
+    if not context.ever_ready:
         return goals  # the cluster has no data yet, so any image is safe
     behind = [role for role in ROLES if stages[role] != goals[role]]
-    if "lock" not in behind and not look.spec.paused:
-        await end_trial(look, kube)
-    found, after = look.found, dict(stages)
+    if "lock" not in behind and not context.spec.paused:
+        await end_trial(context, kube)
+    findings, after = context.findings, dict(stages)
     if not behind:
-        begun = any(each["reason"] == "Upgrading" for each in look.status["conditions"])
-        begun = begun or any(_rolls_to(look, role, image) for role in ROLES)
-        if begun and any([await _unfinished(look, role, stages[role]) for role in ROLES]):
-            found.under_way.append(("Upgrading", f"to {image}: the last nodes restart"))
+        started = any(each["reason"] == "Upgrading" for each in context.status["conditions"])
+        started = started or any(_rolls_to(context, role, image) for role in ROLES)
+        if started and any([await _unfinished(context, role, stages[role]) for role in ROLES]):
+            findings.in_progress.append(("Upgrading", f"to {image}: the last nodes restart"))
         return after
     role = behind[0]
-    if look.spec.paused:
-        waits = "paused"
+    if context.spec.paused:
+        progress = "paused"
     elif role != "lock":
         before = ROLES[ROLES.index(role) - 1]
-        waits = await _unfinished(look, before, stages[before])
-    elif await _scales(look, stages):
-        waits = "members come or go first"
+        progress = await _unfinished(context, before, stages[before])
+    elif await _scaling_can_finish(context, stages):
+        progress = "members come or go first"
     else:
-        tried = await try_image(look, kube)
+        tried = await try_image(context, kube)
         if isinstance(tried, str):
-            waits = tried
-        elif problem := refusal(tried, level_max, await look.ask(), look.status):
+            progress = tried
+        elif problem := upgrade_refusal(tried, level_max, await context.poll(), context.status):
             back = f"{stages[role].image} with featureLevelMax {stages[role].level_max}"
-            found.refused.append(f"spec.image: {image} {problem}; put {back} back")
+            findings.refused.append(f"spec.image: {image} {problem}; put {back} back")
             return after
         else:
-            waits = await look.silent()  # ignore unready members, which may need the new image
-    if not waits:
+            # Wait only for ready members. An unready one may need the new image.
+            progress = await context.describe_unresponsive()
+    if not progress:
         after[role] = goals[role]
-        waits = f"the {role} nodes restart"
-        found.events.append(Event("Normal", "Upgrading", f"the {role} nodes get {image}"))
-    found.withdrawn = {
-        f"{look.ref.name}-{each}" for each in behind if _rolls_to(look, each, stages[each].image)
+        progress = f"the {role} nodes restart"
+        findings.events.append(Event("Normal", "Upgrading", f"the {role} nodes get {image}"))
+    findings.withdrawn = {
+        f"{context.ref.name}-{each}"
+        for each in behind
+        if _rolls_to(context, each, stages[each].image)
     }
-    found.under_way.append(("Upgrading", f"to {image}: {waits}"))
+    findings.in_progress.append(("Upgrading", f"to {image}: {progress}"))
     return after
 
 
-def refusal(new: Release, level_max: int, answers: Mapping[str, Answered], status: Object) -> str:
+def upgrade_refusal(
+    new: Release, level_max: int, statuses: Mapping[str, MemberStatus], status: Object
+) -> str:
     """Return why the cluster cannot change to the release `new`, or "" if it can."""
     if new.failure:
         return f"is no image of DSS nodes ({new.failure})"
     if level_max > new.level:
         return f"supports feature level {new.level}, less than spec.featureLevelMax"
-    level = max(data_level(answers), status.get("featureLevel", 0))  # all members may be down
+    level = max(data_level(statuses), status.get("featureLevel", 0))  # all members may be down
     if (level_max or new.level) < level:
         return (
             f"would run at feature level {level_max or new.level}, but the data is at "
             f"{level}, and a level never falls"
         )
-    for running in sorted({version_of(answer) for answer in answers.values()} - {""}):
-        if not _neighbours(running, new.version):
+    for running in sorted(
+        {version_of(member_status) for member_status in statuses.values()} - {""}
+    ):
+        if not _adjacent_versions(running, new.version):
             return f"is release {new.version}, and {running} runs: leave no minor release out"
     return ""
 
 
-def _neighbours(one: str, other: str) -> bool:
+def _adjacent_versions(one: str, other: str) -> bool:
     """Return True if two versions have the same or adjacent minor releases, like 0.9 and 1.0."""
     (major, minor), newer = sorted(
         [int(part) for part in (*re.findall(r"\d+", version), 0, 0)][:2] for version in (one, other)
@@ -95,27 +104,38 @@ def _neighbours(one: str, other: str) -> bool:
     return newer in ([major, minor], [major, minor + 1], [major + 1, 0])
 
 
-async def _scales(look: Look, stages: Mapping[str, Stage]) -> bool:
+async def _scaling_can_finish(context: ReconcileContext, stages: Mapping[str, Stage]) -> bool:
     """Return True if scaling is in progress and can finish, so that an upgrade should wait.
 
     If a remaining member is down, it may need the new image first.
     """
-    staying = [m for r, stage in stages.items() if stage.in_transit for m in look.staying(r, stage)]
-    return bool(staying) and all([await look.answers(member) for member in staying])
+    retained = [
+        m
+        for r, stage in stages.items()
+        if stage.in_transit
+        for m in context.retained_members(r, stage)
+    ]
+    return bool(retained) and all([await context.responds(member) for member in retained])
 
 
-async def _unfinished(look: Look, role: str, stage: Stage) -> str:
-    live = look.observed.owned.get(("StatefulSet", f"{look.ref.name}-{role}"))
-    members, pods = look.staying(role, stage), pods_by_member(look.observed)
-    late = not live or unseen(live) or any(is_late(pods[m], live) for m in members if m in pods)
-    return f"the {role} nodes restart" if late or await look.unwell(members) else ""
+async def _unfinished(context: ReconcileContext, role: str, stage: Stage) -> str:
+    live = context.observed.owned.get(("StatefulSet", f"{context.ref.name}-{role}"))
+    members, pods = context.retained_members(role, stage), pods_by_member(context.observed)
+    outdated = (
+        not live
+        or generation_unobserved(live)
+        or any(is_outdated(pods[m], live) for m in members if m in pods)
+    )
+    return (
+        f"the {role} nodes restart" if outdated or await context.describe_unhealthy(members) else ""
+    )
 
 
-def _rolls_to(look: Look, role: str, image: str) -> bool:
+def _rolls_to(context: ReconcileContext, role: str, image: str) -> bool:
     """Return True if a role's rollout is in progress, and some pod does not run `image` yet.
 
     Comparing images is not enough, because an admission webhook may rewrite their names.
     """
-    pods = [pod for m, pod in pods_by_member(look.observed).items() if m.startswith(role)]
+    pods = [pod for m, pod in pods_by_member(context.observed).items() if m.startswith(role)]
     differs = any(image_of(pod) != image for pod in pods)
-    return differs and rolling(look.observed, f"{look.ref.name}-{role}")
+    return differs and is_rolling(context.observed, f"{context.ref.name}-{role}")

@@ -8,7 +8,7 @@ from typing import Any
 from fake_api import Object
 from operator_lab import NS, Lab
 
-from dss_operator.backup.controller import Backups
+from dss_operator.backup.controller import BackupController
 from dss_operator.backup.report import State, state_of, timestamp
 
 
@@ -20,16 +20,16 @@ class BackupLab:
         self.restart()
 
     def restart(self) -> None:
-        self.controller = Backups(self.lab.deps())
+        self.controller = BackupController(self.lab.deps())
 
-    async def tick(self, after_s: float = 31.0) -> State:
+    async def reconcile(self, after_s: float = 31.0) -> State:
         self.lab.clock.now += after_s
-        await self.controller.tick()
+        await self.controller.reconcile()
         return state_of(self.status)
 
     async def change(self, **spec: Any) -> State:
         self.api.edit("dssbackups", self.name, lambda obj: obj["spec"].update(spec))
-        return await self.tick(1)
+        return await self.reconcile(1)
 
     @property
     def status(self) -> Object:
@@ -53,12 +53,12 @@ class BackupLab:
         self._add("pods", meta, status=status)
 
     def succeed(self, job: str, **result: Any) -> None:
-        said = json.dumps({"name": "made", "bytes": 12} | result)
-        self.pod(job, "Succeeded", terminated={"exitCode": 0, "message": said})
+        message = json.dumps({"name": "made", "bytes": 12} | result)
+        self.pod(job, "Succeeded", terminated={"exitCode": 0, "message": message})
         self.end(job, "Complete", "")
 
-    def fail(self, job: str, said: str) -> None:
-        self.pod(job, "Failed", terminated={"exitCode": 1, "reason": "Error", "message": said})
+    def fail(self, job: str, message: str) -> None:
+        self.pod(job, "Failed", terminated={"exitCode": 1, "reason": "Error", "message": message})
         self.end(job, "Failed", "BackoffLimitExceeded")
 
     def end(self, job: str, kind: str, reason: str) -> None:

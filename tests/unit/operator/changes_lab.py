@@ -13,8 +13,8 @@ from fake_api import Killed
 from operator_lab import FakeNodes, Lab
 from waiting import run
 
+from dss_operator.node_client import NodeError
 from dss_operator.plan import decoded_secret
-from dss_operator.sampling import NodeError
 
 OLD, NEW, BROKEN = "dss-node:0.1.0", "dss-node:0.2.0", "dss-node:0.2.1"
 RELEASES = {
@@ -115,7 +115,7 @@ class ChangesLab(Lab):
         super().__init__(monitoring={"grafana": off, "prometheus": off}, **_with_partitions(spec))
         self.nodes = Members(self.api, spec.get("lock", {}).get("replicas", 3))
         self.process()
-        self.said = []
+        self.progress_messages = []
         """The message of the Progressing condition after each reconcile."""
         self.kills = 0
         self.stranded = {}
@@ -177,10 +177,10 @@ class ChangesLab(Lab):
             # only stranded pods are slow to terminate
             pod["metadata"].pop("deletionTimestamp", None)
             if ordinal == "trial":
-                said = RELEASES.get(self.nodes.image("trial"))
+                release = RELEASES.get(self.nodes.image("trial"))
                 ended = {"reason": "StartError", "exitCode": 128}
-                if said:
-                    ended = {"message": json.dumps({"version": said[0], "level": said[1]})}
+                if release:
+                    ended = {"message": json.dumps({"version": release[0], "level": release[1]})}
                 state = {"name": "trial", "state": {"terminated": ended}}
                 pod["status"] = {"containerStatuses": [state]}
             elif (
@@ -196,13 +196,13 @@ class ChangesLab(Lab):
             pod["spec"]["nodeName"] = "machine"
             self.stranded.get(pod["metadata"]["uid"], lambda pod: None)(pod)
 
-    async def looks(self, count, every_s=10):
+    async def run_rounds(self, count, every_s=10):
         for _ in range(count):
             self._kubernetes()
             self.nodes.work()
             evicted = len(self.api.evictions)
             try:
-                await self.tick(every_s)
+                await self.reconcile(every_s)
                 await self.sample(0)
             except Killed:
                 self.kills, self.api.kill_at = self.kills + 1, 0
@@ -212,20 +212,20 @@ class ChangesLab(Lab):
             for pod, _ in self.api.evictions[evicted:]:
                 others = [name for name in self.api.names("pods") if name[:-1] == pod[:-1]]
                 assert all(self._ready(name) for name in others)
-            self.said.append(self.message("Progressing"))
+            self.progress_messages.append(self.message("Progressing"))
 
-    async def carried_out(self):
+    async def converge(self):
         for _ in range(120):
-            await self.looks(1)
+            await self.run_rounds(1)
             newest = self.status["observedGeneration"] == self.resource["metadata"]["generation"]
             if newest and self.condition("Progressing") == ("False", "Settled"):
-                return await self.looks(1)
-        raise AssertionError(self.said[-1])
+                return await self.run_rounds(1)
+        raise AssertionError(self.progress_messages[-1])
 
     def uids(self, plural):
         return {n: self.api.get(plural, n)["metadata"]["uid"] for n in self.api.names(plural)}
 
-    def told(self, reason):
+    def event_messages(self, reason):
         return [event["message"] for event in self.api.events if event["reason"] == reason]
 
 
@@ -235,6 +235,6 @@ def scenario(test):
 
 async def serving(**spec):
     lab = ChangesLab(**spec)
-    await lab.carried_out()
+    await lab.converge()
     assert lab.condition("Ready") == ("True", "Serving")
     return lab

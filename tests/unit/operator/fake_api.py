@@ -20,7 +20,7 @@ from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import parse_qsl, unquote
 
-from dss_operator.kube import Answer
+from dss_operator.kube import Response
 
 Object = dict[str, Any]
 Path = tuple[str, ...]
@@ -254,7 +254,7 @@ class FakeApi:
     async def send(
         self, method: str, path: str, headers: dict[str, str], body: Object | None,
         timeout_s: float = 15,
-    ) -> Answer:  # fmt: skip
+    ) -> Response:  # fmt: skip
         self.timeouts.append(timeout_s)
         await asyncio.sleep(0)
         call = self._parse(method, path)
@@ -264,18 +264,18 @@ class FakeApi:
             raise Killed(f"before {call}")
         fault = self.faults.get(number) or self.fault_by(call)
         if fault == "lost":  # the call takes effect, but the response is lost
-            self._answer(call, headers, body)
+            self._respond(call, headers, body)
         if isinstance(fault, str):
             raise TimeoutError(fault)
         if isinstance(fault, dict):
-            return Answer(fault["code"], {}, json.dumps(fault).encode())
+            return Response(fault["code"], {}, json.dumps(fault).encode())
         if fault:
             status = {"code": fault, "reason": "Injected", "message": "injected"}
-            return Answer(fault, {}, json.dumps(status).encode())
-        answer = self._answer(call, headers, body)
+            return Response(fault, {}, json.dumps(status).encode())
+        response = self._respond(call, headers, body)
         if self.kill_at == 2 * number:
             raise Killed(f"after {call}")
-        return answer
+        return response
 
     def _parse(self, method: str, path: str) -> Call:
         path, _, query = path.partition("?")
@@ -295,13 +295,13 @@ class FakeApi:
         call.query["namespace"] = namespace
         return call
 
-    def _answer(self, call: Call, headers: dict[str, str], body: Object | None) -> Answer:
+    def _respond(self, call: Call, headers: dict[str, str], body: Object | None) -> Response:
         try:
             self._authorise(call, headers)
             created, result = self._serve(call, headers, copy.deepcopy(body or {}))
         except Refusal as refusal:
-            return Answer(refusal.status, {}, json.dumps(refusal.body).encode())
-        return Answer(201 if created else 200, {}, json.dumps(result).encode())
+            return Response(refusal.status, {}, json.dumps(refusal.body).encode())
+        return Response(201 if created else 200, {}, json.dumps(result).encode())
 
     def _authorise(self, call: Call, headers: dict[str, str]) -> None:
         """Enforce RBAC. A server-side apply that creates an object needs `create` and `patch`."""
@@ -472,7 +472,7 @@ class FakeApi:
                 "name": name, "generation": 1, "creationTimestamp": "2026-01-01T00:00:00Z",
             }  # fmt: skip
         else:
-            _refuse_settled(live, obj)
+            _refuse_immutable(live, obj)
             meta |= {
                 field: live["metadata"][field]
                 for field in ("uid", "generation", "resourceVersion", "creationTimestamp")
@@ -633,7 +633,7 @@ def _add_defaults(obj: Object) -> None:
             port.setdefault("protocol", "TCP")
 
 
-def _refuse_settled(live: Object, obj: Object) -> None:
+def _refuse_immutable(live: Object, obj: Object) -> None:
     """Reject an update that changes an immutable field."""
     fields = {
         "StatefulSet": ("serviceName", "podManagementPolicy", "selector", "volumeClaimTemplates"),

@@ -12,12 +12,12 @@ import msgspec
 from fake_api import FakeApi
 
 from dss.core.meta.commands import Origin, State
-from dss_operator.cluster import Cluster, Deps
+from dss_operator.cluster import ClusterReconciler, Deps
 from dss_operator.kube import Kube
 from dss_operator.lease import Leadership
 from dss_operator.metrics import Metrics
+from dss_operator.node_client import NodeError
 from dss_operator.observe import Observer
-from dss_operator.sampling import NodeError
 from dss_operator.settings import Settings
 
 NS = "ns"
@@ -167,7 +167,7 @@ class Lab:
             "dssclusters", {"apiVersion": "dss.io/v1alpha1", "metadata": meta, "spec": spec}
         )
 
-    def process(self, settings: Settings | None = None) -> Cluster:
+    def process(self, settings: Settings | None = None) -> ClusterReconciler:
         self.settings = settings or self.settings
         self.kube = Kube(self.api, sleep=self.clock.sleep)
         self.metrics = Metrics()
@@ -175,7 +175,7 @@ class Lab:
             self.kube, namespace="dss-system", name="dss-operator",
             identity=self.settings.pod_id, lease_s=15, clock=self.clock,
         )  # fmt: skip
-        self.cluster = Cluster(self.deps(), NS, "demo")
+        self.cluster = ClusterReconciler(self.deps(), NS, "demo")
         return self.cluster
 
     def deps(self) -> Deps:
@@ -186,7 +186,7 @@ class Lab:
             leadership=self.leadership,
             metrics=self.metrics,
             settings=self.settings,
-            gate=asyncio.Semaphore(8),
+            reconcile_slots=asyncio.Semaphore(8),
             clock=self.clock,
             wall=self.clock.wall,
             new_secret=lambda: f"secret-{next(self.secrets)}-with-enough-characters",
@@ -194,9 +194,9 @@ class Lab:
 
     # --- steps ---
 
-    async def tick(self, after_s: float = 10.0) -> bool:
+    async def reconcile(self, after_s: float = 10.0) -> bool:
         self.clock.now += after_s
-        return await self.cluster.tick()
+        return await self.cluster.reconcile()
 
     async def sample(self, after_s: float = 5.0) -> None:
         self.clock.now += after_s
@@ -207,7 +207,7 @@ class Lab:
         for number in range(1, ticks + 1):
             self.api.run_sets()
             before = len(self.api.writes)
-            await self.tick()
+            await self.reconcile()
             await self.sample()
             if len(self.api.writes) == before and not self.cluster.failures:
                 return number

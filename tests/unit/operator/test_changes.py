@@ -42,7 +42,7 @@ def restarted(lab):
 async def test_upgrade__locks_then_queues_then_cache_and_leaders_last(writes):
     lab = await mortal(writes)
     lab.want(image=NEW, featureLevelMax=3)
-    await lab.carried_out()
+    await lab.converge()
     assert (
         " ".join(restarted(lab)) == "lock-3 lock-2 lock-1 queue-3 queue-2 queue-1 cache-2 cache-1"
     )
@@ -57,19 +57,19 @@ async def test_upgrade__locks_then_queues_then_cache_and_leaders_last(writes):
 async def test_upgrade__halts_at_the_first_failing_pod_and_can_be_reverted():
     lab = await serving()
     lab.want(image=BROKEN)
-    await lab.looks(12, every_s=100)
+    await lab.run_rounds(12, every_s=100)
     lab.api.remove("pods", "demo-queue-1")
-    await lab.looks(2)
+    await lab.run_rounds(2)
     assert [m["id"] for m in members(lab) if m["image"] != OLD] == ["lock-3"]
     assert "demo-lock-3: cannot read its log" in lab.message("Progressing")
     assert lab.status["observedGeneration"] == 1
     lab.want(image=OLD)
-    await lab.carried_out()
+    await lab.converge()
     assert restarted(lab) == ["lock-3", "lock-3"]
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected"),
     [
         ({"image": "dss-node:0.3.0"}, "leave no minor release out"),
         ({"image": "dss-node:first"}, "a level never falls"),
@@ -79,16 +79,16 @@ async def test_upgrade__halts_at_the_first_failing_pod_and_can_be_reverted():
     ],
 )
 @scenario
-async def test_upgrade__refused_before_a_pod_is_touched(change, said):
+async def test_upgrade__refused_before_a_pod_is_touched(change, expected):
     lab = await serving()
     before = lab.state(), lab.uids("pods")
     lab.want(**change)
-    await lab.looks(4)
+    await lab.run_rounds(4)
     assert lab.condition("Progressing") == ("False", "NotSupported")
-    assert said in lab.message("Progressing")
+    assert expected in lab.message("Progressing")
     assert (lab.state(), lab.status["observedGeneration"]) == (before[0], 1)
     lab.want(image=OLD, featureLevelMax=0)
-    await lab.carried_out()
+    await lab.converge()
     assert (lab.state(), lab.uids("pods")) == before
 
 
@@ -96,9 +96,9 @@ async def test_upgrade__refused_before_a_pod_is_touched(change, said):
 async def test_upgrade_of_five__stays_halted_under_the_next_operator():
     lab = await serving(lock={"replicas": 5})
     lab.want(image=BROKEN)
-    await lab.looks(5)
+    await lab.run_rounds(5)
     lab.process()
-    await lab.looks(4, every_s=400)
+    await lab.run_rounds(4, every_s=400)
     assert restarted(lab) == ["lock-5"]
 
 
@@ -106,17 +106,17 @@ async def upgraded_until(member):
     lab = await serving()
     lab.want(image=NEW)
     for _ in range(40):
-        await lab.looks(1)
+        await lab.run_rounds(1)
         if member in restarted(lab):
             return lab
-    raise AssertionError(lab.said)
+    raise AssertionError(lab.progress_messages)
 
 
 @scenario
 async def test_image_reverted_midway__no_further_pod_gets_the_new_one():
     lab = await upgraded_until("queue-3")
     lab.want(image=OLD)
-    await lab.carried_out()
+    await lab.converge()
     assert restarted(lab)[4:] == ["lock-3", "lock-2", "lock-1", "queue-3"]
 
 
@@ -125,7 +125,7 @@ async def test_last_pod_does_not_come_up__the_upgrade_is_not_reported_complete()
     lab = await upgraded_until("cache-1")
     lab.nodes.silent = {"cache-1"}
     lab.process()
-    await lab.looks(4, every_s=100)
+    await lab.run_rounds(4, every_s=100)
     assert lab.status["observedGeneration"] == 1
 
 
@@ -134,14 +134,14 @@ async def test_all_nodes_down__an_image_below_the_data_level_is_still_refused():
     lab = await serving()
     lab.nodes.silent = {member["id"] for member in members(lab)}
     lab.want(image="dss-node:first")
-    await lab.looks(4)
+    await lab.run_rounds(4)
     assert "a level never falls" in lab.message("Progressing")
 
 
 def test_trial__reports_this_release(tmp_path):
-    subprocess.run([sys.executable, "-c", PROGRAM, tmp_path / "said"], check=True)
-    said = json.loads((tmp_path / "said").read_text())
-    assert said == {"version": dss.__version__, "level": FEATURE_LEVEL}
+    subprocess.run([sys.executable, "-c", PROGRAM, tmp_path / "expected"], check=True)
+    expected = json.loads((tmp_path / "expected").read_text())
+    assert expected == {"version": dss.__version__, "level": FEATURE_LEVEL}
 
 
 @scenario
@@ -149,7 +149,7 @@ async def test_redis_image__applied_and_kept_when_unset():
     lab = await serving()
     for image in ("redis:9", ""):
         lab.want(redis={"image": image})
-        await lab.carried_out()
+        await lab.converge()
         assert (restarted(lab), lab.nodes.image("redis-1")) == (["redis-1"], "redis:9")
 
 
@@ -158,7 +158,7 @@ async def test_paused__nothing_begins():
     lab = await serving()
     lab.api.forget_calls()
     lab.want(paused=True, image=NEW, queue={"replicas": 4, "storage": {"size": "9Gi"}})
-    await lab.looks(3)
+    await lab.run_rounds(3)
     assert {call.sub for call in lab.api.writes} == {"status"}
     assert lab.status["observedGeneration"] == 1
 
@@ -172,16 +172,16 @@ async def test_scale__up_and_down_and_no_node_restarts(writes):
     lab = await mortal(writes)
     before = lab.uids("pods")
     lab.want(lock={"replicas": 5}, queue={"replicas": 4}, cache={"replicas": 3})
-    await lab.carried_out()
+    await lab.converge()
     assert sorted(lab.nodes.changes) == ["+lock-4", "+lock-5", "+queue-4"]
     assert lab.nodes.copies == lab.nodes.table
     assert [member["caughtUp"] for member in members(lab)] == [True] * 12
     lab.want(lock={"replicas": 3}, queue={"replicas": 3}, cache={"replicas": 2})
-    await lab.carried_out()
+    await lab.converge()
     assert sorted(lab.nodes.changes[3:]) == ["-lock-4", "-lock-5", "-queue-4"]
     assert lab.uids("pods") == before
-    assert any("kept: data-demo-queue-4" in message for message in lab.told("Scaled"))
-    assert lab.told("MembersNotReady") == lab.told("DiskLost") == []
+    assert any("kept: data-demo-queue-4" in message for message in lab.event_messages("Scaled"))
+    assert lab.event_messages("MembersNotReady") == lab.event_messages("DiskLost") == []
     assert (lab.kills > 8) == bool(writes)
 
 
@@ -190,24 +190,24 @@ async def test_scale__one_lock_node_to_three_and_back_is_ready_all_along():
     lab = await serving(lock={"replicas": 1})
     for count in (3, 1):
         lab.want(lock={"replicas": count})
-        await lab.carried_out()
+        await lab.converge()
         assert len(lab.nodes.locks) == count
-    assert restarted(lab) == lab.told("LockQuorumLost") == []
+    assert restarted(lab) == lab.event_messages("LockQuorumLost") == []
 
 
-@pytest.mark.parametrize("looks", [1, 2, 3])
+@pytest.mark.parametrize("rounds", [1, 2, 3])
 @scenario
-async def test_scale_down__can_be_reversed(looks):
+async def test_scale_down__can_be_reversed(rounds):
     lab = await serving()
     larger = {"lock": {"replicas": 5}, "queue": {"replicas": 4}}
     lab.want(**larger)
-    await lab.carried_out()
-    assert any("10 of 12 copies are in place" in message for message in lab.said)
+    await lab.converge()
+    assert any("10 of 12 copies are in place" in message for message in lab.progress_messages)
     before = lab.uids("pods"), dict(lab.nodes.locks), list(lab.nodes.copies)
     lab.want(lock={"replicas": 3}, queue={"replicas": 3})
-    await lab.looks(looks)
+    await lab.run_rounds(rounds)
     lab.want(**larger)
-    await lab.carried_out()
+    await lab.converge()
     assert (lab.uids("pods"), lab.nodes.locks, lab.nodes.copies) == before
 
 
@@ -216,11 +216,11 @@ async def test_scale_down__waits_for_remaining_members_but_not_for_leaving_ones(
     lab = await serving(lock={"replicas": 5})
     lab.nodes.silent = {"lock-2", "lock-4"}
     lab.want(lock={"replicas": 3})
-    await lab.looks(4)
+    await lab.run_rounds(4)
     assert lab.nodes.changes == []
     assert "lock-2 is not ready" in lab.message("Progressing")
     lab.nodes.silent = {"lock-4"}
-    await lab.carried_out()
+    await lab.converge()
     assert lab.nodes.changes == ["-lock-4", "-lock-5"]
 
 
@@ -228,9 +228,9 @@ async def test_scale_down__waits_for_remaining_members_but_not_for_leaving_ones(
 async def test_image_and_count_in_one_change__the_upgrade_comes_first():
     lab = await serving(image="dss-node:first")
     lab.want(image=OLD, queue={"replicas": 4})
-    await lab.carried_out()
+    await lab.converge()
     assert (len(restarted(lab)), lab.nodes.changes) == (8, ["+queue-4"])
-    assert lab.told("NotSupported") == []
+    assert lab.event_messages("NotSupported") == []
 
 
 @scenario
@@ -238,12 +238,12 @@ async def test_scaling_blocked_by_a_member__upgrade_proceeds_and_the_count_can_b
     lab = await serving()
     lab.nodes.silent = {"queue-2"}
     lab.want(queue={"replicas": 4})
-    await lab.looks(3)
+    await lab.run_rounds(3)
     lab.want(image=NEW)
-    await lab.looks(18)
+    await lab.run_rounds(18)
     assert lab.nodes.image("queue-2") == NEW
     lab.want(queue={"replicas": 3})
-    await lab.looks(3)
+    await lab.run_rounds(3)
     assert not lab.api.has("pods", "demo-queue-4")
 
 
@@ -256,13 +256,13 @@ async def test_larger_volumes__pvcs_expand_before_redis_maxmemory_rises(reclaim,
     lab = await mortal(2, reclaim=reclaim, redis={"storage": {"size": "256Mi"}})
     before = lab.uids(CLAIMS)
     lab.want(queue={"storage": {"size": "8Gi"}}, redis={"storage": {"size": "1Gi"}})
-    await lab.looks(5)
+    await lab.run_rounds(5)
     assert "data-demo-queue-3 has 2Gi of 8Gi" in lab.message("Progressing")
     assert (lab.status["observedGeneration"], restarted(lab)) == (1, [])
     for name in before:
         claim = lab.api.get(CLAIMS, name)
         claim["status"]["capacity"] = claim["spec"]["resources"]["requests"]
-    await lab.carried_out()
+    await lab.converge()
     assert (lab.uids(CLAIMS), restarted(lab)) == (before, ["redis-1"])
     assert given_maxmemory(lab.api.get("pods", "demo-redis-1")["spec"]) == 256
     (made,) = lab.api.get("statefulsets", "demo-queue")["spec"]["volumeClaimTemplates"]
@@ -275,11 +275,11 @@ async def test_storage_class_cannot_expand__reported_and_the_size_can_be_reverte
     no = {"code": 403, "reason": "Forbidden", "message": "the storageclass must support resize"}
     lab.api.fault_by = lambda call: no if (call.verb, call.plural) == ("patch", CLAIMS) else None
     lab.want(lock={"storage": {"size": "2Gi"}})
-    await lab.looks(2)
+    await lab.run_rounds(2)
     assert lab.condition("Degraded") == ("True", "ApplyRefused")
     assert "must support resize" in lab.message("Degraded")
     lab.want(lock={"storage": {"size": "1Gi"}})
-    await lab.carried_out()
+    await lab.converge()
 
 
 def requests(lab):
@@ -292,17 +292,17 @@ def requests(lab):
 async def test_size_that_the_driver_refuses__is_reported_and_can_be_lowered(corrected, requested):
     lab = await serving()
     lab.want(queue={"storage": {"size": "80Ti"}})
-    await lab.looks(2)
+    await lab.run_rounds(2)
     refused = {"allocatedResourceStatuses": {"storage": "ControllerResizeInfeasible"}}
     lab.api.get(CLAIMS, "data-demo-queue-1")["status"] |= refused
-    await lab.looks(1)
+    await lab.run_rounds(1)
     assert "of 80Ti (ControllerResizeInfeasible): the driver refuses" in lab.message("Progressing")
     lab.want(queue={"storage": {"size": corrected}})
-    await lab.looks(2)
+    await lab.run_rounds(2)
     assert requests(lab) == [requested] * 3
     for at in (1, 2, 3):
         lab.api.get(CLAIMS, f"data-demo-queue-{at}")["status"]["capacity"] = {"storage": corrected}
-    await lab.carried_out()
+    await lab.converge()
     assert requests(lab) == [requested] * 3
 
 
@@ -310,9 +310,9 @@ async def test_size_that_the_driver_refuses__is_reported_and_can_be_lowered(corr
 async def test_pvc_expanded_manually__is_not_lowered():
     lab = await serving()
     lab.want(queue={"storage": {"size": "3Gi"}})
-    await lab.looks(2)
+    await lab.run_rounds(2)
     lab.api.get(CLAIMS, "data-demo-queue-1")["spec"]["resources"]["requests"]["storage"] = "9Gi"
-    await lab.looks(2)
+    await lab.run_rounds(2)
     assert requests(lab) == ["9Gi", "3Gi", "3Gi"]
 
 
@@ -333,11 +333,11 @@ async def test_pvc_expanded_manually__is_not_lowered():
 async def test_recreated_with_another_count__scales_from_the_old_one(role, old, new, changes):
     lab = await serving()
     lab.want(**{role: {"replicas": old}})
-    await lab.carried_out()
+    await lab.converge()
     lab.nodes.changes.clear()
     before = lab.uids(CLAIMS)
     lab.recreate(**{role: {"replicas": new}})
-    await lab.carried_out()
+    await lab.converge()
     assert lab.nodes.changes == changes
     assert lab.status[role]["ready"] == f"{new}/{new}"
     assert lab.condition("Degraded") == ("False", "AsDeclared")
@@ -349,25 +349,25 @@ async def test_recreated_with_more_lock_nodes__they_join_before_the_cluster_serv
     lab = await serving(lock={"replicas": 1})
     lab.nodes.silent = {"queue-2", "queue-3"}
     lab.recreate(lock={"replicas": 3})
-    await lab.looks(8)
+    await lab.run_rounds(8)
     assert lab.condition("Ready") == ("False", "Forming")
     assert lab.nodes.changes == ["+lock-2", "+lock-3"]
 
 
 @pytest.mark.parametrize(
-    ("queue", "said"),
+    ("queue", "expected"),
     [
         ({"partitions": 8}, "partitions is 8, but the data on the volumes has 4"),
         ({"replicationFactor": 1}, "replicationFactor is 1, but the data on the volumes has 3"),
     ],
 )
 @scenario
-async def test_recreated_with_other_partitions__the_difference_is_reported(queue, said):
+async def test_recreated_with_other_partitions__the_difference_is_reported(queue, expected):
     lab = await serving()
     lab.recreate(queue=queue)
-    await lab.carried_out()
+    await lab.converge()
     assert lab.condition("Degraded") == ("True", "DataMismatch")
-    assert said in lab.message("Degraded")
+    assert expected in lab.message("Degraded")
 
 
 # --- tokens ---
@@ -385,19 +385,19 @@ async def test_token_rotated__both_valid_for_the_overlap_across_operator_restart
     lab = await serving()
     put_secret(lab, shop=f"\ufeff{FIRST}\r\n")
     lab.want(auth={"tokenSecrets": [{"name": "apps"}]})
-    await lab.looks(1)
-    assert (lab.status["observedGeneration"], lab.told("TokensValid")) == (1, [])
-    await lab.carried_out()
+    await lab.run_rounds(1)
+    assert (lab.status["observedGeneration"], lab.event_messages("TokensValid")) == (1, [])
+    await lab.converge()
     put_secret(lab, shop=SECOND)
-    await lab.looks(2)
-    assert len(lab.told("TokensValid")) == 2
+    await lab.run_rounds(2)
+    assert len(lab.event_messages("TokensValid")) == 2
     lab.process()
-    await lab.looks(2, every_s=290)
+    await lab.run_rounds(2, every_s=290)
     assert (lab.nodes.accepts(FIRST), lab.nodes.accepts(SECOND)) == (True, True)
-    await lab.looks(2)
+    await lab.run_rounds(2)
     assert (lab.nodes.accepts(FIRST), lab.nodes.accepts(SECOND)) == (False, True)
     lab.want(auth={"overlapSeconds": 0})
-    await lab.carried_out()
+    await lab.converge()
     assert not lab.nodes.accepts(SECOND)
     assert restarted(lab) == []
     assert "token-of" not in json.dumps([lab.api.events, lab.status, lab.nodes.mounted])
@@ -410,7 +410,7 @@ async def test_invalid_token_values__reported_and_the_valid_ones_are_used():
     many = {f"z{at}{'_' * 80}": f"{FIRST}{at}" for at in range(120)}
     put_secret(lab, a=FIRST, b=FIRST, c=own, short="abc", lines=f"{SECOND}\n{SECOND}", **many)
     lab.want(auth={"tokenSecrets": [{"name": "typo"}, {"name": "apps", "role": "admin"}]})
-    await lab.carried_out()
+    await lab.converge()
     tokens, faults = parse_tokens(lab.nodes.mounted)
     assert (faults, tokens[1].role, tokens[3].role) == ([], "client", "admin")
     for part in ("Secret typo", "short of Secret apps", "lines of Secret apps", "at most 48"):

@@ -77,8 +77,8 @@ def env(objects: list[Object]) -> dict[str, Any]:
 
 
 def test_lint__reports_only_the_missing_icon() -> None:
-    said = helm("lint", "--strict", str(ROOT / CHART)).splitlines()
-    assert [line for line in said if line.startswith("[")] == [
+    output = helm("lint", "--strict", str(ROOT / CHART)).splitlines()
+    assert [line for line in output if line.startswith("[")] == [
         "[INFO] Chart.yaml: icon is recommended"
     ]
 
@@ -140,7 +140,7 @@ def test_settings__arrive_as_the_operator_reads_them() -> None:
     found = env(rendered(EVERYTHING))
     assert "LOG_FORMAT" not in found, "null takes the default away"
     settings = load_settings({name: value for name, value in found.items() if name in SETTINGS})
-    assert (settings.tick_s, settings.sample_s, settings.log_level) == (3_600, 0.5, "DEBUG")
+    assert (settings.resync_s, settings.sample_s, settings.log_level) == (3_600, 0.5, "DEBUG")
 
 
 @pytest.mark.parametrize("name", SETTINGS)

@@ -8,27 +8,27 @@ import pytest
 from operator_lab import Lab
 from waiting import run
 
-from dss_operator.apply import CONFLICT_S
+from dss_operator.apply import CONFLICT_WINDOW_S
 
 
 def _set_port(obj: dict[str, Any]) -> None:
     obj["spec"]["ports"][0]["port"] = 9
 
 
-async def _fought(lab: Lab) -> None:
+async def _overwrite_repeatedly(lab: Lab) -> None:
     """Simulate a controller that overwrites the field again after each revert."""
     await lab.formed()
     lab.api.edit("services", "demo-lock", _set_port, manager="their-controller")
-    await lab.tick()
+    await lab.reconcile()
     assert lab.api.get("services", "demo-lock")["spec"]["ports"][0]["port"] == 8000
     lab.api.edit("services", "demo-lock", _set_port, manager="their-controller")
-    await lab.tick()
+    await lab.reconcile()
 
 
 def test_field_overwritten_again__reported_and_left_alone() -> None:
     async def scenario() -> None:
         lab = Lab()
-        await _fought(lab)
+        await _overwrite_repeatedly(lab)
         assert lab.api.get("services", "demo-lock")["spec"]["ports"][0]["port"] == 9
         assert lab.condition("Degraded") == ("True", "FieldConflict")
         assert "their-controller holds spec.ports" in lab.message("Degraded")
@@ -40,12 +40,12 @@ def test_field_overwritten_again__reported_and_left_alone() -> None:
 def test_ongoing_conflict__further_reconciles_write_and_emit_nothing() -> None:
     async def scenario() -> None:
         lab = Lab()
-        await _fought(lab)
+        await _overwrite_repeatedly(lab)
         await lab.sample()
         lab.api.forget_calls()
         version = lab.api.version
         for _ in range(10):
-            await lab.tick(30)
+            await lab.reconcile(30)
             await lab.sample()
         assert {(repr(call), call.query["force"]) for call in lab.api.writes} == {
             ("patch services/demo-lock", "false")
@@ -60,10 +60,10 @@ def test_ongoing_conflict__further_reconciles_write_and_emit_nothing() -> None:
 def test_conflict_held_for_hours__never_forced_again() -> None:
     async def scenario() -> None:
         lab = Lab()
-        await _fought(lab)
+        await _overwrite_repeatedly(lab)
         lab.api.forget_calls()
         for _ in range(30):
-            await lab.tick(CONFLICT_S / 2)
+            await lab.reconcile(CONFLICT_WINDOW_S / 2)
         assert lab.api.get("services", "demo-lock")["spec"]["ports"][0]["port"] == 9
         assert {call.query["force"] for call in lab.api.writes if not call.sub} == {"false"}
         assert lab.condition("Degraded") == ("True", "FieldConflict")
@@ -90,12 +90,12 @@ def test_recurring_addition__removed_once_then_reported(
         for number in range(10):
             if number < 2:
                 lab.api.edit(plural, name, add, manager="injector")
-            await lab.tick()
+            await lab.reconcile()
         patches = [call for call in lab.api.writes if call.plural == plural]
         assert len(patches) == 2  # an apply and a merge patch, once
         assert lab.condition("Degraded") == ("True", "FieldConflict")
         assert f"another manager holds {field}" in lab.message("Degraded")
-        assert lab.cluster.next_tick - lab.clock.now > 2
+        assert lab.cluster.next_reconcile - lab.clock.now > 2
 
     run(scenario())
 
@@ -118,11 +118,11 @@ def test_webhook_rewrites_what_is_applied__reported_and_not_repeated_at_once(
         lab.api.owners["services", "ns", "demo-lock"].pop("kubectl-edit", None)
         lab.api.forget_calls()
         for _ in range(5):
-            await lab.tick(30)
+            await lab.reconcile(30)
         assert len([call for call in lab.api.writes if call.plural == "services"]) <= 5
         assert lab.condition("Degraded") == ("True", "ApplyRefused")
         assert "changes spec.ports[0].port" in lab.message("Degraded")
-        assert lab.cluster.next_tick - lab.clock.now > 2
+        assert lab.cluster.next_reconcile - lab.clock.now > 2
         assert "Repaired" not in lab.api.reasons()
 
     run(scenario())
@@ -131,13 +131,13 @@ def test_webhook_rewrites_what_is_applied__reported_and_not_repeated_at_once(
 def test_other_manager_gives_up__condition_clears() -> None:
     async def scenario() -> None:
         lab = Lab()
-        await _fought(lab)
+        await _overwrite_repeatedly(lab)
 
         def back(obj: dict[str, Any]) -> None:
             obj["spec"]["ports"][0]["port"] = 8000
 
         lab.api.edit("services", "demo-lock", back, manager="their-controller")
-        await lab.tick()
+        await lab.reconcile()
         assert lab.condition("Degraded") == ("False", "AsDeclared")
 
     run(scenario())
@@ -146,9 +146,9 @@ def test_other_manager_gives_up__condition_clears() -> None:
 def test_field_released_within_the_window__applied_in_the_next_reconcile() -> None:
     async def scenario() -> None:
         lab = Lab()
-        await _fought(lab)
+        await _overwrite_repeatedly(lab)
         lab.api.owners["services", "ns", "demo-lock"]["their-controller"].clear()
-        await lab.tick()
+        await lab.reconcile()
         assert lab.api.get("services", "demo-lock")["spec"]["ports"][0]["port"] == 8000
         assert lab.condition("Degraded") == ("False", "AsDeclared")
 
@@ -161,7 +161,7 @@ def test_two_users_edit_one_after_the_other__both_reverted() -> None:
         await lab.formed()
         for manager in ("kubectl-edit", "kubectl-patch"):
             lab.api.edit("services", "demo-lock", _set_port, manager=manager)
-            await lab.tick()
+            await lab.reconcile()
             assert lab.api.get("services", "demo-lock")["spec"]["ports"][0]["port"] == 8000
         assert lab.condition("Degraded") == ("False", "AsDeclared")
 
@@ -178,7 +178,7 @@ def test_foreign_annotation_and_label__left_alone() -> None:
             obj["metadata"]["labels"]["team"] = "a"
 
         lab.api.edit("services", "demo-lock", note)
-        await lab.tick()
+        await lab.reconcile()
         assert lab.api.writes == []
         assert lab.api.get("services", "demo-lock")["metadata"]["labels"]["team"] == "a"
 

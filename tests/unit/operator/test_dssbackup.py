@@ -23,9 +23,9 @@ async def _backup(**spec: Any) -> BackupLab:
 def test_single_backup__is_made_once_whatever_changes_later() -> None:
     async def scenario() -> None:
         backup = await _backup()
-        assert (await backup.tick()).reason == "Running"
+        assert (await backup.reconcile()).reason == "Running"
         backup.succeed(FIRST)
-        assert await backup.tick(1) == ("Succeeded", "backed up to ns/b/made")
+        assert await backup.reconcile(1) == ("Succeeded", "backed up to ns/b/made")
         assert backup.status["lastSuccessfulBackup"]["bytes"] == 12
         assert backup.metric("due") is None
         backup.api.remove("jobs", FIRST)
@@ -36,16 +36,16 @@ def test_single_backup__is_made_once_whatever_changes_later() -> None:
     run(scenario())
 
 
-@pytest.mark.parametrize("said", ['{"code": "x", "message": "no room"}', "Traceback\nno room\n"])
-def test_single_backup_fails__reported_and_retried_only_after_an_edit(said: str) -> None:
+@pytest.mark.parametrize("output", ['{"code": "x", "message": "no room"}', "Traceback\nno room\n"])
+def test_single_backup_fails__reported_and_retried_only_after_an_edit(output: str) -> None:
     async def scenario() -> None:
         backup = await _backup()
-        await backup.tick()
-        backup.fail(FIRST, said)
+        await backup.reconcile()
+        backup.fail(FIRST, output)
         failed = ("Failed", "BackoffLimitExceeded: no room (exit code 1, Error)")
-        assert await backup.tick() == failed
+        assert await backup.reconcile() == failed
         backup.api.remove("jobs", FIRST)
-        assert await backup.tick() == failed
+        assert await backup.reconcile() == failed
         assert backup.api.reasons().count("Failed") == 1
         assert (await backup.change(to={"claimName": "larger"})).reason == "Running"
         assert backup.api.names("jobs") == [SECOND]
@@ -57,7 +57,7 @@ def test_single_backup_fails__reported_and_retried_only_after_an_edit(said: str)
 def test_spec_edited__pending_job_is_deleted_and_running_job_is_kept(phase: str, left: str) -> None:
     async def scenario() -> None:
         backup = await _backup()
-        await backup.tick()
+        await backup.reconcile()
         backup.pod(FIRST, phase)
         await backup.change(to={"claimName": "other"})
         assert backup.api.names("jobs") == [left]
@@ -68,16 +68,16 @@ def test_spec_edited__pending_job_is_deleted_and_running_job_is_kept(phase: str,
 def test_quota_refuses_the_pod__the_reason_outlives_the_job() -> None:
     async def scenario() -> None:
         backup = await _backup(schedule="@daily")
-        await backup.tick()
+        await backup.reconcile()
         event = {
             "metadata": {"name": "e", "namespace": NS}, "type": "Warning", "reason": "FailedCreate",
             "message": "quota", "involvedObject": backup.fire("night")["metadata"],
         }  # fmt: skip
         backup.api.add("events", event)
-        assert await backup.tick() == ("Stalled", "FailedCreate: quota")
+        assert await backup.reconcile() == ("Stalled", "FailedCreate: quota")
         backup.end("night", "Failed", "DeadlineExceeded")
         for _ in range(2):
-            assert await backup.tick() == ("Failed", "DeadlineExceeded: FailedCreate: quota")
+            assert await backup.reconcile() == ("Failed", "DeadlineExceeded: FailedCreate: quota")
 
     run(scenario())
 
@@ -85,26 +85,26 @@ def test_quota_refuses_the_pod__the_reason_outlives_the_job() -> None:
 def test_schedule__is_overdue_fails_recovers_and_its_series_end_with_it() -> None:
     async def scenario() -> None:
         backup = await _backup(schedule="@hourly", maxAgeHours=2)
-        assert (await backup.tick()).reason == "Scheduled"
-        assert (await backup.tick(7_200)).reason == "Overdue"
+        assert (await backup.reconcile()).reason == "Scheduled"
+        assert (await backup.reconcile(7_200)).reason == "Overdue"
         backup.fire("one")
         backup.fail("one", "no room")
-        assert (await backup.tick()).reason == "Failed"
+        assert (await backup.reconcile()).reason == "Failed"
         backup.fire("two")
         backup.succeed("two")
         at = backup.lab.clock.wall()
-        assert (await backup.tick()).reason == "Succeeded"
+        assert (await backup.reconcile()).reason == "Succeeded"
         backup.api.remove("jobs", "two")
         backup.lab.process()
         backup.restart()
         backup.api.forget_calls()
-        await backup.tick()
+        await backup.reconcile()
         assert backup.api.writes == []
         assert (backup.metric("last_success"), backup.metric("due")) == (at, at + 7_200)
         assert (await backup.change(suspend=True)).reason == "Suspended"
         assert backup.metric("due") is None
         backup.api.remove("dssbackups", "b")
-        await backup.tick()
+        await backup.reconcile()
         assert backup.metric("last_success") is None
         assert backup.api.names("cronjobs") == []
 
@@ -114,13 +114,13 @@ def test_schedule__is_overdue_fails_recovers_and_its_series_end_with_it() -> Non
 def test_cluster_deleted_and_recreated__the_schedule_is_suspended_meanwhile() -> None:
     async def scenario() -> None:
         backup = await _backup(schedule="@daily")
-        await backup.tick()
+        await backup.reconcile()
         backup.api.remove("dssclusters", "demo")
-        assert (await backup.tick()).reason == "NoCluster"
+        assert (await backup.reconcile()).reason == "NoCluster"
         assert backup.api.get("cronjobs", "b-backup")["spec"]["suspend"]
         backup.lab.make()
         await backup.lab.formed()
-        assert (await backup.tick()).reason == "Scheduled"
+        assert (await backup.reconcile()).reason == "Scheduled"
         assert not backup.api.get("cronjobs", "b-backup")["spec"]["suspend"]
 
     run(scenario())
@@ -130,7 +130,7 @@ def test_image_that_no_node_runs__is_not_used_for_the_backup() -> None:
     async def scenario() -> None:
         backup = await _backup()
         backup.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(image="typo:1"))
-        await backup.tick()
+        await backup.reconcile()
         (container,) = backup.api.get("jobs", FIRST)["spec"]["template"]["spec"]["containers"]
         assert container["image"].startswith("dss-node:")
 
@@ -141,12 +141,12 @@ def test_cron_job_or_cluster_with_another_owner__is_left_alone() -> None:
     async def scenario() -> None:
         backup = await _backup(schedule="@daily")
         backup.api.add("cronjobs", {"metadata": {"name": "b-backup", "namespace": NS}, "spec": {}})
-        assert (await backup.tick()).reason == "Refused"
+        assert (await backup.reconcile()).reason == "Refused"
         assert backup.api.get("cronjobs", "b-backup")["spec"] == {}
         backup.api.remove("cronjobs", "b-backup")
         backup.lab.status["operator"] = "other/dss-operator"
         backup.api.forget_calls()
-        await backup.tick()
+        await backup.reconcile()
         assert backup.api.writes == []
 
     run(scenario())
@@ -162,18 +162,18 @@ def test_crd_or_permission_missing__reconciled_once_it_is_added(
     async def scenario() -> None:
         backup = await _backup()
         backup.api.fault_by = lambda call: code if call.plural == plural else None
-        assert (await backup.tick()).reason == reason
+        assert (await backup.reconcile()).reason == reason
         backup.api.fault_by = lambda call: None
-        assert (await backup.tick()).reason == "Running"
+        assert (await backup.reconcile()).reason == "Running"
 
     run(scenario())
 
 
 def test_operator_killed_at_each_call__one_job_and_its_result() -> None:
     async def life(backup: BackupLab) -> None:
-        await backup.tick()
+        await backup.reconcile()
         backup.succeed(FIRST)
-        await backup.tick()
+        await backup.reconcile()
 
     async def scenario() -> None:
         lab = Lab()
@@ -200,17 +200,17 @@ def test_operator_killed_at_each_call__one_job_and_its_result() -> None:
 def test_backups_of_a_previous_cluster__are_in_the_status_with_one_warning() -> None:
     async def scenario() -> None:
         backup = await _backup(schedule="@hourly")
-        await backup.tick()
+        await backup.reconcile()
         for job in ("one", "two"):
             backup.fire(job)
             backup.succeed(job, name=job, previous_clusters=[{"name": "old", "messages": 300}])
-            assert "ns/b/old (300 messages)" in (await backup.tick()).message
+            assert "ns/b/old (300 messages)" in (await backup.reconcile()).message
         assert backup.status["previousClusters"] == [{"path": "ns/b/old", "messages": 300}]
         warnings = [event["reason"] for event in backup.api.events if event["type"] == "Warning"]
         assert warnings == ["PreviousCluster"]
         backup.fire("three")
         backup.succeed("three")
-        await backup.tick()
+        await backup.reconcile()
         assert "previousClusters" not in backup.status
 
     run(scenario())

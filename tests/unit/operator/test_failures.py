@@ -25,7 +25,7 @@ async def _converge(lab: Lab, wanted: dict[str, Any]) -> None:
     assert lab.state() == wanted
     assert lab.condition("Ready") == ("True", "Serving")
     lab.api.forget_calls()
-    await lab.tick(60)
+    await lab.reconcile(60)
     assert lab.api.writes == []
 
 
@@ -59,7 +59,7 @@ def test_persistently_refused_then_allowed__reported_then_converges(status: int)
         lab.api.fault_by = refuse
         for _ in range(5):
             lab.api.run_sets()
-            await lab.tick()
+            await lab.reconcile()
             await lab.sample()
         assert lab.condition("Degraded") == ("True", "ApplyRefused")
         assert "Ingress demo" in lab.message("Degraded")
@@ -89,7 +89,7 @@ def test_spec_change_while_reconciles_fail__not_reported_as_applied(
         lab.api.edit("configmaps", "demo-peers", lambda obj: obj["data"].update(extra="x"))
         lab.api.fault_by = lambda call: status if (call.verb, call.plural) == (verb, plural) else 0
         for _ in range(3):
-            await lab.tick()
+            await lab.reconcile()
             await lab.sample()
             assert lab.status["observedGeneration"] == generation
             assert lab.condition("Progressing") == ("True", "Waiting")
@@ -106,12 +106,12 @@ def test_reconciles_fail_without_a_spec_change__reported_only_if_it_lasts() -> N
         lab = Lab()
         await lab.formed()
         lab.api.fault_by = lambda call: 429 if call.verb == "list" else 0
-        told = []
+        reported = []
         for _ in range(6):
-            await lab.tick()
+            await lab.reconcile()
             await lab.sample()
-            told.append(lab.condition("Progressing")[1])
-        assert told == ["Settled"] * 4 + ["Waiting"] * 2
+            reported.append(lab.condition("Progressing")[1])
+        assert reported == ["Settled"] * 4 + ["Waiting"] * 2
 
     run(scenario())
 
@@ -127,7 +127,7 @@ def test_one_object_always_gets_500__refused_and_the_pods_still_restart() -> Non
         ) else 0  # fmt: skip
         for _ in range(12):
             lab.api.run_sets()
-            await lab.tick()
+            await lab.reconcile()
             await lab.sample()
         assert lab.condition("Degraded") == ("True", "ApplyRefused")
         assert "Ingress demo" in lab.message("Degraded")
@@ -149,7 +149,7 @@ def test_namespace_being_deleted__stops_quietly_after_one_try(
         lab.api.fault_by = lambda call: ends if call.plural not in ("dssclusters",) and (
             call.verb in ("patch", "create")
         ) else None  # fmt: skip
-        await lab.tick()
+        await lab.reconcile()
         assert len([call for call in lab.api.writes if call.plural != "dssclusters"]) == 1
         assert lab.condition("Progressing") == ("True", "Waiting")
         assert lab.condition("Degraded") == ("False", "RollingOut")
@@ -165,13 +165,13 @@ def test_api_server_outage__backs_off_then_recovers() -> None:
         lab.api.fault_by = lambda call: "away"
         waits = []
         for _ in range(8):
-            await lab.tick()
-            waits.append(lab.cluster.next_tick - lab.clock.now)
+            await lab.reconcile()
+            waits.append(lab.cluster.next_reconcile - lab.clock.now)
         assert waits[0] < 2
         assert 20 < waits[-1] <= 40
         lab.api.fault_by = lambda call: None
         lab.api.remove("services", "demo-lock")
-        await lab.tick()
+        await lab.reconcile()
         assert lab.api.has("services", "demo-lock")
         assert lab.condition("Ready") == ("True", "Serving")
 
@@ -232,7 +232,7 @@ def test_bug_in_a_reconcile__logged_counted_and_survived(
         lab = Lab()
         with monkeypatch.context() as patched:
             patched.setattr("dss_operator.cluster.plan", lambda *args: 1 / 0)
-            assert await lab.tick()
+            assert await lab.reconcile()
         assert "a tick failed" in caplog.text
         count = lab.metrics.registry.get_sample_value
         assert count("dss_operator_reconciles_total", {"result": "defect"}) == 1
@@ -245,11 +245,11 @@ def test_bug_in_a_reconcile__logged_counted_and_survived(
 def test_lease_lost_during_a_reconcile__no_write_is_sent() -> None:
     async def scenario() -> None:
         lab = Lab()
-        lab.kube.write_s = lambda: 0.0
-        await lab.tick()
+        lab.kube.lease_remaining_s = lambda: 0.0
+        await lab.reconcile()
         assert lab.api.writes == []
         assert lab.api.names("services") == []
-        lab.kube.write_s = lambda: 5.0
+        lab.kube.lease_remaining_s = lambda: 5.0
         await lab.settle()
         assert lab.condition("Ready") == ("True", "Serving")
 

@@ -21,7 +21,7 @@ async def stranded(member, machine=None, pin=(HOSTNAME, "m1"), **spec):
 async def message_after_hours(lab):
     """Wait for hours, check that no PVC was deleted, and return the message of Degraded."""
     before = lab.uids(CLAIMS)
-    await lab.looks(4, every_s=2_000)
+    await lab.run_rounds(4, every_s=2_000)
     assert lab.uids(CLAIMS) == before
     return lab.message("Degraded")
 
@@ -39,13 +39,13 @@ async def message_after_hours(lab):
 async def test_machine_gone__the_volume_is_replaced_after_the_wait(member, machine, label, spec):
     lab = await stranded(member, machine, (label, "m1"), **spec)
     before = lab.uids(CLAIMS) | lab.uids("pods")
-    await lab.looks(3, every_s=890)
+    await lab.run_rounds(3, every_s=890)
     assert lab.condition("Degraded") == ("True", "MachineLost")
     assert lab.uids(CLAIMS) | lab.uids("pods") == before
-    await lab.looks(4)
+    await lab.run_rounds(4)
     replaced = (lab.uids(CLAIMS) | lab.uids("pods")).items() - before.items()
     assert {name for name, _ in replaced} == {f"data-demo-{member}", f"demo-{member}"}
-    assert len(lab.told("VolumeGivenUp")) == 1
+    assert len(lab.event_messages("VolumeGivenUp")) == 1
 
 
 @pytest.mark.parametrize("taint", ["", "disk-pressure", "unschedulable", "out-of-service"])
@@ -104,13 +104,13 @@ async def test_node_deleted_and_registered_again__the_wait_starts_again():
     for _ in range(3):
         await message_after_hours(lab)
         lab.api.remove("nodes", "m1", "")
-        await lab.looks(2, every_s=1_000)
+        await lab.run_rounds(2, every_s=1_000)
         lab.add_machine("m1")
-    assert lab.told("VolumeGivenUp") == []
+    assert lab.event_messages("VolumeGivenUp") == []
 
 
 @pytest.mark.parametrize(
-    ("member", "silent", "spec", "why"),
+    ("member", "silent", "spec", "reason"),
     [
         ("lock-2", {"lock-2", "lock-3"}, {}, "lock-3 is not ready"),
         ("lock-2", set(), {}, "the node still runs"),
@@ -123,10 +123,10 @@ async def test_node_deleted_and_registered_again__the_wait_starts_again():
 )
 @scenario
 async def test_machine_gone_but_the_data_may_be_needed__left_to_an_administrator(
-    member, silent, spec, why
+    member, silent, spec, reason
 ):
     lab = await stranded(member, **spec)
     lab.nodes.silent = silent
     message = await message_after_hours(lab)
-    assert why in message
+    assert reason in message
     assert f"pvc/data-demo-{member}" in message

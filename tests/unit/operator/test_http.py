@@ -24,8 +24,8 @@ from waiting import run, until
 
 from dss_operator import handlers
 from dss_operator.kube import Kube, connect
+from dss_operator.node_client import RESPONSE_BYTES_MAX, HttpNodeClient, NodeError
 from dss_operator.runtime import Runtime
-from dss_operator.sampling import ANSWER_BYTES_MAX, HttpNodes, NodeError
 from dss_operator.settings import Settings
 from dss_operator.state import GROUP, PLURAL, VERSION
 
@@ -129,7 +129,7 @@ async def _operator(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
         "SAMPLE_S": "0.5", "TICK_S": "5",
     }.items():  # fmt: skip
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr("dss_operator.runtime.HttpNodes", _PlayedNodes)
+    monkeypatch.setattr("dss_operator.runtime.HttpNodeClient", _FakePodNodes)
     stop = asyncio.Event()
     ready = asyncio.Event()
     task = asyncio.create_task(
@@ -143,7 +143,7 @@ async def _operator(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
         await asyncio.wait_for(task, 120)
 
 
-class _PlayedNodes(FakeNodes):
+class _FakePodNodes(FakeNodes):
     async def close(self) -> None: ...
 
 
@@ -183,19 +183,19 @@ def test_operator_under_kopf__reconciles_by_events_and_leaves_no_finalizer(
 def test_crd_installed_after_the_operator__waits_for_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dss_operator.runtime.SERVED_S", 0.05)
+    monkeypatch.setattr("dss_operator.runtime.CRD_POLL_INTERVAL_S", 0.05)
 
     async def scenario() -> None:
         async with _kmock(tmp_path, monkeypatch):
-            runtime = Runtime(Settings(pod_id="me"), await connect(), _PlayedNodes())
-            served = runtime.kube.served
+            runtime = Runtime(Settings(pod_id="me"), await connect(), _FakePodNodes())
+            served = runtime.kube.crd_installed
             answers = iter([False, False])
 
             async def later() -> bool:
                 return next(answers, None) is None and await served()
 
-            monkeypatch.setattr(runtime.kube, "served", later)
-            await asyncio.wait_for(runtime.served(), 30)
+            monkeypatch.setattr(runtime.kube, "crd_installed", later)
+            await asyncio.wait_for(runtime.wait_for_crd(), 30)
             assert next(answers, None) is None
             await runtime.close()
 
@@ -217,15 +217,15 @@ def test_operator_started_after_the_resource__reconciles_it(
 @asynccontextmanager
 async def _node(
     monkeypatch: pytest.MonkeyPatch, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
-) -> AsyncIterator[HttpNodes]:
+) -> AsyncIterator[HttpNodeClient]:
     server = web.Server(handler)
     runner = web.ServerRunner(server)
     await runner.setup()
     site = web.TCPSite(runner, "127.0.0.1", 0)
     await site.start()
     port = runner.addresses[0][1]
-    monkeypatch.setattr("dss_operator.sampling.HTTP_PORT", port)
-    nodes = HttpNodes()
+    monkeypatch.setattr("dss_operator.node_client.HTTP_PORT", port)
+    nodes = HttpNodeClient()
     try:
         yield nodes
     finally:
@@ -257,7 +257,7 @@ def test_chunked_node_response__read_completely(monkeypatch: pytest.MonkeyPatch)
         (409, '{"code": "boot_mismatch"}', "answered 409 boot_mismatch"),
         (401, "no", "answered 401"),
         (200, "[]", "not a JSON object"),
-        (200, "x" * (ANSWER_BYTES_MAX + 1), "answered more than"),
+        (200, "x" * (RESPONSE_BYTES_MAX + 1), "answered more than"),
     ],
 )
 def test_node_error_or_invalid_response__raises_with_the_reason(
@@ -276,10 +276,10 @@ def test_node_error_or_invalid_response__raises_with_the_reason(
 
 def test_node_unreachable__raises_node_error(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
-        nodes = HttpNodes()
+        nodes = HttpNodeClient()
         with socket.socket() as reserved:
             reserved.bind(("127.0.0.1", 0))  # not listening, so connections are refused
-            monkeypatch.setattr("dss_operator.sampling.HTTP_PORT", reserved.getsockname()[1])
+            monkeypatch.setattr("dss_operator.node_client.HTTP_PORT", reserved.getsockname()[1])
             with pytest.raises(NodeError, match="does not answer"):
                 await nodes.get("127.0.0.1", "/v1/raft/status", "")
         await nodes.close()

@@ -18,11 +18,11 @@ from dss_operator.kube import (
     PODS,
     RETRIES_MAX,
     SECRETS,
-    Answer,
     Api,
     ApiError,
     Kube,
-    NotHolder,
+    LeaseNotHeld,
+    Response,
 )
 
 CONFIG_MAPS = Api("v1", "ConfigMap", "configmaps")
@@ -109,9 +109,9 @@ def test_retry_after__is_respected_up_to_a_bound() -> None:
     class Busy:
         count = 0
 
-        async def send(self, *args: Any) -> Answer:
+        async def send(self, *args: Any) -> Response:
             self.count += 1
-            return Answer(429 if self.count < 3 else 200, {"Retry-After": "60"}, b"{}")
+            return Response(429 if self.count < 3 else 200, {"Retry-After": "60"}, b"{}")
 
         async def close(self) -> None: ...
 
@@ -129,8 +129,8 @@ def test_retry_after__is_respected_up_to_a_bound() -> None:
 
 def test_response_is_not_json__error_contains_its_text() -> None:
     class Proxy:
-        async def send(self, *args: Any) -> Answer:
-            return Answer(403, {}, b"<html>go away</html>")
+        async def send(self, *args: Any) -> Response:
+            return Response(403, {}, b"<html>go away</html>")
 
         async def close(self) -> None: ...
 
@@ -150,18 +150,18 @@ def test_crd_installed__when_the_group_is_listed_and_has_the_kind(
     groups: list[str], kinds: list[str] | None, served: bool
 ) -> None:
     class Discovery:
-        async def send(self, method: str, path: str, *args: Any) -> Answer:
+        async def send(self, method: str, path: str, *args: Any) -> Response:
             if path == "/apis":
-                return Answer(
+                return Response(
                     200, {}, json.dumps({"groups": [{"name": n} for n in groups]}).encode()
                 )
             assert path == "/apis/dss.io/v1alpha1"
             found = {"resources": [{"name": name} for name in kinds or []]}
-            return Answer(404 if kinds is None else 200, {}, json.dumps(found).encode())
+            return Response(404 if kinds is None else 200, {}, json.dumps(found).encode())
 
         async def close(self) -> None: ...
 
-    assert run(Kube(Discovery()).served()) is served
+    assert run(Kube(Discovery()).crd_installed()) is served
 
 
 def test_eviction__never_tried_twice() -> None:
@@ -192,9 +192,9 @@ def test_delete_with_another_uid__leaves_the_successor_alone() -> None:
 def test_lease_not_held__writes_are_blocked_except_to_the_lease() -> None:
     async def scenario() -> None:
         api = FakeApi()
-        kube = _kube(api, write_s=lambda: 0.0)
+        kube = _kube(api, lease_remaining_s=lambda: 0.0)
         body = _config("a")
-        with pytest.raises(NotHolder):
+        with pytest.raises(LeaseNotHeld):
             await kube.create(CONFIG_MAPS, "ns", body)
         assert api.calls == []
         assert await kube.get(CONFIG_MAPS, "ns", "a") is None

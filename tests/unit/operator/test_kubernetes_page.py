@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from dss_operator.remedy import REASONS
+from dss_operator.remediator import REASONS
 from dss_operator.settings import VARIABLES
 from dss_operator.status import CONDITIONS
 
@@ -34,8 +34,11 @@ def test_page__has_every_reason_of_a_condition() -> None:
 
 
 def test_page__has_every_reason_of_an_event() -> None:
-    told, remedy = "operator/dss_operator/told.py", "operator/dss_operator/remedy.py"
-    reasons = _found(r'Event\(\s*"(?:Normal|Warning)",\s*"(\w+)"', told, remedy)
+    action_events, remedy = (
+        "operator/dss_operator/action_events.py",
+        "operator/dss_operator/remediator.py",
+    )
+    reasons = _found(r'Event\(\s*"(?:Normal|Warning)",\s*"(\w+)"', action_events, remedy)
     failed = {f"{REASONS[kind]}Failed" for kind in ("backoff", "restart")}
     assert {"Created", "Repaired", "SecretReplaced"} <= reasons
     assert _missing(reasons | set(REASONS.values()) | failed) == []

@@ -10,7 +10,7 @@ from fake_api import FakeApi
 from operator_lab import Clock
 from waiting import run
 
-from dss_operator.kube import SECRETS, Kube, NotHolder
+from dss_operator.kube import SECRETS, Kube, LeaseNotHeld
 from dss_operator.lease import Leadership
 
 
@@ -37,8 +37,8 @@ class Two:
 def test_free_lease__first_takes_it_and_the_second_waits() -> None:
     async def scenario() -> None:
         pair = Two()
-        assert await pair.one.try_once()
-        assert not await pair.two.try_once()
+        assert await pair.one.try_acquire_or_renew()
+        assert not await pair.two.try_acquire_or_renew()
         assert (pair.one.held, pair.two.held) == (True, False)
         assert pair.holder() == "one"
 
@@ -49,8 +49,8 @@ def test_holder_renews__second_never_gets_it() -> None:
     async def scenario() -> None:
         pair = Two()
         for _ in range(40):
-            assert await pair.one.try_once()
-            assert not await pair.two.try_once()
+            assert await pair.one.try_acquire_or_renew()
+            assert not await pair.two.try_acquire_or_renew()
             pair.clock.now += 5
 
     run(scenario())
@@ -59,10 +59,10 @@ def test_holder_renews__second_never_gets_it() -> None:
 def test_holder_goes_silent__stops_before_the_second_takes_over() -> None:
     async def scenario() -> None:
         pair = Two()
-        await pair.one.try_once()
+        await pair.one.try_acquire_or_renew()
         held = []
         for _ in range(20):
-            await pair.two.try_once()
+            await pair.two.try_acquire_or_renew()
             held.append((pair.one.held, pair.two.held))
             pair.clock.now += 1
         assert (True, True) not in held
@@ -76,9 +76,9 @@ def test_holder_goes_silent__stops_before_the_second_takes_over() -> None:
 def test_same_identity_comes_back__takes_it_at_once() -> None:
     async def scenario() -> None:
         pair = Two()
-        await pair.one.try_once()
+        await pair.one.try_acquire_or_renew()
         again = pair.operator("one")
-        assert await again.try_once()
+        assert await again.try_acquire_or_renew()
         assert again.held
 
     run(scenario())
@@ -88,7 +88,7 @@ def test_both_try_at_the_same_moment__one_wins() -> None:
     async def scenario() -> None:
         for _ in range(5):
             pair = Two()
-            await asyncio.gather(pair.one.try_once(), pair.two.try_once())
+            await asyncio.gather(pair.one.try_acquire_or_renew(), pair.two.try_acquire_or_renew())
             assert [pair.one.held, pair.two.held].count(True) == 1
 
     run(scenario())
@@ -134,13 +134,15 @@ def test_malformed_lease_response__retried_and_the_loop_survives() -> None:
 def test_write_near_lease_expiry__times_out_with_the_lease() -> None:
     async def scenario() -> None:
         pair = Two()
-        kube = Kube(pair.api, sleep=pair.clock.sleep, write_s=lambda: pair.one.left_s)
-        await pair.one.try_once()
+        kube = Kube(
+            pair.api, sleep=pair.clock.sleep, lease_remaining_s=lambda: pair.one.remaining_s
+        )
+        await pair.one.try_acquire_or_renew()
         pair.clock.now += 10
         await kube.create(SECRETS, "ns", {"metadata": {"name": "a"}})
         assert pair.api.timeouts[-1] == pytest.approx(2)
         pair.clock.now += 2
-        with pytest.raises(NotHolder):
+        with pytest.raises(LeaseNotHeld):
             await kube.create(SECRETS, "ns", {"metadata": {"name": "b"}})
 
     run(scenario())
@@ -155,6 +157,6 @@ def test_graceful_shutdown__releases_the_lease_for_the_successor() -> None:
         await asyncio.gather(task, return_exceptions=True)
         assert pair.holder() == ""
         assert not pair.one.held
-        assert await pair.two.try_once()
+        assert await pair.two.try_acquire_or_renew()
 
     run(scenario())

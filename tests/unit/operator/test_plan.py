@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from dss_operator.founding import FOUNDED_IMAGES, FOUNDED_REPLICAS, founding_of
+from dss_operator.last_applied import APPLIED_IMAGES, APPLIED_REPLICAS, last_applied_of
 from dss_operator.plan import (
     DECLARED,
     decoded_secret,
+    desired_state,
     encoded_secret,
     plan,
-    settle,
 )
 from dss_operator.state import Object, Observed, key_of
 
@@ -115,31 +115,31 @@ def test_desired_and_observed__exactly_these_actions(
 
 
 def test_new_statefulset__annotated_with_its_last_applied_state() -> None:
-    wanted = settle([_set()], _observed())
+    wanted = desired_state([_set()], _observed())
     notes = wanted.objects[0]["metadata"]["annotations"]
     assert notes.pop(DECLARED)
-    assert notes == {FOUNDED_IMAGES: "c=i:1", FOUNDED_REPLICAS: "3"}
+    assert notes == {APPLIED_IMAGES: "c=i:1", APPLIED_REPLICAS: "3"}
     assert wanted.unsupported == ()
 
 
 def test_field_declared_no_longer__seen_by_the_digest() -> None:
-    before = settle([_obj(spec={"a": 1, "b": 2})], _observed()).objects[0]
-    after = settle([_obj(spec={"a": 1})], _observed(_live(before)))
+    before = desired_state([_obj(spec={"a": 1, "b": 2})], _observed()).objects[0]
+    after = desired_state([_obj(spec={"a": 1})], _observed(_live(before)))
     found = plan(after.objects, _observed(_live(before)), UID)
-    assert [(a.verb, a.why) for a in found] == [("apply", "fields that are declared no longer")]
-    same = settle([_obj(spec={"b": 2, "a": 1})], _observed())
+    assert [(a.verb, a.detail) for a in found] == [("apply", "fields that are declared no longer")]
+    same = desired_state([_obj(spec={"b": 2, "a": 1})], _observed())
     assert plan(same.objects, _observed(_live(before)), UID) == []
 
 
 def test_live_image_edited__last_applied_image_is_desired_and_nothing_is_refused() -> None:
-    live = _live(_set(image="bad", **{FOUNDED_IMAGES: "c=i:1", FOUNDED_REPLICAS: "3"}))
-    wanted = settle([_set()], _observed(live))
+    live = _live(_set(image="bad", **{APPLIED_IMAGES: "c=i:1", APPLIED_REPLICAS: "3"}))
+    wanted = desired_state([_set()], _observed(live))
     assert wanted.unsupported == ()
     assert [a.verb for a in plan(wanted.objects, _observed(live), UID)] == ["apply"]
 
 
 def test_annotation_lost__falls_back_to_the_live_spec() -> None:
-    assert founding_of(_observed(_live(_set(image="i:1"))), "demo-lock").images == {"c": "i:1"}
+    assert last_applied_of(_observed(_live(_set(image="i:1"))), "demo-lock").images == {"c": "i:1"}
 
 
 @pytest.mark.parametrize(
@@ -148,8 +148,8 @@ def test_annotation_lost__falls_back_to_the_live_spec() -> None:
 def test_replica_count__the_last_applied_one_is_kept(
     live_replicas: int, noted: str, kept: int
 ) -> None:
-    live = _live(_set(replicas=live_replicas, **({FOUNDED_REPLICAS: noted} if noted else {})))
-    assert founding_of(_observed(live), "demo-lock").replicas == kept
+    live = _live(_set(replicas=live_replicas, **({APPLIED_REPLICAS: noted} if noted else {})))
+    assert last_applied_of(_observed(live), "demo-lock").replicas == kept
 
 
 def test_secret__text_becomes_data_and_back() -> None:

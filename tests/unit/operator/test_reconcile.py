@@ -16,7 +16,7 @@ Object = dict[str, Any]
 def test_new_cluster__all_objects_made_and_ready() -> None:
     async def scenario() -> None:
         lab = Lab()
-        await lab.tick()
+        await lab.reconcile()
         assert lab.condition("Ready") == ("False", "Forming")
         assert lab.condition("Progressing") == ("True", "RollingOut")
         assert lab.condition("MonitoringReady") == ("False", "Forming")
@@ -41,7 +41,7 @@ def test_second_reconcile_of_an_unchanged_cluster__writes_nothing() -> None:
         await lab.formed()
         version = lab.api.version
         for _ in range(5):
-            await lab.tick(30)
+            await lab.reconcile(30)
             await lab.sample()
         assert lab.api.writes == []
         assert lab.api.version == version
@@ -55,7 +55,7 @@ def test_restarted_operator_over_an_unchanged_cluster__writes_nothing() -> None:
         await lab.formed()
         lab.process()
         for _ in range(3):
-            await lab.tick(30)
+            await lab.reconcile(30)
             await lab.sample()
         assert lab.api.writes == []
         assert not any("Unreachable" in reason for reason in lab.api.reasons())
@@ -70,7 +70,7 @@ def test_each_owned_object_deleted__recreated_in_one_reconcile() -> None:
         before = lab.state()
         for plural, name in before:
             lab.api.remove(plural, name)
-            await lab.tick()
+            await lab.reconcile()
             lab.api.run_sets()
             assert lab.api.has(plural, name), (plural, name)
             await lab.settle()
@@ -175,7 +175,7 @@ def test_object_edited__reverted_in_one_reconcile(plural: str, name: str, change
         before = {k: v for k, v in lab.api.get(plural, name).items() if k != "metadata"}
         labels = dict(lab.api.get(plural, name)["metadata"]["labels"])
         lab.api.edit(plural, name, change)
-        await lab.tick()
+        await lab.reconcile()
         live = lab.api.get(plural, name)
         assert {k: v for k, v in live.items() if k != "metadata"} == before
         assert live["metadata"]["labels"] == labels
@@ -183,7 +183,7 @@ def test_object_edited__reverted_in_one_reconcile(plural: str, name: str, change
         assert lab.condition("Degraded")[1] != "FieldConflict"
         await lab.settle()
         lab.api.forget_calls()
-        await lab.tick()
+        await lab.reconcile()
         assert lab.api.writes == []
 
     run(scenario())
@@ -223,7 +223,7 @@ def test_resource_deleted__task_ends_and_nothing_comes_back() -> None:
         lab = Lab()
         await lab.formed()
         lab.api.remove("dssclusters", "demo")
-        assert not await lab.tick()
+        assert not await lab.reconcile()
         assert lab.state() == {}
 
     run(scenario())
@@ -239,7 +239,7 @@ def test_resource_being_deleted__nothing_is_recreated() -> None:
 
         lab.api.edit("dssclusters", "demo", end)
         lab.api.remove("services", "demo-lock")
-        assert await lab.tick()
+        assert await lab.reconcile()
         assert lab.api.writes == []
 
     run(scenario())
@@ -252,7 +252,7 @@ def test_resource_recreated_while_old_objects_remain__waits_then_creates_new_one
         old = lab.resource["metadata"]["uid"]
         del lab.api.objects["dssclusters", "ns", "demo"]  # garbage collection has not run yet
         lab.make()
-        await lab.tick()
+        await lab.reconcile()
         assert lab.condition("Progressing") == ("True", "Waiting")
         assert lab.api.get("services", "demo-lock")["metadata"]["ownerReferences"][0]["uid"] == old
         lab.api.collect(old)
@@ -269,8 +269,8 @@ def test_foreign_object_with_a_desired_name__left_alone_and_reported() -> None:
         lab = Lab()
         theirs = {"metadata": {"name": "demo-peers", "namespace": "ns"}, "data": {"mine": "1"}}
         lab.api.add("configmaps", theirs)
-        await lab.tick()
-        await lab.tick()
+        await lab.reconcile()
+        await lab.reconcile()
         assert lab.api.get("configmaps", "demo-peers")["data"] == {"mine": "1"}
         assert lab.condition("Degraded") == ("True", "ApplyRefused")
         assert "demo-peers" in lab.message("Degraded")
@@ -284,7 +284,7 @@ def test_paused__only_the_status_is_written() -> None:
         await lab.formed()
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(paused=True))
         lab.api.remove("services", "demo-lock")
-        await lab.tick()
+        await lab.reconcile()
         assert [repr(call) for call in lab.api.writes] == ["patch dssclusters/demo/status"]
         assert lab.condition("Progressing") == ("False", "Paused")
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(paused=False))
@@ -300,7 +300,7 @@ def test_invalid_spec__changes_nothing_and_reports_the_error() -> None:
         await lab.formed()
         before = lab.state()
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(lock={"replicas": 2}))
-        await lab.tick()
+        await lab.reconcile()
         assert lab.state() == before
         assert lab.condition("Progressing") == ("False", "InvalidSpec")
         assert "lock.replicas" in lab.message("Progressing")
@@ -333,14 +333,14 @@ def test_unsupported_change__touches_nothing_and_reports_what_to_revert(
         await lab.formed()
         before = lab.state()
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(change))
-        await lab.tick()
+        await lab.reconcile()
         assert lab.state() == before
         assert lab.condition("Progressing") == ("False", "NotSupported")
         assert named in lab.message("Progressing")
         assert lab.condition("Ready") == ("True", "Serving")
         assert _waited_for(lab) == ["Ready"]
         lab.process()  # a restarted operator sees it the same way
-        await lab.tick()
+        await lab.reconcile()
         assert lab.state() == before
         assert lab.condition("Progressing") == ("False", "NotSupported")
         assert _waited_for(lab) == ["Ready"]
@@ -358,7 +358,7 @@ def test_statefulset_deleted_during_a_pending_change__recreated_as_last_applied(
         before = lab.state()
         change = {"image": "dss-node:9", "lock": {"replicas": 5}}
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(change))
-        await lab.tick()
+        await lab.reconcile()
         lab.api.remove("statefulsets", "demo-lock")
         if restarted:
             lab.process()
@@ -379,7 +379,7 @@ def test_last_applied_annotation_corrupted__rewritten_from_the_live_spec() -> No
             obj["metadata"]["annotations"]["dss.io/founded"] = "{nonsense"
 
         lab.api.edit("configmaps", "demo-peers", spoil)
-        await lab.tick()
+        await lab.reconcile()
         live = lab.api.get("configmaps", "demo-peers")
         assert live["metadata"]["annotations"]["dss.io/founded"] == good
 
@@ -392,7 +392,7 @@ def test_secret_deleted__comes_back_with_the_same_values() -> None:
         await lab.formed()
         before = lab.api.get("secrets", "demo-tokens")["data"]
         lab.api.remove("secrets", "demo-tokens")
-        await lab.tick()
+        await lab.reconcile()
         assert lab.api.get("secrets", "demo-tokens")["data"] == before
         assert "SecretReplaced" not in lab.api.reasons()
 
@@ -445,8 +445,8 @@ def test_object_stuck_terminating__fast_follow_ups_stop_after_two_minutes() -> N
         lab.api.edit("services", "demo-lock", lambda obj: obj["metadata"].update(ends))
         waits = []
         for _ in range(4):
-            await lab.tick(50)
-            waits.append(lab.cluster.next_tick - lab.clock.now == 2)
+            await lab.reconcile(50)
+            waits.append(lab.cluster.next_reconcile - lab.clock.now == 2)
         assert lab.condition("Progressing") == ("True", "Waiting")
         assert waits == [True, True, True, False]
 
@@ -488,11 +488,11 @@ def test_authentication_switched_off__its_secrets_stay_until_no_pod_mounts_them(
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(auth=off))
         lab.api.eviction_status = 429
         for _ in range(3):
-            await lab.tick()
+            await lab.reconcile()
             lab.api.run_sets()
         lab.process()
         lab.nodes.tokens.clear()
-        await lab.tick()
+        await lab.reconcile()
         assert lab.api.has("secrets", "demo-auth")
         assert "" not in lab.nodes.tokens
         lab.api.eviction_status = 201
@@ -509,7 +509,7 @@ def test_secret_lost_while_no_operator_ran__new_values_and_a_warning() -> None:
         before = lab.api.get("secrets", "demo-cluster")["data"]
         lab.api.remove("secrets", "demo-cluster")
         lab.process()
-        await lab.tick()
+        await lab.reconcile()
         assert lab.api.get("secrets", "demo-cluster")["data"] != before
         assert "SecretReplaced" in lab.api.reasons()
 
@@ -523,7 +523,7 @@ def test_setting_removed__dropped_by_apply_alone_and_reported_as_an_update() -> 
         lab = Lab(pod={"nodeSelector": {"disk": "fast"}})
         await lab.formed()
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].pop("pod"))
-        await lab.tick()
+        await lab.reconcile()
         sent = [call for call in lab.api.calls if repr(call) == "patch statefulsets/demo-lock"]
         assert [call.query.get("force") for call in sent] == ["false"]
         pod = lab.api.get("statefulsets", "demo-lock")["spec"]["template"]["spec"]
@@ -541,7 +541,7 @@ def test_annotation_restarted_at__rolls_the_pods() -> None:
         generation = lab.api.get("statefulsets", "demo-lock")["metadata"]["generation"]
         note = {"dss.io/restartedAt": "2026-11-25T10:00:00Z"}
         lab.api.edit("dssclusters", "demo", lambda obj: obj["metadata"].update(annotations=note))
-        await lab.tick()
+        await lab.reconcile()
         live = lab.api.get("statefulsets", "demo-lock")
         assert live["metadata"]["generation"] == generation + 1
         assert "2026-11-25T10:00:00Z" in str(live["spec"]["template"]["metadata"]["annotations"])
@@ -561,10 +561,10 @@ def test_redis_of_a_former_release__keeps_the_memory_that_it_may_have_filled() -
 
     def without_memory(live: Object) -> None:
         notes = live["metadata"]["annotations"]
-        founded = json.loads(notes["dss.io/founded"])
-        for founding in founded.values():
-            del founding["maxmemory_mib"]
-        notes["dss.io/founded"] = json.dumps(founded)
+        original = json.loads(notes["dss.io/founded"])
+        for last_applied in original.values():
+            del last_applied["maxmemory_mib"]
+        notes["dss.io/founded"] = json.dumps(original)
 
     def command(lab: Lab) -> str:
         pod = lab.api.get("statefulsets", "demo-redis")["spec"]["template"]["spec"]

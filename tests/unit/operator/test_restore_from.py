@@ -10,7 +10,7 @@ from fake_api import READS, Killed, Object
 from operator_lab import Lab
 from waiting import run
 
-from dss_operator.reasons import pod_words
+from dss_operator.pod_problems import describe_pod
 
 CLAIM = {"claimName": "backups", "path": "ns/b/made"}
 BUCKET = {"s3": {"bucket": "bucket", "secretName": "keys"}, "path": "ns/b/made"}
@@ -32,7 +32,7 @@ def _restores(lab: Lab) -> bool:
 def test_cluster_has_served__nothing_restarts_and_nothing_needs_the_backup(place: Object) -> None:
     async def scenario() -> None:
         lab = Lab(restoreFrom=place)
-        await lab.tick()
+        await lab.reconcile()
         assert _restores(lab)
         assert lab.api.has("statefulsets", "demo-restore") == (place is CLAIM)
         assert "initContainers" not in _pod(lab, "cache")
@@ -55,7 +55,7 @@ def test_recreated_on_its_volumes_without_the_backup_pvc__gets_ready() -> None:
     async def scenario() -> None:
         lab = Lab(restoreFrom=CLAIM)
         for _ in range(6):
-            await lab.tick()
+            await lab.reconcile()
             lab.api.run_sets(ready=lambda pod: "restore" not in pod)
             await lab.sample()
         assert lab.condition("Ready") == ("True", "Serving")
@@ -69,7 +69,7 @@ CREATED_US = 1_767_225_600 * 10**6
 
 
 @pytest.mark.parametrize(
-    ("origin", "condition", "said"),
+    ("origin", "condition", "expected"),
     [
         (("made", CREATED_US + 9 * 10**6), ("True", "Restored"), "from backup made at 2026-01-01"),
         (("made", CREATED_US - 10**6), ("False", "ExistingData"), "made at 2025-12-31"),
@@ -77,11 +77,11 @@ CREATED_US = 1_767_225_600 * 10**6
     ],
 )
 def test_outcome_of_the_restore__is_a_condition_and_an_event(
-    origin: tuple[str, int] | None, condition: tuple[str, str], said: str
+    origin: tuple[str, int] | None, condition: tuple[str, str], expected: str
 ) -> None:
     async def scenario() -> None:
         lab = Lab(restoreFrom=CLAIM)
-        await lab.tick()
+        await lab.reconcile()
         assert lab.condition("Restored") == ("Unknown", "Restoring")
         lab.nodes.origin = origin
         await lab.settle()
@@ -89,7 +89,7 @@ def test_outcome_of_the_restore__is_a_condition_and_an_event(
         lab.process()
         await lab.settle()
         assert lab.condition("Restored") == condition
-        assert said in lab.message("Restored")
+        assert expected in lab.message("Restored")
         (event,) = (each for each in lab.api.events if each["reason"] == condition[1])
         assert event["type"] == ("Normal" if condition[0] == "True" else "Warning")
 
@@ -106,7 +106,7 @@ def test_bucket_with_a_private_ca__backup_and_restore_mount_the_bundle() -> None
         place = {"s3": BUCKET["s3"] | {"caSecretName": "ca"}, "path": "ns/b/made"}
         lab = Lab(restoreFrom=place)
         await lab.settle()
-        await BackupLab(lab, to=place).tick()
+        await BackupLab(lab, to=place).reconcile()
         job, node = lab.api.get("jobs", "b-backup-1")["spec"]["template"]["spec"], _pod(lab, "lock")
         secrets = bundle(job, job["containers"][0]), bundle(node, node["initContainers"][0])
         assert [(s["secretName"], s["optional"]) for s in secrets] == [("ca", False), ("ca", True)]
@@ -118,7 +118,7 @@ def test_restore_fails__its_message_is_reported_as_the_pods_problem() -> None:
     ended = {"terminated": {"exitCode": 78, "message": "PARTITIONS: expected 4\n"}}
     waits = {"name": "restore", "state": {"waiting": {"reason": "CrashLoopBackOff"}}}
     pod = {"status": {"initContainerStatuses": [waits | {"lastState": ended}]}}
-    assert pod_words(pod)[0] == "restore failed: PARTITIONS: expected 4"
+    assert describe_pod(pod)[0] == "restore failed: PARTITIONS: expected 4"
 
 
 @pytest.mark.slow

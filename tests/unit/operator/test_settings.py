@@ -31,9 +31,9 @@ def test_all_set__all_taken() -> None:
         }
     )  # fmt: skip
     assert settings == Settings(
-        watch_namespaces=("a", "b"), pod_namespace="b", pod_id="c", allow_test_mode=True, tick_s=5,
-        sample_s=0.5, lease_s=9, metrics_port=0, health_port=9, parallel=2, log_level="DEBUG",
-        log_format="json", exit_at_call=7,
+        watch_namespaces=("a", "b"), pod_namespace="b", pod_id="c", allow_test_mode=True,
+        resync_s=5, sample_s=0.5, lease_s=9, metrics_port=0, health_port=9, parallel=2,
+        log_level="DEBUG", log_format="json", exit_at_call=7,
     )  # fmt: skip
 
 

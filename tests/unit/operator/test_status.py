@@ -19,11 +19,11 @@ async def _formed(**spec: Any) -> Lab:
     return lab
 
 
-async def _look(lab: Lab, gone: tuple[str, ...] = ()) -> None:
+async def _run_rounds(lab: Lab, gone: tuple[str, ...] = ()) -> None:
     """Make the named pods unready, and reconcile twice so that postponed writes happen."""
     lab.api.run_sets(ready=lambda pod: pod not in gone)
     for _ in range(2):
-        await lab.tick()
+        await lab.reconcile()
         await lab.sample()
 
 
@@ -54,12 +54,12 @@ def test_loss__named_by_its_condition_and_healed(
     async def scenario() -> None:
         lab = await _formed()
         lab.nodes.silent = silent
-        await _look(lab, gone)
+        await _run_rounds(lab, gone)
         assert lab.condition("Ready") == ready
         assert lab.condition("Degraded") == degraded
         assert lab.condition("Progressing") == ("False", "Settled")
         lab.nodes.silent = set()
-        await _look(lab)
+        await _run_rounds(lab)
         assert lab.condition("Ready") == ("True", "Serving")
         assert lab.condition("Degraded") == ("False", "AsDeclared")
 
@@ -73,7 +73,7 @@ def test_losses_beside_a_foreign_pod_with_the_labels__still_reported() -> None:
         labels = lab.api.get("pods", "demo-lock-1")["metadata"]["labels"]
         meta = {"name": "copy-of-demo-lock-1", "namespace": NS, "labels": labels}
         lab.api.add("pods", copy | {"metadata": meta}, "somebody")
-        await _look(lab, ("demo-lock-2", "demo-lock-3"))
+        await _run_rounds(lab, ("demo-lock-2", "demo-lock-3"))
         assert lab.condition("Ready") == ("False", "LockQuorumLost")
 
     run(scenario())
@@ -87,7 +87,7 @@ def test_orphaned_pod_that_never_ends_on_a_lost_machine__does_not_hold_up_the_st
         lab = await _formed()
         lab.api.edit("pods", "demo-lock-2", lose)
         for _ in range(2):
-            await lab.tick()
+            await lab.reconcile()
             await lab.sample()
         assert lab.condition("Degraded") == ("True", "MembersNotReady")
 
@@ -101,7 +101,7 @@ def test_statefulset_lost_and_recreation_refused__reported() -> None:
             lab.api.edit("pods", pod, lambda obj: obj["metadata"].pop("ownerReferences"))
         lab.api.remove("statefulsets", "demo-lock")
         lab.api.fault_by = lambda call: 422 if call.name == "demo-lock" else None
-        await _look(lab)
+        await _run_rounds(lab)
         assert lab.condition("Degraded") == ("True", "ApplyRefused")
 
     run(scenario())
@@ -110,7 +110,7 @@ def test_statefulset_lost_and_recreation_refused__reported() -> None:
 def test_prometheus_lost__monitoring_is_not_ready_and_the_rest_is() -> None:
     async def scenario() -> None:
         lab = await _formed()
-        await _look(lab, ("demo-prometheus-1",))
+        await _run_rounds(lab, ("demo-prometheus-1",))
         assert lab.condition("MonitoringReady") == ("False", "NotReady")
         assert lab.condition("Ready") == ("True", "Serving")
 
@@ -123,9 +123,9 @@ def test_long_outage__each_event_once() -> None:
         before = len(lab.api.events)
         lab.nodes.silent = {"lock-2"}
         for _ in range(20):
-            await _look(lab, ("demo-lock-2",))
-        told = [event["reason"] for event in lab.api.events[before:]]
-        assert told == ["MembersNotReady"]
+            await _run_rounds(lab, ("demo-lock-2",))
+        reported = [event["reason"] for event in lab.api.events[before:]]
+        assert reported == ["MembersNotReady"]
         warned = [e for e in lab.api.events if e["reason"] == "MembersNotReady"]
         assert warned[0]["type"] == "Warning"
         assert warned[0]["involvedObject"]["uid"] == lab.resource["metadata"]["uid"]
@@ -192,7 +192,7 @@ def test_member_far_behind__named_and_counted(member: str, monkeypatch: pytest.M
     async def scenario() -> None:
         lab = await _formed()
         monkeypatch.setattr(lab.nodes, "_group", _behind(lab, member))
-        await _look(lab)
+        await _run_rounds(lab)
         assert lab.condition("Degraded") == ("True", "MembersBehind")
         assert member in lab.message("Degraded")
         role = member.partition("-")[0]
@@ -209,7 +209,7 @@ def test_test_mode_without_permission__ignored_with_a_warning() -> None:
         before = lab.state()
         mode = {"dss.io/test-mode": "split-vote"}
         lab.api.edit("dssclusters", "demo", lambda obj: obj["metadata"].update(annotations=mode))
-        await _look(lab)
+        await _run_rounds(lab)
         assert lab.state() == before
         assert lab.condition("Degraded") == ("True", "TestModeRefused")
         assert lab.api.reasons().count("TestModeRefused") == 1
@@ -223,7 +223,7 @@ def test_unknown_test_mode__ignored_and_reported() -> None:
         lab.process(Settings(pod_id="op", allow_test_mode=True))
         mode = {"dss.io/test-mode": "explode"}
         lab.api.edit("dssclusters", "demo", lambda obj: obj["metadata"].update(annotations=mode))
-        await _look(lab)
+        await _run_rounds(lab)
         assert "TEST_MODE" not in str(lab.api.get("statefulsets", "demo-lock"))
         assert lab.condition("Degraded") == ("True", "TestModeRefused")
         assert "found 'explode'" in lab.message("Degraded")
@@ -237,7 +237,7 @@ def test_test_mode_where_allowed__reaches_the_lock_nodes_alone() -> None:
         lab.process(Settings(pod_id="op", allow_test_mode=True))
         mode = {"dss.io/test-mode": "split-vote"}
         lab.api.edit("dssclusters", "demo", lambda obj: obj["metadata"].update(annotations=mode))
-        await _look(lab)
+        await _run_rounds(lab)
         assert lab.condition("Degraded") == ("True", "TestMode")
         for role in ("lock", "queue", "cache"):
             text = str(lab.api.get("statefulsets", f"demo-{role}")["spec"]["template"])
@@ -286,7 +286,7 @@ def test_flapping_member__status_is_written_at_most_once_in_five_seconds() -> No
             gone = ("demo-lock-2",) if number % 2 else ()
             lab.api.run_sets(ready=lambda pod, gone=gone: pod not in gone)
             before = len([call for call in lab.api.calls if call.sub == "status"])
-            await lab.tick(after_s=1)
+            await lab.reconcile(after_s=1)
             if len([call for call in lab.api.calls if call.sub == "status"]) > before:
                 at.append(lab.clock.now)
         assert len(at) >= 5
@@ -300,11 +300,11 @@ def test_postponed_status__written_when_due() -> None:
         lab = await _formed()
         lab.clock.now += 60
         lab.api.run_sets(ready=lambda pod: pod != "demo-lock-2")
-        await lab.tick()
+        await lab.reconcile()
         lab.api.run_sets()
-        await lab.tick(after_s=1)
+        await lab.reconcile(after_s=1)
         assert lab.condition("Degraded")[0] == "True"
-        assert lab.cluster.next_tick == lab.clock.now + 4
+        assert lab.cluster.next_reconcile == lab.clock.now + 4
 
     run(scenario())
 
@@ -318,7 +318,7 @@ def test_condition_unchanged__keeps_its_transition_time() -> None:
             return str(found[0]["lastTransitionTime"])
 
         before = since("Ready"), since("Degraded")
-        await _look(lab, ("demo-lock-2",))
+        await _run_rounds(lab, ("demo-lock-2",))
         assert since("Ready") == before[0]
         assert since("Degraded") > before[1]
 
@@ -329,7 +329,7 @@ def test_status_edited_by_a_user__rewritten() -> None:
     async def scenario() -> None:
         lab = await _formed()
         lab.api.objects["dssclusters", "ns", "demo"]["status"]["leader"] = "nobody"
-        await _look(lab)
+        await _run_rounds(lab)
         assert lab.status["leader"] == "lock-1"
 
     run(scenario())
@@ -352,7 +352,7 @@ def test_schema_drops_a_field__status_is_not_written_for_ever(
         monkeypatch.setattr(lab.api, "_apply", pruned)
         await lab.formed()
         for _ in range(5):
-            await lab.tick(30)
+            await lab.reconcile(30)
             await lab.sample()
         assert [call for call in lab.api.calls if call.sub == "status"] == []
 

@@ -4,7 +4,7 @@
 among the manifests included: that one holds once. So the operator makes another one, which no
 manifest names, and which outlives every uninstallation.
 
-What must not live here: who writes it (render_manifests.py, dss_operator.keep).
+What must not live here: who writes it (render_manifests.py, dss_operator.crd_protection).
 """
 
 from __future__ import annotations

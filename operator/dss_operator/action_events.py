@@ -6,7 +6,9 @@ from dss_operator.events import Event
 from dss_operator.state import Action, Key
 
 
-def events_of(done: list[Action], fresh: set[Key], *, changed: bool) -> list[Event]:
+def events_for_actions(
+    done: list[Action], replaced_secrets: set[Key], *, changed: bool
+) -> list[Event]:
     """Return one Event for all creations, one for all prunes, and one for each other change.
 
     Args:
@@ -15,26 +17,28 @@ def events_of(done: list[Action], fresh: set[Key], *, changed: bool) -> list[Eve
             one. Writes are then reported as `Updated` instead of `Repaired`.
     """
     events = []
-    made = [f"{a.kind} {a.name}" for a in done if a.verb == "create"]
-    if len(made) > 3:
-        events.append(Event("Normal", "Created", f"created {len(made)} objects"))
-    elif made:
-        events.append(Event("Normal", "Created", f"created {', '.join(made)}"))
+    created = [f"{a.kind} {a.name}" for a in done if a.verb == "create"]
+    if len(created) > 3:
+        events.append(Event("Normal", "Created", f"created {len(created)} objects"))
+    elif created:
+        events.append(Event("Normal", "Created", f"created {', '.join(created)}"))
     for action in done:
-        what = f"{action.kind} {action.name}"
+        subject = f"{action.kind} {action.name}"
         if action.verb in ("apply", "strip") and changed:
-            events.append(Event("Normal", "Updated", f"{what}: {action.why}"))
+            events.append(Event("Normal", "Updated", f"{subject}: {action.detail}"))
         elif action.verb in ("apply", "strip"):
-            events.append(Event("Normal", "Repaired", f"{what}: put back {action.why}"))
+            events.append(Event("Normal", "Repaired", f"{subject}: put back {action.detail}"))
         elif action.verb == "grow":
-            events.append(Event("Normal", "Growing", f"{what} grows {action.why}"))
+            events.append(Event("Normal", "Growing", f"{subject} grows {action.detail}"))
         elif action.verb in ("recreate", "discard"):
-            events.append(Event("Normal", "Recreated", f"{what}: {action.why} cannot be changed"))
+            events.append(
+                Event("Normal", "Recreated", f"{subject}: {action.detail} cannot be changed")
+            )
     pruned = [f"{a.kind} {a.name}" for a in done if a.verb == "prune"]
     if pruned:
         text = ", ".join(pruned[:5]) + (f" and {len(pruned) - 5} more" if len(pruned) > 5 else "")
         events.append(Event("Normal", "Pruned", f"removed {text}: no longer wanted"))
-    for _, name in sorted(fresh):
+    for _, name in sorted(replaced_secrets):
         events.append(
             Event(
                 "Warning", "SecretReplaced",

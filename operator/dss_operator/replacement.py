@@ -15,8 +15,8 @@ from typing import Any, Final, Literal
 import msgspec
 
 from dss_operator.members import all_groups_of, groups_of
+from dss_operator.node_client import MemberStatus
 from dss_operator.rollout import node_problem
-from dss_operator.sampling import Answered
 
 Verb = Literal["remove", "add", "replace"]
 """A step of member replacement. A lock node is first removed from its Raft groups and then added
@@ -27,7 +27,7 @@ LOCK_GROUPS: Final = 2
 """The number of Raft groups in which every lock node votes: metadata and locks."""
 
 
-class Finding(msgspec.Struct, frozen=True):
+class ReplacementStep(msgspec.Struct, frozen=True):
     """The next member replacement step for one role, and the message that explains it."""
 
     message: str = ""
@@ -37,25 +37,25 @@ class Finding(msgspec.Struct, frozen=True):
     verb: Verb = "add"
 
 
-def is_empty(answer: Answered | None) -> bool:
+def is_empty(member_status: MemberStatus | None) -> bool:
     """Return True if a member responds, but has no Raft group or an uninitialised one.
 
     A member that was removed on purpose still has its data, so it is not empty.
     """
-    if answer is None or answer.body is None:
+    if member_status is None or member_status.body is None:
         return False
-    groups = groups_of(answer)
-    return not groups or groups != all_groups_of(answer)
+    groups = groups_of(member_status)
+    return not groups or groups != all_groups_of(member_status)
 
 
-def judge(
+def plan_replacement(
     empty: Collection[str],
     members: Collection[str],
     ready: set[str],
-    answers: Mapping[str, Answered],
+    statuses: Mapping[str, MemberStatus],
     view: Mapping[str, Any] | None,
-    spare: int,
-) -> Finding:
+    tolerated: int,
+) -> ReplacementStep:
     """Decide what to do about the members of one role that have no data.
 
     Args:
@@ -73,14 +73,14 @@ def judge(
         others = {"the lock nodes": "cannot tell who belongs to the cluster"}
     else:
         lost = _lost(empty, view)
-        copies = {row["node_id"]: row["partitions"] for row in view.get("nodes", ())}
+        replicas = {row["node_id"]: row["partitions"] for row in view.get("nodes", ())}
         others = {
             member: problem
             for member in members
             if member not in lost
-            and (problem := _problem(member, copies.get(member, LOCK_GROUPS), ready, answers))
+            and (problem := _problem(member, replicas.get(member, LOCK_GROUPS), ready, statuses))
         }
-    return _decide(lost, others, spare)
+    return _decide(lost, others, tolerated)
 
 
 def _lost(empty: Collection[str], view: Mapping[str, Any]) -> dict[str, Verb]:
@@ -92,20 +92,22 @@ def _lost(empty: Collection[str], view: Mapping[str, Any]) -> dict[str, Verb]:
     if "nodes" in view:
         lost = {row["node_id"] for row in view["nodes"] if row["lost_disk"]}
         return dict.fromkeys(sorted(lost.intersection(empty)), "replace")
-    found: dict[str, Verb] = {}
+    steps: dict[str, Verb] = {}
     for member in sorted(empty):
         listed = [
             next((row for row in group["members"] if row["node_id"] == member), None)
             for group in view["groups"]
         ]
         if any(row and row["lost_disk"] for row in listed):
-            found[member] = "remove"
+            steps[member] = "remove"
         elif None in listed:
-            found[member] = "add"
-    return found
+            steps[member] = "add"
+    return steps
 
 
-def _problem(member: str, copies: int, ready: set[str], answers: Mapping[str, Answered]) -> str:
+def _problem(
+    member: str, replicas: int, ready: set[str], statuses: Mapping[str, MemberStatus]
+) -> str:
     """Return why a member is not fully healthy, or "" if it is.
 
     Args:
@@ -113,12 +115,12 @@ def _problem(member: str, copies: int, ready: set[str], answers: Mapping[str, An
     """
     if member not in ready:
         return "is not ready"
-    groups = groups_of(answers.get(member))
+    groups = groups_of(statuses.get(member))
     votes = sum(member in (group.get("voters") or []) for group in groups)
-    return node_problem(member, ready, answers) or ("is being filled" if votes < copies else "")
+    return node_problem(member, ready, statuses) or ("is being filled" if votes < replicas else "")
 
 
-def _decide(lost: Mapping[str, Verb], others: Mapping[str, str], spare: int) -> Finding:
+def _decide(lost: Mapping[str, Verb], others: Mapping[str, str], tolerated: int) -> ReplacementStep:
     """Choose between replacing the member, waiting, and leaving it to an administrator.
 
     Args:
@@ -127,23 +129,25 @@ def _decide(lost: Mapping[str, Verb], others: Mapping[str, str], spare: int) -> 
         tolerated: how many members the role can lose.
     """
     if not lost:
-        return Finding()
-    came = f"{', '.join(lost)} came up with an empty disk"
-    if len(lost) > spare:
-        return Finding(
-            f"{came}, and there is no majority without the old ones: give those volumes back. (dss "
-            "members replace cannot help here, and would give them up)"
+        return ReplacementStep()
+    summary = f"{', '.join(lost)} came up with an empty disk"
+    if len(lost) > tolerated:
+        return ReplacementStep(
+            f"{summary}, and there is no majority without the old ones: give those volumes back. "
+            "(dss members replace cannot help here, and would give them up)"
         )
     if len(lost) > 1:
-        return Finding(
-            f"{came}: with more than one, a person decides. Give back the old volumes that still "
-            "exist; for each that is lost for good: dss members replace"
+        return ReplacementStep(
+            f"{summary}: with more than one, a person decides. Give back the old volumes that "
+            "still exist; for each that is lost for good: dss members replace"
         )
     (member,) = lost
     if others:
-        why = "; ".join(f"{other} {problem}" for other, problem in others.items())
-        return Finding(
-            f"{came}. It is let in again when all others are well: {why}. If that cannot be: dss "
-            f"members replace {member}"
+        problems = "; ".join(f"{other} {problem}" for other, problem in others.items())
+        return ReplacementStep(
+            f"{summary}. It is let in again when all others are well: {problems}. "
+            f"If that cannot be: dss members replace {member}"
         )
-    return Finding(f"{came}: it is let in again, and filled by the others", member, lost[member])
+    return ReplacementStep(
+        f"{summary}: it is let in again, and filled by the others", member, lost[member]
+    )

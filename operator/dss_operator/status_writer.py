@@ -10,11 +10,11 @@ import msgspec
 from dss_operator.kube import CLUSTERS, Kube
 from dss_operator.state import Resource
 
-STATUS_S: Final = 5.0
+WRITE_INTERVAL_MIN_S: Final = 5.0
 """The minimum time between two status writes, except for writes marked `immediate`."""
 
 
-class Reporter:
+class StatusWriter:
     """Writes one cluster's status, skipping redundant writes and limiting their rate.
 
     Attributes:
@@ -34,7 +34,7 @@ class Reporter:
         return bool(self._returned) and resource.status != self._returned
 
     async def write(
-        self, resource: Resource, status: dict[str, Any], *, at_once: bool
+        self, resource: Resource, status: dict[str, Any], *, immediate: bool
     ) -> Resource | None:
         """Write the status and return the updated resource, or None if skipped or postponed.
 
@@ -51,8 +51,8 @@ class Reporter:
         if status == self._written and resource.status == self._returned:
             return None  # the CRD schema drops some fields, so rewriting would change nothing
         now = self._clock()
-        if not at_once and now < self._written_at + STATUS_S:
-            self.due = self._written_at + STATUS_S
+        if not immediate and now < self._written_at + WRITE_INTERVAL_MIN_S:
+            self.due = self._written_at + WRITE_INTERVAL_MIN_S
             return None
         body = {
             "apiVersion": CLUSTERS.api_version,
@@ -64,13 +64,13 @@ class Reporter:
             },
             "status": status,
         }  # fmt: skip
-        answer = await self._kube.apply_status(body)
+        response = await self._kube.apply_status(body)
         self._written = status
-        if not at_once:
+        if not immediate:
             self._written_at = now
-        self._returned = answer.get("status") or {}
+        self._returned = response.get("status") or {}
         return msgspec.structs.replace(
             resource,
             status=self._returned,
-            resource_version=answer["metadata"].get("resourceVersion", ""),
+            resource_version=response["metadata"].get("resourceVersion", ""),
         )

@@ -10,7 +10,7 @@ from waiting import run
 
 from dss.topology.kube.keep import KEPT
 from dss.topology.kube.rbac import GRANTS
-from dss_operator.keep import keep_definition
+from dss_operator.crd_protection import protect_crd
 
 WATCHES = {("watch", "dssclusters"), ("list", "dssclusters"), ("watch", "statefulsets")}
 """The permissions that only kopf uses (see test_http.py). The operator also lists StatefulSets."""
@@ -18,21 +18,21 @@ RIGHTS = {(verb, grant.resource) for grant in GRANTS for verb in grant.verbs}
 OPTIONAL = {(verb, grant.resource) for grant in GRANTS if grant.optional for verb in grant.verbs}
 
 
-async def _life(lab: Lab) -> None:
+async def _lifecycle(lab: Lab) -> None:
     """Exercise every kind of API call that a cluster can cause."""
-    await lab.leadership.try_once()
-    await keep_definition(lab.kube, lab.leadership)
+    await lab.leadership.try_acquire_or_renew()
+    await protect_crd(lab.kube, lab.leadership)
     await lab.settle()
     labels = {"labels": {"team": "a"}}
     lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(pod=labels))
     await lab.settle()
-    await lab.leadership.try_once()
+    await lab.leadership.try_acquire_or_renew()
     # Drift, including in immutable fields.
     lab.api.edit("services", "demo-lock", lambda obj: obj["spec"]["ports"][0].update(port=1))
     lab.api.edit("configmaps", "demo-peers", lambda obj: obj["data"].update(extra="x"))
     lab.api.remove("secrets", "demo-auth")
-    _spoil_claims(lab)
-    await lab.tick()
+    _make_pvcs_outdated(lab)
+    await lab.reconcile()
     await lab.settle()
     for image in ("dss-node:9", "dss-node:0.1.0"):
         lab.api.edit("dssclusters", "demo", lambda obj, i=image: obj["spec"].update(image=i))
@@ -48,25 +48,25 @@ async def _life(lab: Lab) -> None:
     await _backups(lab)
     await _unschedulable_pod(lab)
     await _split_vote(lab)
-    await lab.leadership.try_once()
+    await lab.leadership.try_acquire_or_renew()
 
 
 async def _backups(lab: Lab) -> None:
     """Run a scheduled backup, and a one-off backup whose PVC name is corrected."""
-    await BackupLab(lab, "nightly", schedule="@daily").tick()
+    await BackupLab(lab, "nightly", schedule="@daily").reconcile()
     once = BackupLab(lab, "once")
-    await once.tick()
+    await once.reconcile()
     await once.change(to={"claimName": "other"})
 
 
 async def _unschedulable_pod(lab: Lab) -> None:
     lab.pin_volume("cache-1")
     lab.api.get("pods", "demo-cache-1")["status"] = lab.unschedulable_status()
-    await lab.tick(100)
+    await lab.reconcile(100)
     await lab.settle()
 
 
-def _spoil_claims(lab: Lab) -> None:
+def _make_pvcs_outdated(lab: Lab) -> None:
     """Give one PVC a former release's label, and make another pending with a different size."""
     marked = lab.api.get("persistentvolumeclaims", "data-demo-lock-1")["metadata"]
     marked["labels"]["app.kubernetes.io/instance"] = "demo"
@@ -82,10 +82,10 @@ async def _split_vote(lab: Lab) -> None:
         for _ in range(40):
             lab.nodes.term += 2
             await lab.sample()
-            await lab.tick(0)
+            await lab.reconcile(0)
             if lab.nodes.posts and not ready:
                 lab.api.run_sets(ready=lambda pod: not pod.startswith("demo-lock"))
-                await lab.tick(0)
+                await lab.reconcile(0)
             if lab.status["remediation"]["restarts"] > (not ready):
                 break
         lab.nodes.leader = "lock-1"
@@ -99,7 +99,7 @@ def test_full_lifecycle_with_the_granted_permissions__none_is_missing_or_unused(
     async def scenario() -> None:
         lab = Lab(ingress={"enabled": True, "host": "dss.local"})
         lab.api.rights = set(RIGHTS)
-        await _life(lab)
+        await _lifecycle(lab)
         assert lab.condition("Ready") == ("True", "Serving")
         assert lab.condition("Degraded") == ("False", "AsDeclared")
         assert lab.api.used <= RIGHTS
@@ -111,17 +111,17 @@ def test_full_lifecycle_with_the_granted_permissions__none_is_missing_or_unused(
 def test_crd_protection__retried_until_applied_and_skipped_without_permission() -> None:
     async def scenario() -> None:
         lab = Lab()
-        await lab.leadership.try_once()
+        await lab.leadership.try_acquire_or_renew()
         faults = iter([503] * 5)
         lab.api.fault_by = lambda call: next(faults, None)
-        await keep_definition(lab.kube, lab.leadership, lab.clock.sleep)
+        await protect_crd(lab.kube, lab.leadership, lab.clock.sleep)
         (policy,) = lab.api.names("validatingadmissionpolicies")
         (binding,) = lab.api.names("validatingadmissionpolicybindings")
         assert policy == binding == KEPT
         lab = Lab()
-        await lab.leadership.try_once()
+        await lab.leadership.try_acquire_or_renew()
         lab.api.rights = set()
-        await keep_definition(lab.kube, lab.leadership, lab.clock.sleep)
+        await protect_crd(lab.kube, lab.leadership, lab.clock.sleep)
         assert lab.api.names("validatingadmissionpolicies") == []
 
     run(scenario())

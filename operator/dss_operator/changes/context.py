@@ -9,20 +9,20 @@ import msgspec
 from dss.topology.kube import ClusterRef
 from dss.topology.model import DSSCluster
 from dss_operator.events import Event
-from dss_operator.founding import Stage
+from dss_operator.last_applied import Stage
 from dss_operator.members import pod_ready, pods_by_member
+from dss_operator.node_client import MemberStatus
 from dss_operator.rollout import node_problem
-from dss_operator.sampling import Answered
 from dss_operator.state import Object, Observed
 
 
-class Found(msgspec.Struct, kw_only=True):
+class Findings(msgspec.Struct, kw_only=True):
     """What the steps of one reconcile report, for the status and for Events."""
 
-    under_way: list[tuple[str, str]] = []
+    in_progress: list[tuple[str, str]] = []
     """The changes in progress, as (reason, message) for the Progressing condition."""
     refused: list[str] = []
-    trouble: list[tuple[str, str]] = []
+    degraded: list[tuple[str, str]] = []
     """The problems found, as (reason, message) for the Degraded condition."""
     hints: dict[str, str] = {}
     """Advice for each unschedulable pod, by pod name."""
@@ -39,7 +39,7 @@ class Found(msgspec.Struct, kw_only=True):
     """True if this reconcile changed the membership, so the polled Raft status is stale."""
 
 
-class Look(msgspec.Struct, frozen=True, kw_only=True):
+class ReconcileContext(msgspec.Struct, frozen=True, kw_only=True):
     """The inputs of one reconcile of a cluster, and the findings collected so far."""
 
     spec: DSSCluster
@@ -48,52 +48,56 @@ class Look(msgspec.Struct, frozen=True, kw_only=True):
     observed: Observed
     status: Object
     """The resource's status, as last written."""
-    served: bool
+    ever_ready: bool
     """True if the cluster has ever been ready."""
-    ask: Callable[[], Awaitable[Mapping[str, Answered]]]
+    poll: Callable[[], Awaitable[Mapping[str, MemberStatus]]]
     """Returns the Raft status of all members. Only the first call polls them."""
     token: str
     now: float
     """The time at which the reconcile started, in Unix seconds."""
-    found: Found
+    findings: Findings
 
     def addresses(self) -> dict[str, str]:
         """Return the pod IP address of each ready member."""
         pods = pods_by_member(self.observed)
         return {m: pod["status"]["podIP"] for m, pod in sorted(pods.items()) if pod_ready(pod)}
 
-    def staying(self, role: str, stage: Stage) -> list[str]:
+    def retained_members(self, role: str, stage: Stage) -> list[str]:
         """Return the role's established members that the spec also keeps."""
         return member_ids(role, min(self.spec.replicas(role), stage.pods - stage.in_transit))
 
-    async def unwell(self, members: Iterable[str]) -> str:
+    async def describe_unhealthy(self, members: Iterable[str]) -> str:
         """Describe the members that are not ready, connected and caught up, or return "".
 
         All `members` must have the same role.
         """
         members = list(members)
-        ready, answers = self.addresses().keys() & members, await self.ask()
+        ready, statuses = self.addresses().keys() & members, await self.poll()
         problems = {
-            member: node_problem(member, ready, answers) if member in ready else "is not ready"
+            member: node_problem(member, ready, statuses) if member in ready else "is not ready"
             for member in members
         }
         return ", ".join(f"{member} {problem}" for member, problem in problems.items() if problem)
 
-    async def answers(self, member: str) -> bool:
-        answer = (await self.ask()).get(member)
-        return answer is not None and answer.body is not None
+    async def responds(self, member: str) -> bool:
+        member_status = (await self.poll()).get(member)
+        return member_status is not None and member_status.body is not None
 
-    async def silent(self) -> str:
+    async def describe_unresponsive(self) -> str:
         """Describe the ready members that did not report their feature level, or return ""."""
-        silent = [member for member in self.addresses() if not await self.answers(member)]
-        return f"{', '.join(silent)} cannot be asked for the feature level" if silent else ""
+        unresponsive = [member for member in self.addresses() if not await self.responds(member)]
+        return (
+            f"{', '.join(unresponsive)} cannot be asked for the feature level"
+            if unresponsive
+            else ""
+        )
 
     async def below_level(self, level: int) -> list[str]:
         """Return the members that report a feature level below `level`."""
-        answers = await self.ask()
+        statuses = await self.poll()
         return [
             m
-            for m, a in sorted(answers.items())
+            for m, a in sorted(statuses.items())
             if a.body and a.body.get("feature_level", 1) < level
         ]
 

@@ -20,7 +20,7 @@ from dss_operator.state import FIELD_MANAGER, Resource
 
 log = logging.getLogger(__name__)
 
-SILENT_S: Final = 60.0
+TAKEOVER_AFTER_S: Final = 60.0
 """Take over after the other operator has not renewed its Lease for this long. This is longer than
 an operator upgrade takes.
 """
@@ -38,7 +38,7 @@ class Ownership:
         """
         self._seen_at = clock()
 
-    async def keeper(self, resource: Resource) -> str:
+    async def other_owner(self, resource: Resource) -> str:
         """Return the Lease name of the operator that manages the cluster, or "" if this one may."""
         other = str(resource.status.get("operator") or "")
         if (
@@ -46,7 +46,7 @@ class Ownership:
             or self._settings.watch_namespaces
         ):
             return ""
-        seen = (other, await self._renewed(other))
+        seen = (other, await self._lease_state(other))
         if seen != self._seen:
             if seen[0] != self._seen[0]:
                 log.info(
@@ -56,9 +56,9 @@ class Ownership:
                     other,
                 )
             self._seen, self._seen_at = seen, self._clock()
-        return other if self._clock() < self._seen_at + SILENT_S else ""
+        return other if self._clock() < self._seen_at + TAKEOVER_AFTER_S else ""
 
-    async def _renewed(self, other: str) -> str:
+    async def _lease_state(self, other: str) -> str:
         """Return the holder and renewal time of the other operator's Lease, as one string."""
         namespace, _, name = other.partition("/")
         lease = await self._kube.get(LEASES, namespace, name or FIELD_MANAGER)

@@ -27,7 +27,7 @@ async def _watch(lab: Lab, seconds: int, until: str = "") -> None:
             return
         if round(lab.clock.now) % 30 < 5:
             lab.api.run_sets()
-            await lab.tick(0)
+            await lab.reconcile(0)
 
 
 async def _formed(**spec: Any) -> Lab:
@@ -94,7 +94,7 @@ def test_unready_candidate__deleted_with_its_uid_instead_of_evicted() -> None:
         _stuck(lab)
         await _watch(lab, 120, until="RemediationBackoff")
         lab.api.run_sets(ready=lambda pod: pod != "demo-lock-3")
-        await lab.tick(0)
+        await lab.reconcile(0)
         await _watch(lab, 120, until="RemediationRestart")
         assert lab.api.evictions == []
         assert not lab.api.has("pods", "demo-lock-3")
@@ -160,10 +160,10 @@ def test_all_lock_pods_disappear_while_stuck__uncertain_and_no_step_is_used_up()
         rows = len(_history(lab))
         for name in ("demo-lock-1", "demo-lock-2", "demo-lock-3"):
             lab.api.remove("pods", name)
-        await lab.tick(0)
+        await lab.reconcile(0)
         for _ in range(12):
             await lab.sample()
-            await lab.tick(0)
+            await lab.reconcile(0)
         assert [row for row in _history(lab)[rows:] if row[0] == "restart"] == []
         assert lab.condition("ElectionStuck")[0] == "Unknown"
         count = lab.metrics.registry.get_sample_value
@@ -196,7 +196,7 @@ def test_other_object_hangs_on_a_finalizer__remediation_goes_on(plural: str) -> 
 
         name = {"networkpolicies": "demo-prometheus", "services": "demo-cache"}[plural]
         lab.api.edit(plural, name, hang)
-        await lab.tick()
+        await lab.reconcile()
         assert lab.condition("Progressing") == ("True", "Waiting")
         _stuck(lab)
         await _watch(lab, 120, until="RemediationBackoff")
@@ -215,8 +215,8 @@ def test_not_enforced__no_member_is_touched(mode: str) -> None:
         assert lab.api.evictions == []
         if mode == "DryRun":
             assert _history(lab)[0] == ("backoff", "lock-3", "dry-run")
-            told = [e["message"] for e in lab.api.events if e["reason"] == "RemediationBackoff"]
-            assert told[0].startswith("dry run, nothing was done")
+            reported = [e["message"] for e in lab.api.events if e["reason"] == "RemediationBackoff"]
+            assert reported[0].startswith("dry run, nothing was done")
             assert lab.status["remediation"]["attempts"] == 0
         else:
             assert _history(lab) == []
@@ -229,7 +229,7 @@ def test_paused__no_member_is_touched() -> None:
     async def scenario() -> None:
         lab = await _formed()
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(paused=True))
-        await lab.tick()
+        await lab.reconcile()
         _stuck(lab)
         await _watch(lab, 300)
         assert lab.nodes.posts == []
@@ -249,7 +249,7 @@ def test_foreign_pod_with_the_labels_of_a_member__gets_no_token_and_is_no_member
         lab.api.remove("pods", "demo-lock-2")
         adopted["metadata"] |= {"uid": "adopted", "ownerReferences": []}
         lab.api.add("pods", adopted)
-        await lab.tick()
+        await lab.reconcile()
         asked: list[str] = []
         original = lab.nodes.get
 
@@ -271,7 +271,7 @@ def test_state_not_on_a_volume__never_touched() -> None:
             lab.api.objects["pods", "ns", name]["spec"]["volumes"] = [
                 {"name": "data", "emptyDir": {}}
             ]
-        await lab.tick()
+        await lab.reconcile()
         _stuck(lab)
         await _watch(lab, 300)
         assert lab.nodes.posts == []
@@ -304,7 +304,7 @@ def test_killed_at_every_call_around_an_action__the_next_process_does_not_repeat
             kills += 1
             lab.api.kill_at = 0
             lab.process()
-            await lab.tick()
+            await lab.reconcile()
             stored = [row for row in _history(lab) if row[0] == "backoff"]
             done = len(lab.nodes.posts)
             assert done <= len(stored)  # every executed action was stored first
@@ -331,7 +331,7 @@ def test_restarted_after_the_row_was_stored__outcome_unknown_and_escalation_cont
         assert _history(lab) == [("backoff", "lock-3", "started")]
         lab.nodes.on_post = lambda: None
         lab.process()
-        await lab.tick()
+        await lab.reconcile()
         await _watch(lab, 20)
         assert len(lab.nodes.posts) == 1
         assert _history(lab)[0][2].startswith("unknown")
@@ -347,7 +347,7 @@ def test_unparsable_history__no_action_and_kept_for_an_administrator() -> None:
         nonsense = {"history": [{"at": "yesterday", "action": "dance"}]}
         lab.api.objects["dssclusters", "ns", "demo"]["status"]["remediation"] = nonsense
         lab.process()
-        await lab.tick()
+        await lab.reconcile()
         _stuck(lab)
         await _watch(lab, 300)
         assert lab.nodes.posts == []
@@ -367,7 +367,7 @@ def test_former_holders_late_write_reverts_the_history__the_action_is_not_repeat
         live = lab.api.objects["dssclusters", "ns", "demo"]
         live["status"] = old
         lab.api._bump(live)
-        await lab.tick(0)
+        await lab.reconcile(0)
         await _watch(lab, 25)
         assert len(lab.nodes.posts) == 1
         assert _history(lab)[0] == ("backoff", "lock-3", "done")
@@ -395,8 +395,8 @@ def test_resource_changed_since_it_was_read__read_again_before_anything_is_done(
             lab.nodes.term += 2
             await lab.sample()
         assert lab.nodes.posts == []
-        assert lab.cluster.next_tick <= lab.clock.now
-        await lab.tick(0)
+        assert lab.cluster.next_reconcile <= lab.clock.now
+        await lab.reconcile(0)
         await _watch(lab, 10, until="RemediationBackoff")
         assert len(lab.nodes.posts) == 1
 
@@ -423,7 +423,7 @@ def test_short_window__is_sampled_often_enough_to_be_judged(window_s: int, every
     async def scenario() -> None:
         timing = {"electionTimeoutMs": {"min": 500, "max": 1_000}}
         lab = await _formed(remediation={"windowSeconds": window_s}, lock=timing)
-        assert lab.cluster._sample_every_s() == pytest.approx(every_s)
+        assert lab.cluster._sample_interval_s() == pytest.approx(every_s)
 
     run(scenario())
 

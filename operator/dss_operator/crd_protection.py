@@ -14,15 +14,15 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from dss.topology.kube.keep import KEPT, POLICY_KINDS, keep_objects
-from dss_operator.kube import Api, ApiError, Kube, NotHolder
+from dss_operator.kube import Api, ApiError, Kube, LeaseNotHeld
 from dss_operator.lease import Leadership
 
 log = logging.getLogger(__name__)
 
-AGAIN_S: Final = 10.0
+RETRY_INTERVAL_S: Final = 10.0
 
 
-async def keep_definition(
+async def protect_crd(
     kube: Kube, leadership: Leadership, sleep: Callable[[float], Any] = asyncio.sleep
 ) -> None:
     """Apply the policy, retrying until it succeeds or the API server answers 403 or 404."""
@@ -32,11 +32,11 @@ async def keep_definition(
             for kind, obj in zip(POLICY_KINDS, keep_objects(KEPT), strict=True):
                 await kube.apply(Api(*kind), obj, force=True)
             return
-        except NotHolder:
+        except LeaseNotHeld:
             continue
         except ApiError as error:
             if error.status in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
                 log.warning("nothing keeps the definition of DSSCluster: %s", error)
                 return
             log.info("the definition of DSSCluster is not kept yet: %s", error)
-        await sleep(AGAIN_S)
+        await sleep(RETRY_INTERVAL_S)

@@ -28,7 +28,7 @@ from dss.topology.model import DSSCluster
 from dss_operator.events import Event, EventType
 from dss_operator.kube import PODS, ApiError, Kube
 from dss_operator.members import pod_ready
-from dss_operator.sampling import Answered, NodeError, Nodes
+from dss_operator.node_client import MemberStatus, NodeClient, NodeError
 from dss_operator.state import Object
 
 log = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ REASONS: Final[Mapping[str, str]] = {
 }
 SAMPLES_PER_WINDOW: Final = 6
 """The samples taken per remediation window: twice the minimum that a diagnosis needs."""
-RESTARTED_BETWEEN: Final = "unknown: the operator was restarted while it acted"
+OUTCOME_UNKNOWN: Final = "unknown: the operator was restarted while it acted"
 
 
 def policy_of(spec: DSSCluster | None) -> Policy:
@@ -57,7 +57,7 @@ def policy_of(spec: DSSCluster | None) -> Policy:
     )
 
 
-def sample_every_s(policy: Policy, longest_s: float) -> float:
+def sample_interval_s(policy: Policy, longest_s: float) -> float:
     """Return the sampling interval, short enough for a window to tolerate a late sample."""
     return min(longest_s, policy.window_ms / 1_000 / SAMPLES_PER_WINDOW)
 
@@ -72,7 +72,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     token: str
 
 
-class Remedy:
+class Remediator:
     """Monitors one cluster's elections, and remediates those that are stuck.
 
     Args:
@@ -85,57 +85,57 @@ class Remedy:
     def __init__(
         self,
         kube: Kube,
-        nodes: Nodes,
+        nodes: NodeClient,
         cluster: str,
         *,
         store: Callable[[Record], Awaitable[None]],
-        tell: Callable[[list[Event]], Awaitable[None]],
+        emit: Callable[[list[Event]], Awaitable[None]],
         count: Callable[[str, str], None],
     ) -> None:
         self._kube = kube
         self._nodes = nodes
         self._cluster = cluster
         self._store = store
-        self._tell = tell
+        self._emit = emit
         self._count = count
         self._window = SampleWindow(Policy().window_ms)
-        self._idle = ""
+        self._idle_reason = ""
         self.record = Record()
-        self.fault = ""
+        self.record_error = ""
         self.diagnoses: list[Diagnosis] = []
 
-    def load(self, status: Mapping[str, Any], *, keep: bool = False) -> None:
+    def load(self, status: Mapping[str, Any], *, merge: bool = False) -> None:
         """Load the remediation record from the status, where another process may have left it.
 
         Args:
             merge: merge it with the record in memory instead of replacing that.
         """
         try:
-            found = Record.from_status(status.get("remediation"))
-            self.record = found.merged(self.record) if keep else found
-            self.fault = ""
+            stored = Record.from_status(status.get("remediation"))
+            self.record = stored.merged(self.record) if merge else stored
+            self.record_error = ""
         except ValueError as error:
-            self.fault = str(error)
+            self.record_error = str(error)
             return
-        self.record = self.record.ended(RESTARTED_BETWEEN)
+        self.record = self.record.ended(OUTCOME_UNKNOWN)
 
     def observe(
         self,
-        answers: Mapping[str, Answered],
+        statuses: Mapping[str, MemberStatus],
         policy: Policy,
         now_ms: int,
         volatile: frozenset[str],
     ) -> list[Diagnosis]:
         """Add one sample per member to the window, and return each Raft group's diagnosis."""
-        members = sorted(answers)
+        members = sorted(statuses)
         if self._window.window_ms != policy.window_ms:
             self._window = SampleWindow(policy.window_ms)
         self._window.keep(members)
-        for member, answer in answers.items():
-            if answer.body is None:
-                self._window.add(unanswered(member, answer.at_ms, answer.reason))
+        for member, member_status in statuses.items():
+            if member_status.body is None:
+                self._window.add(unanswered(member, member_status.at_ms, member_status.reason))
             else:
-                self._window.add(parse_status(member, answer.body, answer.at_ms))
+                self._window.add(parse_status(member, member_status.body, member_status.at_ms))
         samples = self._window.samples()
         self.diagnoses = diagnose(samples, members, policy, now_ms, volatile=volatile)
         return self.diagnoses
@@ -154,17 +154,17 @@ class Remedy:
             now: Unix time in seconds.
             target: returns how to reach a member, or None if it is unreachable.
         """
-        if self.fault:
-            return Action(kind="none", reason="Unreadable", message=self.fault)
+        if self.record_error:
+            return Action(kind="none", reason="Unreadable", message=self.record_error)
         if not self.diagnoses:
             return Action(kind="none", reason="Unseen", message="no member was asked yet")
         action = decide(self.diagnoses, policy, self.record.history, busy, now)
         if action.kind == "none":
-            self._note_idle(action)
+            self._log_idle(action)
             return action
-        touches = action.kind in ("backoff", "restart") and not action.dry_run
-        reached = target(action.member) if touches else None
-        if touches and reached is None:
+        disruptive = action.kind in ("backoff", "restart") and not action.dry_run
+        reached = target(action.member) if disruptive else None
+        if disruptive and reached is None:
             return Action(kind="none", reason="Unreachable", message=f"{action.member} is away")
         before, self.record = self.record, self.record.begin(action, now)
         try:
@@ -173,24 +173,24 @@ class Remedy:
             self.record = before  # nothing was executed, so this step is still due
             raise
         self._count(action.kind, action.reason)
-        await self._tell([_event(action)])
+        await self._emit([_event(action)])
         if reached is not None:
-            outcome = await self._carry_out(action, reached)
+            outcome = await self._execute(action, reached)
             self.record = self.record.ended(outcome)
             await self._store(self.record)
             if outcome != DONE:
                 reason = REASONS[action.kind] + "Failed"
-                await self._tell([Event("Warning", reason, f"{action.member}: {outcome}")])
+                await self._emit([Event("Warning", reason, f"{action.member}: {outcome}")])
         return action
 
-    def _note_idle(self, action: Action) -> None:
+    def _log_idle(self, action: Action) -> None:
         """Log and count the reason for taking no action, whenever that reason changes."""
-        if action.reason != self._idle:
-            self._idle = action.reason
+        if action.reason != self._idle_reason:
+            self._idle_reason = action.reason
             self._count("none", action.reason)
             log.info("%s: nothing to do: %s: %s", self._cluster, action.reason, action.message)
 
-    async def _carry_out(self, action: Action, target: Target) -> str:
+    async def _execute(self, action: Action, target: Target) -> str:
         """Execute a backoff or a restart. Return `DONE`, or why it failed."""
         if action.kind == "backoff":
             return await self._back_off(action, target)
@@ -215,19 +215,21 @@ class Remedy:
         deleted instead: it is not serving, and the budget could block the restart that it needs.
         """
         pod = await self._kube.get(PODS, target.namespace, target.pod)
-        problem = _not_the_one(pod, target)
+        problem = _target_mismatch(pod, target)
         if problem or pod is None:
             return problem
         if pod_ready(pod):
             await self._kube.evict(target.namespace, target.pod, target.pod_uid)
         else:
-            gone = await self._kube.delete(PODS, target.namespace, target.pod, uid=target.pod_uid)
-            if not gone:
+            deleted = await self._kube.delete(
+                PODS, target.namespace, target.pod, uid=target.pod_uid
+            )
+            if not deleted:
                 return "not restarted: the pod was replaced meanwhile"
         return DONE
 
 
-def _not_the_one(pod: Object | None, target: Target) -> str:
+def _target_mismatch(pod: Object | None, target: Target) -> str:
     if pod is None:
         return "not restarted: the pod is gone"
     if pod["metadata"]["uid"] != target.pod_uid:
@@ -238,6 +240,6 @@ def _not_the_one(pod: Object | None, target: Target) -> str:
 
 
 def _event(action: Action) -> Event:
-    withheld = "dry run, nothing was done: " if action.dry_run else ""
+    prefix = "dry run, nothing was done: " if action.dry_run else ""
     kind: EventType = "Normal" if action.kind == "recovered" else "Warning"
-    return Event(kind, REASONS[action.kind], f"{withheld}{action.message}")
+    return Event(kind, REASONS[action.kind], f"{prefix}{action.message}")

@@ -7,27 +7,27 @@ from collections.abc import Callable
 from typing import Final
 
 from dss_operator.members import pods_by_member, replicas_of
-from dss_operator.sampling import Answered, Nodes, ask_all
+from dss_operator.node_client import MemberStatus, NodeClient, fetch_statuses
 from dss_operator.state import Observed
 
-QUEUES_S: Final = 10.0
+SLOW_POLL_INTERVAL_S: Final = 10.0
 """The polling interval for queue and cache nodes. A queue node's response has an entry for every
 partition, and is needed only for the resource's status.
 """
 
 
-class Rounds:
+class StatusPoller:
     """Polls one cluster's members, and keeps the latest result for each in `statuses`."""
 
-    def __init__(self, nodes: Nodes, clock: Callable[[], float]) -> None:
+    def __init__(self, nodes: NodeClient, clock: Callable[[], float]) -> None:
         self._nodes = nodes
         self._clock = clock
-        self._queues_at = float("-inf")
-        self.answers: dict[str, Answered] = {}
+        self._slow_polled_at = float("-inf")
+        self.statuses: dict[str, MemberStatus] = {}
 
-    async def ask(
-        self, cluster: str, observed: Observed, token: str, *, everybody: bool = False
-    ) -> dict[str, Answered]:
+    async def poll(
+        self, cluster: str, observed: Observed, token: str, *, all_roles: bool = False
+    ) -> dict[str, MemberStatus]:
         """Poll the members that are due, and return the results for the lock nodes.
 
         The result is empty while the lock StatefulSet does not exist.
@@ -35,26 +35,26 @@ class Rounds:
         Args:
             all_roles: poll the queue and cache nodes even if they are not due.
         """
-        due = everybody or self._clock() >= self._queues_at + QUEUES_S
+        due = all_roles or self._clock() >= self._slow_polled_at + SLOW_POLL_INTERVAL_S
         roles = ["queue", "cache"] if due else []
-        found = {n: a for n, a in self.answers.items() if not n.startswith(("lock", *roles))}
+        latest = {n: a for n, a in self.statuses.items() if not n.startswith(("lock", *roles))}
         if roles:
-            self._queues_at = self._clock()
-        asked = await asyncio.gather(
-            *(self._ask_role(cluster, role, observed, token) for role in ("lock", *roles))
+            self._slow_polled_at = self._clock()
+        results = await asyncio.gather(
+            *(self._poll_role(cluster, role, observed, token) for role in ("lock", *roles))
         )
-        locks = asked[0]
-        for answers in asked:
-            found |= answers
-        self.answers = found
+        locks = results[0]
+        for statuses in results:
+            latest |= statuses
+        self.statuses = latest
         return locks
 
-    async def _ask_role(
+    async def _poll_role(
         self, cluster: str, role: str, observed: Observed, token: str
-    ) -> dict[str, Answered]:
+    ) -> dict[str, MemberStatus]:
         pods = pods_by_member(observed)
         replicas = replicas_of(observed, f"{cluster}-{role}")
         members = [f"{role}-{ordinal}" for ordinal in range(1, replicas + 1)]
         at_ms = round(self._clock() * 1_000)
-        answers = await ask_all(self._nodes, pods, members, token, at_ms)
-        return {answer.member: answer for answer in answers}
+        statuses = await fetch_statuses(self._nodes, pods, members, token, at_ms)
+        return {member_status.member: member_status for member_status in statuses}

@@ -10,8 +10,8 @@ from fake_api import Killed
 from operator_lab import Lab
 from waiting import run
 
-from dss_operator.readmission import judge
-from dss_operator.sampling import Answered, NodeError
+from dss_operator.node_client import MemberStatus, NodeError
+from dss_operator.replacement import plan_replacement
 
 LOCK_STEPS = ["DELETE /v1/raft/members/lock-2", "POST /v1/raft/members lock-2"]
 QUEUE_STEPS = ["POST /v1/queue-nodes/queue-2/replace"]
@@ -23,16 +23,16 @@ async def _lose(lab: Lab, *members: str, away: tuple[str, ...] = (), seconds: in
     for member in members:
         lab.api.remove("pods", f"demo-{member}")
         lab.api.remove("persistentvolumeclaims", f"data-demo-{member}")
-    await _look(lab, away, seconds)
+    await _run_rounds(lab, away, seconds)
 
 
-async def _look(lab: Lab, away: tuple[str, ...] = (), seconds: int = 60) -> None:
+async def _run_rounds(lab: Lab, away: tuple[str, ...] = (), seconds: int = 60) -> None:
     """Run the controllers and reconcile. Members without data are not ready."""
     unready = {f"demo-{member}" for member in away}
     for _ in range(seconds // 5):
         empty = {f"demo-{member}" for member in lab.nodes.empty}
         lab.api.run_sets(ready=lambda pod: pod not in unready | empty)  # noqa: B023
-        await lab.tick(5)
+        await lab.reconcile(5)
         await lab.sample(0)
 
 
@@ -42,7 +42,7 @@ async def _formed(**spec: Any) -> Lab:
     return lab
 
 
-def _told(lab: Lab) -> list[str]:
+def _replacement_events(lab: Lab) -> list[str]:
     return [event["message"] for event in lab.api.events if event["reason"] == "Readmission"]
 
 
@@ -51,7 +51,10 @@ def test_lock_and_queue_node_lost_their_disks__replaced_with_one_event_each() ->
         lab = await _formed()
         await _lose(lab, "lock-2", "queue-2")
         assert sorted(lab.nodes.changes) == sorted([*LOCK_STEPS, *QUEUE_STEPS])
-        assert [message.split()[0] for message in sorted(_told(lab))] == ["lock-2", "queue-2"]
+        assert [message.split()[0] for message in sorted(_replacement_events(lab))] == [
+            "lock-2",
+            "queue-2",
+        ]
         assert lab.condition("Degraded") == ("False", "AsDeclared")
         touched = {(call.verb, call.plural) for call in lab.api.writes}
         assert not touched & {("delete", "pods"), ("delete", "persistentvolumeclaims")}
@@ -71,8 +74,8 @@ def test_healthy_cluster_or_pod_restart__the_membership_is_not_queried() -> None
             return await original(host, path, token)
 
         lab.nodes.get = get  # type: ignore[method-assign]
-        await _look(lab)
-        await _look(lab, away=("lock-2", "queue-3"))
+        await _run_rounds(lab)
+        await _run_rounds(lab, away=("lock-2", "queue-3"))
         assert not {"/v1/raft/members", "/v1/queue-nodes"} & set(asked)
         assert lab.nodes.changes == []
 
@@ -89,23 +92,23 @@ WAITS: list[tuple[str, tuple[str, ...], tuple[str, ...], str]] = [
 
 
 @pytest.mark.parametrize(
-    ("lost", "away", "said"), [x[1:] for x in WAITS], ids=[x[0] for x in WAITS]
+    ("lost", "away", "expected"), [x[1:] for x in WAITS], ids=[x[0] for x in WAITS]
 )
 def test_a_majority_may_be_at_stake__nothing_is_done_and_the_status_names_the_command(
-    lost: tuple[str, ...], away: tuple[str, ...], said: str
+    lost: tuple[str, ...], away: tuple[str, ...], expected: str
 ) -> None:
     async def scenario() -> None:
         lab = await _formed()
         await _lose(lab, *lost, away=away)
         assert lab.nodes.changes == []
-        assert _told(lab) == []
+        assert _replacement_events(lab) == []
         assert lab.condition("Degraded") == ("True", "DiskLost")
         message = lab.message("Degraded")
-        assert said in message
+        assert expected in message
         assert "dss members replace" in message
         assert all(member in message for member in lost)
         if away:  # replacement resumes automatically
-            await _look(lab)
+            await _run_rounds(lab)
             assert len(lab.nodes.changes) in (1, 2)
             assert lab.condition("Degraded") == ("False", "AsDeclared")
 
@@ -118,7 +121,7 @@ def test_no_quorum__empty_disks_are_distinguished_from_starting_nodes() -> None:
         lab.nodes.leader = None
         await _lose(lab, "lock-2", "lock-3", seconds=20)
         assert lab.condition("Degraded") == ("True", "MembersNotReady")
-        await _look(lab)
+        await _run_rounds(lab)
         assert lab.condition("Degraded") == ("True", "DiskLost")
         assert "no majority without the old ones" in lab.message("Degraded")
 
@@ -154,7 +157,7 @@ def test_paused__no_member_is_replaced() -> None:
         await _lose(lab, "lock-2", "queue-2")
         assert lab.nodes.changes == []
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(paused=False))
-        await _look(lab)
+        await _run_rounds(lab)
         assert len(lab.nodes.changes) == 3
 
     run(scenario())
@@ -164,7 +167,7 @@ def test_new_cluster__its_empty_nodes_are_not_taken_for_lost() -> None:
     async def scenario() -> None:
         lab = Lab()
         lab.nodes.empty = {f"{role}-{at}" for role in ("lock", "queue") for at in (1, 2, 3)}
-        await _look(lab)
+        await _run_rounds(lab)
         assert lab.nodes.changes == []
         assert lab.condition("Degraded")[1] != "DiskLost"
 
@@ -180,9 +183,9 @@ def test_refused_by_the_nodes__the_status_quotes_them_and_one_event_is_emitted()
 
         lab.nodes.change = change  # type: ignore[method-assign]
         await _lose(lab, "queue-2")
-        await _look(lab, seconds=400)
+        await _run_rounds(lab, seconds=400)
         assert "queue-1 must be upgraded first" in lab.message("Degraded")
-        assert len(_told(lab)) == 1
+        assert len(_replacement_events(lab)) == 1
 
     run(scenario())
 
@@ -205,10 +208,10 @@ def test_killed_around_each_change__the_next_process_completes_the_replacement(a
         with pytest.raises(Killed):
             await _lose(lab, "lock-2", "queue-2")
         lab.process()
-        await _look(lab)
+        await _run_rounds(lab)
         assert sorted(lab.nodes.changes) == sorted([*LOCK_STEPS, *QUEUE_STEPS])
         assert lab.nodes.empty == set()
-        assert {message.split()[0] for message in _told(lab)} == {"lock-2", "queue-2"}
+        assert {message.split()[0] for message in _replacement_events(lab)} == {"lock-2", "queue-2"}
         assert lab.condition("Degraded") == ("False", "AsDeclared")
 
     run(scenario())
@@ -219,10 +222,12 @@ def test_killed_around_each_change__the_next_process_completes_the_replacement(a
 LOCKS = ("lock-1", "lock-2", "lock-3")
 
 
-def _answer(member: str, groups: list[dict[str, Any]], peers: tuple[str, ...] = LOCKS) -> Answered:
+def _member_status(
+    member: str, groups: list[dict[str, Any]], peers: tuple[str, ...] = LOCKS
+) -> MemberStatus:
     links = {peer: {"up": True} for peer in peers if peer != member}
     body = {"links": links, "groups": groups}
-    return Answered(member=member, pod=member, pod_uid="1", at_ms=0, body=body)
+    return MemberStatus(member=member, pod=member, pod_uid="1", at_ms=0, body=body)
 
 
 def _group(group: int, member: str, voters: tuple[str, ...] = LOCKS, **more: Any) -> dict[str, Any]:
@@ -232,13 +237,13 @@ def _group(group: int, member: str, voters: tuple[str, ...] = LOCKS, **more: Any
 
 
 def _locks(
-    change: Callable[[dict[str, Answered]], None] = lambda answers: None,
-) -> dict[str, Answered]:
+    change: Callable[[dict[str, MemberStatus]], None] = lambda statuses: None,
+) -> dict[str, MemberStatus]:
     """Return the statuses of three lock nodes, of which lock-2 has lost its disk."""
-    answers = {m: _answer(m, [_group(0, m), _group(1, m)]) for m in LOCKS}
-    answers["lock-2"] = _answer("lock-2", [])
-    change(answers)
-    return answers
+    statuses = {m: _member_status(m, [_group(0, m), _group(1, m)]) for m in LOCKS}
+    statuses["lock-2"] = _member_status("lock-2", [])
+    change(statuses)
+    return statuses
 
 
 def _view(*rows: dict[str, Any] | None) -> dict[str, Any]:
@@ -260,27 +265,27 @@ OLD, NEW = {"lost_disk": True}, {"lost_disk": False}
     ],
 )
 def test_lock_node__the_remaining_step_is_chosen(view: dict[str, Any], verb: str) -> None:
-    finding = judge(["lock-2"], LOCKS, {"lock-1", "lock-3"}, _locks(), view, 1)
+    finding = plan_replacement(["lock-2"], LOCKS, {"lock-1", "lock-3"}, _locks(), view, 1)
     assert (finding.verb if finding.member else "") == verb
 
 
-def _learner(answers: dict[str, Answered]) -> None:
+def _learner(statuses: dict[str, MemberStatus]) -> None:
     groups = [_group(0, "lock-3"), _group(1, "lock-3", ("lock-1", "lock-2"))]
-    answers["lock-3"] = _answer("lock-3", groups)
+    statuses["lock-3"] = _member_status("lock-3", groups)
 
 
-def _behind(answers: dict[str, Answered]) -> None:
+def _behind(statuses: dict[str, MemberStatus]) -> None:
     groups = [_group(0, "lock-3"), _group(1, "lock-3", applied_index=10)]
-    answers["lock-3"] = _answer("lock-3", groups)
+    statuses["lock-3"] = _member_status("lock-3", groups)
 
 
-def _unlinked(answers: dict[str, Answered]) -> None:
+def _unlinked(statuses: dict[str, MemberStatus]) -> None:
     groups = [_group(0, "lock-3"), _group(1, "lock-3")]
-    answers["lock-3"] = _answer("lock-3", groups, peers=())
+    statuses["lock-3"] = _member_status("lock-3", groups, peers=())
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected"),
     [
         (_learner, "lock-3 is being filled"),
         (_behind, "lock-3 is catching up with lock-1"),
@@ -288,14 +293,16 @@ def _unlinked(answers: dict[str, Answered]) -> None:
     ],
 )
 def test_another_member_is_unhealthy__waits_for_it(
-    change: Callable[[dict[str, Answered]], None], said: str
+    change: Callable[[dict[str, MemberStatus]], None], expected: str
 ) -> None:
-    finding = judge(["lock-2"], LOCKS, {"lock-1", "lock-3"}, _locks(change), _view(OLD, OLD), 1)
+    finding = plan_replacement(
+        ["lock-2"], LOCKS, {"lock-1", "lock-3"}, _locks(change), _view(OLD, OLD), 1
+    )
     assert finding.member == ""
-    assert said in finding.message
+    assert expected in finding.message
 
 
 def test_membership_unavailable__nothing_is_done() -> None:
-    finding = judge(["lock-2"], LOCKS, {"lock-1", "lock-3"}, _locks(), None, 1)
+    finding = plan_replacement(["lock-2"], LOCKS, {"lock-1", "lock-3"}, _locks(), None, 1)
     assert finding.member == ""
     assert "cannot tell" in finding.message

@@ -12,10 +12,10 @@ from fake_api import FakeApi
 from operator_lab import Clock, FakeNodes, Lab
 from waiting import run, until
 
-from dss_operator.cluster import SPACING_S
-from dss_operator.events import REPEAT_S, Event, Recorder
+from dss_operator.cluster import RECONCILE_INTERVAL_MIN_S
+from dss_operator.events import DEDUP_WINDOW_S, Event, EventRecorder
 from dss_operator.kube import Kube
-from dss_operator.observe import SHARED_MAX, Observer, parse_resource
+from dss_operator.observe import BATCH_CLUSTERS_MAX, Observer, parse_resource
 from dss_operator.runtime import Runtime
 from dss_operator.settings import Settings
 
@@ -72,10 +72,10 @@ def test_more_clusters_than_one_batch_holds__all_are_served() -> None:
     async def scenario() -> None:
         api = FakeApi()
         observer = Observer(Kube(api), Clock())
-        names = [f"c{number}" for number in range(2 * SHARED_MAX + 1)]
+        names = [f"c{number}" for number in range(2 * BATCH_CLUSTERS_MAX + 1)]
         await asyncio.gather(*(observer.observe("ns", name) for name in names))
         selectors = {call.query["labelSelector"] for call in api.calls if call.verb == "list"}
-        assert max(selector.count(",") for selector in selectors) < SHARED_MAX
+        assert max(selector.count(",") for selector in selectors) < BATCH_CLUSTERS_MAX
 
     run(scenario())
 
@@ -98,7 +98,7 @@ def test_reconcile_of_an_unchanged_cluster__seventeen_reads_and_no_write() -> No
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
-        await lab.tick(30)
+        await lab.reconcile(30)
         verbs = Counter(call.verb for call in lab.api.calls)
         assert verbs == {"list": LISTED_KINDS - 1, "get": 1 + 5}
 
@@ -125,7 +125,7 @@ def test_twenty_clusters_at_once__all_made_and_all_tasks_end_with_their_resource
 
     async def scenario() -> None:
         api = FakeApi()
-        settings = Settings(pod_id="me", metrics_port=0, health_port=0, tick_s=5)
+        settings = Settings(pod_id="me", metrics_port=0, health_port=0, resync_s=5)
         runtime = Runtime(settings, api, _Played())
         runtime.start()
         names = [f"c{number}" for number in range(20)]
@@ -147,7 +147,7 @@ def test_twenty_clusters_at_once__all_made_and_all_tasks_end_with_their_resource
 def test_statefulset_changes_constantly__reconciles_are_rate_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("dss_operator.cluster.SPACING_S", 0.5)
+    monkeypatch.setattr("dss_operator.cluster.RECONCILE_INTERVAL_MIN_S", 0.5)
     monkeypatch.setattr("dss_operator.cluster.DEBOUNCE_S", 0.01)
 
     async def scenario() -> None:
@@ -157,12 +157,12 @@ def test_statefulset_changes_constantly__reconciles_are_rate_limited(
         _add(api, "demo")
         runtime.wake("ns", "demo")
         await until(lambda: len(api.names("statefulsets")) == 5)
-        looks = sum(repr(call) == "get dssclusters/demo" for call in api.calls)
+        reconciles = sum(repr(call) == "get dssclusters/demo" for call in api.calls)
         began = time.monotonic()
         for _ in range(75):
             runtime.wake("ns", "demo", known_only=True)
             await asyncio.sleep(0.02)
-        more = sum(repr(call) == "get dssclusters/demo" for call in api.calls) - looks
+        more = sum(repr(call) == "get dssclusters/demo" for call in api.calls) - reconciles
         assert 1 <= more <= 2 + (time.monotonic() - began) / 0.5
         await runtime.close()
 
@@ -203,7 +203,9 @@ def test_event_of_an_unknown_clusters_object__starts_no_task() -> None:
 def test_resource_recreated_while_its_task_ends__the_task_continues(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("dss_operator.cluster.SPACING_S", 0)  # the lab's clock stands still
+    monkeypatch.setattr(
+        "dss_operator.cluster.RECONCILE_INTERVAL_MIN_S", 0
+    )  # the lab's clock stands still
 
     async def scenario() -> None:
         lab = Lab()
@@ -238,10 +240,10 @@ def test_resyncs__aligned_within_a_namespace_and_staggered_across_namespaces() -
             moments = []
             for second in range(0, 25, 5):
                 lab.clock.now = 3_000.0 + second
-                moment = lab.cluster._look_after()
+                moment = lab.cluster._next_scheduled_at()
                 assert 0 < moment - lab.clock.now <= 31
                 # otherwise the minimum interval would delay it
-                if moment - lab.clock.now > SPACING_S:
+                if moment - lab.clock.now > RECONCILE_INTERVAL_MIN_S:
                     moments.append(moment)
             assert len({round(moment % 30, 3) for moment in moments}) == 1
             at[namespace] = round(moments[0] % 30, 3)
@@ -255,13 +257,13 @@ def test_duplicate_event__emitted_once_per_dedup_window() -> None:
         api, clock = FakeApi(), Clock()
         _add(api, "demo")
         resource = parse_resource(api.get("dssclusters", "demo"))
-        recorder = Recorder(Kube(api), "me", clock)
+        recorder = EventRecorder(Kube(api), "me", clock)
         event, other = Event("Normal", "A", "x"), Event("Normal", "A", "y")
         for _ in range(5):
-            await recorder.tell(resource, [event, other])
+            await recorder.emit(resource, [event, other])
         assert len(api.events) == 2
-        clock.now += REPEAT_S + 1
-        await recorder.tell(resource, [event])
+        clock.now += DEDUP_WINDOW_S + 1
+        await recorder.emit(resource, [event])
         assert len(api.events) == 3
 
     run(scenario())
@@ -275,10 +277,14 @@ def test_event_refused_by_the_api_server__logged_and_survived(
         _add(api, "demo")
         resource = parse_resource(api.get("dssclusters", "demo"))
         api.fault_by = lambda call: 403
-        await Recorder(Kube(api), "me", Clock()).tell(resource, [Event("Normal", "A", "x" * 5_000)])
+        await EventRecorder(Kube(api), "me", Clock()).emit(
+            resource, [Event("Normal", "A", "x" * 5_000)]
+        )
         assert "not recorded" in caplog.text
         api.fault_by = lambda call: None
-        await Recorder(Kube(api), "me", Clock()).tell(resource, [Event("Normal", "A", "x" * 5_000)])
+        await EventRecorder(Kube(api), "me", Clock()).emit(
+            resource, [Event("Normal", "A", "x" * 5_000)]
+        )
         assert len(api.events[0]["message"]) == 1_000
 
     run(scenario())
@@ -290,7 +296,7 @@ def test_cancelled_just_after_a_wake__the_task_of_the_cluster_ends() -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
-        assert await lab.leadership.try_once()
+        assert await lab.leadership.try_acquire_or_renew()
         task = asyncio.create_task(lab.cluster.run())
         await asyncio.sleep(1)  # the task now waits for its next reconcile
         lab.cluster.wake()

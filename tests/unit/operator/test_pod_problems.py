@@ -25,8 +25,8 @@ def _event(lab: Lab, kind: str, plural: str, name: str, reason: str, message: st
 def _no_pod(lab: Lab) -> None:
     """Simulate a quota that keeps the StatefulSet from creating a pod."""
     lab.api.remove("pods", "demo-lock-2")
-    for pod, why in (("demo-lock-3", "another matter"), ("demo-lock-2", QUOTA)):
-        message = f"create Pod {pod} in StatefulSet demo-lock failed error: {why}"
+    for pod, cause in (("demo-lock-3", "another matter"), ("demo-lock-2", QUOTA)):
+        message = f"create Pod {pod} in StatefulSet demo-lock failed error: {cause}"
         _event(lab, "StatefulSet", "statefulsets", "demo-lock", "FailedCreate", message)
 
 
@@ -70,20 +70,20 @@ CASES = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("broken", "said"), CASES)
+@pytest.mark.parametrize(("broken", "expected"), CASES)
 def test_pod_missing__its_reason_is_in_the_member_status_and_the_conditions(
-    broken: Any, said: str
+    broken: Any, expected: str
 ) -> None:
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
         broken(lab)
-        await lab.tick()
-        await lab.tick()
+        await lab.reconcile()
+        await lab.reconcile()
         members = {m["id"]: m["message"] for m in lab.status["lock"]["members"]}
-        assert members == {"lock-1": "", "lock-2": said, "lock-3": ""}
+        assert members == {"lock-1": "", "lock-2": expected, "lock-3": ""}
         assert lab.condition("Degraded") == ("True", "MembersNotReady")
-        assert f"lock-2 ({said})" in lab.message("Degraded")
+        assert f"lock-2 ({expected})" in lab.message("Degraded")
 
     run(scenario())
 
@@ -105,13 +105,13 @@ def test_mistyped_image_of_a_new_cluster__reported_and_corrected_in_place() -> N
         for _ in range(6):
             lab.api.run_sets(ready=lambda pod: "redis" in pod)
             _pods_wait(lab)
-            await lab.tick()
+            await lab.reconcile()
         assert lab.condition("Ready") == ("False", "Forming")
         assert "dss-node:0.1.O not found" in lab.message("Ready")
         assert lab.condition("Degraded") == ("True", "PodsFailing")
         assert "PodsFailing" in lab.api.reasons()
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(image="dss-node:0.1.0"))
-        await lab.tick()
+        await lab.reconcile()
         lab.api.run_sets(ready=lambda pod: False)
         _pods_wait(lab)
         await lab.settle()
@@ -121,7 +121,7 @@ def test_mistyped_image_of_a_new_cluster__reported_and_corrected_in_place() -> N
         assert lab.condition("Ready") == ("True", "Serving")
         # The cluster has been ready, so a new image is now an upgrade.
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(image="dss-node:9"))
-        await lab.tick()
+        await lab.reconcile()
         assert lab.condition("Progressing") == ("True", "Upgrading")
 
     run(scenario())
@@ -132,11 +132,11 @@ def test_missing_storage_class__corrected_also_in_pending_pvcs() -> None:
         lab = Lab(pod={"storageClassName": "fast-ssd"})
         for _ in range(3):
             lab.api.run_sets(ready=lambda pod: False)
-            await lab.tick()
+            await lab.reconcile()
         good = {"storageClassName": "standard"}
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(pod=good))
         for _ in range(3):
-            await lab.tick()
+            await lab.reconcile()
             lab.api.run_sets(ready=lambda pod: False)
         await lab.settle()
         claims = [lab.api.get("persistentvolumeclaims", name)
@@ -175,7 +175,7 @@ def test_pvcs__have_no_instance_label_and_lose_that_of_a_former_release() -> Non
         assert [n for n in claims if instance in _labels(lab, n)] == []
         lab.api.edit("persistentvolumeclaims", claims[0], lambda obj: (
             obj["metadata"]["labels"].update({instance: "demo"})))  # fmt: skip
-        await lab.tick()
+        await lab.reconcile()
         assert instance not in _labels(lab, claims[0])
         assert _labels(lab, claims[0])["dss.io/cluster"] == "demo"
 
@@ -196,8 +196,8 @@ def test_pod_out_of_memory__degraded_names_the_limit_to_raise(pod: str, state: s
         lab.api.run_sets(ready=lambda name: name != f"demo-{pod}")
         killed = {"name": role, state: {"terminated": {"reason": "OOMKilled", "exitCode": 137}}}
         lab.api.get("pods", f"demo-{pod}")["status"]["containerStatuses"] = [killed]
-        await lab.tick()
-        await lab.tick(20)
+        await lab.reconcile()
+        await lab.reconcile(20)
         assert f"raise spec.{role}.resources.limits.memory" in lab.message("Degraded")
 
     run(scenario())

@@ -14,14 +14,14 @@ import msgspec
 from dss.topology.model import HTTP_PORT
 from dss_operator.state import Object
 
-ASK_TIMEOUT_S: Final = 2.0
+REQUEST_TIMEOUT_S: Final = 2.0
 """The timeout of an ordinary request. A healthy node responds in milliseconds."""
 CHANGE_TIMEOUT_S: Final = 25.0
 """The timeout of a membership change. It exceeds the time for which lock nodes retry one."""
-ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024
+RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024
 
 
-class Answered(msgspec.Struct, frozen=True, kw_only=True):
+class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The result of polling one member: its Raft status in `body`, or the `reason` for failure."""
 
     member: str
@@ -32,7 +32,7 @@ class Answered(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = ""
 
 
-class Nodes(Protocol):
+class NodeClient(Protocol):
     """The interface for calling DSS nodes. Tests substitute a fake."""
 
     async def get(self, host: str, path: str, token: str) -> dict[str, Any]: ...
@@ -51,12 +51,12 @@ class Nodes(Protocol):
 class NodeError(Exception):
     """A node did not respond, or returned an error. `detail` is the node's own explanation."""
 
-    def __init__(self, text: str, said: str = "") -> None:
+    def __init__(self, text: str, detail: str = "") -> None:
         super().__init__(text)
-        self.said = said
+        self.detail = detail
 
 
-class HttpNodes:
+class HttpNodeClient:
     """A `NodeClient` that uses one shared aiohttp session."""
 
     def __init__(self) -> None:
@@ -87,7 +87,7 @@ class HttpNodes:
         path: str,
         token: str,
         body: dict[str, Any] | None,
-        timeout_s: float = ASK_TIMEOUT_S,
+        timeout_s: float = REQUEST_TIMEOUT_S,
     ) -> bytes:
         if self._session is None:
             self._session = aiohttp.ClientSession()
@@ -102,8 +102,8 @@ class HttpNodes:
                 data = b""
                 async for chunk in response.content.iter_any():
                     data += chunk
-                    if len(data) > ANSWER_BYTES_MAX:
-                        raise NodeError(f"answered more than {ANSWER_BYTES_MAX} bytes")
+                    if len(data) > RESPONSE_BYTES_MAX:
+                        raise NodeError(f"answered more than {RESPONSE_BYTES_MAX} bytes")
                 status = response.status
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise NodeError(f"does not answer ({type(error).__name__})") from error
@@ -139,28 +139,30 @@ def member_of(pod: Object) -> tuple[str, str]:
     return role, f"{role}-{ordinal}"
 
 
-async def ask_all(
-    nodes: Nodes, pods: Mapping[str, Object], members: list[str], token: str, at_ms: int
-) -> list[Answered]:
+async def fetch_statuses(
+    nodes: NodeClient, pods: Mapping[str, Object], members: list[str], token: str, at_ms: int
+) -> list[MemberStatus]:
     """Fetch the Raft status of all members concurrently.
 
     Args:
         pods: each member's pod. A member without a pod is reported as not responding.
     """
 
-    async def ask(member: str) -> Answered:
+    async def fetch(member: str) -> MemberStatus:
         pod = pods.get(member)
         if pod is None:
-            return Answered(member=member, pod="", pod_uid="", at_ms=at_ms, reason="has no pod")
+            return MemberStatus(member=member, pod="", pod_uid="", at_ms=at_ms, reason="has no pod")
         name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
         address = (pod.get("status") or {}).get("podIP") or ""
         if not address:
             reason = "its pod has no address yet"
-            return Answered(member=member, pod=name, pod_uid=uid, at_ms=at_ms, reason=reason)
+            return MemberStatus(member=member, pod=name, pod_uid=uid, at_ms=at_ms, reason=reason)
         try:
             body = await nodes.get(address, "/v1/raft/status", token)
         except NodeError as error:
-            return Answered(member=member, pod=name, pod_uid=uid, at_ms=at_ms, reason=str(error))
-        return Answered(member=member, pod=name, pod_uid=uid, at_ms=at_ms, body=body)
+            return MemberStatus(
+                member=member, pod=name, pod_uid=uid, at_ms=at_ms, reason=str(error)
+            )
+        return MemberStatus(member=member, pod=name, pod_uid=uid, at_ms=at_ms, body=body)
 
-    return list(await asyncio.gather(*(ask(member) for member in members)))
+    return list(await asyncio.gather(*(fetch(member) for member in members)))

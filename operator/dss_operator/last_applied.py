@@ -17,23 +17,23 @@ import msgspec
 
 from dss.topology.kube.redis import give_maxmemory, given_maxmemory
 from dss.topology.model import ROLES, DSSCluster
-from dss_operator.claims import claims_of, grown_to, is_bound, size_of
-from dss_operator.compare import differences, listed
+from dss_operator.compare import differences, format_differences
+from dss_operator.pvcs import is_bound, is_expanded, pvcs_of, size_of
 from dss_operator.state import Object, Observed
 
-FOUNDED_IMAGES: Final = "dss.io/founded-images"
+APPLIED_IMAGES: Final = "dss.io/founded-images"
 """The StatefulSet annotation with the last-applied images, as `container=image,…`."""
-FOUNDED_REPLICAS: Final = "dss.io/founded-replicas"
+APPLIED_REPLICAS: Final = "dss.io/founded-replicas"
 """The StatefulSet annotation with the last-applied replica count."""
 LEVEL_MAX: Final = "dss.io/feature-level-max"
 IN_TRANSIT: Final = "dss.io/in-transit"
 """The StatefulSet annotation for `Stage.in_transit`. Like `LEVEL_MAX`, it is omitted when 0."""
-FOUNDED: Final = "dss.io/founded"
+LAST_APPLIED: Final = "dss.io/founded"
 """The annotation on the peers ConfigMap: a JSON map of StatefulSet name to `LastApplied`."""
 _PEERS: Final = "-peers"
 
 
-class Founding(msgspec.Struct, frozen=True):
+class LastApplied(msgspec.Struct, frozen=True):
     """The values that the operator last applied to one StatefulSet. Stored as JSON."""
 
     replicas: int
@@ -57,14 +57,14 @@ class Stage(msgspec.Struct, frozen=True, kw_only=True):
 
 def stage_of(spec: DSSCluster, observed: Observed, role: str) -> Stage:
     """Return a role's last-applied stage. For a new cluster, return the stage in `spec`."""
-    founding = founding_of(observed, f"{spec.name}-{role}")
-    if founding is None:
+    last_applied = last_applied_of(observed, f"{spec.name}-{role}")
+    if last_applied is None:
         return Stage(image=spec.image, level_max=spec.feature_level_max, pods=spec.replicas(role))
     return Stage(
-        image=founding.images.get(role, spec.image),
-        level_max=founding.level_max,
-        pods=founding.replicas,
-        in_transit=min(founding.in_transit, max(0, founding.replicas - 1)),
+        image=last_applied.images.get(role, spec.image),
+        level_max=last_applied.level_max,
+        pods=last_applied.replicas,
+        in_transit=min(last_applied.in_transit, max(0, last_applied.replicas - 1)),
     )
 
 
@@ -73,7 +73,7 @@ def with_counts(spec: DSSCluster, counts: Mapping[str, int]) -> DSSCluster:
     return replace(spec, **{r: replace(getattr(spec, r), replicas=n) for r, n in counts.items()})
 
 
-def members_now(spec: DSSCluster, observed: Observed) -> DSSCluster:
+def with_current_members(spec: DSSCluster, observed: Observed) -> DSSCluster:
     """Return `spec` with each replica count replaced by the number of established members.
 
     The counts differ from the requested ones while the cluster is scaling.
@@ -82,14 +82,14 @@ def members_now(spec: DSSCluster, observed: Observed) -> DSSCluster:
     return with_counts(spec, {role: each.pods - each.in_transit for role, each in stages.items()})
 
 
-def marked(obj: Object, stage: Stage) -> Object:
+def with_stage_annotations(obj: Object, stage: Stage) -> Object:
     """Return a rendered StatefulSet annotated with the stage's `level_max` and `in_transit`."""
-    marks = {LEVEL_MAX: stage.level_max, IN_TRANSIT: stage.in_transit}
-    notes = {name: str(number) for name, number in marks.items() if number}
+    annotated = {LEVEL_MAX: stage.level_max, IN_TRANSIT: stage.in_transit}
+    notes = {name: str(number) for name, number in annotated.items() if number}
     return obj | {"metadata": obj["metadata"] | {"annotations": notes}}
 
 
-def keep_founding(
+def with_preserved_fields(
     rendered: Object, observed: Observed, refused: list[str], *, forming: bool = False
 ) -> Object:
     """Return a copy of a rendered StatefulSet that keeps the fields that must not change.
@@ -102,28 +102,28 @@ def keep_founding(
     """
     obj: Object = msgspec.json.decode(msgspec.json.encode(rendered))
     name, pod = obj["metadata"]["name"], obj["spec"]["template"]["spec"]
-    founding = None if forming else founding_of(observed, name)
+    last_applied = None if forming else last_applied_of(observed, name)
     # Never lower maxmemory, because Redis may be full. Raise it once the volume has expanded.
-    if founding and founding.maxmemory_mib:
-        room = given_maxmemory(pod) if grown_to(observed, obj) else 0
-        give_maxmemory(pod, max(founding.maxmemory_mib, room))
+    if last_applied and last_applied.maxmemory_mib:
+        allowed_mib = given_maxmemory(pod) if is_expanded(observed, obj) else 0
+        give_maxmemory(pod, max(last_applied.maxmemory_mib, allowed_mib))
     live = observed.owned.get(("StatefulSet", name))
     if live is not None:
         _keep_selector(obj, live)
-        _keep_claims(obj, live, observed, refused)
-    made = founding_of_set(obj)
-    marks = obj["metadata"].setdefault("annotations", {})
-    marks[FOUNDED_IMAGES] = ",".join(f"{key}={image}" for key, image in made.images.items())
-    marks[FOUNDED_REPLICAS] = str(made.replicas)
+        _keep_pvc_templates(obj, live, observed, refused)
+    applied = last_applied_from_set(obj)
+    annotated = obj["metadata"].setdefault("annotations", {})
+    annotated[APPLIED_IMAGES] = ",".join(f"{key}={image}" for key, image in applied.images.items())
+    annotated[APPLIED_REPLICAS] = str(applied.replicas)
     return obj
 
 
-def founding_of_set(obj: Object) -> Founding:
+def last_applied_from_set(obj: Object) -> LastApplied:
     """Extract the values to record as last applied from a rendered or live StatefulSet."""
     images = {container["name"]: container["image"] for container in _containers(obj)}
-    marks = obj["metadata"].get("annotations") or {}
-    level_max, in_transit = (marks.get(name, "") for name in (LEVEL_MAX, IN_TRANSIT))
-    return Founding(
+    annotated = obj["metadata"].get("annotations") or {}
+    level_max, in_transit = (annotated.get(name, "") for name in (LEVEL_MAX, IN_TRANSIT))
+    return LastApplied(
         level_max=int(level_max) if level_max.isdecimal() else 0,
         in_transit=int(in_transit) if in_transit.isdecimal() else 0,
         replicas=int(obj["spec"].get("replicas", 1)),
@@ -132,46 +132,46 @@ def founding_of_set(obj: Object) -> Founding:
     )
 
 
-def with_note(obj: Object, foundings: Mapping[str, Founding]) -> Object:
+def with_last_applied(obj: Object, last_applied_by_set: Mapping[str, LastApplied]) -> Object:
     """Annotate the peers ConfigMap with the last-applied state. Return other objects as is."""
     meta = obj["metadata"]
     if obj["kind"] != "ConfigMap" or not meta["name"].endswith(_PEERS):
         return obj
-    text = json.dumps(msgspec.to_builtins(dict(foundings)), sort_keys=True)
-    notes = (meta.get("annotations") or {}) | {FOUNDED: text}
+    text = json.dumps(msgspec.to_builtins(dict(last_applied_by_set)), sort_keys=True)
+    notes = (meta.get("annotations") or {}) | {LAST_APPLIED: text}
     return obj | {"metadata": meta | {"annotations": notes}}
 
 
-def founding_of(observed: Observed, name: str) -> Founding | None:
+def last_applied_of(observed: Observed, name: str) -> LastApplied | None:
     """Return the last-applied state of the named StatefulSet, or None if there is no record.
 
     The sources, in order of preference, are the StatefulSet's annotations, the annotation on the
     peers ConfigMap, and the live spec.
     """
     live = observed.owned.get(("StatefulSet", name))
-    marks = (live["metadata"].get("annotations") or {}) if live else {}
-    pairs = [pair.partition("=") for pair in marks.get(FOUNDED_IMAGES, "").split(",")]
-    images = {container: image for container, found, image in pairs if found}
-    replicas = marks.get(FOUNDED_REPLICAS, "")
-    noted = _noted(observed).get(name)
-    runs = founding_of_set(live) if live else None
-    rest = noted or runs
-    if rest is None:
+    annotated = (live["metadata"].get("annotations") or {}) if live else {}
+    pairs = [pair.partition("=") for pair in annotated.get(APPLIED_IMAGES, "").split(",")]
+    images = {container: image for container, diffs, image in pairs if diffs}
+    replicas = annotated.get(APPLIED_REPLICAS, "")
+    recorded = _from_config_map(observed).get(name)
+    from_live = last_applied_from_set(live) if live else None
+    fallback = recorded or from_live
+    if fallback is None:
         return None
     return msgspec.structs.replace(
-        runs if runs and images else rest,
-        replicas=int(replicas) if replicas.isdigit() else rest.replicas,
-        images=images or rest.images,
-        maxmemory_mib=rest.maxmemory_mib or (runs.maxmemory_mib if runs else 0),
+        from_live if from_live and images else fallback,
+        replicas=int(replicas) if replicas.isdigit() else fallback.replicas,
+        images=images or fallback.images,
+        maxmemory_mib=fallback.maxmemory_mib or (from_live.maxmemory_mib if from_live else 0),
     )
 
 
-def _noted(observed: Observed) -> dict[str, Founding]:
+def _from_config_map(observed: Observed) -> dict[str, LastApplied]:
     for (kind, name), live in observed.owned.items():
         if kind == "ConfigMap" and name.endswith(_PEERS):
-            text = (live["metadata"].get("annotations") or {}).get(FOUNDED, "{}")
+            text = (live["metadata"].get("annotations") or {}).get(LAST_APPLIED, "{}")
             try:
-                return msgspec.json.decode(text, type=dict[str, Founding])
+                return msgspec.json.decode(text, type=dict[str, LastApplied])
             except msgspec.DecodeError:
                 return {}  # corrupted: fall back to the live spec, and rewrite the annotation
     return {}
@@ -184,39 +184,47 @@ def _containers(obj: Object) -> list[dict[str, Any]]:
 
 def _keep_selector(obj: Object, live: Object) -> None:
     """Keep the live selector if it still matches the pods, because selectors are immutable."""
-    there = live["spec"].get("selector") or {}
+    current = live["spec"].get("selector") or {}
     labels = obj["spec"]["template"].get("metadata", {}).get("labels") or {}
-    if there.get("matchLabels", {}).items() <= labels.items() and "matchExpressions" not in there:
-        obj["spec"]["selector"] = there
+    if (
+        current.get("matchLabels", {}).items() <= labels.items()
+        and "matchExpressions" not in current
+    ):
+        obj["spec"]["selector"] = current
 
 
-def _keep_claims(obj: Object, live: Object, observed: Observed, refused: list[str]) -> None:
+def _keep_pvc_templates(obj: Object, live: Object, observed: Observed, refused: list[str]) -> None:
     """Keep the live PVC templates, unless the new ones can safely replace them.
 
     Replacing is safe while no PVC is bound, or once all volumes have expanded to the new size. Any
     other change is added to `refused`.
     """
-    asked = obj["spec"].get("volumeClaimTemplates") or []
-    there = live["spec"].get("volumeClaimTemplates") or []
-    specs = [[{"spec": claim["spec"]} for claim in claims] for claims in (asked, there)]
-    found = differences({"items": specs[0]}, {"items": specs[1]})
+    requested = obj["spec"].get("volumeClaimTemplates") or []
+    current = live["spec"].get("volumeClaimTemplates") or []
+    specs = [[{"spec": pvc["spec"]} for pvc in pvcs] for pvcs in (requested, current)]
+    diffs = differences({"items": specs[0]}, {"items": specs[1]})
     name = obj["metadata"]["name"]
-    if found and not any(is_bound(claim) for claim in claims_of(observed, name)):
+    if diffs and not any(is_bound(pvc) for pvc in pvcs_of(observed, name)):
         return
-    if [each.path[-1] for each in found] == ["storage"] and size_of(asked[0]) > size_of(there[0]):
+    if [each.path[-1] for each in diffs] == ["storage"] and size_of(requested[0]) > size_of(
+        current[0]
+    ):
         # A new template means recreating the StatefulSet. Never delete a StatefulSet whose
         # retention policy would delete its PVCs too.
         policy = live["spec"].get("persistentVolumeClaimRetentionPolicy") or {}
-        if policy.get("whenDeleted") != "Delete" and grown_to(observed, obj):
+        if policy.get("whenDeleted") != "Delete" and is_expanded(observed, obj):
             return
-    elif found:
+    elif diffs:
         refused.append(
-            f"volume claims of {name}: {listed(found)} cannot change so; put the old value back"
+            f"volume claims of {name}: {format_differences(diffs)} cannot change so; "
+            "put the old value back"
         )
-    if found or [_notes(claim) for claim in asked] != [_notes(claim) for claim in there]:
-        obj["spec"]["volumeClaimTemplates"] = there
+    if diffs or [_labels_and_annotations(pvc) for pvc in requested] != [
+        _labels_and_annotations(pvc) for pvc in current
+    ]:
+        obj["spec"]["volumeClaimTemplates"] = current
 
 
-def _notes(claim: Object) -> tuple[Any, Any]:
-    meta = claim["metadata"]
+def _labels_and_annotations(pvc: Object) -> tuple[Any, Any]:
+    meta = pvc["metadata"]
     return meta.get("labels") or {}, meta.get("annotations") or {}

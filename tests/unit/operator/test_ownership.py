@@ -6,7 +6,7 @@ import pytest
 from operator_lab import Lab
 from waiting import run
 
-from dss_operator.foreign import Ownership
+from dss_operator.ownership import Ownership
 from dss_operator.settings import Settings
 from dss_operator.state import Resource
 
@@ -26,8 +26,8 @@ def _other(lab: Lab, *, namespace: str = "dss-two", watches: str = "") -> Lab:
 async def _both(first: Lab, second: Lab, rounds: int = 5) -> None:
     for _ in range(rounds):
         for lab in (first, second):
-            await lab.leadership.try_once()
-            await lab.tick(3)
+            await lab.leadership.try_acquire_or_renew()
+            await lab.reconcile(3)
             await lab.sample(0)
 
 
@@ -39,7 +39,7 @@ def test_two_operators_for_all_namespaces__the_first_manages_the_cluster() -> No
     async def scenario() -> None:
         lab = Lab()
         second = _other(lab)
-        await lab.leadership.try_once()
+        await lab.leadership.try_acquire_or_renew()
         await _both(lab, second)
         await lab.settle()
         lab.api.forget_calls()
@@ -55,12 +55,12 @@ def test_first_operator_removed__the_second_takes_over_after_a_minute() -> None:
     async def scenario() -> None:
         lab = Lab()
         second = _other(lab)
-        await lab.leadership.try_once()
+        await lab.leadership.try_acquire_or_renew()
         await lab.formed()
         for _ in range(5):
-            await second.tick(10)
+            await second.reconcile(10)
         assert lab.api.writes == []
-        await second.tick(30)
+        await second.reconcile(30)
         await second.settle()
         assert lab.status["operator"] == "dss-two/dss-operator"
         await _both(lab, second)  # the first operator returns, and does not take over
@@ -73,16 +73,16 @@ def test_tokens_rotated_under_another_operator__old_ones_stay_revoked() -> None:
     async def scenario() -> None:
         lab = Lab()
         second = _other(lab)
-        await lab.leadership.try_once()
+        await lab.leadership.try_acquire_or_renew()
         await lab.formed()
         for _ in range(7):
-            await second.tick(10)
+            await second.reconcile(10)
         await _both(lab, second)
         assert lab.status["operator"] == "dss-two/dss-operator"
         new = dict.fromkeys(("admin", "client", "operator"), "bmV3LXRva2Vu")
         lab.api.edit("secrets", "demo-tokens", lambda obj: obj["data"].update(new))
         for _ in range(7):  # the second one is gone
-            await lab.tick(10)
+            await lab.reconcile(10)
         assert lab.status["operator"] == "dss-system/dss-operator"
         assert lab.api.get("secrets", "demo-tokens")["data"] == new
 
@@ -92,7 +92,7 @@ def test_tokens_rotated_under_another_operator__old_ones_stay_revoked() -> None:
 def test_namespaced_operator__takes_precedence_over_the_cluster_wide_one() -> None:
     async def scenario() -> None:
         lab = Lab()
-        await lab.leadership.try_once()
+        await lab.leadership.try_acquire_or_renew()
         await lab.formed()
         second = _other(lab, namespace="ns", watches="ns")
         second.leadership.name = "dss-operator.ns"
@@ -113,16 +113,16 @@ def test_both_reconcile_a_new_cluster_at_once__one_write_wins(
     async def scenario() -> None:
         lab = Lab()
         second = _other(lab)
-        keeper = Ownership.keeper
+        keeper = Ownership.other_owner
 
         async def late(self: Ownership, resource: Resource) -> str:
-            monkeypatch.setattr(Ownership, "keeper", keeper)
-            await lab.tick()
+            monkeypatch.setattr(Ownership, "other_owner", keeper)
+            await lab.reconcile()
             lab.api.forget_calls()
             return await keeper(self, resource)
 
-        monkeypatch.setattr(Ownership, "keeper", late)
-        await second.tick()
+        monkeypatch.setattr(Ownership, "other_owner", late)
+        await second.reconcile()
         assert second.cluster.failures == 1  # it got a 409 Conflict
         assert [repr(call) for call in lab.api.writes] == ["patch dssclusters/demo/status"]
         assert lab.status["operator"] == "dss-system/dss-operator"

@@ -11,58 +11,68 @@ from msgspec.structs import replace
 from dss.topology.kube import render_objects
 from dss.topology.kube.nodes import peers_config_map
 from dss.topology.model import ROLES, DSSCluster
+from dss_operator.changes.context import ReconcileContext
 from dss_operator.changes.layout import adopt_layout
-from dss_operator.changes.look import Look
 from dss_operator.changes.scaling import scale
 from dss_operator.changes.upgrade import upgrade
-from dss_operator.founding import Stage, founding_of, marked, stage_of, with_counts
 from dss_operator.kube import PODS, ApiError, Kube
+from dss_operator.last_applied import (
+    Stage,
+    last_applied_of,
+    stage_of,
+    with_counts,
+    with_stage_annotations,
+)
 from dss_operator.members import pods_by_member
-from dss_operator.sampling import Nodes
+from dss_operator.node_client import NodeClient
 from dss_operator.state import Object, key_of
 
 FILES_CHANGED: Final = "dss.io/files-changed"
 
 
-async def next_stages(look: Look, kube: Kube, nodes: Nodes) -> dict[str, Stage]:
+async def next_stages(context: ReconcileContext, kube: Kube, nodes: NodeClient) -> dict[str, Stage]:
     """Take the next upgrade and scaling steps, and return each role's new stage.
 
     May raise ApiError or LeaseNotHeld.
     """
-    stages = {role: stage_of(look.spec, look.observed, role) for role in ROLES}
-    stages = await upgrade(look, stages, kube)
-    upgrading = any(reason == "Upgrading" for reason, _ in look.found.under_way)
-    stages = await adopt_layout(look, stages, nodes)
-    return {r: await scale(look, r, stages[r], nodes, upgrading=upgrading) for r in ROLES}
+    stages = {role: stage_of(context.spec, context.observed, role) for role in ROLES}
+    stages = await upgrade(context, stages, kube)
+    upgrading = any(reason == "Upgrading" for reason, _ in context.findings.in_progress)
+    stages = await adopt_layout(context, stages, nodes)
+    return {r: await scale(context, r, stages[r], nodes, upgrading=upgrading) for r in ROLES}
 
 
-def render_stages(look: Look, stages: Mapping[str, Stage]) -> list[Object]:
+def render_stages(context: ReconcileContext, stages: Mapping[str, Stage]) -> list[Object]:
     """Render all objects except Secrets for the given stages. May raise ConfigProblem."""
-    spec = with_counts(look.spec, {role: stage.pods for role, stage in stages.items()})
-    spec, ref = _with_running_defaults(spec, look), look.ref
+    spec = with_counts(context.spec, {role: stage.pods for role, stage in stages.items()})
+    spec, ref = _with_running_defaults(spec, context), context.ref
     objects = {key_of(obj): obj for obj in render_objects(spec, ref)}
     for role, stage in stages.items():
         key = ("StatefulSet", f"{ref.name}-{role}")
         own = replace(spec, image=stage.image, feature_level_max=stage.level_max)
         if own != spec:
             objects[key] = next(obj for obj in render_objects(own, ref) if key_of(obj) == key)
-        objects[key] = marked(objects[key], stage)
+        objects[key] = with_stage_annotations(objects[key], stage)
     if (cache := stages["cache"]).in_transit:  # leave the peer list before the pods stop
-        listed = with_counts(spec, {"cache": min(cache.pods, look.spec.cache.replicas)})
+        listed = with_counts(spec, {"cache": min(cache.pods, context.spec.cache.replicas)})
         peers = peers_config_map(listed, ref)
         objects[key_of(peers)] = peers
     return list(objects.values())
 
 
-def _with_running_defaults(spec: DSSCluster, look: Look) -> DSSCluster:
+def _with_running_defaults(spec: DSSCluster, context: ReconcileContext) -> DSSCluster:
     """Fill in unset Redis, Prometheus and Grafana images with the last-applied ones.
 
     An operator upgrade that brings newer default images then restarts nothing.
     """
 
-    def image(component: str, asked: str) -> str:
-        founding = founding_of(look.observed, f"{spec.name}-{component}") if look.served else None
-        return asked or (founding.images.get(component, "") if founding else "")
+    def image(component: str, requested: str) -> str:
+        last_applied = (
+            last_applied_of(context.observed, f"{spec.name}-{component}")
+            if context.ever_ready
+            else None
+        )
+        return requested or (last_applied.images.get(component, "") if last_applied else "")
 
     prometheus, grafana = spec.monitoring.prometheus, spec.monitoring.grafana
     return replace(
@@ -76,16 +86,16 @@ def _with_running_defaults(spec: DSSCluster, look: Look) -> DSSCluster:
     )
 
 
-async def hurry_files(look: Look, kube: Kube) -> None:
+async def refresh_mounted_files(context: ReconcileContext, kube: Kube) -> None:
     """Annotate the members' pods, so that the kubelets refresh mounted files immediately.
 
     Without a change to the pod, a kubelet refreshes ConfigMaps and Secrets only about once a
     minute.
     """
-    patch = {"metadata": {"annotations": {FILES_CHANGED: f"{look.now:.0f}"}}}
-    for pod in pods_by_member(look.observed).values():
+    patch = {"metadata": {"annotations": {FILES_CHANGED: f"{context.now:.0f}"}}}
+    for pod in pods_by_member(context.observed).values():
         try:
-            await kube.merge(PODS, look.ref.namespace, pod["metadata"]["name"], patch)
+            await kube.merge(PODS, context.ref.namespace, pod["metadata"]["name"], patch)
         except ApiError as error:
             if error.status != HTTPStatus.NOT_FOUND:
                 raise
