@@ -20,8 +20,8 @@ from dss.remediation import (
     SampleWindow,
     decide,
     diagnose,
+    failed_sample,
     parse_status,
-    unanswered,
 )
 from dss.remediation.record import DONE
 from dss.topology.model import DSSCluster
@@ -117,7 +117,7 @@ class Remediator:
         except ValueError as error:
             self.record_error = str(error)
             return
-        self.record = self.record.ended(OUTCOME_UNKNOWN)
+        self.record = self.record.finish(OUTCOME_UNKNOWN)
 
     def observe(
         self,
@@ -130,10 +130,10 @@ class Remediator:
         members = sorted(statuses)
         if self._window.window_ms != policy.window_ms:
             self._window = SampleWindow(policy.window_ms)
-        self._window.keep(members)
+        self._window.retain(members)
         for member, member_status in statuses.items():
             if member_status.body is None:
-                self._window.add(unanswered(member, member_status.at_ms, member_status.reason))
+                self._window.add(failed_sample(member, member_status.at_ms, member_status.reason))
             else:
                 self._window.add(parse_status(member, member_status.body, member_status.at_ms))
         samples = self._window.samples()
@@ -176,7 +176,7 @@ class Remediator:
         await self._emit([_event(action)])
         if reached is not None:
             outcome = await self._execute(action, reached)
-            self.record = self.record.ended(outcome)
+            self.record = self.record.finish(outcome)
             await self._store(self.record)
             if outcome != DONE:
                 reason = REASONS[action.kind] + "Failed"

@@ -27,7 +27,7 @@ from dss.cli.http import CliError, HttpClient, Problem
 from dss.cli.remedies import Remediator
 from dss.cli.suggestions import command
 from dss.remediation import (
-    TOUCHING,
+    DISRUPTIVE,
     Action,
     Diagnosis,
     Policy,
@@ -36,8 +36,8 @@ from dss.remediation import (
     SampleWindow,
     decide,
     diagnose,
+    failed_sample,
     parse_status,
-    unanswered,
 )
 
 _STATUS_TIMEOUT_S: Final = 2.0
@@ -130,7 +130,7 @@ class _LockNodes:
         url = self.urls.get(member, self._advertised[member])
         body = responses.get(url, "not responding")
         if isinstance(body, str):
-            return unanswered(member, at_ms, f"{body} at {url}")
+            return failed_sample(member, at_ms, f"{body} at {url}")
         return parse_status(member, body, at_ms)
 
     def _status(self, url: str) -> dict[str, Any] | str:
@@ -177,7 +177,7 @@ class _Doctor:
             diagnoses = self._diagnose()
             self._report_changes(diagnoses)
             action = self._decide(diagnoses)
-            if action.kind in TOUCHING and not action.dry_run:
+            if action.kind in DISRUPTIVE and not action.dry_run:
                 deadline = time.monotonic() + 2 * self._window_s + _RECOVERY_S
             elif self._watch:
                 pass  # --watch runs until Ctrl-C
@@ -207,10 +207,10 @@ class _Doctor:
             return action
         self._record = self._record.begin(action, now)
         self._reporter.emit("action", self._describe_action(action), **msgspec.to_builtins(action))
-        if action.kind in TOUCHING and not action.dry_run:
+        if action.kind in DISRUPTIVE and not action.dry_run:
             url = self._nodes.urls[action.member]
             outcome = self._remediator.execute(action, url)
-            self._record = self._record.ended(outcome)
+            self._record = self._record.finish(outcome)
             self._reporter.emit("outcome", f"{action.kind} of {action.member}: {outcome}")
         return action
 
@@ -235,7 +235,7 @@ class _Doctor:
     @staticmethod
     def _describe_action(action: Action) -> str:
         name = _group_name(action.group_id)
-        if action.kind not in TOUCHING:
+        if action.kind not in DISRUPTIVE:
             return f"{name}: {action.kind}: {action.message}"
         remedy = "back off from the election" if action.kind == "backoff" else "restart"
         if action.dry_run:
@@ -250,7 +250,7 @@ class _Doctor:
     def _verdict(self, diagnoses: Sequence[Diagnosis]) -> int:
         """Print the final verdict and return its exit code."""
         latest = {member: self._window.latest(member) for member in self._nodes.members}
-        missing = {m: s.reason for m, s in latest.items() if s is not None and not s.answered}
+        missing = {m: s.reason for m, s in latest.items() if s is not None and not s.succeeded}
         stuck = [found for found in diagnoses if found.state == "ElectionStuck"]
         if len(missing) == len(latest):
             verdict, code = "unreachable", EXIT_UNREACHABLE

@@ -16,7 +16,7 @@ members and execute the actions:
 * `record.py`: the action history, as stored in `status.remediation`
 """
 
-from dss.remediation.decide import TOUCHING, cooldown_until, decide
+from dss.remediation.decide import DISRUPTIVE, cooldown_until, decide
 from dss.remediation.diagnose import diagnose
 from dss.remediation.model import (
     HISTORY_MAX,
@@ -28,11 +28,11 @@ from dss.remediation.model import (
     Sample,
 )
 from dss.remediation.record import Record
-from dss.remediation.samples import SampleWindow, parse_status, unanswered
+from dss.remediation.samples import SampleWindow, failed_sample, parse_status
 
 __all__ = [
+    "DISRUPTIVE",
     "HISTORY_MAX",
-    "TOUCHING",
     "Action",
     "Attempt",
     "Diagnosis",
@@ -44,6 +44,6 @@ __all__ = [
     "cooldown_until",
     "decide",
     "diagnose",
+    "failed_sample",
     "parse_status",
-    "unanswered",
 ]

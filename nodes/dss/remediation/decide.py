@@ -29,7 +29,7 @@ ACTIONS_PER_HOUR_MAX: Final = HISTORY_MAX - 4
 group's open episode (backoff, restart, alert) and this group's alert.
 """
 DRY_RUN: Final = "dry-run"
-TOUCHING: Final[tuple[ActionKind, ...]] = ("backoff", "restart")
+DISRUPTIVE: Final[tuple[ActionKind, ...]] = ("backoff", "restart")
 """The actions that disrupt a member, as opposed to those that are only reported."""
 
 
@@ -55,22 +55,22 @@ def decide(
     leaderless = [d for d in diagnoses if d.state != "Healthy"]
     if not leaderless:
         return _none("Healthy", "every group has a leader")
-    rows = counted(history, policy)
+    rows = effective_history(history, policy)
     if busy:
         return _while_busy(leaderless, policy, rows, busy, now)
-    waits = _in_flight(rows, policy, now)
-    if waits is not None:
-        return waits
+    in_flight = _in_flight(rows, policy, now)
+    if in_flight is not None:
+        return in_flight
     refusals = []
-    for found in leaderless:
-        action = _for_group(found, policy, rows, now)
+    for diagnosis in leaderless:
+        action = _for_group(diagnosis, policy, rows, now)
         if action.kind != "none":
             return action
         refusals.append(action)
     return refusals[0]
 
 
-def counted(history: Sequence[Attempt], policy: Policy) -> list[Attempt]:
+def effective_history(history: Sequence[Attempt], policy: Policy) -> list[Attempt]:
     """Return the history rows that count under the policy. Dry runs count only in DryRun mode."""
     return [row for row in history if policy.mode == "DryRun" or row.outcome != DRY_RUN]
 
@@ -84,10 +84,10 @@ def cooldown_until(history: Sequence[Attempt], policy: Policy) -> float:
     """Return the Unix time at which the last restart's cooldown ends, or 0 if there was none."""
     until, restarts = 0.0, 0
     before: list[Attempt] = []
-    for row in counted(history, policy):
-        if row.action not in TOUCHING:
+    for row in effective_history(history, policy):
+        if row.action not in DISRUPTIVE:
             continue
-        if before and _left_alone(before, row.at):
+        if before and _recovered_an_hour_ago(before, row.at):
             restarts = 0
         if row.action == "restart":
             cooldown_s = min(policy.cooldown_ms / 1000 * 2.0 ** min(restarts, 32), HOUR_S)
@@ -97,7 +97,7 @@ def cooldown_until(history: Sequence[Attempt], policy: Policy) -> float:
     return until
 
 
-def _left_alone(rows: Sequence[Attempt], now: float) -> bool:
+def _recovered_an_hour_ago(rows: Sequence[Attempt], now: float) -> bool:
     """Return True if every row's episode ended at least an hour ago."""
     return not any(map(is_open, rows)) and now - max(r.recovered_at for r in rows) >= HOUR_S
 
@@ -107,30 +107,30 @@ def _none(reason: str, message: str) -> Action:
 
 
 def _recovered(diagnoses: Sequence[Diagnosis], history: Sequence[Attempt]) -> Action | None:
-    for found in diagnoses:
-        rows = [row for row in history if row.group_id == found.group_id and is_open(row)]
-        if rows and found.state == "Healthy":
+    for diagnosis in diagnoses:
+        rows = [row for row in history if row.group_id == diagnosis.group_id and is_open(row)]
+        if rows and diagnosis.state == "Healthy":
             return Action(
                 kind="recovered",
-                group_id=found.group_id,
-                term=found.term,
+                group_id=diagnosis.group_id,
+                term=diagnosis.term,
                 reason="Recovered",
-                message=f"group {found.group_id} has a leader again: {found.message}",
+                message=f"group {diagnosis.group_id} has a leader again: {diagnosis.message}",
             )
     return None
 
 
-def _acted_lately(rows: Sequence[Attempt], policy: Policy, now: float) -> bool:
+def _disrupted_recently(rows: Sequence[Attempt], policy: Policy, now: float) -> bool:
     """Return True if a member was disrupted within two windows, and so may still be down."""
     since = now - 2 * policy.window_ms / 1000
-    return any(row.action in TOUCHING and is_open(row) and row.at > since for row in rows)
+    return any(row.action in DISRUPTIVE and is_open(row) and row.at > since for row in rows)
 
 
 def _in_flight(rows: Sequence[Attempt], policy: Policy, now: float) -> Action | None:
     """Return a `none` action if an earlier action, in any group, is still within its window."""
     effect_s = policy.window_ms / 1000
     for row in rows:
-        if row.action in TOUCHING and is_open(row) and now < row.at + effect_s:
+        if row.action in DISRUPTIVE and is_open(row) and now < row.at + effect_s:
             return _none(
                 "InFlight",
                 f"the {row.action} of {row.member} has {effect_s:.0f} s to show its effect",
@@ -146,70 +146,70 @@ def _while_busy(
     now: float,
 ) -> Action:
     """Take no disruptive action, but alert on a long outage, since the busy state may never end."""
-    for found in leaderless:
-        long = found.leaderless_ms >= 2 * policy.window_ms
-        if long and not _acted_lately(rows, policy, now):
-            episode = [row for row in rows if row.group_id == found.group_id and is_open(row)]
-            return _alert(found, policy, episode, "Busy", f"not touched, for {busy}: ")
+    for diagnosis in leaderless:
+        long = diagnosis.leaderless_ms >= 2 * policy.window_ms
+        if long and not _disrupted_recently(rows, policy, now):
+            episode = [row for row in rows if row.group_id == diagnosis.group_id and is_open(row)]
+            return _alert(diagnosis, policy, episode, "Busy", f"not touched, for {busy}: ")
     return _none("Busy", f"not now: {busy}")
 
 
-def _for_group(found: Diagnosis, policy: Policy, rows: Sequence[Attempt], now: float) -> Action:
-    episode = [row for row in rows if row.group_id == found.group_id and is_open(row)]
+def _for_group(diagnosis: Diagnosis, policy: Policy, rows: Sequence[Attempt], now: float) -> Action:
+    episode = [row for row in rows if row.group_id == diagnosis.group_id and is_open(row)]
     taken = {row.action for row in episode}
-    if found.state != "ElectionStuck":
-        early = found.leaderless_ms < 2 * policy.window_ms or found.reason == "Watching"
-        if early or _acted_lately(rows, policy, now):
-            return _none(found.reason, found.message)
-        return _alert(found, policy, episode, "NoLeader", "nothing is done, for: ")
-    if found.candidate is None:
-        return _alert(found, policy, episode, found.reason, "")
+    if diagnosis.state != "ElectionStuck":
+        early = diagnosis.leaderless_ms < 2 * policy.window_ms or diagnosis.reason == "Watching"
+        if early or _disrupted_recently(rows, policy, now):
+            return _none(diagnosis.reason, diagnosis.message)
+        return _alert(diagnosis, policy, episode, "NoLeader", "nothing is done, for: ")
+    if diagnosis.candidate is None:
+        return _alert(diagnosis, policy, episode, diagnosis.reason, "")
     if "backoff" not in taken:
         kind: ActionKind = "backoff"
     elif "restart" not in taken:
         kind = "restart"
     else:
         return _alert(
-            found, policy, episode, "LadderExhausted", "backoff and restart did not help: "
+            diagnosis, policy, episode, "LadderExhausted", "backoff and restart did not help: "
         )
     until = cooldown_until(rows, policy)
     if now < until:
         left = f"{until - now:.0f} s more"
         return _none("Cooldown", f"the cooldown after the last restart lasts {left}")
     cap = min(policy.max_per_hour, ACTIONS_PER_HOUR_MAX)
-    recent = sum(row.action in TOUCHING and row.at > now - HOUR_S for row in rows)
+    recent = sum(row.action in DISRUPTIVE and row.at > now - HOUR_S for row in rows)
     if recent >= cap:
-        why = f"{recent} actions in the last hour, {cap} are allowed: "
-        return _alert(found, policy, episode, "HourlyCap", why)
-    return _touch(kind, found, policy)
+        prefix = f"{recent} actions in the last hour, {cap} are allowed: "
+        return _alert(diagnosis, policy, episode, "HourlyCap", prefix)
+    return _disruptive_action(kind, diagnosis, policy)
 
 
-def _touch(kind: ActionKind, found: Diagnosis, policy: Policy) -> Action:
-    assert found.candidate is not None
-    what = "gives up its candidacy for a while" if kind == "backoff" else "is restarted"
+def _disruptive_action(kind: ActionKind, diagnosis: Diagnosis, policy: Policy) -> Action:
+    assert diagnosis.candidate is not None
+    effect = "gives up its candidacy for a while" if kind == "backoff" else "is restarted"
     return Action(
         kind=kind,
-        group_id=found.group_id,
-        member=found.candidate,
-        boot_id=found.boot_id,
-        term=found.term,
+        group_id=diagnosis.group_id,
+        member=diagnosis.candidate,
+        boot_id=diagnosis.boot_id,
+        term=diagnosis.term,
         reason="SplitVote",
-        message=f"group {found.group_id}: {found.message}; {found.candidate} {what}",
+        message=f"group {diagnosis.group_id}: {diagnosis.message}; {diagnosis.candidate} {effect}",
         dry_run=policy.mode == "DryRun",
     )
 
 
 def _alert(
-    found: Diagnosis, policy: Policy, episode: Sequence[Attempt], reason: str, why: str
+    diagnosis: Diagnosis, policy: Policy, episode: Sequence[Attempt], reason: str, prefix: str
 ) -> Action:
     """Return an alert, or a `none` action if the episode's last action was already an alert."""
     if episode and episode[-1].action == "alert":
-        return _none("Alerted", f"{why}{found.message}; an alert has been raised")
+        return _none("Alerted", f"{prefix}{diagnosis.message}; an alert has been raised")
     return Action(
         kind="alert",
-        group_id=found.group_id,
-        term=found.term,
+        group_id=diagnosis.group_id,
+        term=diagnosis.term,
         reason=reason,
-        message=f"group {found.group_id}: {why}{found.message}; a person must look",
+        message=f"group {diagnosis.group_id}: {prefix}{diagnosis.message}; a person must look",
         dry_run=policy.mode == "DryRun",
     )

@@ -41,8 +41,8 @@ def diagnose(
             for an action.
         now_ms: the current time, on the same clock as the samples' `at_ms`.
     """
-    watch = _Watch.of(samples, members, policy, now_ms)
-    return [_Group(watch, group_id, volatile).diagnosis() for group_id in groups]
+    window = _Window.of(samples, members, policy, now_ms)
+    return [_GroupDiagnoser(window, group_id, volatile).diagnosis() for group_id in groups]
 
 
 def ordinal(member: str) -> int:
@@ -55,7 +55,7 @@ def quorum(voters: Sequence[str]) -> int:
     return len(voters) // 2 + 1
 
 
-class _Seen(msgspec.Struct, frozen=True):
+class _GroupView(msgspec.Struct, frozen=True):
     """One member's view of a Raft group, with the sample that it came from."""
 
     sample: Sample
@@ -66,7 +66,7 @@ class _Seen(msgspec.Struct, frozen=True):
         return self.sample.member
 
 
-class _Watch(msgspec.Struct, frozen=True):
+class _Window(msgspec.Struct, frozen=True):
     """The samples of one observation window. `runs` has those of each member's current process."""
 
     policy: Policy
@@ -79,10 +79,13 @@ class _Watch(msgspec.Struct, frozen=True):
     @classmethod
     def of(
         cls, samples: Sequence[Sample], members: Sequence[str], policy: Policy, now_ms: int
-    ) -> _Watch:
+    ) -> _Window:
         known = tuple(sorted((s for s in samples if s.member in members), key=_at))
         since_ms = now_ms - policy.window_ms
-        runs = {m: _run([s for s in known if s.member == m], since_ms) for m in members}
+        runs = {
+            m: _current_process_samples([s for s in known if s.member == m], since_ms)
+            for m in members
+        }
         return cls(policy, now_ms, tuple(members), known, runs)
 
     @property
@@ -94,15 +97,15 @@ class _Watch(msgspec.Struct, frozen=True):
         """
         return self.policy.window_ms * 2 // 3
 
-    def silence(self, member: str) -> str:
+    def unavailability(self, member: str) -> str:
         """Return why there is no current sample of a member, or "" if there is one."""
         run = self.runs.get(member, ())
         if not run:
             return "was not asked yet"
-        if not run[-1].answered:
+        if not run[-1].succeeded:
             return run[-1].reason
         age_ms = self.now_ms - run[-1].at_ms
-        return f"was last asked {_s(age_ms)} ago" if age_ms > self.gap_ms else ""
+        return f"was last asked {_seconds(age_ms)} ago" if age_ms > self.gap_ms else ""
 
     def covered(self, member: str) -> bool:
         """Return True if the member's current process was sampled throughout the window."""
@@ -114,24 +117,25 @@ class _Watch(msgspec.Struct, frozen=True):
         return times[0] <= self.now_ms - self.policy.window_ms and max(gaps) <= self.gap_ms
 
 
-class _Group:
+class _GroupDiagnoser:
     """Diagnoses one Raft group from the samples in a window."""
 
-    def __init__(self, watch: _Watch, group_id: int, volatile: frozenset[str]) -> None:
-        self.watch = watch
+    def __init__(self, window: _Window, group_id: int, volatile: frozenset[str]) -> None:
+        self.window = window
         self.group_id = group_id
         self.volatile = volatile
         self.seen = [
-            _Seen(sample, group)
-            for member in watch.members
-            for sample in watch.runs[member]
+            _GroupView(sample, group)
+            for member in window.members
+            for sample in window.runs[member]
             for group in sample.groups
             if group.group_id == group_id
         ]
         self.latest = {
             seen.member: seen
             for seen in self.seen
-            if seen.sample is watch.runs[seen.member][-1] and not watch.silence(seen.member)
+            if seen.sample is window.runs[seen.member][-1]
+            and not window.unavailability(seen.member)
         }
         self.voters = tuple(sorted({v for s in self.latest.values() for v in s.group.voters}))
 
@@ -139,57 +143,57 @@ class _Group:
         leader = self._leader()
         if leader is not None:
             message = f"{leader.member} leads in term {leader.group.term}"
-            silent = [m for m in self.watch.members if self.watch.silence(m)]
-            if silent:
-                message += f"; {_and(silent)} cannot be seen"
-            return self._is("Healthy", "HasLeader", message)
-        unseen = self._unseen()
-        if unseen is not None:
-            return self._is("Uncertain", *unseen)
-        calm = self._not_stuck()
-        if calm is not None:
-            return self._is("Electing", *calm)
+            unreachable = [m for m in self.window.members if self.window.unavailability(m)]
+            if unreachable:
+                message += f"; {_join_names(unreachable)} cannot be seen"
+            return self._result("Healthy", "HasLeader", message)
+        uncertainty = self._uncertainty()
+        if uncertainty is not None:
+            return self._result("Uncertain", *uncertainty)
+        electing = self._not_stuck()
+        if electing is not None:
+            return self._result("Electing", *electing)
         return self._stuck()
 
-    def _is(self, state: State, reason: str, message: str) -> Diagnosis:
+    def _result(self, state: State, reason: str, message: str) -> Diagnosis:
         return Diagnosis(
             group_id=self.group_id,
             state=state,
             reason=reason,
             message=message,
-            term=self._top(self.latest.values()),
+            term=self._highest_term(self.latest.values()),
             leaderless_ms=0 if state == "Healthy" else self._leaderless_ms(),
         )
 
     def _leaderless_ms(self) -> int:
-        samples = self.watch.samples
-        led = (
+        samples = self.window.samples
+        with_leader = (
             sample.at_ms
             for sample in reversed(samples)
             for group in sample.groups
             if group.group_id == self.group_id and _knows_leader(group)
         )
-        since_ms = next(led, samples[0].at_ms if samples else self.watch.now_ms)
-        return max(self.watch.now_ms - since_ms, 0)
+        since_ms = next(with_leader, samples[0].at_ms if samples else self.window.now_ms)
+        return max(self.window.now_ms - since_ms, 0)
 
     @staticmethod
-    def _top(seen: Iterable[_Seen]) -> int:
+    def _highest_term(seen: Iterable[_GroupView]) -> int:
         return max((s.group.term for s in seen), default=0)
 
     # --- Healthy: the group has a leader ---
 
-    def _leader(self) -> _Seen | None:
+    def _leader(self) -> _GroupView | None:
         """Return the view of a leader that a quorum of voters follows in its term, or None."""
-        for seen in self.latest.values():
-            if seen.group.role != _LEADER:
+        for view in self.latest.values():
+            if view.group.role != _LEADER:
                 continue
-            voters = seen.group.voters
-            following = [v for v in voters if self._follows(v, seen)]
+            voters = view.group.voters
+            following = [v for v in voters if self._follows(v, view)]
             if voters and len(following) >= quorum(voters):
-                return seen
+                return view
         return None
 
-    def _follows(self, voter: str, leader: _Seen) -> bool:
+    def _follows(self, voter: str, leader: _GroupView) -> bool:
         view = self.latest.get(voter)
         return view is not None and (
             (view.group.leader, view.group.term) == (leader.member, leader.group.term)
@@ -197,52 +201,62 @@ class _Group:
 
     # --- Uncertain: information is missing ---
 
-    def _unseen(self) -> tuple[str, str] | None:
+    def _uncertainty(self) -> tuple[str, str] | None:
         """Return (reason, message) if there is too little information to diagnose the group."""
-        return self._strangers() or self._silent() or self._changing_members() or self._lost_links()
+        return (
+            self._unknown_voters()
+            or self._unreachable()
+            or self._changing_members()
+            or self._lost_links()
+        )
 
-    def _strangers(self) -> tuple[str, str] | None:
-        strangers = [v for v in self.voters if v not in self.watch.members]
-        if strangers:
-            return "UnknownVoter", f"{_and(strangers)} votes but is not configured, so is not asked"
+    def _unknown_voters(self) -> tuple[str, str] | None:
+        unknown = [v for v in self.voters if v not in self.window.members]
+        if unknown:
+            return (
+                "UnknownVoter",
+                f"{_join_names(unknown)} votes but is not configured, so is not asked",
+            )
         return None
 
-    def _silent(self) -> tuple[str, str] | None:
-        watch = self.watch
-        asked = self.voters or watch.members
-        silent = [f"{m} {watch.silence(m)}" for m in asked if watch.silence(m)]
-        if silent:
-            return "Unreachable", "; ".join(silent)
-        for member in asked:
-            missed = [s for s in watch.runs[member] if not s.answered]
+    def _unreachable(self) -> tuple[str, str] | None:
+        window = self.window
+        polled = self.voters or window.members
+        unreachable = [
+            f"{m} {window.unavailability(m)}" for m in polled if window.unavailability(m)
+        ]
+        if unreachable:
+            return "Unreachable", "; ".join(unreachable)
+        for member in polled:
+            missed = [s for s in window.runs[member] if not s.succeeded]
             if missed:
-                ago = _s(watch.now_ms - missed[-1].at_ms)
+                ago = _seconds(window.now_ms - missed[-1].at_ms)
                 return "Unreachable", f"{member} did not answer {ago} ago: {missed[-1].reason}"
         return None
 
     def _changing_members(self) -> tuple[str, str] | None:
         if not self.voters:
             return "NotFounded", f"no member knows the voters of group {self.group_id} yet"
-        without = [v for v in self.voters if not self._carries(v)]
+        without = [v for v in self.voters if not self._has_group(v)]
         if without:
-            return "GroupMissing", f"{_and(without)} does not carry group {self.group_id}"
+            return "GroupMissing", f"{_join_names(without)} does not carry group {self.group_id}"
         for seen in self.seen:
             if tuple(sorted(seen.group.voters)) != self.voters:
-                said = _and(seen.group.voters) or "nobody"
+                reported = _join_names(seen.group.voters) or "nobody"
                 return (
                     "MembershipChanging",
-                    f"{seen.member} named {said} as voters, others {_and(self.voters)}",
+                    f"{seen.member} named {reported} as voters, others {_join_names(self.voters)}",
                 )
         return None
 
-    def _carries(self, member: str) -> bool:
+    def _has_group(self, member: str) -> bool:
         """Return True if all the member's samples list the group. A new one is bootstrapping."""
-        return sum(s.member == member for s in self.seen) == len(self.watch.runs[member])
+        return sum(s.member == member for s in self.seen) == len(self.window.runs[member])
 
     def _lost_links(self) -> tuple[str, str] | None:
         need = quorum(self.voters)
         for voter in self.voters:
-            for sample in self.watch.runs[voter]:
+            for sample in self.window.runs[voter]:
                 peers = [p for p in self.voters if p != voter and p in sample.links_up]
                 if len(peers) + 1 < need:
                     return (
@@ -254,81 +268,87 @@ class _Group:
 
     # --- Electing: leaderless, but not stuck ---
 
-    def _of_voters(self) -> list[_Seen]:
+    def _of_voters(self) -> list[_GroupView]:
         return [seen for seen in self.seen if seen.member in self.voters]
 
     def _not_stuck(self) -> tuple[str, str] | None:
-        watch, policy = self.watch, self.watch.policy
-        led = [s for s in self._of_voters() if _knows_leader(s.group)]
-        if led:
-            last = max(led, key=lambda s: s.sample.at_ms)
-            ago = _s(watch.now_ms - last.sample.at_ms)
+        window, policy = self.window, self.window.policy
+        with_leader = [s for s in self._of_voters() if _knows_leader(s.group)]
+        if with_leader:
+            last = max(with_leader, key=lambda s: s.sample.at_ms)
+            ago = _seconds(window.now_ms - last.sample.at_ms)
             return "LeaderSeen", f"{last.member} knew a leader {ago} ago; an election is under way"
-        watching = [v for v in self.voters if not watch.covered(v)]
-        if watching:
+        incomplete = [v for v in self.voters if not window.covered(v)]
+        if incomplete:
             return (
                 "Watching",
-                f"no leader seen for {_s(self._leaderless_ms())}; {_and(watching)} must be watched "
-                f"for {_s(policy.window_ms)} before anything is concluded",
+                f"no leader seen for {_seconds(self._leaderless_ms())}; "
+                f"{_join_names(incomplete)} must be watched "
+                f"for {_seconds(policy.window_ms)} before anything is concluded",
             )
-        rise = self._top(self.latest.values()) - self._base_term()
+        rise = self._highest_term(self.latest.values()) - self._base_term()
         if rise < policy.min_term_rise:
             return (
                 "TermsNotRising",
-                f"no leader, but the term rose by only {rise} in {_s(policy.window_ms)}, less than "
-                f"{policy.min_term_rise}: not a split vote",
+                f"no leader, but the term rose by only {rise} in {_seconds(policy.window_ms)}, "
+                f"less than {policy.min_term_rise}: not a split vote",
             )
-        standing = self._candidates()
-        if len(standing) < 2:
-            who = _and(standing) or "nobody"
-            return "OneCandidate", f"no leader, and {who} stands alone: not a split vote"
+        candidates = self._candidates()
+        if len(candidates) < 2:
+            names = _join_names(candidates) or "nobody"
+            return "OneCandidate", f"no leader, and {names} stands alone: not a split vote"
         return None
 
     def _base_term(self) -> int:
         """Return the highest term of any voter at the start of the window."""
-        return self._top(next(s for s in self.seen if s.member == voter) for voter in self.voters)
+        return self._highest_term(
+            next(s for s in self.seen if s.member == voter) for voter in self.voters
+        )
 
     def _candidates(self) -> tuple[str, ...]:
         """Return the voters that campaigned in a term that began within the window."""
         base = self._base_term()
-        stood = {
+        campaigned = {
             seen.member: None
             for seen in self._of_voters()
             if seen.group.term > base
             and (seen.group.role == _CANDIDATE or seen.group.voted_for == seen.member)
         }
-        return tuple(sorted(stood, key=ordinal))
+        return tuple(sorted(campaigned, key=ordinal))
 
     # --- ElectionStuck: choosing the candidate to act on ---
 
     def _stuck(self) -> Diagnosis:
-        standing = self._candidates()
-        rise = self._top(self.latest.values()) - self._base_term()
-        story = (
-            f"split vote: {_and(standing)} stood against each other, the term rose by {rise} in "
-            f"{_s(self.watch.policy.window_ms)} and nobody won, although all voters are linked"
+        candidates = self._candidates()
+        rise = self._highest_term(self.latest.values()) - self._base_term()
+        message = (
+            f"split vote: {_join_names(candidates)} stood against each other, "
+            f"the term rose by {rise} in {_seconds(self.window.policy.window_ms)} "
+            "and nobody won, although all voters are linked"
         )
-        chosen = self._chosen(standing)
+        chosen = self._choose_candidate(candidates)
         reason = "SplitVote"
         if chosen is None:
             reason = "NoSafeCandidate"
-            story += "; none of them may be touched (no persistent volume, or ahead of all others)"
-        found = self._is("ElectionStuck", reason, story)
+            message += (
+                "; none of them may be touched (no persistent volume, or ahead of all others)"
+            )
+        found = self._result("ElectionStuck", reason, message)
         return msgspec.structs.replace(
             found,
-            candidates=standing,
+            candidates=candidates,
             candidate=chosen,
             boot_id=self.latest[chosen].sample.boot_id if chosen else "",
         )
 
-    def _chosen(self, standing: Sequence[str]) -> str | None:
+    def _choose_candidate(self, candidates: Sequence[str]) -> str | None:
         """Return the eligible candidate with the least recent log, or None if none is eligible.
 
         Another voter's log must be at least as recent, so that disrupting the candidate is safe.
         """
         allowed = [
             member
-            for member in standing
+            for member in candidates
             if member not in self.volatile
             and self.latest[member].group.role != _LEARNER
             and not self._strictly_ahead(member)
@@ -344,17 +364,17 @@ class _Group:
         return all(self._log(member) > other for other in others)
 
 
-def _run(samples: Sequence[Sample], since_ms: int) -> tuple[Sample, ...]:
+def _current_process_samples(samples: Sequence[Sample], since_ms: int) -> tuple[Sample, ...]:
     """Return the samples of a member's current process, from the last one before the window.
 
     Samples of an earlier process are dropped, because they are no evidence about the current one.
     """
     before = [sample for sample in samples if sample.at_ms <= since_ms][-1:]
     recent = [*before, *(sample for sample in samples if sample.at_ms > since_ms)]
-    boots = [sample.boot_id for sample in recent if sample.answered]
+    boots = [sample.boot_id for sample in recent if sample.succeeded]
     if not boots:
         return tuple(recent)
-    start = next(i for i, s in enumerate(recent) if s.answered and s.boot_id == boots[-1])
+    start = next(i for i, s in enumerate(recent) if s.succeeded and s.boot_id == boots[-1])
     return tuple(recent[start:])
 
 
@@ -366,12 +386,12 @@ def _knows_leader(group: GroupSample) -> bool:
     return group.role == _LEADER or group.leader is not None
 
 
-def _and(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     """Join names for a message: `a`, `a and b`, or `a, b and c`."""
     if len(names) < 2:
         return "".join(names)
     return f"{', '.join(names[:-1])} and {names[-1]}"
 
 
-def _s(ms: int) -> str:
+def _seconds(ms: int) -> str:
     return f"{ms / 1000:.0f} s" if ms >= 10_000 else f"{ms / 1000:.1f} s"

@@ -33,7 +33,7 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = ""
 
     @property
-    def answered(self) -> bool:
+    def succeeded(self) -> bool:
         return not self.reason
 
 

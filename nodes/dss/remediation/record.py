@@ -61,7 +61,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         name = f"{action.kind}s"
         return msgspec.structs.replace(counted, **{name: getattr(self, name) + 1})
 
-    def ended(self, outcome: str) -> Record:
+    def finish(self, outcome: str) -> Record:
         """Return the record with the outcome of the started action: `done`, or why it failed."""
         if not self.history or self.history[-1].outcome != STARTED:
             return self
@@ -81,11 +81,11 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         rows = {key_of(row): row for row in other.history}
         for row in self.history:
             key = key_of(row)
-            theirs = rows.get(key, row)
+            other_row = rows.get(key, row)
             rows[key] = msgspec.structs.replace(
                 row,
-                outcome=theirs.outcome if row.outcome == STARTED else row.outcome,
-                recovered_at=max(row.recovered_at, theirs.recovered_at),
+                outcome=other_row.outcome if row.outcome == STARTED else row.outcome,
+                recovered_at=max(row.recovered_at, other_row.recovered_at),
             )
         history = sorted(rows.values(), key=lambda row: row.at)
         return Record(
@@ -141,11 +141,11 @@ def _trimmed(rows: Sequence[Attempt], now: float) -> tuple[Attempt, ...]:
     """
     kept = list(rows)
     while len(kept) > HISTORY_MAX:
-        kept.pop(min(range(len(kept) - 1), key=lambda i: _worth(i, kept, now)))
+        kept.pop(min(range(len(kept) - 1), key=lambda i: _retention_rank(i, kept, now)))
     return tuple(kept)
 
 
-def _worth(index: int, rows: Sequence[Attempt], now: float) -> tuple[int, int]:
+def _retention_rank(index: int, rows: Sequence[Attempt], now: float) -> tuple[int, int]:
     """Return a row's sort key for trimming. The lowest is dropped first, the oldest on a tie."""
     row = rows[index]
     if row.action == "alert":
@@ -153,18 +153,18 @@ def _worth(index: int, rows: Sequence[Attempt], now: float) -> tuple[int, int]:
             later.action == "alert" and later.group_id == row.group_id
             for later in rows[index + 1 :]
         )
-        worth = 0 if newer or not is_open(row) else 4
+        rank = 0 if newer or not is_open(row) else 4
     elif not is_open(row) and now - row.at >= HOUR_S:
-        worth = 1
+        rank = 1
     elif row.outcome == DRY_RUN:
-        worth = 2
+        rank = 2
     else:
-        worth = 3
-    return (worth, index)
+        rank = 3
+    return (rank, index)
 
 
 def _to_row(row: Attempt) -> dict[str, Any]:
-    made: dict[str, Any] = {
+    fields: dict[str, Any] = {
         "at": _to_time(row.at),
         "groupId": row.group_id,
         "action": row.action,
@@ -173,8 +173,8 @@ def _to_row(row: Attempt) -> dict[str, Any]:
         "outcome": row.outcome,
     }
     if not is_open(row):
-        made["recoveredAt"] = _to_time(row.recovered_at)
-    return made
+        fields["recoveredAt"] = _to_time(row.recovered_at)
+    return fields
 
 
 def _from_row(row: Mapping[str, Any]) -> Attempt:

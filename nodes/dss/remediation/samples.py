@@ -52,9 +52,9 @@ def parse_status(member: str, body: Mapping[str, Any], at_ms: int) -> Sample:
     try:
         status = msgspec.convert(body, _Status)
     except msgspec.ValidationError as error:
-        return unanswered(member, at_ms, f"its Raft status was not understood: {error}")
+        return failed_sample(member, at_ms, f"its Raft status was not understood: {error}")
     if status.node_id != member:
-        return unanswered(member, at_ms, f"{status.node_id} answers at its address")
+        return failed_sample(member, at_ms, f"{status.node_id} answers at its address")
     return Sample(
         at_ms=at_ms,
         member=member,
@@ -76,7 +76,7 @@ def parse_status(member: str, body: Mapping[str, Any], at_ms: int) -> Sample:
     )
 
 
-def unanswered(member: str, at_ms: int, reason: str) -> Sample:
+def failed_sample(member: str, at_ms: int, reason: str) -> Sample:
     """Return the sample for a failed poll. An empty `reason` is replaced by a default."""
     return Sample(at_ms=at_ms, member=member, reason=reason or "does not answer")
 
@@ -89,27 +89,27 @@ class SampleWindow:
 
     def __init__(self, window_ms: int) -> None:
         self.window_ms = window_ms
-        self._of: dict[str, deque[Sample]] = {}
+        self._by_member: dict[str, deque[Sample]] = {}
 
     def add(self, sample: Sample) -> None:
         """Add a sample and drop expired ones. A member's samples must arrive in time order."""
-        kept = self._of.setdefault(sample.member, deque(maxlen=SAMPLES_MAX))
+        kept = self._by_member.setdefault(sample.member, deque(maxlen=SAMPLES_MAX))
         kept.append(sample)
         since_ms = sample.at_ms - 2 * self.window_ms
         while len(kept) > 1 and kept[1].at_ms <= since_ms:
             kept.popleft()
 
-    def keep(self, members: Sequence[str]) -> None:
+    def retain(self, members: Sequence[str]) -> None:
         """Drop the samples of every member that is not in `members`."""
-        for gone in [member for member in self._of if member not in members]:
-            del self._of[gone]
+        for gone in [member for member in self._by_member if member not in members]:
+            del self._by_member[gone]
 
     def samples(self) -> list[Sample]:
-        return [sample for kept in self._of.values() for sample in kept]
+        return [sample for kept in self._by_member.values() for sample in kept]
 
     def latest(self, member: str) -> Sample | None:
-        kept = self._of.get(member)
+        kept = self._by_member.get(member)
         return kept[-1] if kept else None
 
     def clear(self) -> None:
-        self._of.clear()
+        self._by_member.clear()

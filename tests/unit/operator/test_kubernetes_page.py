@@ -27,8 +27,8 @@ def test_page__has_every_reason_of_a_condition() -> None:
     status = "operator/dss_operator/status.py"
     reasons = _found(r'Verdict\(\s*"\w+",\s*"(\w+)"', status)
     reasons |= _found(r'reason = "([A-Z]\w+)"', status)
-    reasons |= _found(r'return "([A-Z]\w+)", ', "nodes/dss/remediation/diagnose.py")
-    reasons |= _found(r'self\._is\("\w+", "(\w+)"', "nodes/dss/remediation/diagnose.py")
+    reasons |= _found(r'return \(?\s*"([A-Z]\w+)",\s', "nodes/dss/remediation/diagnose.py")
+    reasons |= _found(r'self\._result\("\w+", "(\w+)"', "nodes/dss/remediation/diagnose.py")
     assert {"Serving", "NotSupported", "FieldConflict", "Unreachable", "HasLeader"} <= reasons
     assert _missing(reasons | set(CONDITIONS)) == []
 
@@ -47,7 +47,7 @@ def test_page__has_every_reason_of_an_event() -> None:
 def test_page__has_every_reason_of_a_change() -> None:
     files = map(str, (ROOT / "operator/dss_operator/changes").glob("*.py"))
     files = [*files, "operator/dss_operator/cluster.py"]
-    reasons = _found(r'(?:append\(\(|= \[\(|Event\("\w+", )"([A-Z]\w+)", ', *files)
+    reasons = _found(r'(?:append\(\s*\(|= \[\s*\(|Event\(\s*"\w+",)\s*"([A-Z]\w+)",\s', *files)
     assert {"Upgrading", "Growing", "MachineLost", "TokensValid"} <= reasons
     assert _missing(reasons) == []
 

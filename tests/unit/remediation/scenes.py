@@ -104,7 +104,7 @@ def same(scene: Scene) -> Scene:
     return scene
 
 
-def look(scene: Scene, **options: Any) -> Diagnosis:
+def diagnose_scene(scene: Scene, **options: Any) -> Diagnosis:
     """Diagnose a scene, and return the diagnosis of group 1."""
     options = {"members": VOTERS, "policy": POLICY, "now_ms": NOW_MS, "groups": (1,)} | options
     [found] = diagnose(scene, **options)

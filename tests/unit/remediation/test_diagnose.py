@@ -13,8 +13,8 @@ from scenes import (
     TIMES_MS,
     VOTERS,
     Change,
+    diagnose_scene,
     groups_of,
-    look,
     only,
     samples_of,
     split_vote,
@@ -27,7 +27,7 @@ FIVE = tuple(f"lock-{n}" for n in range(1, 6))
 
 
 def test_split_vote__stuck_and_the_highest_ordinal_of_equal_logs_is_chosen() -> None:
-    found = look(split_vote())
+    found = diagnose_scene(split_vote())
     assert (found.state, found.reason, found.candidates) == ("ElectionStuck", "SplitVote", VOTERS)
     assert (found.candidate, found.boot_id, found.term) == ("lock-3", "boot-lock-3", 16)
     assert found.leaderless_ms == 30_000
@@ -43,7 +43,7 @@ def test_split_vote__stuck_and_the_highest_ordinal_of_equal_logs_is_chosen() -> 
 def test_one_change_to_a_split_vote__is_not_acted_upon(
     change: Change, options: dict[str, Any], state: str, reason: str
 ) -> None:
-    found = look(change(split_vote()), **options)
+    found = diagnose_scene(change(split_vote()), **options)
     assert (found.state, found.reason) == (state, reason), found.message
     assert found.candidate is None
     assert not found.boot_id
@@ -58,7 +58,7 @@ def test_one_change_to_a_split_vote__is_not_acted_upon(
 def test_one_change_to_a_split_vote__still_stuck(
     change: Change, options: dict[str, Any], candidate: str | None
 ) -> None:
-    found = look(change(split_vote()), **options)
+    found = diagnose_scene(change(split_vote()), **options)
     assert found.state == "ElectionStuck", found.message
     assert found.candidate == candidate
     assert found.reason == ("SplitVote" if candidate else "NoSafeCandidate")
@@ -70,18 +70,18 @@ def test_five_voters_two_candidates__stuck_and_ordinals_sort_numerically() -> No
     scene = groups_of(lambda s: s.member in FIVE, role="follower", voted_for=None)(
         split_vote(voters)
     )
-    assert look(scene, members=voters).candidate == "lock-10"
+    assert diagnose_scene(scene, members=voters).candidate == "lock-10"
 
 
 def test_five_voters_with_links_to_one_other__uncertain() -> None:
     scene = samples_of(only("lock-4"), links_up=("lock-1",))(split_vote(FIVE))
-    found = look(scene, members=FIVE)
+    found = diagnose_scene(scene, members=FIVE)
     assert (found.state, found.reason) == ("Uncertain", "LinksDown")
     assert "lock-4 had links to 1 of 4 other voters, a quorum needs 2" in found.message
 
 
 def test_a_lone_voter__never_stuck() -> None:
-    assert look(split_vote(("lock-1",)), members=("lock-1",)).reason == "OneCandidate"
+    assert diagnose_scene(split_vote(("lock-1",)), members=("lock-1",)).reason == "OneCandidate"
 
 
 def test_two_groups__diagnosed_one_by_one() -> None:
@@ -105,7 +105,7 @@ def test_two_groups__diagnosed_one_by_one() -> None:
 
 def test_a_leader_lost_ten_seconds_ago__leaderless_for_as_long() -> None:
     scene = groups_of(lambda s: s.at_ms <= TIMES_MS[4], leader="lock-1")(split_vote())
-    found = look(scene)
+    found = diagnose_scene(scene)
     assert (found.reason, found.leaderless_ms) == ("LeaderSeen", 10_000)
     assert "knew a leader 10 s ago" in found.message
 
@@ -115,17 +115,17 @@ def test_leaderless__counted_beyond_the_window_and_the_last_restart() -> None:
     earlier = groups_of(only(), term=9, leader="lock-1")(split_vote())
     earlier = [s for s in samples_of(only(), boot_id="old")(earlier) if s.at_ms == TIMES_MS[0]]
     before = [msgspec.structs.replace(s, at_ms=s.at_ms - 20_000) for s in earlier]
-    found = look([*before, *scene])
+    found = diagnose_scene([*before, *scene])
     assert (found.reason, found.leaderless_ms) == ("Watching", 50_000)
 
 
 def test_order_of_samples__does_not_matter() -> None:
     scene = split_vote()
-    assert look(scene[::-1]) == look(scene)
+    assert diagnose_scene(scene[::-1]) == diagnose_scene(scene)
 
 
 def test_samples_through_the_window_class__the_same_diagnosis() -> None:
     window = SampleWindow(POLICY.window_ms)
     for sample in split_vote():
         window.add(sample)
-    assert look(window.samples()) == look(split_vote())
+    assert diagnose_scene(window.samples()) == diagnose_scene(split_vote())

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from scenes import healthy, row, stuck
 
-from dss.remediation import HISTORY_MAX, TOUCHING, Action, Attempt, Policy, Record, decide
+from dss.remediation import DISRUPTIVE, HISTORY_MAX, Action, Attempt, Policy, Record, decide
 
 NOW = 1_800_000_000.123
 POLICY = Policy()
@@ -19,13 +19,13 @@ def test_begin__a_row_before_anything_is_done_and_its_outcome_after() -> None:
     record = Record().begin(BACKOFF, NOW)
     assert record.history == (row("backoff", NOW, outcome="started"),)
     assert (record.attempts, record.backoffs, record.restarts) == (1, 1, 0)
-    assert record.ended("done").history == (row("backoff", NOW, outcome="done"),)
+    assert record.finish("done").history == (row("backoff", NOW, outcome="done"),)
 
 
 def test_ended_twice__the_first_outcome_stays() -> None:
-    record = Record().begin(BACKOFF, NOW).ended("HTTP 409").ended("done")
+    record = Record().begin(BACKOFF, NOW).finish("HTTP 409").finish("done")
     assert record.history[-1].outcome == "HTTP 409"
-    assert Record().ended("done") == Record()
+    assert Record().finish("done") == Record()
 
 
 def test_dry_run__a_row_but_no_count() -> None:
@@ -40,7 +40,7 @@ def test_merged_with_an_older_copy__the_row_its_outcome_and_its_count_stay() -> 
     older = Record()
     started = older.begin(BACKOFF, at)
     stored = Record.from_status(json.loads(json.dumps(started.to_status(POLICY))))
-    done = started.ended("done")
+    done = started.finish("done")
     assert older.merged(done) == done
     assert stored.merged(done) == done
     assert done.merged(stored) == done
@@ -48,9 +48,9 @@ def test_merged_with_an_older_copy__the_row_its_outcome_and_its_count_stay() -> 
 
 
 def test_merged_with_what_another_did__both_rows_in_their_order() -> None:
-    mine = Record().begin(BACKOFF, NOW).ended("done")
-    theirs = Record().begin(Action(kind="restart", group_id=1, member="lock-2", term=9), NOW - 60)
-    both = theirs.ended("done").merged(mine)
+    mine = Record().begin(BACKOFF, NOW).finish("done")
+    other = Record().begin(Action(kind="restart", group_id=1, member="lock-2", term=9), NOW - 60)
+    both = other.finish("done").merged(mine)
     assert [each.action for each in both.history] == ["restart", "backoff"]
     assert (both.backoffs, both.restarts) == (1, 1)
     recovered = mine.begin(Action(kind="recovered", group_id=1), NOW + 60)
@@ -156,8 +156,8 @@ def test_six_an_hour_with_the_other_group_open__all_needed_rows_fit() -> None:
     while now < NOW + 5 * 3_600:
         action = decide([stuck(0), stuck(1)], policy, record.history, "", now)
         assert action.group_id != 0, "the exhausted ladder of group 0 was forgotten"
-        record = record.begin(action, now).ended("done")
-        if action.kind in TOUCHING:
+        record = record.begin(action, now).finish("done")
+        if action.kind in DISRUPTIVE:
             acted.append(now)
             recovered = decide([stuck(0), healthy(1)], policy, record.history, "", now + 5)
             record = record.begin(recovered, now + 5)

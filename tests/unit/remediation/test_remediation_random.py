@@ -15,7 +15,7 @@ import pytest
 from marks import slow_after
 
 from dss.remediation import (
-    TOUCHING,
+    DISRUPTIVE,
     Action,
     Policy,
     Record,
@@ -23,8 +23,8 @@ from dss.remediation import (
     SampleWindow,
     decide,
     diagnose,
+    failed_sample,
     parse_status,
-    unanswered,
 )
 
 GROUPS = (0, 1)
@@ -105,7 +105,7 @@ class World:
     def sample(self, member: str) -> Sample:
         at_ms = self.now * 1_000
         if not self.up(member):
-            return unanswered(member, at_ms, "connection refused")
+            return failed_sample(member, at_ms, "connection refused")
         links = {
             peer: {"up": self.up(peer) and self.now >= self.cut_until[member], "since_ms": 1}
             for peer in self.members
@@ -176,7 +176,7 @@ class Walk:
         if action.kind == "recovered":
             assert world.leader[action.group_id] is not None
             self.rungs[action.group_id] = []
-        if action.kind not in TOUCHING:
+        if action.kind not in DISRUPTIVE:
             return
         assert action.dry_run == (self.policy.mode == "DryRun")
         self.check(action)
@@ -186,7 +186,7 @@ class Walk:
             self.die()  # between storing and acting
         elif not action.dry_run:
             world.act(action)
-            self.store(self.record.ended("done"))
+            self.store(self.record.finish("done"))
 
     def store(self, record: Record) -> None:
         self.record = record

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dss.remediation import GroupSample, Sample, SampleWindow, parse_status, unanswered
+from dss.remediation import GroupSample, Sample, SampleWindow, failed_sample, parse_status
 from dss.remediation.samples import SAMPLES_MAX
 
 GROUP = {
@@ -36,7 +36,7 @@ BODY: dict[str, Any] = {
 
 def test_status__what_matters_is_taken_and_the_rest_ignored() -> None:
     sample = parse_status("lock-2", BODY, 77)
-    assert sample.answered
+    assert sample.succeeded
     assert (sample.at_ms, sample.member, sample.boot_id) == (77, "lock-2", "b1")
     assert sample.links_up == ("lock-1", "lock-3")
     assert sample.groups == (
@@ -60,17 +60,17 @@ def test_status__what_matters_is_taken_and_the_rest_ignored() -> None:
 )
 def test_invalid_status__counts_as_a_failed_sample(change: dict[str, Any], reason: str) -> None:
     sample = parse_status("lock-2", BODY | change, 1)
-    assert not sample.answered
+    assert not sample.succeeded
     assert reason in sample.reason
     assert sample.groups == ()
 
 
 def test_body_that_is_no_object__counts_as_a_failed_sample() -> None:
-    assert not parse_status("lock-2", ["x"], 1).answered  # type: ignore[arg-type]
+    assert not parse_status("lock-2", ["x"], 1).succeeded  # type: ignore[arg-type]
 
 
 def test_failed_sample_without_a_reason__still_counts_as_failed() -> None:
-    assert not unanswered("lock-1", 5, "").answered
+    assert not failed_sample("lock-1", 5, "").succeeded
 
 
 def sample_at(at_ms: int, member: str = "lock-1") -> Sample:
@@ -97,7 +97,7 @@ def test_window__forgets_members_that_are_gone() -> None:
     window = SampleWindow(30_000)
     for member in ("lock-1", "lock-2"):
         window.add(sample_at(1, member))
-    window.keep(["lock-2"])
+    window.retain(["lock-2"])
     assert [s.member for s in window.samples()] == ["lock-2"]
     window.clear()
     assert window.samples() == []
