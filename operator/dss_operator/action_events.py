@@ -27,9 +27,11 @@ def events_for_actions(
         if action.verb in ("apply", "strip") and changed:
             events.append(Event("Normal", "Updated", f"{subject}: {action.detail}"))
         elif action.verb in ("apply", "strip"):
-            events.append(Event("Normal", "Repaired", f"{subject}: put back {action.detail}"))
+            events.append(
+                Event("Normal", "Repaired", f"{subject}: reverted drift in {action.detail}")
+            )
         elif action.verb == "grow":
-            events.append(Event("Normal", "Growing", f"{subject} grows {action.detail}"))
+            events.append(Event("Normal", "Growing", f"expanding {subject} {action.detail}"))
         elif action.verb in ("recreate", "discard"):
             events.append(
                 Event("Normal", "Recreated", f"{subject}: {action.detail} cannot be changed")
@@ -37,13 +39,13 @@ def events_for_actions(
     pruned = [f"{a.kind} {a.name}" for a in done if a.verb == "prune"]
     if pruned:
         text = ", ".join(pruned[:5]) + (f" and {len(pruned) - 5} more" if len(pruned) > 5 else "")
-        events.append(Event("Normal", "Pruned", f"removed {text}: no longer wanted"))
+        events.append(Event("Normal", "Pruned", f"removed {text}: no longer needed"))
     for _, name in sorted(replaced_secrets):
         events.append(
             Event(
                 "Warning", "SecretReplaced",
-                f"Secret {name} was lost while no operator ran: it has new values. Clients need "
-                "the new tokens, and pods keep the old values until they are restarted "
+                f"Secret {name} was lost while no operator was running, and has new values. "
+                "Clients need the new tokens, and pods keep the old values until they restart "
                 "(annotation dss.io/restartedAt)",
             )
         )  # fmt: skip

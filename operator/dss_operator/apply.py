@@ -40,7 +40,7 @@ class Conflict(msgspec.Struct, frozen=True, kw_only=True):
     field: str
 
     def __str__(self) -> str:
-        return f"{self.manager} holds {self.field} of {self.kind} {self.name}"
+        return f"{self.manager} owns {self.field} of {self.kind} {self.name}"
 
 
 class Outcome(msgspec.Struct, kw_only=True):
@@ -248,7 +248,7 @@ class Applier:
             fields = ", ".join(changed[:5])
             outcome.refused.append(
                 f"{action.kind} {action.name}: an admission webhook or the API server changes "
-                f"{fields} of what is applied"
+                f"{fields} of the applied object"
             )
         else:
             outcome.done.append(action)
@@ -261,8 +261,8 @@ def ownership_problem(existing: Object, uid: str) -> str:
         return ""
     labels = existing["metadata"].get("labels") or {}
     if owner and CLUSTER_LABEL in labels:
-        return "the last cluster of this name is still being removed"
-    return "an object of this name exists and is not this cluster's: rename or delete it"
+        return "a previous cluster with this name is still being deleted"
+    return "an object with this name exists but belongs to something else: rename or delete it"
 
 
 def _parse_conflicts(error: ApiError, key: Key) -> list[Conflict]:

@@ -214,7 +214,7 @@ class ClusterReconciler:
             log.log(logging.INFO if changed else logging.WARNING, "%s/%s: %s", *self._key, error)
         except Exception:
             alive, result = True, "defect"
-            log.exception("%s/%s: a tick failed", self.namespace, self.name)
+            log.exception("%s/%s: reconcile failed", self.namespace, self.name)
         self.failures = 0 if result == "ok" else self.failures + 1
         deps.metrics.reconciles.labels(result).inc()
         deps.metrics.reconcile_seconds.observe(deps.clock() - started)
@@ -498,7 +498,7 @@ class ClusterReconciler:
             return "spec.paused is true"
         age_s = self._deps.clock() - self._observed_at
         if age_s > 2 * self._deps.settings.resync_s:
-            return "the API server has not told of the pods for a while"
+            return "the observed state of the pods is stale"
         locks = f"{self.name}-lock"
         live = observed.owned.get(("StatefulSet", locks))
         restarted = any(pod.startswith(f"{locks}-") for pod in self._roller.restarting(observed))
@@ -510,13 +510,13 @@ class ClusterReconciler:
         if changed or restarted:
             return "the lock nodes are being rolled out"
         if any(member.startswith("lock-") for member in self._changes.in_transit):
-            return "lock nodes come or go"
+            return "the lock nodes are being scaled"
         terminating = [
             member
             for member, pod in pods_by_member(observed).items()
             if member.startswith("lock-") and pod["metadata"].get("deletionTimestamp")
         ]
-        return f"{', '.join(terminating)} is ending" if terminating else ""
+        return f"{', '.join(terminating)} is terminating" if terminating else ""
 
     def _target(self, member: str) -> Target | None:
         member_status = self._poller.statuses.get(member)

@@ -36,7 +36,7 @@ async def protect_crd(
             continue
         except ApiError as error:
             if error.status in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
-                log.warning("nothing keeps the definition of DSSCluster: %s", error)
+                log.warning("cannot protect the DSSCluster CRD from deletion: %s", error)
                 return
-            log.info("the definition of DSSCluster is not kept yet: %s", error)
+            log.info("the DSSCluster CRD is not protected yet, will retry: %s", error)
         await sleep(RETRY_INTERVAL_S)

@@ -72,7 +72,7 @@ class InPlaceUpdater:
             except ApiError as error:
                 if error.status != HTTPStatus.FORBIDDEN:
                     raise
-                log.warning("pods are restarted for changed labels, too: %s", error)
+                log.warning("cannot read revisions, so label changes will restart pods: %s", error)
                 found = None
             self._templates[revision] = found["data"]["spec"]["template"] if found else None
         return self._templates[revision]
@@ -90,7 +90,9 @@ class InPlaceUpdater:
             if error.status == HTTPStatus.NOT_FOUND:
                 del observed.pods[name]
             else:  # rejected by a webhook or by RBAC: the rollout restarts the pod instead
-                log.warning("%s/%s is restarted for changed labels: %s", namespace, name, error)
+                log.warning(
+                    "%s/%s: cannot patch labels, will restart the pod: %s", namespace, name, error
+                )
 
 
 def _needs_restart(old_template: Object, newest: Object) -> bool:

@@ -339,7 +339,7 @@ class Kube:
                 wait_s = RETRY_FIRST_S * 2**attempt * random.uniform(0.75, 1.25)  # noqa: S311
                 retry_after_s = float(error.body.get("retry_after_s", 0))
                 await self._sleep(min(max(wait_s, retry_after_s), RETRY_AFTER_S_MAX))
-        raise AssertionError("the loop ends by return or raise")
+        raise AssertionError("unreachable: the last attempt returns or raises")
 
     async def _attempt(
         self,

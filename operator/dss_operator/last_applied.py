@@ -216,8 +216,8 @@ def _keep_pvc_templates(obj: Object, live: Object, observed: Observed, refused: 
             return
     elif diffs:
         refused.append(
-            f"volume claims of {name}: {format_differences(diffs)} cannot change so; "
-            "put the old value back"
+            f"volume claims of {name}: {format_differences(diffs)} cannot be changed this way; "
+            "revert to the old value"
         )
     if diffs or [_labels_and_annotations(pvc) for pvc in requested] != [
         _labels_and_annotations(pvc) for pvc in current

@@ -154,4 +154,4 @@ class Leadership:
                 body = self._body(lease, "")
                 await self._kube.replace(LEASES, self.namespace, self.name, body)
         except ApiError as error:
-            log.info("lease %s/%s not given back: %s", self.namespace, self.name, error)
+            log.info("lease %s/%s could not be released: %s", self.namespace, self.name, error)

@@ -24,14 +24,16 @@ class Metrics:
             "dss_operator_clusters", "DSSClusters with a running task.", registry=self.registry
         )
         self.holder = Gauge(
-            "dss_operator_lease_held", "1 while this process may write.", registry=self.registry
+            "dss_operator_lease_held",
+            "1 while this process holds the Lease.",
+            registry=self.registry,
         )
         self.reconciles = Counter(
-            "dss_operator_reconciles", "Looks at a cluster, by how they ended.", ["result"],
+            "dss_operator_reconciles", "Cluster reconciles, by result.", ["result"],
             registry=self.registry,
         )  # fmt: skip
         self.reconcile_seconds = Histogram(
-            "dss_operator_reconcile_seconds", "Duration of one look at a cluster.",
+            "dss_operator_reconcile_seconds", "Duration of one cluster reconcile.",
             buckets=RECONCILE_BUCKETS_S, registry=self.registry,
         )  # fmt: skip
         self.calls = Counter(
@@ -43,7 +45,7 @@ class Metrics:
             ["action", "kind"], registry=self.registry,
         )  # fmt: skip
         self.decisions = Counter(
-            "dss_operator_remediation_decisions", "Decisions about elections: what and why.",
+            "dss_operator_remediation_decisions", "Remediation decisions, by action and reason.",
             ["namespace", "cluster", "action", "reason"], registry=self.registry,
         )  # fmt: skip
         self.stuck = Gauge(
@@ -51,22 +53,22 @@ class Metrics:
             ["namespace", "cluster"], registry=self.registry,
         )  # fmt: skip
         self.ready = Gauge(
-            "dss_operator_cluster_ready", "1 while the cluster serves.",
+            "dss_operator_cluster_ready", "1 while the cluster is Ready.",
             ["namespace", "cluster"], registry=self.registry,
         )  # fmt: skip
         self.lock_nodes = Gauge(
             "dss_operator_lock_nodes",
-            "Lock nodes that a cluster has, once it has served; some may be away.",
+            "Lock nodes of a cluster that has been Ready, including unavailable ones.",
             ["namespace", "cluster"], registry=self.registry,
         )  # fmt: skip
         self.backup_success = Gauge(
             "dss_operator_backup_last_success_timestamp_seconds",
-            "When the last successful backup of a DSSBackup ended.",
+            "Unix time at which a DSSBackup last completed successfully.",
             ["namespace", "cluster", "backup"], registry=self.registry,
         )  # fmt: skip
         self.backup_due = Gauge(
             "dss_operator_backup_due_timestamp_seconds",
-            "From when on a DSSBackup with a schedule is overdue.",
+            "Unix time after which a scheduled DSSBackup is overdue.",
             ["namespace", "cluster", "backup"], registry=self.registry,
         )  # fmt: skip
 

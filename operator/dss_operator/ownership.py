@@ -50,7 +50,7 @@ class Ownership:
         if seen != self._seen:
             if seen[0] != self._seen[0]:
                 log.info(
-                    "%s/%s is left to the operator of Lease %s",
+                    "%s/%s is managed by the operator that holds Lease %s",
                     resource.namespace,
                     resource.name,
                     other,

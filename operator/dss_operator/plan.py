@@ -157,7 +157,7 @@ def _plan_object(obj: Object, observed: Observed, uid: str) -> Action | None:
     if live is None:
         return Action(verb="create", kind=kind, name=name, obj=obj)
     if owner_uid(live) not in ("", uid):
-        detail = "the last cluster of this name is still being removed"
+        detail = "a previous cluster with this name is still being deleted"
         return Action(verb="wait", kind=kind, name=name, detail=detail)
     if _terminating(live):
         return Action(verb="wait", kind=kind, name=name, detail="it is being deleted")
@@ -195,4 +195,4 @@ def _requires_recreate(kind: str, difference: Difference, live: Object) -> bool:
 def _fields(diffs: Sequence[Difference]) -> str:
     """Format the differing fields for Events and logs."""
     named = [each for each in diffs if each.path[-1] != DECLARED]
-    return format_differences(named) if named else "fields that are declared no longer"
+    return format_differences(named) if named else "fields that are no longer declared"

@@ -202,7 +202,7 @@ def _describe_waiting(container: Object, waiting: Object) -> str:
         reason, message = "ImagePullBackOff", message.rpartition("ErrImagePull: ")[2]
     ended = (container.get("lastState") or {}).get("terminated")
     if reason == "CrashLoopBackOff" and ended:  # its message changes with every backoff
-        message = f"it ended with exit code {ended.get('exitCode')} ({ended.get('reason')})"
+        message = f"the container exited with code {ended.get('exitCode')} ({ended.get('reason')})"
     return _short(f"{reason}: {message}")
 
 

@@ -145,7 +145,7 @@ def plan_pvcs(desired: Iterable[Object], observed: Observed) -> list[Action]:
                 "version": meta.get("resourceVersion", ""),
             }
             if templates and not is_bound(pvc) and _differs_from_template(pvc, templates[0]):
-                detail = "it never had a volume, and what it asks for"
+                detail = "it was never bound, and its size or StorageClass"
                 actions.append(Action(verb="discard", detail=detail, **target))
             elif INSTANCE_LABEL in (meta.get("labels") or {}):
                 patch = {"metadata": {"labels": {INSTANCE_LABEL: None}}}

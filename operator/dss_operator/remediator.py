@@ -41,7 +41,7 @@ REASONS: Final[Mapping[str, str]] = {
 }
 SAMPLES_PER_WINDOW: Final = 6
 """The samples taken per remediation window: twice the minimum that a diagnosis needs."""
-OUTCOME_UNKNOWN: Final = "unknown: the operator was restarted while it acted"
+OUTCOME_UNKNOWN: Final = "unknown: the operator restarted during the action"
 
 
 def policy_of(spec: DSSCluster | None) -> Policy:
@@ -157,7 +157,7 @@ class Remediator:
         if self.record_error:
             return Action(kind="none", reason="Unreadable", message=self.record_error)
         if not self.diagnoses:
-            return Action(kind="none", reason="Unseen", message="no member was asked yet")
+            return Action(kind="none", reason="Unseen", message="no member has been polled yet")
         action = decide(self.diagnoses, policy, self.record.history, busy, now)
         if action.kind == "none":
             self._log_idle(action)
@@ -165,7 +165,9 @@ class Remediator:
         disruptive = action.kind in ("backoff", "restart") and not action.dry_run
         reached = target(action.member) if disruptive else None
         if disruptive and reached is None:
-            return Action(kind="none", reason="Unreachable", message=f"{action.member} is away")
+            return Action(
+                kind="none", reason="Unreachable", message=f"{action.member} is unreachable"
+            )
         before, self.record = self.record, self.record.begin(action, now)
         try:
             await self._store(self.record)
@@ -204,7 +206,7 @@ class Remediator:
         try:
             await self._nodes.post(target.address, "/v1/raft/backoff", target.token, body)
         except NodeError as error:
-            return f"no backoff: {error}"
+            return f"backoff failed: {error}"
         return DONE
 
     async def _restart(self, target: Target) -> str:
@@ -235,7 +237,7 @@ def _target_mismatch(pod: Object | None, target: Target) -> str:
     if pod["metadata"]["uid"] != target.pod_uid:
         return "not restarted: the pod was replaced meanwhile"
     if pod["metadata"].get("deletionTimestamp"):
-        return "not restarted: the pod is ending already"
+        return "not restarted: the pod is already terminating"
     return ""
 
 

@@ -70,7 +70,7 @@ def plan_replacement(
     ready = ready.intersection(members)
     if view is None:
         lost: dict[str, Verb] = dict.fromkeys(sorted(empty), "add")
-        others = {"the lock nodes": "cannot tell who belongs to the cluster"}
+        others = {"the lock nodes": "cannot report the cluster's membership"}
     else:
         lost = _lost(empty, view)
         replicas = {row["node_id"]: row["partitions"] for row in view.get("nodes", ())}
@@ -117,7 +117,9 @@ def _problem(
         return "is not ready"
     groups = groups_of(statuses.get(member))
     votes = sum(member in (group.get("voters") or []) for group in groups)
-    return node_problem(member, ready, statuses) or ("is being filled" if votes < replicas else "")
+    return node_problem(member, ready, statuses) or (
+        "is still receiving data" if votes < replicas else ""
+    )
 
 
 def _decide(lost: Mapping[str, Verb], others: Mapping[str, str], tolerated: int) -> ReplacementStep:
@@ -133,21 +135,21 @@ def _decide(lost: Mapping[str, Verb], others: Mapping[str, str], tolerated: int)
     summary = f"{', '.join(lost)} came up with an empty disk"
     if len(lost) > tolerated:
         return ReplacementStep(
-            f"{summary}, and there is no majority without the old ones: give those volumes back. "
-            "(dss members replace cannot help here, and would give them up)"
+            f"{summary}, and there is no majority without the old data: restore those volumes. "
+            "(dss members replace cannot help here, and would discard them)"
         )
     if len(lost) > 1:
         return ReplacementStep(
-            f"{summary}: with more than one, a person decides. Give back the old volumes that "
-            "still exist; for each that is lost for good: dss members replace"
+            f"{summary}: more than one member is not replaced automatically. Restore the old "
+            "volumes that still exist, and for each one that is lost, run: dss members replace"
         )
     (member,) = lost
     if others:
         problems = "; ".join(f"{other} {problem}" for other, problem in others.items())
         return ReplacementStep(
-            f"{summary}. It is let in again when all others are well: {problems}. "
-            f"If that cannot be: dss members replace {member}"
+            f"{summary}. It will be replaced once all other members are healthy: {problems}. "
+            f"If they cannot recover, run: dss members replace {member}"
         )
     return ReplacementStep(
-        f"{summary}: it is let in again, and filled by the others", member, lost[member]
+        f"{summary}: replacing it with data from the others", member, lost[member]
     )

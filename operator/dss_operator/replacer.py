@@ -121,7 +121,7 @@ class MemberReplacer:
             else:
                 await change("POST", address, f"{QUEUE_NODES}/{member}/replace", token)
         except NodeError as error:
-            return f". Not yet: {error.detail or error}"
+            return f". The last attempt failed: {error.detail or error}"
         return ""
 
 

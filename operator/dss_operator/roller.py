@@ -96,7 +96,7 @@ class PodRoller:
                 self._restarted[restart.pod] = (restart.uid, self._clock())
             if restart.was_healthy:
                 self._unproven.add(restart.pod)
-            message = f"{restart.pod} is restarted: its template was changed"
+            message = f"restarting {restart.pod}: its template changed"
             events.append(Event("Normal", "Restarted", message))
         self.rollout = msgspec.structs.replace(rollout, waits=(*rollout.waits, *refused))
         return events
@@ -131,7 +131,7 @@ class PodRoller:
                 await self._kube.evict(namespace, restart.pod, restart.uid)
         except ApiError as error:
             if error.status == HTTPStatus.TOO_MANY_REQUESTS:
-                return "its disruption budget lets no pod go now"
+                return "its disruption budget allows no eviction now"
             if error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
                 return ""
             if not error.status:  # no response from the API server

@@ -204,7 +204,7 @@ def _pod_problem(pod: Object | None) -> str:
     if pod is None:
         return "has no pod"
     if pod["metadata"].get("deletionTimestamp"):
-        return "is ending"
+        return "is terminating"
     if unschedulable(pod):
         return "is unschedulable"
     return "" if pod_ready(pod) else "is not ready"
@@ -219,7 +219,9 @@ def node_problem(member: str, ready: set[str], statuses: Mapping[str, MemberStat
     member_status = statuses.get(member)
     if member_status is None or member_status.body is None:
         return (
-            member_status.reason if member_status and member_status.reason else "was not asked yet"
+            member_status.reason
+            if member_status and member_status.reason
+            else "has not been polled yet"
         )
     links = member_status.body.get("links") or {}
     unlinked = sorted(p for p in ready - {member} if not (links.get(p) or {}).get("up"))

@@ -218,7 +218,7 @@ def _ready(inputs: StatusInputs, roles: Mapping[str, RoleView]) -> Verdict:
     if problem is None:
         return Verdict("True", "Serving", f"locks, queues and cache are served ({counts})")
     if not ever_ready(inputs.resource):
-        message = f"the cluster is being made: {problem.message} ({counts})"
+        message = f"the cluster is being created: {problem.message} ({counts})"
         failing = _failing(inputs)
         if failing:
             message += f"; {_summarize(failing)}"
@@ -229,7 +229,7 @@ def _ready(inputs: StatusInputs, roles: Mapping[str, RoleView]) -> Verdict:
 def _lock_problem(inputs: StatusInputs, lock: RoleView) -> Verdict | None:
     quorum = lock.replicas // 2 + 1
     if lock.replicas == 0 or lock.ready < quorum:
-        message = f"{quorum} lock nodes make a quorum"
+        message = f"a quorum needs {quorum} ready lock nodes"
         return Verdict("False", "LockQuorumLost", message)
     responding = sum(
         member_status.body is not None
@@ -237,7 +237,7 @@ def _lock_problem(inputs: StatusInputs, lock: RoleView) -> Verdict | None:
         if member.startswith("lock-")
     )
     if responding < quorum:
-        return Verdict("Unknown", "NodesUnreachable", "the operator cannot ask the lock nodes")
+        return Verdict("Unknown", "NodesUnreachable", "the operator cannot reach the lock nodes")
     for diagnosis in inputs.diagnoses:
         if diagnosis.state == "Healthy":
             continue
@@ -265,7 +265,9 @@ def _cache_problem(inputs: StatusInputs, cache: RoleView) -> Verdict | None:
         return Verdict("False", "CacheUnavailable", "no cache node is ready")
     name = f"{inputs.resource.name}-redis"
     if ("StatefulSet", name) in inputs.observed.owned and not set_ready(inputs.observed, name):
-        return Verdict("False", "RedisUnavailable", "Redis, the cache's main memory, is not ready")
+        return Verdict(
+            "False", "RedisUnavailable", "Redis, the cache's backing store, is not ready"
+        )
     return None
 
 
@@ -282,7 +284,7 @@ def _progressing(inputs: StatusInputs) -> Verdict:
         return Verdict("False", "NotSupported", "; ".join(inputs.changes.refused))
     behind = _applied_generation(inputs) != resource.generation
     if outcome.interrupted and (behind or inputs.failed_reconciles > FAILED_RECONCILES_MAX):
-        message = "the last look did not come to its end (the operator's log says why); it goes on"
+        message = "the last reconcile failed and will be retried; see the operator's log"
         return Verdict("True", "Waiting", message)
     if outcome.waiting:
         return Verdict("True", "Waiting", _summarize(outcome.waiting))
@@ -290,7 +292,7 @@ def _progressing(inputs: StatusInputs) -> Verdict:
     if in_progress := inputs.changes.in_progress:
         blockers = halted or _failing(inputs) or ([] if inputs.restarting else inputs.rollout.waits)
         message = _summarize([text for _, text in in_progress])
-        message += f"; it waits for {_summarize(blockers)}" if blockers else ""
+        message += f"; blocked by {_summarize(blockers)}" if blockers else ""
         return Verdict("True", in_progress[0][0], message)
     if halted:
         return Verdict("True", "Waiting", f"the rollout is halted: {_summarize(halted)}")
@@ -301,7 +303,7 @@ def _progressing(inputs: StatusInputs) -> Verdict:
     updating = _updating_sets(inputs)
     if updating:
         return Verdict(
-            "True", "RollingOut", f"pods are being made or renewed: {_summarize(updating)}"
+            "True", "RollingOut", f"pods are being created or updated: {_summarize(updating)}"
         )
     unready = sorted(name for name in _sets(inputs) if not set_ready(inputs.observed, name))
     if unready and _previously_had(resource, "Progressing", "True", default=True):
@@ -333,7 +335,7 @@ def _degraded(inputs: StatusInputs, roles: Mapping[str, RoleView]) -> Verdict:
         return Verdict("True", "ApplyRefused", _summarize(outcome.refused))
     if outcome.conflicts:
         held = _summarize([str(conflict) for conflict in outcome.conflicts])
-        return Verdict("True", "FieldConflict", f"not fought over: {held}")
+        return Verdict("True", "FieldConflict", f"conflicting fields are left unchanged: {held}")
     if inputs.test_mode:
         message = f"test mode {inputs.test_mode} is on: elections are broken on purpose"
         return Verdict("True", "TestMode", message)
@@ -353,9 +355,9 @@ def _degraded(inputs: StatusInputs, roles: Mapping[str, RoleView]) -> Verdict:
     if failing and not ever_ready(inputs.resource):
         return Verdict("True", "PodsFailing", _summarize(failing))
     if missing:
-        return Verdict("False", "RollingOut", "the cluster is being made")
+        return Verdict("False", "RollingOut", "the cluster is being created")
     if inputs.restarting or inputs.outcome.waiting or _updating_sets(inputs):
-        return Verdict("False", "RollingOut", "members come and go as planned")
+        return Verdict("False", "RollingOut", "a planned change is in progress")
     behind = [
         member["id"]
         for view in roles.values()
@@ -447,11 +449,15 @@ def _restored(inputs: StatusInputs) -> Verdict | None:
 def _election_stuck(inputs: StatusInputs, forming: bool) -> Verdict:
     """Evaluate ElectionStuck from the Raft group with the worst diagnosis."""
     if inputs.resource.spec is None:
-        return Verdict("Unknown", "InvalidSpec", "nobody looks while the resource is invalid")
+        return Verdict(
+            "Unknown", "InvalidSpec", "elections are not monitored while the spec is invalid"
+        )
     if inputs.policy.mode == "Off":
-        return Verdict("Unknown", "Off", "spec.remediation.mode is Off: nobody looks")
+        return Verdict(
+            "Unknown", "Off", "spec.remediation.mode is Off: elections are not monitored"
+        )
     if forming and not any(diagnosis.state == "ElectionStuck" for diagnosis in inputs.diagnoses):
-        return Verdict("Unknown", "Forming", "the cluster is being made")
+        return Verdict("Unknown", "Forming", "the cluster is being created")
     for state in ("ElectionStuck", "Uncertain", "Electing"):
         for diagnosis in inputs.diagnoses:
             if diagnosis.state == state:
@@ -466,7 +472,7 @@ def _election_stuck(inputs: StatusInputs, forming: bool) -> Verdict:
         previous = _previous_condition(inputs.resource, "ElectionStuck")
         if previous:  # after an operator restart, keep the previous value until there are samples
             return Verdict(previous["status"], previous["reason"], previous["message"])
-        return Verdict("Unknown", "Unseen", "the lock nodes have not been asked yet")
+        return Verdict("Unknown", "Unseen", "the lock nodes have not been polled yet")
     return Verdict("False", "HasLeader", "every Raft group of the lock nodes has a leader")
 
 
@@ -487,7 +493,7 @@ def _monitoring(inputs: StatusInputs) -> Verdict:
     if spec is not None and spec.monitoring.service_monitor and observed.missing_kinds:
         message = (
             "ServiceMonitors cannot be listed in this namespace: install the Prometheus Operator, "
-            "or give the DSS operator the rights to them"
+            "or grant the DSS operator access to them"
         )
         return Verdict("False", "ServiceMonitorMissing", message)
     desired = {
@@ -500,7 +506,7 @@ def _monitoring(inputs: StatusInputs) -> Verdict:
         if enabled or ("StatefulSet", f"{name}-{part}") in observed.owned
     ]
     if not present:
-        return Verdict("True", "Disabled", "no monitoring is asked for")
+        return Verdict("True", "Disabled", "monitoring is disabled")
     unready = [part for part in present if not set_ready(observed, f"{name}-{part}")]
     if unready:
         reason = "NotReady" if _ever_true(inputs.resource, "MonitoringReady") else "Forming"

@@ -130,7 +130,7 @@ def test_split_vote__found_and_ended_by_a_backoff_then_kept_through_one_that_nee
     before = stack.started()
     found = doctor()
     assert found.returncode == 1, found.stdout + found.stderr + stack.logs()
-    assert "locks: ElectionStuck: split vote: lock-1, lock-2 and lock-3 stood" in found.stdout
+    assert "locks: ElectionStuck: split vote: lock-1, lock-2 and lock-3 campaigned" in found.stdout
     refused = http("POST", f"{URLS[0]}/v1/sessions", {"ttl_ms": 3_600_000})
     assert refused.status == 503, refused.body
 

@@ -184,7 +184,7 @@ def test_split_vote__found_then_ended_by_backing_off_and_what_was_held_is_held(
     )  # fmt: skip
     found = doctor(endpoints)
     assert found.returncode == 1, found.stdout + splitting.report()
-    assert "locks: ElectionStuck: split vote: lock-1, lock-2 and lock-3 stood" in found.stdout
+    assert "locks: ElectionStuck: split vote: lock-1, lock-2 and lock-3 campaigned" in found.stdout
     said = f"Next: dss doctor --fix --endpoints {endpoints} makes lock-"
     assert said in found.stdout.splitlines()[-1]
 

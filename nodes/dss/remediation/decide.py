@@ -133,7 +133,7 @@ def _in_flight(rows: Sequence[Attempt], policy: Policy, now: float) -> Action | 
         if row.action in DISRUPTIVE and is_open(row) and now < row.at + effect_s:
             return _none(
                 "InFlight",
-                f"the {row.action} of {row.member} has {effect_s:.0f} s to show its effect",
+                f"the {row.action} of {row.member} has {effect_s:.0f} s to take effect",
             )
     return None
 
@@ -150,8 +150,8 @@ def _while_busy(
         long = diagnosis.leaderless_ms >= 2 * policy.window_ms
         if long and not _disrupted_recently(rows, policy, now):
             episode = [row for row in rows if row.group_id == diagnosis.group_id and is_open(row)]
-            return _alert(diagnosis, policy, episode, "Busy", f"not touched, for {busy}: ")
-    return _none("Busy", f"not now: {busy}")
+            return _alert(diagnosis, policy, episode, "Busy", f"no action taken because {busy}: ")
+    return _none("Busy", f"postponed because {busy}")
 
 
 def _for_group(diagnosis: Diagnosis, policy: Policy, rows: Sequence[Attempt], now: float) -> Action:
@@ -161,7 +161,7 @@ def _for_group(diagnosis: Diagnosis, policy: Policy, rows: Sequence[Attempt], no
         early = diagnosis.leaderless_ms < 2 * policy.window_ms or diagnosis.reason == "Watching"
         if early or _disrupted_recently(rows, policy, now):
             return _none(diagnosis.reason, diagnosis.message)
-        return _alert(diagnosis, policy, episode, "NoLeader", "nothing is done, for: ")
+        return _alert(diagnosis, policy, episode, "NoLeader", "no automatic action applies: ")
     if diagnosis.candidate is None:
         return _alert(diagnosis, policy, episode, diagnosis.reason, "")
     if "backoff" not in taken:
@@ -174,12 +174,12 @@ def _for_group(diagnosis: Diagnosis, policy: Policy, rows: Sequence[Attempt], no
         )
     until = cooldown_until(rows, policy)
     if now < until:
-        left = f"{until - now:.0f} s more"
-        return _none("Cooldown", f"the cooldown after the last restart lasts {left}")
+        left = f"{until - now:.0f} s"
+        return _none("Cooldown", f"the cooldown after the last restart ends in {left}")
     cap = min(policy.max_per_hour, ACTIONS_PER_HOUR_MAX)
     recent = sum(row.action in DISRUPTIVE and row.at > now - HOUR_S for row in rows)
     if recent >= cap:
-        prefix = f"{recent} actions in the last hour, {cap} are allowed: "
+        prefix = f"{recent} actions in the last hour, and the limit is {cap}: "
         return _alert(diagnosis, policy, episode, "HourlyCap", prefix)
     return _disruptive_action(kind, diagnosis, policy)
 
@@ -210,6 +210,6 @@ def _alert(
         group_id=diagnosis.group_id,
         term=diagnosis.term,
         reason=reason,
-        message=f"group {diagnosis.group_id}: {prefix}{diagnosis.message}; a person must look",
+        message=f"group {diagnosis.group_id}: {prefix}{diagnosis.message}; manual action is needed",
         dry_run=policy.mode == "DryRun",
     )

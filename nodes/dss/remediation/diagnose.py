@@ -101,11 +101,11 @@ class _Window(msgspec.Struct, frozen=True):
         """Return why there is no current sample of a member, or "" if there is one."""
         run = self.runs.get(member, ())
         if not run:
-            return "was not asked yet"
+            return "has not been polled yet"
         if not run[-1].succeeded:
             return run[-1].reason
         age_ms = self.now_ms - run[-1].at_ms
-        return f"was last asked {_seconds(age_ms)} ago" if age_ms > self.gap_ms else ""
+        return f"was last polled {_seconds(age_ms)} ago" if age_ms > self.gap_ms else ""
 
     def covered(self, member: str) -> bool:
         """Return True if the member's current process was sampled throughout the window."""
@@ -145,7 +145,7 @@ class _GroupDiagnoser:
             message = f"{leader.member} leads in term {leader.group.term}"
             unreachable = [m for m in self.window.members if self.window.unavailability(m)]
             if unreachable:
-                message += f"; {_join_names(unreachable)} cannot be seen"
+                message += f"; {_join_names(unreachable)} cannot be reached"
             return self._result("Healthy", "HasLeader", message)
         uncertainty = self._uncertainty()
         if uncertainty is not None:
@@ -215,7 +215,7 @@ class _GroupDiagnoser:
         if unknown:
             return (
                 "UnknownVoter",
-                f"{_join_names(unknown)} votes but is not configured, so is not asked",
+                f"{_join_names(unknown)} votes, but is not a configured member",
             )
         return None
 
@@ -239,13 +239,14 @@ class _GroupDiagnoser:
             return "NotFounded", f"no member knows the voters of group {self.group_id} yet"
         without = [v for v in self.voters if not self._has_group(v)]
         if without:
-            return "GroupMissing", f"{_join_names(without)} does not carry group {self.group_id}"
+            return "GroupMissing", f"{_join_names(without)} does not host group {self.group_id}"
         for seen in self.seen:
             if tuple(sorted(seen.group.voters)) != self.voters:
-                reported = _join_names(seen.group.voters) or "nobody"
+                reported = _join_names(seen.group.voters) or "none"
                 return (
                     "MembershipChanging",
-                    f"{seen.member} named {reported} as voters, others {_join_names(self.voters)}",
+                    f"{seen.member} lists the voters as {reported}, "
+                    f"but others list {_join_names(self.voters)}",
                 )
         return None
 
@@ -262,7 +263,7 @@ class _GroupDiagnoser:
                     return (
                         "LinksDown",
                         f"{voter} had links to {len(peers)} of {len(self.voters) - 1} other "
-                        f"voters, a quorum needs {need - 1}: look at the network",
+                        f"voters, a quorum needs {need - 1}: check the network",
                     )
         return None
 
@@ -277,14 +278,14 @@ class _GroupDiagnoser:
         if with_leader:
             last = max(with_leader, key=lambda s: s.sample.at_ms)
             ago = _seconds(window.now_ms - last.sample.at_ms)
-            return "LeaderSeen", f"{last.member} knew a leader {ago} ago; an election is under way"
+            return "LeaderSeen", f"{last.member} saw a leader {ago} ago; an election is in progress"
         incomplete = [v for v in self.voters if not window.covered(v)]
         if incomplete:
             return (
                 "Watching",
                 f"no leader seen for {_seconds(self._leaderless_ms())}; "
-                f"{_join_names(incomplete)} must be watched "
-                f"for {_seconds(policy.window_ms)} before anything is concluded",
+                f"{_join_names(incomplete)} must be observed "
+                f"for {_seconds(policy.window_ms)} before a diagnosis is made",
             )
         rise = self._highest_term(self.latest.values()) - self._base_term()
         if rise < policy.min_term_rise:
@@ -295,8 +296,8 @@ class _GroupDiagnoser:
             )
         candidates = self._candidates()
         if len(candidates) < 2:
-            names = _join_names(candidates) or "nobody"
-            return "OneCandidate", f"no leader, and {names} stands alone: not a split vote"
+            names = f"only {candidates[0]}" if candidates else "no member"
+            return "OneCandidate", f"no leader, and {names} is campaigning: not a split vote"
         return None
 
     def _base_term(self) -> int:
@@ -322,16 +323,16 @@ class _GroupDiagnoser:
         candidates = self._candidates()
         rise = self._highest_term(self.latest.values()) - self._base_term()
         message = (
-            f"split vote: {_join_names(candidates)} stood against each other, "
+            f"split vote: {_join_names(candidates)} campaigned against each other, "
             f"the term rose by {rise} in {_seconds(self.window.policy.window_ms)} "
-            "and nobody won, although all voters are linked"
+            "and no candidate won, although all voters are connected"
         )
         chosen = self._choose_candidate(candidates)
         reason = "SplitVote"
         if chosen is None:
             reason = "NoSafeCandidate"
             message += (
-                "; none of them may be touched (no persistent volume, or ahead of all others)"
+                "; none is safe to disrupt (no persistent volume, or a log ahead of all others)"
             )
         found = self._result("ElectionStuck", reason, message)
         return msgspec.structs.replace(

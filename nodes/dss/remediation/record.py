@@ -130,7 +130,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
                 history=tuple(_from_row(row) for row in status.get("history", ())),
             )
         except (KeyError, TypeError, AttributeError, ValueError) as error:
-            raise ValueError(f"status.remediation was not understood: {error!r}") from error
+            raise ValueError(f"status.remediation cannot be parsed: {error!r}") from error
 
 
 def _trimmed(rows: Sequence[Attempt], now: float) -> tuple[Attempt, ...]:

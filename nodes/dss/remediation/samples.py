@@ -52,7 +52,7 @@ def parse_status(member: str, body: Mapping[str, Any], at_ms: int) -> Sample:
     try:
         status = msgspec.convert(body, _Status)
     except msgspec.ValidationError as error:
-        return failed_sample(member, at_ms, f"its Raft status was not understood: {error}")
+        return failed_sample(member, at_ms, f"returned an invalid Raft status: {error}")
     if status.node_id != member:
         return failed_sample(member, at_ms, f"{status.node_id} answers at its address")
     return Sample(

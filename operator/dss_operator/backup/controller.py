@@ -79,14 +79,14 @@ class BackupController:
                 except ApiError as error:
                     log.warning("backup %s/%s: %s", meta["namespace"], meta["name"], error)
                 except Exception:
-                    log.exception("backup %s/%s: a look failed", meta["namespace"], meta["name"])
+                    log.exception("backup %s/%s: reconcile failed", meta["namespace"], meta["name"])
 
     async def _list(self, namespace: str) -> list[Object]:
         try:
             found = await self._kube.list(BACKUPS, namespace)
         except ApiError as error:
             if namespace not in self._unreadable:
-                log.warning("DSSBackups are left alone until they can be read: %s", error)
+                log.warning("cannot list DSSBackups, will retry: %s", error)
             self._unreadable.add(namespace)
             return []
         self._unreadable.discard(namespace)
@@ -171,13 +171,13 @@ class BackupController:
         spec, namespace, name = backup.spec, backup.namespace, backup.cron_job_name
         live = await self._kube.get(CRON_JOBS, namespace, name) if spec.schedule else None
         if live is not None and owner_uid(live) != backup.uid:
-            return State("Refused", f"the CronJob {name} is there already, and is another's")
+            return State("Refused", f"the CronJob {name} already exists and has another owner")
         if cluster is None or not ever_ready(cluster):
             if live is not None and not live["spec"].get("suspend"):
                 await self._kube.merge(CRON_JOBS, namespace, name, {"spec": {"suspend": True}})
             if cluster is None:
                 return State("NoCluster", f"there is no DSSCluster {spec.cluster} in {namespace}")
-            return State("Waiting", f"the DSSCluster {spec.cluster} has not served yet")
+            return State("Waiting", f"the DSSCluster {spec.cluster} has not become ready yet")
         if cluster.spec is None:
             return State("Refused", f"the DSSCluster {spec.cluster}: {cluster.spec_error}")
         if spec.schedule:

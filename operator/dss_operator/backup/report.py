@@ -98,12 +98,12 @@ def choose_state(backup: Backup, status: Object, runs: Sequence[Run], *, overdue
     if not spec.schedule:
         if any(run.state == "failed" and run.made_from == backup.made_from for run in runs):
             return State("Failed", failure["message"])
-        return State("Running", "the backup is being made")
+        return State("Running", "the backup is running")
     if failure.get("at", "") > success.get("at", ""):
         return State("Failed", failure["message"])
     if overdue:
         return State("Overdue", f"no backup for more than {spec.max_age_hours} h")
-    return succeeded if success else State("Scheduled", "the first backup is yet to come")
+    return succeeded if success else State("Scheduled", "the first backup has not run yet")
 
 
 def with_state(status: Object, state: State, generation: int, now: float) -> Object:

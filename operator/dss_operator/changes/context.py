@@ -86,11 +86,7 @@ class ReconcileContext(msgspec.Struct, frozen=True, kw_only=True):
     async def describe_unresponsive(self) -> str:
         """Describe the ready members that did not report their feature level, or return ""."""
         unresponsive = [member for member in self.addresses() if not await self.responds(member)]
-        return (
-            f"{', '.join(unresponsive)} cannot be asked for the feature level"
-            if unresponsive
-            else ""
-        )
+        return f"{', '.join(unresponsive)} did not report a feature level" if unresponsive else ""
 
     async def below_level(self, level: int) -> list[str]:
         """Return the members that report a feature level below `level`."""

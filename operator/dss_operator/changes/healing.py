@@ -120,8 +120,8 @@ def _unconfirmed(pod: Object, machine: Machine) -> str:
 def _scheduling_hint(pod: Object, machine: Machine) -> str:
     if machine.state == "up":
         return (
-            f"Its volume is on {machine.name}, which is ready: make room there, or revert the "
-            "change that keeps the pod off it"
+            f"Its volume is on {machine.name}, which is ready: free up capacity there, or revert "
+            "the change that keeps the pod off it"
         )
     return (
         "Its volume is kept: the operator has no evidence that it is lost. If it is, and the other "
@@ -155,7 +155,7 @@ async def _reason_to_keep_volume(context: ReconcileContext, component: str, pod:
     if not tolerated_failures(with_current_members(context.spec, context.observed), component):
         return "it has the only copy of its data"
     if component == "queue" and await context.below_level(MEMBERSHIP_LEVEL):
-        return f"below feature level {MEMBERSHIP_LEVEL} an empty queue node cannot be let in"
+        return f"below feature level {MEMBERSHIP_LEVEL} an empty queue node cannot rejoin"
     count = replicas_of(context.observed, f"{context.ref.name}-{component}")
     others = [each for each in member_ids(component, count) if each != member]
     # Skip members in transit, which may be waiting for this one. Their votes are checked below.

@@ -38,37 +38,36 @@ async def scale(
     with_transit, after = replace(stage, pods=pods, in_transit=pods - retained), stage
     if not context.ever_ready and not any(map(groups_of, (await context.poll()).values())):
         findings.refused.append(
-            f"spec.{role}.replicas: the count changes once the cluster has served with "
-            f"{stage.pods}. If it cannot, delete it and its claims, and make it anew"
+            f"spec.{role}.replicas: cannot change until the cluster has become ready with "
+            f"{stage.pods}. If it cannot, delete the cluster and its PVCs, and create it again"
         )
         return stage
     if context.spec.paused:
         progress = "paused"
     elif not context.ever_ready and role != "lock":
         # Lock nodes are exempt, because the other nodes may be waiting for new lock nodes.
-        progress = (
-            f"the {stage.pods - stage.in_transit} that the volumes belong to must serve first"
-        )
+        progress = f"the {stage.pods - stage.in_transit} existing members must be ready first"
     elif upgrading and not stage.in_transit:
-        progress = "after the upgrade"
+        progress = "waiting for the upgrade to finish"
     elif old := await context.below_level(MEMBERSHIP_LEVEL):
         findings.refused.append(
             f"spec.{role}.replicas: a change needs feature level {MEMBERSHIP_LEVEL}, and "
-            f"{old[0]} supports less: upgrade, without featureLevelMax, or put {stage.pods} back"
+            f"{old[0]} does not support it: upgrade without featureLevelMax, "
+            f"or revert to {stage.pods}"
         )
         return stage
     elif not stage.in_transit and (unresponsive := await context.describe_unresponsive()):
         progress = unresponsive
     elif stage != with_transit:
-        after, progress = with_transit, "it begins"
+        after, progress = with_transit, "starting"
     else:
         progress = await _ScalingStep(context, role, stage, nodes).step()
     if not progress:
-        after, progress = replace(stage, pods=requested, in_transit=0), "it ends"
+        after, progress = replace(stage, pods=requested, in_transit=0), "finishing"
         gone = [f"data-{context.ref.name}-{each}" for each in member_ids(role, pods, requested + 1)]
-        kept = f"; no longer needed, and kept: {', '.join(gone)}" if gone else ""
+        kept = f"; unused PVCs were kept: {', '.join(gone)}" if gone else ""
         findings.events.append(
-            Event("Normal", "Scaled", f"there are {requested} {role} nodes{kept}")
+            Event("Normal", "Scaled", f"scaled to {requested} {role} nodes{kept}")
         )
     findings.in_transit.update(member_ids(role, stage.pods, stage.pods - stage.in_transit + 1))
     findings.in_progress.append(("Scaling", f"to {requested} {role} nodes: {progress}"))
@@ -126,7 +125,7 @@ class _ScalingStep:
     async def _locks(self) -> str:
         groups = (await self._nodes.get(self._address, LOCK_NODES, self._context.token))["groups"]
         if any(group["change_under_way"] for group in groups):
-            return "a change of members is being committed"
+            return "a membership change is being committed"
         rows = {
             member: [row for g in groups for row in g["members"] if row["node_id"] == member]
             for member in (*self._leaving, *self._joining)
@@ -139,15 +138,15 @@ class _ScalingStep:
         for member in sorted(rows, key=lambda member: all(row["up"] for row in rows[member])):
             if any(member in self._leaving or row["lost_disk"] for row in rows[member]):
                 await self._change("DELETE", f"{LOCK_NODES}/{member}")
-                return f"{member} leaves the Raft groups"
+                return f"{member} is leaving the Raft groups"
         for member in self._joining:
             if len(rows[member]) < len(groups):
                 if not await self._context.responds(member):
                     return f"{member} has not started yet"
                 await self._change("POST", LOCK_NODES, {"node_id": member})
-                return f"{member} joins as a learner"
+                return f"{member} is joining as a learner"
             if not all(row["role"] == "voter" and row["up"] for row in rows[member]):
-                return f"{member} catches up"
+                return f"{member} is catching up"
         return ""
 
     async def _queues(self) -> str:
@@ -176,14 +175,14 @@ class _ScalingStep:
             plan = await self._change("POST", path, body)
             # With very few partitions, a new node may get none.
             if plan["new_copies"] or not joining:
-                return f"{len(plan['new_copies'])} copies begin to move for {member}"
+                return f"moving {len(plan['new_copies'])} replicas for {member}"
         statuses = await context.poll()
         replicas = _replica_counts(statuses)
         if replicas != shares:
-            return f"{(replicas & shares).total()} of {shares.total()} copies are in place"
+            return f"{(replicas & shares).total()} of {shares.total()} replicas are in place"
         # A node drops a group only after learning that its removal is committed.
         holding = [member for member in self._leaving if groups_of(statuses.get(member))]
-        return f"{', '.join(holding)} gives its last copies up" if holding else ""
+        return f"{', '.join(holding)} is releasing its last replicas" if holding else ""
 
 
 def _replica_counts(statuses: Mapping[str, MemberStatus]) -> Counter[str]:

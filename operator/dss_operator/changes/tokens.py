@@ -72,7 +72,7 @@ class UserTokens:
         for source in context.spec.auth.token_secrets:
             secret = await self._kube.get(SECRETS, context.ref.namespace, source.name)
             if secret is None:
-                problems.append(f"Secret {source.name} of spec.auth.tokenSecrets is not there")
+                problems.append(f"Secret {source.name} of spec.auth.tokenSecrets does not exist")
                 continue
             values = decoded_secret(secret)
             for key in sorted(secret.get("data") or {}):
@@ -89,7 +89,7 @@ class UserTokens:
                     )
                 elif len(tokens) == USER_TOKENS_MAX:
                     problems.append(
-                        f"{place} is left out: expected at most {USER_TOKENS_MAX} tokens"
+                        f"{place} is ignored: expected at most {USER_TOKENS_MAX} tokens"
                     )
                 else:
                     digest = sha256_of(value)
@@ -111,7 +111,9 @@ class UserTokens:
                     *(self._nodes.get(at, "/v1/cluster", value) for at in addresses)
                 )
         except NodeError:
-            context.findings.in_progress.append(("NewTokens", "not every node accepts them yet"))
+            context.findings.in_progress.append(
+                ("NewTokens", "some nodes do not accept the new tokens yet")
+            )
             return
         self._accepted.update(token.sha256 for token in new.values())
         names = ", ".join(token.name.removeprefix("own.") for token in new.values())

@@ -30,7 +30,7 @@ class Release(msgspec.Struct, frozen=True):
 async def try_image(context: ReconcileContext, kube: Kube) -> Release | str:
     """Return the release in `spec.image`, or a progress message while the trial is running."""
     desired, pod = trial_pod(context.spec, context.ref), _pod(context)
-    progress = f"pod {desired['metadata']['name']} tries the image"
+    progress = f"pod {desired['metadata']['name']} is checking the image"
     if pod is None:
         try:
             await kube.create(PODS, context.ref.namespace, desired)

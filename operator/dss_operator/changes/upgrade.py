@@ -40,7 +40,7 @@ async def upgrade(
         started = any(each["reason"] == "Upgrading" for each in context.status["conditions"])
         started = started or any(_rolls_to(context, role, image) for role in ROLES)
         if started and any([await _unfinished(context, role, stages[role]) for role in ROLES]):
-            findings.in_progress.append(("Upgrading", f"to {image}: the last nodes restart"))
+            findings.in_progress.append(("Upgrading", f"to {image}: the last nodes are restarting"))
         return after
     role = behind[0]
     if context.spec.paused:
@@ -49,22 +49,24 @@ async def upgrade(
         before = ROLES[ROLES.index(role) - 1]
         progress = await _unfinished(context, before, stages[before])
     elif await _scaling_can_finish(context, stages):
-        progress = "members come or go first"
+        progress = "waiting for scaling to finish"
     else:
         tried = await try_image(context, kube)
         if isinstance(tried, str):
             progress = tried
         elif problem := upgrade_refusal(tried, level_max, await context.poll(), context.status):
             back = f"{stages[role].image} with featureLevelMax {stages[role].level_max}"
-            findings.refused.append(f"spec.image: {image} {problem}; put {back} back")
+            findings.refused.append(f"spec.image: {image} {problem}; revert to {back}")
             return after
         else:
             # Wait only for ready members. An unready one may need the new image.
             progress = await context.describe_unresponsive()
     if not progress:
         after[role] = goals[role]
-        progress = f"the {role} nodes restart"
-        findings.events.append(Event("Normal", "Upgrading", f"the {role} nodes get {image}"))
+        progress = f"the {role} nodes are restarting"
+        findings.events.append(
+            Event("Normal", "Upgrading", f"upgrading the {role} nodes to {image}")
+        )
     findings.withdrawn = {
         f"{context.ref.name}-{each}"
         for each in behind
@@ -79,20 +81,22 @@ def upgrade_refusal(
 ) -> str:
     """Return why the cluster cannot change to the release `new`, or "" if it can."""
     if new.failure:
-        return f"is no image of DSS nodes ({new.failure})"
+        return f"is not a DSS node image ({new.failure})"
     if level_max > new.level:
         return f"supports feature level {new.level}, less than spec.featureLevelMax"
     level = max(data_level(statuses), status.get("featureLevel", 0))  # all members may be down
     if (level_max or new.level) < level:
         return (
             f"would run at feature level {level_max or new.level}, but the data is at "
-            f"{level}, and a level never falls"
+            f"{level}, and the level cannot be lowered"
         )
     for running in sorted(
         {version_of(member_status) for member_status in statuses.values()} - {""}
     ):
         if not _adjacent_versions(running, new.version):
-            return f"is release {new.version}, and {running} runs: leave no minor release out"
+            return (
+                f"is release {new.version}, but {running} is running: do not skip a minor release"
+            )
     return ""
 
 
@@ -127,7 +131,9 @@ async def _unfinished(context: ReconcileContext, role: str, stage: Stage) -> str
         or any(is_outdated(pods[m], live) for m in members if m in pods)
     )
     return (
-        f"the {role} nodes restart" if outdated or await context.describe_unhealthy(members) else ""
+        f"the {role} nodes are restarting"
+        if outdated or await context.describe_unhealthy(members)
+        else ""
     )
 
 

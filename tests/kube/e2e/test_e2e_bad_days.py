@@ -71,10 +71,12 @@ def test_image_that_is_missing_or_below_the_data__no_node_is_touched_and_the_con
     wait_until(
         "the kubelet's words", lambda: "ImagePull" in demo.condition("Progressing", "message")
     )
-    assert "to 5 queue nodes: after the upgrade" in demo.condition("Progressing", "message")
+    assert "to 5 queue nodes: waiting for the upgrade to finish" in demo.condition(
+        "Progressing", "message"
+    )
     demo.patch({"image": spec["image"], "queue": spec["queue"], "featureLevelMax": 2})
     wait_until("NotSupported", lambda: demo.condition("Progressing", "reason") == "NotSupported")
-    assert "a level never falls" in demo.condition("Progressing", "message")
+    assert "the level cannot be lowered" in demo.condition("Progressing", "message")
     assert demo.condition("Progressing") == "False"
     assert demo.condition("Ready") == "True"
     demo.patch({"featureLevelMax": 0})

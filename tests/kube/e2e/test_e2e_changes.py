@@ -98,7 +98,7 @@ def test_released_cluster__upgraded_put_back_and_raised_with_its_data(kubectl, o
             assert {member["image"] for member in members(cluster)} == {image}
             assert cluster.status()["featureLevel"] == (level_max or 3)
         cluster.patch({"image": old})
-        wait_until("refused", lambda: "never falls" in cluster.condition("Progressing", "message"))
+        wait_until("refused", lambda: "be lowered" in cluster.condition("Progressing", "message"))
 
 
 def test_all_roles_scaled_up_and_down__members_follow_and_nothing_restarts_or_is_lost(life):

@@ -268,7 +268,7 @@ def test_member_unreachable__uncertain_and_no_action(away: Cluster, kubectl: Kub
         kubectl("-n", NAMESPACE, "delete", "pod", "away-lock-3", "--wait=true")
         away.patch({"remediation": {"mode": "Enforce"}})
         wait_until("Uncertain", lambda: away.condition("ElectionStuck") == "Unknown")
-        wait_until("a person is called", lambda: told(away, "nothing is done, for: lock-3"))
+        wait_until("a person is called", lambda: told(away, "no automatic action applies: lock-3"))
         holds("no action", lambda: not touched(away), 2 * WINDOW_S, every_s=2)
         assert not away.status()["leader"], "the two others cannot win either"
     finally:

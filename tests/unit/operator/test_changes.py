@@ -71,11 +71,11 @@ async def test_upgrade__halts_at_the_first_failing_pod_and_can_be_reverted():
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
-        ({"image": "dss-node:0.3.0"}, "leave no minor release out"),
-        ({"image": "dss-node:first"}, "a level never falls"),
-        ({"featureLevelMax": 2}, "a level never falls"),
+        ({"image": "dss-node:0.3.0"}, "do not skip a minor release"),
+        ({"image": "dss-node:first"}, "the level cannot be lowered"),
+        ({"featureLevelMax": 2}, "the level cannot be lowered"),
         ({"featureLevelMax": 4}, "less than spec.featureLevelMax"),
-        ({"image": "nginx"}, "no image of DSS nodes (StartError"),
+        ({"image": "nginx"}, "not a DSS node image (StartError"),
     ],
 )
 @scenario
@@ -135,7 +135,7 @@ async def test_all_nodes_down__an_image_below_the_data_level_is_still_refused():
     lab.nodes.silent = {member["id"] for member in members(lab)}
     lab.want(image="dss-node:first")
     await lab.run_rounds(4)
-    assert "a level never falls" in lab.message("Progressing")
+    assert "the level cannot be lowered" in lab.message("Progressing")
 
 
 def test_trial__reports_this_release(tmp_path):
@@ -202,7 +202,7 @@ async def test_scale_down__can_be_reversed(rounds):
     larger = {"lock": {"replicas": 5}, "queue": {"replicas": 4}}
     lab.want(**larger)
     await lab.converge()
-    assert any("10 of 12 copies are in place" in message for message in lab.progress_messages)
+    assert any("10 of 12 replicas are in place" in message for message in lab.progress_messages)
     before = lab.uids("pods"), dict(lab.nodes.locks), list(lab.nodes.copies)
     lab.want(lock={"replicas": 3}, queue={"replicas": 3})
     await lab.run_rounds(rounds)

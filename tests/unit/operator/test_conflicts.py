@@ -31,7 +31,7 @@ def test_field_overwritten_again__reported_and_left_alone() -> None:
         await _overwrite_repeatedly(lab)
         assert lab.api.get("services", "demo-lock")["spec"]["ports"][0]["port"] == 9
         assert lab.condition("Degraded") == ("True", "FieldConflict")
-        assert "their-controller holds spec.ports" in lab.message("Degraded")
+        assert "their-controller owns spec.ports" in lab.message("Degraded")
         assert lab.api.reasons().count("FieldConflict") == 1
 
     run(scenario())
@@ -94,7 +94,7 @@ def test_recurring_addition__removed_once_then_reported(
         patches = [call for call in lab.api.writes if call.plural == plural]
         assert len(patches) == 2  # an apply and a merge patch, once
         assert lab.condition("Degraded") == ("True", "FieldConflict")
-        assert f"another manager holds {field}" in lab.message("Degraded")
+        assert f"another manager owns {field}" in lab.message("Degraded")
         assert lab.cluster.next_reconcile - lab.clock.now > 2
 
     run(scenario())

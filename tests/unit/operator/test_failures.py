@@ -233,7 +233,7 @@ def test_bug_in_a_reconcile__logged_counted_and_survived(
         with monkeypatch.context() as patched:
             patched.setattr("dss_operator.cluster.plan", lambda *args: 1 / 0)
             assert await lab.reconcile()
-        assert "a tick failed" in caplog.text
+        assert "reconcile failed" in caplog.text
         count = lab.metrics.registry.get_sample_value
         assert count("dss_operator_reconciles_total", {"result": "defect"}) == 1
         await lab.settle()

@@ -85,8 +85,8 @@ def test_list_fails__every_caller_gets_the_error_and_the_next_read_works() -> No
         api = FakeApi()
         observer = Observer(Kube(api, sleep=Clock().sleep), Clock())
         api.fault_by = lambda call: 403 if call.plural == "pods" else None
-        asked = [observer.observe("ns", name) for name in ("a", "b")]
-        found = await asyncio.gather(*asked, return_exceptions=True)
+        pending = [observer.observe("ns", name) for name in ("a", "b")]
+        found = await asyncio.gather(*pending, return_exceptions=True)
         assert [type(each).__name__ for each in found] == ["ApiError", "ApiError"]
         api.fault_by = lambda call: None
         assert (await observer.observe("ns", "a")).owned == {}
@@ -214,13 +214,13 @@ def test_resource_recreated_while_its_task_ends__the_task_continues(
         sent = lab.api.send
 
         async def send(*args: Any) -> Any:
-            answer = await sent(*args)
-            if answer.status == 404 and "dssclusters/demo" in args[1] and not lab.api.has(
+            observed = await sent(*args)
+            if observed.status == 404 and "dssclusters/demo" in args[1] and not lab.api.has(
                 "dssclusters", "demo"
             ):  # fmt: skip
                 lab.make()
                 lab.cluster.wake()
-            return answer
+            return observed
 
         lab.api.send = send  # type: ignore[method-assign]
         task = asyncio.create_task(lab.cluster.run())

@@ -66,17 +66,17 @@ def test_lock_and_queue_node_lost_their_disks__replaced_with_one_event_each() ->
 def test_healthy_cluster_or_pod_restart__the_membership_is_not_queried() -> None:
     async def scenario() -> None:
         lab = await _formed()
-        asked: list[str] = []
+        requests: list[str] = []
         original = lab.nodes.get
 
         async def get(host: str, path: str, token: str) -> Any:
-            asked.append(path)
+            requests.append(path)
             return await original(host, path, token)
 
         lab.nodes.get = get  # type: ignore[method-assign]
         await _run_rounds(lab)
         await _run_rounds(lab, away=("lock-2", "queue-3"))
-        assert not {"/v1/raft/members", "/v1/queue-nodes"} & set(asked)
+        assert not {"/v1/raft/members", "/v1/queue-nodes"} & set(requests)
         assert lab.nodes.changes == []
 
     run(scenario())
@@ -86,8 +86,8 @@ def test_healthy_cluster_or_pod_restart__the_membership_is_not_queried() -> None
 WAITS: list[tuple[str, tuple[str, ...], tuple[str, ...], str]] = [
     ("another lock node is away", ("lock-2",), ("lock-3",), "lock-3 is not ready"),
     ("another queue node is away", ("queue-2",), ("queue-1",), "queue-1 is not ready"),
-    ("two lock nodes of three", ("lock-1", "lock-2"), (), "no majority without the old ones"),
-    ("two queue nodes of three", ("queue-1", "queue-3"), (), "no majority without the old ones"),
+    ("two lock nodes of three", ("lock-1", "lock-2"), (), "no majority without the old data"),
+    ("two queue nodes of three", ("queue-1", "queue-3"), (), "no majority without the old data"),
 ]
 
 
@@ -123,7 +123,7 @@ def test_no_quorum__empty_disks_are_distinguished_from_starting_nodes() -> None:
         assert lab.condition("Degraded") == ("True", "MembersNotReady")
         await _run_rounds(lab)
         assert lab.condition("Degraded") == ("True", "DiskLost")
-        assert "no majority without the old ones" in lab.message("Degraded")
+        assert "no majority without the old data" in lab.message("Degraded")
 
     run(scenario())
 
@@ -145,7 +145,7 @@ def test_partitions_with_a_single_replica__their_only_disk_is_not_replaced() -> 
         lab = await _formed(queue={"replicas": 3, "replicationFactor": 1})
         await _lose(lab, "queue-2")
         assert lab.nodes.changes == []
-        assert "no majority without the old ones" in lab.message("Degraded")
+        assert "no majority without the old data" in lab.message("Degraded")
 
     run(scenario())
 
@@ -287,7 +287,7 @@ def _unlinked(statuses: dict[str, MemberStatus]) -> None:
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
-        (_learner, "lock-3 is being filled"),
+        (_learner, "lock-3 is still receiving data"),
         (_behind, "lock-3 is catching up with lock-1"),
         (_unlinked, "lock-3 has no link to lock-1 yet"),
     ],
@@ -305,4 +305,4 @@ def test_another_member_is_unhealthy__waits_for_it(
 def test_membership_unavailable__nothing_is_done() -> None:
     finding = plan_replacement(["lock-2"], LOCKS, {"lock-1", "lock-3"}, _locks(), None, 1)
     assert finding.member == ""
-    assert "cannot tell" in finding.message
+    assert "cannot report" in finding.message

@@ -126,7 +126,7 @@ def test_field_declared_no_longer__seen_by_the_digest() -> None:
     before = desired_state([_obj(spec={"a": 1, "b": 2})], _observed()).objects[0]
     after = desired_state([_obj(spec={"a": 1})], _observed(_live(before)))
     found = plan(after.objects, _observed(_live(before)), UID)
-    assert [(a.verb, a.detail) for a in found] == [("apply", "fields that are declared no longer")]
+    assert [(a.verb, a.detail) for a in found] == [("apply", "fields that are no longer declared")]
     same = desired_state([_obj(spec={"b": 2, "a": 1})], _observed())
     assert plan(same.objects, _observed(_live(before)), UID) == []
 

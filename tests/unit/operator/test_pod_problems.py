@@ -66,7 +66,7 @@ CASES = [
      f"ImagePullBackOff: {_PULL}"),
     (_container({"waiting": {"reason": "CrashLoopBackOff", "message": "back-off 10s"}},
                 lastState={"terminated": {"exitCode": 78, "reason": "Error"}}),
-     "CrashLoopBackOff: it ended with exit code 78 (Error)"),
+     "CrashLoopBackOff: the container exited with code 78 (Error)"),
 ]  # fmt: skip
 
 

@@ -267,8 +267,8 @@ def test_resource_recreated_while_old_objects_remain__waits_then_creates_new_one
 def test_foreign_object_with_a_desired_name__left_alone_and_reported() -> None:
     async def scenario() -> None:
         lab = Lab()
-        theirs = {"metadata": {"name": "demo-peers", "namespace": "ns"}, "data": {"mine": "1"}}
-        lab.api.add("configmaps", theirs)
+        foreign = {"metadata": {"name": "demo-peers", "namespace": "ns"}, "data": {"mine": "1"}}
+        lab.api.add("configmaps", foreign)
         await lab.reconcile()
         await lab.reconcile()
         assert lab.api.get("configmaps", "demo-peers")["data"] == {"mine": "1"}
@@ -321,7 +321,7 @@ def _waited_for(lab: Lab) -> list[str]:
     ("change", "named"),
     [
         ({"lock": {"replicas": 5}}, "spec.lock.replicas: a change needs feature level 3"),
-        ({"cache": {"replicas": 4}}, "or put 2 back"),
+        ({"cache": {"replicas": 4}}, "or revert to 2"),
         ({"queue": {"storage": {"size": "1Gi"}}}, "volume claims of demo-queue"),
     ],
 )

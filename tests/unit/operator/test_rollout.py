@@ -447,11 +447,13 @@ def test_every_node_unready_by_a_bad_setting__the_corrected_one_reaches_them() -
     async def scenario() -> None:
         lab = RolloutLab()
         lab.lost = {"demo-cache-1", "demo-cache-2"}
-        lab.nodes.unready = dict.fromkeys(("cache-1", "cache-2"), "main memory is not reached")
+        lab.nodes.unready = dict.fromkeys(
+            ("cache-1", "cache-2"), "the backing store is unreachable"
+        )
         for _ in range(20):
             await lab.round()
         assert lab.condition("Ready") == ("False", "Forming")
-        assert "main memory is not reached" in lab.message("Ready")
+        assert "the backing store is unreachable" in lab.message("Ready")
         assert lab.condition("Degraded") == ("True", "PodsFailing")
         lab.change("good")
         for _ in range(4):

@@ -47,8 +47,8 @@ def test_lease__one_for_each_scope() -> None:
 
 
 BAD = [
-    ("WATCH_NAMESPACE", "team_a", "with commas between them"),
-    ("WATCH_NAMESPACE", "team-a,,team-b", "with commas between them"),
+    ("WATCH_NAMESPACE", "team_a", "comma-separated list of namespaces"),
+    ("WATCH_NAMESPACE", "team-a,,team-b", "comma-separated list of namespaces"),
     ("ALLOW_TEST_MODE", "yes", "expected 0 or 1"),
     ("TICK_S", "0", "from 1 to 3600"),
     ("TICK_S", "soon", "from 1 to 3600"),

@@ -31,7 +31,7 @@ def test_split_vote__stuck_and_the_highest_ordinal_of_equal_logs_is_chosen() -> 
     assert (found.state, found.reason, found.candidates) == ("ElectionStuck", "SplitVote", VOTERS)
     assert (found.candidate, found.boot_id, found.term) == ("lock-3", "boot-lock-3", 16)
     assert found.leaderless_ms == 30_000
-    assert "lock-1, lock-2 and lock-3 stood against each other" in found.message
+    assert "lock-1, lock-2 and lock-3 campaigned against each other" in found.message
     assert "the term rose by 6 in 30 s" in found.message
 
 
@@ -107,7 +107,7 @@ def test_a_leader_lost_ten_seconds_ago__leaderless_for_as_long() -> None:
     scene = groups_of(lambda s: s.at_ms <= TIMES_MS[4], leader="lock-1")(split_vote())
     found = diagnose_scene(scene)
     assert (found.reason, found.leaderless_ms) == ("LeaderSeen", 10_000)
-    assert "knew a leader 10 s ago" in found.message
+    assert "saw a leader 10 s ago" in found.message
 
 
 def test_leaderless__counted_beyond_the_window_and_the_last_restart() -> None:

@@ -107,7 +107,7 @@ def test_nothing_stored__an_empty_record(status: Any) -> None:
     ],
 )
 def test_nonsense_stored__refused(status: Any) -> None:
-    with pytest.raises(ValueError, match=r"status\.remediation was not understood"):
+    with pytest.raises(ValueError, match=r"status\.remediation cannot be parsed"):
         Record.from_status(status)
 
 

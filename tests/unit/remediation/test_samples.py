@@ -51,11 +51,11 @@ def test_status__what_matters_is_taken_and_the_rest_ignored() -> None:
     ("change", "reason"),
     [
         ({"node_id": "lock-1"}, "lock-1 answers at its address"),
-        ({"boot_id": 5}, "not understood"),
-        ({"links": None}, "not understood"),
-        ({"groups": [GROUP | {"term": "7"}]}, "not understood"),
-        ({"groups": [{"group_id": 1}]}, "not understood"),
-        ({"groups": {}}, "not understood"),
+        ({"boot_id": 5}, "invalid Raft status"),
+        ({"links": None}, "invalid Raft status"),
+        ({"groups": [GROUP | {"term": "7"}]}, "invalid Raft status"),
+        ({"groups": [{"group_id": 1}]}, "invalid Raft status"),
+        ({"groups": {}}, "invalid Raft status"),
     ],
 )
 def test_invalid_status__counts_as_a_failed_sample(change: dict[str, Any], reason: str) -> None:
