@@ -37,9 +37,10 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True):
     version: str
     """The pod's resourceVersion when the restart was planned."""
     idle: bool
-    """True if no container has started, so the pod is deleted, provided it has not changed. Other
-    pods are evicted within their disruption budget, so that a concurrent node drain cannot take
-    down a second member.
+    """True if none of the pod's containers has started.
+
+    An idle pod is simply deleted. Any other pod is evicted within its disruption budget, so that a
+    concurrent node drain cannot take down a second member.
     """
     was_healthy: bool
     """True if the pod was healthy when the restart was planned."""

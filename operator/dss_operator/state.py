@@ -80,6 +80,15 @@ class Observed(msgspec.Struct, frozen=True, kw_only=True):
 Verb = Literal[
     "create", "apply", "strip", "recreate", "prune", "wait", "discard", "unlabel", "grow"
 ]
+"""The kinds of action. They are also values of a metric label.
+
+* `create`, `apply`: server-side apply a missing object, or one that has drifted
+* `strip`: remove fields that are not in the desired object
+* `recreate`: delete an object whose immutable fields differ, so that it is created again
+* `prune`: delete an owned object that is no longer desired
+* `wait`: leave the object alone until a later reconcile
+* `discard`, `unlabel`, `grow`: delete a pending PVC, remove its instance label, or expand it
+"""
 
 
 class Action(msgspec.Struct, frozen=True, kw_only=True):
