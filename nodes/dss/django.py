@@ -207,7 +207,8 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         except TooLarge as error:
             failed: list[str] = error.extra["failed"]
             self._cache.delete_many(failed)  # readers must not keep getting the old values
-            _log.warning("not cached: %s", error.message.partition(": ")[2])
+            # The error names the key, which may contain a session id, so it is not logged.
+            _log.warning("%d values are not cached, because they are too large", len(failed))
             return failed
         except OUTAGE_ERRORS as error:
             if not self._errors_are_misses:

@@ -48,7 +48,7 @@ Settling = Ack | Nack | Fail | Reject | Release | Extend
 
 
 class PartitionModel:
-    """Checks every result against the model, raising AssertionError. Implements witness.EntryChecks."""
+    """Checks every result against the model, raising AssertionError. See `EntryChecks`."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()

@@ -20,6 +20,8 @@ SECONDS: Final = 20.0
 """The simulated duration of each seed."""
 SEEDS: Final = 500
 """How many seeds are tried before a bug is reported as not found."""
+BROKEN_PATCH_ERRORS: Final = (AttributeError, ImportError, NameError, TypeError)
+"""Errors that mean that a planted bug no longer fits the code. They do not count as a find."""
 
 ZOO: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
     bug.__name__: bug
@@ -45,6 +47,8 @@ def finds(bug: str, seed: int) -> str | None:
     with ZOO[bug]():
         try:
             world(seed, seconds=SECONDS).run()
+        except BROKEN_PATCH_ERRORS:
+            raise
         except Exception as error:
             return f"{type(error).__name__}: {error}".splitlines()[0]
     return None

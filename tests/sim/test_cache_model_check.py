@@ -26,6 +26,7 @@ from dss.core.mesi.takeover import TakeoverMonitor, WatchedHome
 from simulation.cache.model import Scenario
 from simulation.cache.scenarios import LONG, QUICK
 from simulation.cache.search import search
+from simulation.zoo.search import BROKEN_PATCH_ERRORS
 
 SCENARIOS = {scenario.name: scenario for scenario in (*QUICK, *LONG)}
 
@@ -187,5 +188,6 @@ def test_broken_core__found(
     bug: Callable[[pytest.MonkeyPatch], None], scenario: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bug(monkeypatch)
-    with pytest.raises(AssertionError, match=scenario):
+    with pytest.raises(AssertionError, match=scenario) as found:
         search(SCENARIOS[scenario], worlds_max=200_000)
+    assert not isinstance(found.value.__cause__, BROKEN_PATCH_ERRORS), found.value

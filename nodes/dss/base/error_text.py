@@ -16,8 +16,14 @@ RAISE_ACK_ADVICE: Final = ": raise `ack`"
 """The advice when a session has too many unacknowledged results. The SDK replaces it."""
 CREATE_QUEUE_ADVICE: Final = ": create it with PUT "
 """The advice in `unknown_queue`, followed by the queue's path. The SDK and the CLI replace it."""
-DEAD_LETTER_COMMANDS: Final = (("redrive",), ("purge", "--dead"))
-"""The `dss queue` commands that a node suggests when dead letters fill a queue."""
+CAPACITY_COMMANDS: Final = (
+    ("redrive",),
+    ("purge", "--dead"),
+    ("purge",),
+    ("create", "--max-length", "N"),
+    ("create", "--max-bytes", "N"),
+)
+"""The `dss queue` commands that a node suggests for a full queue. The CLI adds its own options."""
 
 _ITEM_PATH: Final = re.compile(r"\w+\[[^\]]*\]")
 
@@ -54,5 +60,5 @@ def queue_to_create(message: str) -> tuple[str, str] | None:
 
 
 def suggested_command(words: tuple[str, ...], queue: str) -> str:
-    """Return one of `DEAD_LETTER_COMMANDS` as it appears in a node's message."""
+    """Return one of `CAPACITY_COMMANDS` as it appears in a node's message."""
     return f"(dss queue {' '.join(words)} {queue})"

@@ -23,6 +23,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
+from dss.base import error_text
 from dss.base.bearer import authorization, require_single_line
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from dss.cli import json_bodies
@@ -61,7 +62,7 @@ class Problem(CliError):
         message = str(
             document.get("detail") or document.get("title") or f"{endpoint} returned HTTP {status}"
         )
-        if status == 404 and (not code or message.startswith("no route ")):
+        if status == 404 and (not code or error_text.is_unknown_route(message)):
             code = "unknown_route"  # proxies send no code, and older nodes send `not_found`
         retryable = code in _TRY_AGAIN_CODES or status in _TRY_AGAIN_STATUSES
         is_usage_error = status in (413, 422)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import re
 import sys
 from typing import Any, Final
 
+from dss.base import error_text
 from dss.base.errors import EXIT_FAILED
 from dss.cli.connect import http_client
 from dss.cli.http import CliError, Problem, Response, segment
@@ -14,14 +14,6 @@ from dss.cli.json_bodies import dumps
 from dss.cli.output import escape_controls
 from dss.cli.suggestions import command
 
-_CREATE: Final = re.compile(r"create it with PUT /v1/queues/(.*)", re.DOTALL)
-_MAKE_ROOM: Final = (
-    ("redrive",),
-    ("purge", "--dead"),
-    ("purge",),
-    ("create", "--max-length", "N"),
-    ("create", "--max-bytes", "N"),
-)
 _NO_SUCH_ROUTE: Final = ("not_found", "unknown_route")
 _NOT_ALLOWED: Final = 405
 
@@ -62,11 +54,15 @@ class QueueClient:
 
 def in_commands(message: str, args: argparse.Namespace, queue: str) -> str:
     """Rewrite the hints in a node's error message as commands that this user can paste and run."""
-    for words in _MAKE_ROOM:
-        theirs = f"(dss queue {' '.join(words)} {queue})"
-        message = message.replace(theirs, f"({command(args, 'queue', *words, queue)})")
-    check = f"check the name ({command(args, 'queue', 'list')}), or create it: "
-    return _CREATE.sub(lambda found: check + command(args, "queue", "create", found[1]), message)
+    for words in error_text.CAPACITY_COMMANDS:
+        hint = error_text.suggested_command(words, queue)
+        message = message.replace(hint, f"({command(args, 'queue', *words, queue)})")
+    missing = error_text.queue_to_create(message)
+    if missing is None:
+        return message
+    cause, name = missing
+    check, create = command(args, "queue", "list"), command(args, "queue", "create", name)
+    return f"{cause}: check the name ({check}), or create it: {create}"
 
 
 def announce_created(queue: str) -> None:

@@ -1,6 +1,6 @@
 """Cleanup after clients that disconnect before they receive the result of an acquire.
 
-After a grace period of RECONNECT_GRACE_MS, the client's waits are cancelled and its undelivered grants
+After RECONNECT_GRACE_MS, the client's waits are cancelled and its undelivered grants
 are released. A client that reconnects to any node within that time keeps its position in the wait
 queue. A grant is not released if the request has an Idempotency-Key or a `seq`, because a retry
 will receive it.
