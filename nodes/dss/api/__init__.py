@@ -19,7 +19,7 @@
 * `queue_stream.py`: `/v1/queues:stream`
 * `queue_brief.py`: its brief answers
 * `cache.py`: routes of the cache
-* `cache_shapes.py`: their bodies, of HTTP and the stream
+* `cache_schemas.py`: their bodies, of HTTP and the stream
 * `cache_keys.py`: keys, in paths and queries
 * `cache_stream.py`: `/v1/cache:stream`
 * `stream.py`: the stream protocol over a WebSocket

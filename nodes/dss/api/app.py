@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from http import HTTPStatus
 from time import perf_counter
 from typing import Any, Final
@@ -26,7 +26,7 @@ from dss.api.cluster import ClusterView, node_url
 from dss.api.connections import Site
 from dss.api.hosts import Hosts
 from dss.api.problem import problem_response, result_response
-from dss.api.routes import CALLER, IS_ADMIN, Route
+from dss.api.routes import CALLER, IS_ADMIN, Handler, Route
 from dss.api.stream import leave_streams
 from dss.base.errors import DssError, Invalid, TooLarge, Unavailable, WrongRole
 from dss.base.limits import BODY_BYTES_MAX
@@ -35,8 +35,6 @@ from dss.observe.logs import log_unexpected
 from dss.observe.metrics import CONTENT_TYPE as METRICS_TYPE
 from dss.observe.metrics import Histogram, Registry
 from dss.topology.nodes import NodeConfig
-
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 SHUTDOWN_S: Final = 2.0
 """How long open requests may take to end when the node stops: long polls must not delay it."""

@@ -1,8 +1,8 @@
-"""`/v1/cache`: values as raw bodies, their version as a strong ETag; batches and lines as JSON.
+"""The HTTP routes of the cache, under `/v1/cache`.
 
-A key is any text. `/v1/cache/{key}` carries those that are names; `/v1/cache:value?key=` all.
-
-What must not live here: decisions about coherence (core/mesi), about where a key lives.
+A single value is the raw request or response body, and its version is a strong ETag. All other
+requests and responses are JSON. `/v1/cache/{key}` serves keys that are safe in a URL path, and
+`/v1/cache:value?key=` serves any key.
 """
 
 from __future__ import annotations
@@ -10,496 +10,327 @@ from __future__ import annotations
 import base64
 import binascii
 import re
-from typing import Annotated, Any, Final
+from typing import Any, Final
 
 import msgspec
 from aiohttp import web
 
-from dss.api.cache_calls import (
-    claim,
-    count,
-    give_back,
-    look,
-    put,
-    put_many,
-    read,
-    read_all,
-    touch,
-)
-from dss.api.cache_keys import ANY_KEY, KEY_QUERY, check_key, key_of
-from dss.api.cache_names import (
-    KEYS_QUERY,
-    DeletedPage,
-    DeletePrefix,
-    Keys,
-    delete_many,
-    delete_prefix,
-    keys_wanted,
-    list_keys,
-)
-from dss.api.cache_shapes import (
-    BATCH,
-    DEFAULT_TYPE,
-    ClaimValue,
-    ContentType,
-    Counted,
-    Forget,
-    GetMany,
-    Increment,
-    Name,
-    Put,
-    Results,
-    Tags,
-    Touch,
-    Ttl,
-    Version,
-    Versions,
-    check_increment,
-    check_put,
-    check_tags,
-    check_together,
-    check_ttl,
-    failure,
-    is_unchanged,
-    result_of,
-)
+from dss.api import cache_schemas as schemas
+from dss.api.cache_keys import ANY_KEY, KEY_QUERY, key_of
+from dss.api.cache_operations import OPERATIONS, is_not_modified
+from dss.api.cache_schemas import DEFAULT_CONTENT_TYPE
 from dss.api.cache_stream import stream_route
-from dss.api.cache_tags import forget
-from dss.api.problem import has_gone, read_body, read_json
-from dss.api.routes import Route
+from dss.api.problem import (
+    check_utf8,
+    has_gone,
+    read_body,
+    read_json,
+    result_response,
+    wrong_field,
+)
+from dss.api.routes import Handler, Route
 from dss.base import limits
 from dss.base.errors import Invalid
-from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.messages import ANY_VERSION, DELETE
+from dss.services.cache import load_leases, operations
+from dss.services.cache.errors import require_success
 from dss.services.cache.service import CacheService
-from dss.services.cache.views import CacheStats, LineView
+from dss.services.cache.views import CacheStats, DeletedPage, Keys, LineView
 
-_NOTHING: Final = {"Server": "dss"}
-_AWAY: Final = (429, 503, 504)
-"""Too many requests for a key; its home or the main memory is away; nobody knows."""
 IF_MATCH: Final = "If-Match"
 IF_NONE_MATCH: Final = "If-None-Match"
-CONDITIONS: Final = {
-    IF_MATCH: "* or versions (ETags): only while the value has one of them",
-    IF_NONE_MATCH: "* or versions (ETags): only while the value has none of them",
-}
-_encode = msgspec.json.Encoder().encode
-_etag = re.compile(r'\s*(W/)?"(\d{1,19})"\s*')
 TTL_HEADER: Final = "DSS-TTL-MS"
+
+_TRANSIENT: Final = (429, 503, 504)
+"""The statuses of transient failures: too many requests for a key, an unavailable home or backing
+store, and an unknown outcome."""
+_CONDITION_HEADERS: Final = {
+    IF_MATCH: "* or a list of versions (ETags); proceed only if the value has one of them",
+    IF_NONE_MATCH: "* or a list of versions (ETags); proceed only if the value has none of them",
+}
 _PUT_QUERY: Final = {
-    "tag": f"To forget it by; up to {limits.CACHE_TAGS_MAX}, each as a parameter of its own",
-    "claim": "What `cache:claim` gave: stored only while that claim is open, else 412",
-    "ttl_ms": f"Life of the value in ms, {limits.CACHE_TTL_MS_MIN:,} to "
-    f"{limits.CACHE_TTL_MS_MAX:,}, or 0: gone at once; default: for ever",
+    "tag": f"A tag to invalidate the value by; repeat it for up to {limits.CACHE_TAGS_MAX} tags",
+    "claim": "The load lease from `cache:claim`; the write fails with 412 if the lease has ended",
+    "ttl_ms": f"The TTL in ms, {limits.CACHE_TTL_MS_MIN:,} to {limits.CACHE_TTL_MS_MAX:,}, or 0 to "
+    "expire immediately; by default the value never expires",
 }
 _DELETE_QUERY: Final = {
-    "claim": "What `cache:claim` gave, if the value will not come",
+    "claim": "The load lease from `cache:claim`, to release it without storing a value",
     "failed": "With `claim`. `true`: the load produced no value, so all waiters stop waiting",
 }
-_lifelike = re.compile("ttl|expir", re.IGNORECASE)
-"""Query parameters that can only mean `ttl_ms`: ignored, the value would never end."""
-
-
-class SetItem(msgspec.Struct, forbid_unknown_fields=True):
-    """`value` is text, `value_base64` bytes: exactly one of them."""
-
-    key: Name
-    value: str | None = None
-    value_base64: str | None = None
-    ttl_ms: Ttl | None = None
-    tags: Tags = []
-    content_type: ContentType = ""
-    """Empty: text in UTF-8, or bytes."""
-
-
-class SetMany(msgspec.Struct, forbid_unknown_fields=True):
-    items: Annotated[list[SetItem], BATCH]
-
-
-class Claimed(msgspec.Struct):
-    """The value, as text or else in `value_base64`; neither: there is none."""
-
-    version: int
-    content_type: str
-    ttl_ms: int | None
-    """Left to live; null: it has no end."""
-    claim: str
-    """Not empty: the caller is to load the value, and writes it with `?claim=`."""
-    value: str | None = None
-    value_base64: str | None = None
-
-
-class Forgotten(msgspec.Struct):
-    """`{}`: done."""
+_KEYS_QUERY: Final = {
+    "prefix": "The key prefix, percent-encoded; by default all keys are listed",
+    "after": "The `next` cursor of the previous page",
+    "limit": f"The approximate page size, 1 to {limits.BATCH_ITEMS_MAX:,} (the default)",
+}
+_ETAG: Final = re.compile(r'\s*(W/)?"(\d{1,19})"\s*')
+_TTL_LIKE: Final = re.compile("ttl|expir", re.IGNORECASE)
+"""Matches query parameters that are probably a misspelled `ttl_ms`. They are rejected, because
+ignoring one would store a value that never expires."""
 
 
 def routes(service: CacheService) -> list[Route]:
-    """The cache's routes over `service`."""
-    api = _CacheApi(service)
+    """Return the routes of a cache node."""
+    handlers = _Handlers(service)
     return [
         stream_route(service),
         Route(
-            method="GET",
-            path="/v1/cache:stats",
-            handler=api.stats,
-            summary="Hits, misses, states, evictions, invalidations of the answering node",
-            response=CacheStats,
+            method="GET", path="/v1/cache:stats", handler=handlers.stats, response=CacheStats,
+            summary="Get this node's hits, misses, line states, evictions and invalidations",
         ),
         Route(
-            method="POST",
-            path="/v1/cache:get",
-            handler=api.get_many,
+            method="POST", path="/v1/cache:get", handler=handlers.get_many,
+            request=schemas.GetMany, response=schemas.Results,
             summary="Read up to 1,000 keys",
-            request=GetMany,
-            response=Results,
         ),
         Route(
-            method="POST",
-            path="/v1/cache:set",
-            handler=api.set_many,
-            summary="Write up to 1,000 keys; each is its own transaction",
-            request=SetMany,
-            response=Results,
+            method="POST", path="/v1/cache:set", handler=handlers.set_many,
+            request=schemas.SetMany, response=schemas.Results,
+            summary="Write up to 1,000 keys; each write succeeds or fails independently",
         ),
         Route(
-            method="POST",
-            path="/v1/cache:incr",
-            handler=api.increment,
-            summary="Add to an integer, atomically",
-            request=Increment,
-            response=Counted,
-            errors=(404, *_AWAY),
+            method="POST", path="/v1/cache:incr", handler=handlers.operation("incr"),
+            request=schemas.Increment, response=schemas.Counted, errors=(404, *_TRANSIENT),
+            summary="Add to an integer atomically",
         ),
         Route(
-            method="POST",
-            path="/v1/cache:touch",
-            handler=api.touch,
-            summary="Give a value another life, without sending it",
-            request=Touch,
-            response=Version,
-            errors=(404, *_AWAY),
+            method="POST", path="/v1/cache:touch", handler=handlers.operation("touch"),
+            request=schemas.Touch, response=schemas.Version, errors=(404, *_TRANSIENT),
+            summary="Set a new TTL without sending the value again",
         ),
         Route(
-            method="POST",
-            path="/v1/cache:claim",
-            handler=api.claim,
-            summary="Read a value; where there is none, one client alone is told to load it",
-            request=ClaimValue,
-            response=Claimed,
-            errors=(409, *_AWAY),
+            method="POST", path="/v1/cache:claim", handler=handlers.claim,
+            request=schemas.ClaimValue, response=schemas.Claimed, errors=(409, *_TRANSIENT),
+            summary="Read a value; on a miss, one client gets a lease to load it (single-flight)",
         ),
         Route(
-            method="POST",
-            path="/v1/cache:forget",
-            handler=api.forget,
-            summary="Forget all values that have one of these tags",
-            request=Forget,
-            response=Forgotten,
-            errors=(409, *_AWAY),
+            method="POST", path="/v1/cache:forget", handler=handlers.operation("forget"),
+            request=schemas.Forget, response=schemas.Forgotten, errors=(409, *_TRANSIENT),
+            summary="Invalidate every value that has any of these tags",
         ),
         Route(
-            method="POST",
-            path="/v1/cache:delete",
-            handler=api.delete_many,
+            method="POST", path="/v1/cache:delete", handler=handlers.operation("delete_many"),
+            request=schemas.GetMany, response=schemas.Results,
             summary="Delete up to 1,000 keys",
-            request=GetMany,
-            response=Results,
         ),
         Route(
-            method="GET",
-            path="/v1/cache:keys",
-            handler=api.keys,
-            summary="The keys that begin with a prefix, page by page, in no order",
-            response=Keys,
-            query=KEYS_QUERY,
-            errors=_AWAY,
+            method="GET", path="/v1/cache:keys", handler=handlers.keys,
+            query=_KEYS_QUERY, response=Keys, errors=_TRANSIENT,
+            summary="List one page of the keys that start with a prefix, in no particular order",
         ),
         Route(
-            method="POST",
-            path="/v1/cache:delete-prefix",
-            handler=api.delete_prefix,
-            summary="Delete a page of the keys that begin with a prefix: repeat it with `next`",
-            request=DeletePrefix,
-            response=DeletedPage,
-            errors=_AWAY,
+            method="POST", path="/v1/cache:delete-prefix",
+            handler=handlers.operation("delete_prefix"),
+            request=schemas.DeletePrefix, response=DeletedPage, errors=_TRANSIENT,
+            summary="Delete one page of the keys that start with a prefix; continue with `next`",
         ),
-        *api.of_a_value("/v1/cache/{key}", {}),
-        *api.of_a_value(ANY_KEY, KEY_QUERY),
+        *_value_routes(handlers, "/v1/cache/{key}", {}),
+        *_value_routes(handlers, ANY_KEY, KEY_QUERY),
         Route(
-            method="GET",
-            path="/v1/cache/{key}/line",
-            handler=api.line,
-            summary="The MESI state here, and home, owner, sharers, version",
-            response=LineView,
+            method="GET", path="/v1/cache/{key}/line", handler=handlers.line, response=LineView,
+            summary="Get a key's MESI state on this node, and its home, owner, sharers and version",
         ),
         Route(
-            method="GET",
-            path="/v1/cache:line",
-            handler=api.line,
-            summary="As /v1/cache/{key}/line, of any key",
-            response=LineView,
-            query=KEY_QUERY,
+            method="GET", path="/v1/cache:line", handler=handlers.line,
+            query=KEY_QUERY, response=LineView,
+            summary="Same as /v1/cache/{key}/line, for any key",
         ),
-    ]
+    ]  # fmt: skip
 
 
-class _CacheApi:
-    """The handlers, bound to one service."""
+def _value_routes(handlers: _Handlers, path: str, query: dict[str, str]) -> list[Route]:
+    """Return the GET, HEAD, PUT and DELETE routes of a value whose key is in `path` or `query`."""
+    get = Route(
+        method="GET", path=path, handler=handlers.get, query=query, headers=_CONDITION_HEADERS,
+        response=bytes, also={304: None}, errors=(404, 412, *_TRANSIENT),
+        summary="Read a value as the raw body, with its content type, its version as the ETag, "
+        f"and its remaining TTL, if any, in {TTL_HEADER}",
+    )  # fmt: skip
+    return [
+        get,
+        msgspec.structs.replace(
+            get, method="HEAD", summary="Same as GET, without the value", response=None
+        ),
+        Route(
+            method="PUT", path=path, handler=handlers.put,
+            query=query | _PUT_QUERY, headers=_CONDITION_HEADERS, request=bytes,
+            response=schemas.Version, also={201: schemas.Version}, errors=(409, 412, *_TRANSIENT),
+            summary="Store the raw body with its Content-Type; acknowledged once the backing store "
+            "has the value",
+        ),
+        Route(
+            method="DELETE", path=path, handler=handlers.delete,
+            query=query | _DELETE_QUERY, headers=_CONDITION_HEADERS,
+            status=204, errors=(404, 412, *_TRANSIENT),
+            summary="Delete a value; with `claim`, release that load lease instead",
+        ),
+    ]  # fmt: skip
+
+
+class _Handlers:
+    """The HTTP handlers. They translate between HTTP and the shared table of operations."""
 
     def __init__(self, service: CacheService) -> None:
         self._service = service
 
-    def of_a_value(self, path: str, query: dict[str, str]) -> list[Route]:
-        """The routes of one value, at a path that carries its key, or with a query that does."""
-        read = Route(
-            method="GET",
-            path=path,
-            handler=self.get,
-            summary="Read a value: the raw body, its content type, its version as ETag; and in "
-            f"{TTL_HEADER} the ms that it has left, if it has an end",
-            response=bytes,
-            also={304: None},
-            query=query,
-            headers=CONDITIONS,
-            errors=(404, 412, *_AWAY),
-        )
-        return [
-            read,
-            msgspec.structs.replace(
-                read, method="HEAD", summary="As GET, without the value", response=None
-            ),
-            Route(
-                method="PUT",
-                path=path,
-                handler=self.put,
-                summary="Write a value (the raw body, of any Content-Type, which a read gives "
-                "back); acknowledged when main memory has it",
-                request=bytes,
-                response=Version,
-                also={201: Version},
-                headers=CONDITIONS,
-                errors=(409, 412, *_AWAY),
-                query=query | _PUT_QUERY,
-            ),
-            Route(
-                method="DELETE",
-                path=path,
-                handler=self.delete,
-                summary="Delete a value; or give a claim back, and delete nothing",
-                status=204,
-                query=query | _DELETE_QUERY,
-                headers=CONDITIONS,
-                errors=(404, 412, *_AWAY),
-            ),
-        ]
+    def operation(self, name: str) -> Handler:
+        """Return a handler for an operation whose request and response are plain JSON."""
+        operation = OPERATIONS[name]
 
-    async def get(self, request: web.Request) -> web.StreamResponse:
+        async def handle(request: web.Request) -> web.Response:
+            args = await read_json(request, operation.schema)
+            return result_response(*await operation.run(self._service, args))
+
+        return handle
+
+    async def get(self, request: web.Request) -> web.Response:
         key = key_of(request)
-        found = await read(self._service, look(self._service, key))
-        if found.status >= 400:
-            raise failure(found)
+        read = operations.start_read(self._service, key)
+        result = require_success(await operations.finish_read(self._service, read))
         headers = {
-            "Content-Type": found.content_type or DEFAULT_TYPE,
-            "ETag": f'"{found.version}"',
-            "Cache-Control": "no-transform",  # a proxy that compresses takes the ETag away
+            "Content-Type": result.content_type or DEFAULT_CONTENT_TYPE,
+            "ETag": f'"{result.version}"',
+            "Cache-Control": "no-transform",  # a compressing proxy would remove the ETag
             "Server": "dss",
         }
-        if found.ttl_left_ms:
-            headers[TTL_HEADER] = str(found.ttl_left_ms)
+        if result.ttl_left_ms:
+            headers[TTL_HEADER] = str(result.ttl_left_ms)
         if IF_NONE_MATCH in request.headers or IF_MATCH in request.headers:
-            wanted, unwanted = _conditions(request)
-            if is_unchanged(key, found.version, wanted, unwanted):
+            args = schemas.GetArgs(key, *_parse_conditions(request))
+            if is_not_modified(args, result.version):
                 del headers["Content-Type"]
                 return web.Response(status=304, headers=headers)
-        return web.Response(body=found.value, headers=headers)
+        return web.Response(body=result.value, headers=headers)
 
-    async def put(self, request: web.Request) -> web.StreamResponse:
-        key = key_of(request)
-        ttl_ms = _ttl(request)
-        wanted, unwanted = _conditions(request)
-        item = Put(key, b"", request.headers.get("Content-Type", ""), ttl_ms, _tags(request))
-        check_put(item)
-        item.value = await read_body(request)
-        claim = request.query.get("claim")
-        if claim == "":
+    async def put(self, request: web.Request) -> web.Response:
+        key, ttl_ms, conditions = key_of(request), _parse_ttl(request), _parse_conditions(request)
+        content_type = request.headers.get("Content-Type", "")
+        args = schemas.SetArgs(key, b"", content_type, ttl_ms, _parse_tags(request), *conditions)
+        schemas.check_put(args)  # reject a bad request without waiting for its body
+        args.value = await read_body(request)
+        if request.query.get("claim") == "":
             raise Invalid(
-                "claim is empty: another one loads this value, so that it is not written here",
+                "claim is empty: another client holds the lease to load this value, so it was "
+                "not stored",
                 field="claim",
             )
-        answer = await put(self._service, item, wanted, unwanted, claim or "")
-        if answer.status >= 400:
-            raise failure(answer)
-        headers = {"Content-Type": "application/json", **_NOTHING}
-        if answer.version:  # else nothing is there any more
-            headers["ETag"] = f'"{answer.version}"'
-        body = _encode(Version(answer.version))
-        return web.Response(status=answer.status, body=body, headers=headers)
+        args.claim = request.query.get("claim", "")
+        status, body = await OPERATIONS["set"].run(self._service, args)
+        response = result_response(status, body)
+        if body.version:  # 0 means that the key has no value after this write
+            response.headers["ETag"] = f'"{body.version}"'
+        return response
 
-    async def delete(self, request: web.Request) -> web.StreamResponse:
-        key = key_of(request)
-        wanted, unwanted = _conditions(request)
-        if "claim" in request.query:
-            failed = request.query.get("failed", "").lower() == "true"
-            answer = await give_back(self._service, key, request.query["claim"], failed=failed)
-        else:
-            answer = await self._service.write(key, DELETE, if_match=wanted, if_none_match=unwanted)
-        if answer.status >= 400:
-            raise failure(answer)
-        return web.Response(status=204, headers=_NOTHING)
+    async def delete(self, request: web.Request) -> web.Response:
+        args = schemas.DeleteArgs(key_of(request), *_parse_conditions(request))
+        if "claim" not in request.query:
+            return result_response(*await OPERATIONS["delete"].run(self._service, args))
+        failed = request.query.get("failed", "").lower() == "true"
+        release = schemas.ClaimBackArgs(args.key, request.query["claim"], failed)
+        return result_response(*await OPERATIONS["claim_back"].run(self._service, release))
 
-    async def line(self, request: web.Request) -> web.StreamResponse:
-        return _json(await self._service.line(key_of(request)))
+    async def get_many(self, request: web.Request) -> web.Response:
+        args = await read_json(request, schemas.GetMany)
+        status, body = await OPERATIONS["get_many"].run(self._service, args)
+        for item in body.results:
+            if item["ok"]:
+                item |= _json_value(item.pop("value"))
+                item["content_type"] = item.pop("content_type")  # keep it after the value
+        return result_response(status, body)
 
-    async def stats(self, request: web.Request) -> web.StreamResponse:
-        return _json(self._service.stats())
+    async def set_many(self, request: web.Request) -> web.Response:
+        items = (await read_json(request, schemas.SetMany)).items
+        args = schemas.SetManyArgs([_decode_item(item) for item in items])
+        return result_response(*await OPERATIONS["set_many"].run(self._service, args))
 
-    async def get_many(self, request: web.Request) -> web.StreamResponse:
-        body = await read_json(request, GetMany)
-        for key in body.keys:
-            check_key(key)
-        # All are asked for before the first is awaited: their homes work side by side.
-        service = self._service
-        answers = await read_all(service, [look(service, key) for key in body.keys])
-        check_together(answers)
-        return _json(Results([_result(key, a) for key, a in zip(body.keys, answers, strict=True)]))
+    async def claim(self, request: web.Request) -> web.Response:
+        args = await read_json(request, schemas.ClaimValue)
+        status, body = await OPERATIONS["claim"].run(self._service, args)
+        if body.claim and has_gone(request):
+            load_leases.release(self._service, args.key, body.claim)
+        value = {} if body.value is None else _json_value(body.value)
+        claimed = schemas.Claimed(body.version, body.content_type, body.ttl_ms, body.claim, **value)
+        return result_response(status, claimed)
 
-    async def set_many(self, request: web.Request) -> web.StreamResponse:
-        items = [_item(item) for item in (await read_json(request, SetMany)).items]
-        answers = await put_many(self._service, items)
-        return _json(Results([result_of(i.key, a) for i, a in zip(items, answers, strict=True)]))
+    async def keys(self, request: web.Request) -> web.Response:
+        check_utf8(request.rel_url.raw_query_string)
+        query = {name: request.query[name] for name in _KEYS_QUERY if name in request.query}
+        try:
+            args = msgspec.convert(query, schemas.ListKeys, strict=False)
+        except msgspec.ValidationError as error:
+            raise wrong_field(str(error), "the query") from error
+        return result_response(*await OPERATIONS["keys"].run(self._service, args))
 
-    async def increment(self, request: web.Request) -> web.StreamResponse:
-        body = await read_json(request, Increment)
-        check_increment(body)
-        answer = await count(self._service, body)
-        if answer.status >= 400:
-            raise failure(answer)
-        return _json(Counted(int(answer.value), answer.version))
+    async def line(self, request: web.Request) -> web.Response:
+        return result_response(200, await self._service.line(key_of(request)))
 
-    async def touch(self, request: web.Request) -> web.StreamResponse:
-        body = await read_json(request, Touch)
-        check_key(body.key)
-        check_ttl(body.ttl_ms)
-        answer = await touch(self._service, body.key, body.ttl_ms)
-        if answer.status >= 400:
-            raise failure(answer)
-        return _json(Version(answer.version))
-
-    async def claim(self, request: web.Request) -> web.StreamResponse:
-        body = await read_json(request, ClaimValue)
-        check_key(body.key)
-        check_tags(body.tags)
-        answer, text = await claim(self._service, body)
-        if text and has_gone(request):
-            give_back(self._service, body.key, text)
-        if answer.status == 404:
-            return _json(Claimed(0, "", None, text))
-        if answer.status >= 400:
-            raise failure(answer)
-        kind, left = answer.content_type or DEFAULT_TYPE, answer.ttl_left_ms or None
-        return _json(Claimed(answer.version, kind, left, text, **_text_or_bytes(answer.value)))
-
-    async def forget(self, request: web.Request) -> web.StreamResponse:
-        body = await read_json(request, Forget)
-        check_tags(body.tags)
-        await forget(self._service, body.tags)
-        return _json(Forgotten())
-
-    async def delete_many(self, request: web.Request) -> web.StreamResponse:
-        keys = (await read_json(request, GetMany)).keys
-        for key in keys:
-            check_key(key)
-        return _json(await delete_many(self._service, keys))
-
-    async def keys(self, request: web.Request) -> web.StreamResponse:
-        return _json(await list_keys(self._service, keys_wanted(request)))
-
-    async def delete_prefix(self, request: web.Request) -> web.StreamResponse:
-        return _json(await delete_prefix(self._service, await read_json(request, DeletePrefix)))
+    async def stats(self, request: web.Request) -> web.Response:
+        return result_response(200, self._service.stats())
 
 
-# --- helpers ------------------------------------------------------------------------------
-
-
-def _conditions(request: web.Request) -> tuple[Versions, Versions]:
+def _parse_conditions(request: web.Request) -> tuple[schemas.Condition, schemas.Condition]:
+    """Return the request's If-Match and If-None-Match preconditions."""
     headers = request.headers
-    return _versions(headers, IF_MATCH), _versions(headers, IF_NONE_MATCH)
+    return _parse_etags(headers, IF_MATCH), _parse_etags(headers, IF_NONE_MATCH)
 
 
-def _versions(headers: Any, name: str) -> Versions:
-    """`*` or a list of ETags that this API has given out.
+def _parse_etags(headers: Any, name: str) -> schemas.Condition:
+    """Parse a precondition header, which holds `*` or a list of ETags that this API issued.
 
-    A proxy that compresses makes them weak. RFC 9110 §13.1: If-None-Match compares weakly, and
-    If-Match strongly, so that a weak one matches nothing.
+    A compressing proxy makes ETags weak. Under RFC 9110 §13.1, If-None-Match uses weak comparison.
+    If-Match uses strong comparison, so a weak ETag matches nothing there.
     """
     text = headers.get(name)
     if text is None:
         return None
     if text.strip() == "*":
-        return (ANY_VERSION,)
+        return "*"
     versions = []
     for part in text.split(",")[: limits.BATCH_ITEMS_MAX]:
-        match = _etag.fullmatch(part)
+        match = _ETAG.fullmatch(part)
         if match is None:
             raise Invalid(f'{name}: expected * or versions like "17", not {part.strip()!r}')
         if match[1] is None or name == IF_NONE_MATCH:
             versions.append(min(int(match[2]), 2**63 - 1))
-    return tuple(versions)
+    return versions
 
 
-def _ttl(request: web.Request) -> int | None:
+def _parse_ttl(request: web.Request) -> int | None:
     for name in request.query:
-        if name != "ttl_ms" and _lifelike.search(name):
-            raise Invalid(f"?{name}=… is not known: the life of a value is ?ttl_ms=…, in ms")
+        if name != "ttl_ms" and _TTL_LIKE.search(name):
+            raise Invalid(f"?{name}=… is not a known parameter: set the TTL with ?ttl_ms=…, in ms")
     text = request.query.get("ttl_ms")
     if text is None:
         return None
     ttl_ms = int(text) if text.isascii() and text.isdigit() and len(text) <= 12 else -1
-    check_ttl(ttl_ms, repr(text))
+    schemas.check_ttl(ttl_ms, repr(text))
     return ttl_ms
 
 
-def _tags(request: web.Request) -> list[str]:
+def _parse_tags(request: web.Request) -> list[str]:
     tags = request.query.getall("tag", [])
     if len(tags) > limits.CACHE_TAGS_MAX or "" in tags:
         raise Invalid(f"?tag=…: expected up to {limits.CACHE_TAGS_MAX} tags, and none empty")
     return tags
 
 
-def _item(item: SetItem) -> Put:
+def _decode_item(item: schemas.SetItem) -> schemas.Put:
+    """Convert a JSON batch item, whose value is text or base64, to an item that holds bytes."""
     if (item.value is None) == (item.value_base64 is None):
         raise Invalid(f"{item.key!r}: give exactly one of value and value_base64")
     if item.value is not None:
-        value, kind = item.value.encode(), "text/plain; charset=utf-8"
+        value, default_type = item.value.encode(), "text/plain; charset=utf-8"
     else:
         try:
             value = base64.b64decode(item.value_base64 or "", validate=True)
         except (binascii.Error, ValueError) as error:
             raise Invalid(f"{item.key!r}: value_base64: {error}") from error
-        kind = DEFAULT_TYPE
-    put = Put(item.key, value, item.content_type or kind, item.ttl_ms, item.tags)
-    check_put(put)
-    return put
+        default_type = DEFAULT_CONTENT_TYPE
+    return schemas.Put(item.key, value, item.content_type or default_type, item.ttl_ms, item.tags)
 
 
-def _text_or_bytes(value: bytes) -> dict[str, str]:
-    """What is not UTF-8 comes as `value_base64`."""
+def _json_value(value: bytes) -> dict[str, str]:
+    """Return the JSON field for a value: `value` if it is valid UTF-8, or else `value_base64`."""
     try:
         return {"value": value.decode()}
     except UnicodeDecodeError:
         return {"value_base64": base64.b64encode(value).decode()}
-
-
-def _result(key: str, answer: CacheResult) -> dict[str, Any]:
-    """With its value."""
-    result = result_of(key, answer)
-    if answer.status < 400:
-        result |= _text_or_bytes(answer.value)
-        result["content_type"] = answer.content_type or DEFAULT_TYPE
-    return result
-
-
-def _json(body: Any) -> web.Response:
-    return web.Response(
-        body=_encode(body), headers={"Content-Type": "application/json", **_NOTHING}
-    )

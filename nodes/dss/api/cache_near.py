@@ -15,12 +15,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import Annotated, Final
+from typing import Annotated
 
 import msgspec
 
 from dss.api.cache_keys import check_key
-from dss.api.cache_shapes import DEFAULT_TYPE
+from dss.api.cache_schemas import DEFAULT_CONTENT_TYPE
 from dss.api.stream import StreamConnection
 from dss.api.stream_calls import Op
 from dss.base.limits import CACHE_NEAR_KEYS_MAX
@@ -55,11 +55,6 @@ class NearValue(msgspec.Struct, gc=False, omit_defaults=True):
     near: bool = False
 
 
-_RENEW: Final = msgspec.msgpack.Decoder(RenewArgs)
-_KEY: Final = msgspec.msgpack.Decoder(KeyArgs)
-_GONE: Final = msgspec.msgpack.Decoder(GoneArgs)
-
-
 class NearCalls:
     """Those of one stream.
 
@@ -82,9 +77,9 @@ class NearCalls:
 
     def ops(self) -> Mapping[str, Op]:
         return {
-            "near_renew": (_RENEW, self._renew),
-            "near_get": (_KEY, self._get),
-            "near_gone": (_GONE, self._gone),
+            "near_renew": (RenewArgs, self._renew),
+            "near_get": (KeyArgs, self._get),
+            "near_gone": (GoneArgs, self._gone),
         }
 
     def end(self) -> None:
@@ -109,7 +104,7 @@ class NearCalls:
         value = NearValue(
             line.value,
             line.version,
-            line.content_type or DEFAULT_TYPE,
+            line.content_type or DEFAULT_CONTENT_TYPE,
             service.ttl_left_ms(line) or None,
             near=service.near.grant(self._stream, line),
         )

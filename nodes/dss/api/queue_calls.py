@@ -12,9 +12,14 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from dss.api.queue_shapes import (
+    AckRequest,
+    ExtendRequest,
+    NackRequest,
     QueueItem,
     QueuePage,
     QueueStats,
+    RejectRequest,
+    ReleaseRequest,
     change_of,
     detail,
     settled,
@@ -24,6 +29,7 @@ from dss.base.limits import BATCH_ITEMS_MAX, LIST_ITEMS_DEFAULT, LIST_ITEMS_MAX
 from dss.core.machine import Result
 from dss.core.queueing.commands import Name
 from dss.core.queueing.receipts import message_id, parse_id
+from dss.services.queues.base import Outcome
 from dss.services.queues.peek import PeekedItem
 from dss.services.queues.registry import PRESERVED_SETTINGS
 from dss.services.queues.service import QueueService
@@ -227,3 +233,24 @@ CALLS: Final[dict[str, Call]] = {
     "dead.redrive": Call(RedriveRequest, _redrive),
     "dead.drop": Call(DropDeadRequest, _drop_dead),
 }
+
+
+class Settlement(msgspec.Struct, frozen=True):
+    """An operation on received messages, which the consumer identifies by their receipts."""
+
+    schema: type[AckRequest]
+    method: Callable[..., Awaitable[list[Outcome]]]
+    """The QueueService method. It takes the queue's name, the receipts and the options."""
+    options: Callable[[Any], tuple[Any, ...]]
+    """Extracts the method's remaining arguments from a request. The stream batches only requests
+    with equal options."""
+
+
+SETTLEMENTS: Final[dict[str, Settlement]] = {
+    "ack": Settlement(AckRequest, QueueService.ack, lambda args: ()),
+    "nack": Settlement(NackRequest, QueueService.nack, lambda args: (args.delay_ms, args.reason)),
+    "reject": Settlement(RejectRequest, QueueService.reject, lambda args: (args.reason,)),
+    "release": Settlement(ReleaseRequest, QueueService.release, lambda args: ()),
+    "extend": Settlement(ExtendRequest, QueueService.extend, lambda args: (args.visibility_ms,)),
+}
+"""The settlements, by op name. The op name is also the last segment of the HTTP path."""

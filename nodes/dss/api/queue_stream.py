@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -30,16 +30,12 @@ import msgspec
 
 from dss.api import queue_brief, queue_calls
 from dss.api.problem import check_name, wrong_field
-from dss.api.queue_calls import CALLS, NoArgs
+from dss.api.queue_calls import CALLS, SETTLEMENTS, NoArgs
 from dss.api.queue_shapes import BatchResults, receipts_of, sent, settled
 from dss.api.queue_stream_shapes import (
-    AckArgs,
+    SETTLEMENT_ARGS,
     CancelArgs,
-    ExtendArgs,
-    NackArgs,
     ReceiveArgs,
-    RejectArgs,
-    ReleaseArgs,
     SendArgs,
     SettingsArgs,
     body_of,
@@ -48,7 +44,7 @@ from dss.api.queue_stream_shapes import (
 )
 from dss.api.routes import Route
 from dss.api.stream import StreamConnection, session_handler
-from dss.api.stream_calls import Handle, Op, StreamCalls
+from dss.api.stream_calls import Op, StreamCalls
 from dss.base.errors import Invalid, Overloaded, RemoteError, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.core.machine import Result
@@ -82,16 +78,6 @@ class _Batch:
 _Key = tuple[str, str, tuple[Any, ...]]
 """(op, queue, its further arguments)."""
 
-_DECODERS: Final[dict[str, msgspec.msgpack.Decoder[Any]]] = {
-    op: msgspec.msgpack.Decoder(kind)
-    for op, kind in (
-        ("send", SendArgs), ("receive", ReceiveArgs), ("ack", AckArgs), ("nack", NackArgs),
-        ("reject", RejectArgs), ("release", ReleaseArgs), ("extend", ExtendArgs),
-        ("cancel", CancelArgs), ("queue.put", SettingsArgs), ("queue.change", SettingsArgs),
-        ("queue.list", NoArgs), *((op, dict[str, Any]) for op in CALLS),
-    )
-}  # fmt: skip
-
 
 class QueueStream(StreamCalls):
     """One connection's queue requests."""
@@ -110,13 +96,16 @@ class QueueStream(StreamCalls):
         """Receives that wait by themselves."""
 
     def ops(self) -> Mapping[str, Op]:
-        handles: dict[str, Handle] = {
-            "send": self._send, "receive": self._receive, "ack": self._ack, "nack": self._nack,
-            "reject": self._reject, "release": self._release, "extend": self._extend,
-            "cancel": self._cancel, "queue.put": self._put, "queue.change": self._change,
-            "queue.list": self._list, **{op: partial(self._call, op) for op in CALLS},
-        }  # fmt: skip
-        return {op: (_DECODERS[op], handle) for op, handle in handles.items()}
+        return {
+            "send": (SendArgs, self._send),
+            "receive": (ReceiveArgs, self._receive),
+            "cancel": (CancelArgs, self._cancel),
+            "queue.put": (SettingsArgs, self._put),
+            "queue.change": (SettingsArgs, self._change),
+            "queue.list": (NoArgs, self._list),
+            **{op: (SETTLEMENT_ARGS[op], partial(self._settle, op)) for op in SETTLEMENTS},
+            **{op: (dict[str, Any], partial(self._call, op)) for op in CALLS},
+        }
 
     # --- one request --------------------------------------------------------------------------
 
@@ -147,25 +136,9 @@ class QueueStream(StreamCalls):
         self.connection.respond(request_id, 200, {})
         return False
 
-    def _ack(self, request_id: int, args: AckArgs, size: int) -> bool:
-        return self._settle("ack", request_id, args)
-
-    def _nack(self, request_id: int, args: NackArgs, size: int) -> bool:
-        return self._settle("nack", request_id, args, args.delay_ms, args.reason)
-
-    def _reject(self, request_id: int, args: RejectArgs, size: int) -> bool:
-        return self._settle("reject", request_id, args, args.reason)
-
-    def _release(self, request_id: int, args: ReleaseArgs, size: int) -> bool:
-        return self._settle("release", request_id, args)
-
-    def _extend(self, request_id: int, args: ExtendArgs, size: int) -> bool:
-        return self._settle("extend", request_id, args, args.visibility_ms)
-
-    def _settle(self, op: str, request_id: int, args: Any, *more: Any) -> bool:
-        receipts = receipts_of(args)
-        part = _Part(request_id, receipts, args.receipt is not None)
-        return self._join((op, args.queue, more), part)
+    def _settle(self, op: str, request_id: int, args: Any, size: int) -> bool:
+        part = _Part(request_id, receipts_of(args), args.receipt is not None)
+        return self._join((op, args.queue, SETTLEMENTS[op].options(args)), part)
 
     def _put(self, request_id: int, args: SettingsArgs, size: int) -> bool:
         check_name(args.queue)
@@ -222,8 +195,10 @@ class QueueStream(StreamCalls):
         batches, self._batches = self._batches, {}
         for key, batch in batches.items():
             if key[0] == "ack" and _goes_on(batches):
-                key = ("ack", key[1], (False,))
-            self._begin(key, batch.parts)
+                (part,) = batch.parts
+                self.spawn([part.request_id], self._run_piggybacked_ack(key[1], part))
+            else:
+                self._begin(key, batch.parts)
 
     def _begin(self, key: _Key, parts: list[_Part]) -> None:
         op, queue, more = key
@@ -273,11 +248,14 @@ class QueueStream(StreamCalls):
     async def _run_settle(
         self, op: str, queue: str, more: tuple[Any, ...], parts: list[_Part]
     ) -> None:
-        """The op is called as the service's method."""
-        settle: Callable[..., Awaitable[list[Outcome]]] = getattr(self._service, op)
-        outcomes = await settle(queue, _items(parts), *more)
+        outcomes = await SETTLEMENTS[op].method(self._service, queue, _items(parts), *more)
         for part, own in _shares(parts, outcomes):
             self.finish(part.request_id, *self._settled(own, part.single))
+
+    async def _run_piggybacked_ack(self, queue: str, part: _Part) -> None:
+        """Run an ack that may wait briefly to share a log write with the next proposal."""
+        outcomes = await self._service.ack(queue, part.items, immediate=False)
+        self.finish(part.request_id, *self._settled(outcomes, part.single))
 
     async def _run_receive(self, queue: str, visibility_ms: int | None, parts: list[_Part]) -> None:
         """Several take what there is together, in their order; who goes empty waits by itself."""

@@ -10,14 +10,10 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from dss.api.queue_calls import SETTLEMENTS
 from dss.api.queue_shapes import (
-    AckRequest,
-    ExtendRequest,
     MessageFields,
-    NackRequest,
     ReceiveRequest,
-    RejectRequest,
-    ReleaseRequest,
     batch_alone,
     planned,
 )
@@ -53,24 +49,13 @@ class ReceiveArgs(ReceiveRequest, forbid_unknown_fields=True, kw_only=True):
     queue: str
 
 
-class AckArgs(AckRequest, forbid_unknown_fields=True, kw_only=True):
-    queue: str
-
-
-class ReleaseArgs(ReleaseRequest, forbid_unknown_fields=True, kw_only=True):
-    queue: str
-
-
-class NackArgs(NackRequest, forbid_unknown_fields=True, kw_only=True):
-    queue: str
-
-
-class RejectArgs(RejectRequest, forbid_unknown_fields=True, kw_only=True):
-    queue: str
-
-
-class ExtendArgs(ExtendRequest, forbid_unknown_fields=True, kw_only=True):
-    queue: str
+SETTLEMENT_ARGS: Final = {
+    op: msgspec.defstruct(
+        f"{op.title()}Args", [("queue", str)], bases=(settlement.schema,), kw_only=True
+    )
+    for op, settlement in SETTLEMENTS.items()
+}
+"""The args schema of each settlement: its HTTP request body plus the field `queue`."""
 
 
 class SettingsArgs(msgspec.Struct, forbid_unknown_fields=True):

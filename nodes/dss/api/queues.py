@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -26,6 +26,7 @@ from dss.api.problem import (
 )
 from dss.api.queue_calls import (
     CALLS,
+    SETTLEMENTS,
     Count,
     DeadPage,
     DropDeadRequest,
@@ -35,17 +36,12 @@ from dss.api.queue_calls import (
     WithdrawRequest,
 )
 from dss.api.queue_shapes import (
-    AckRequest,
     BatchResults,
-    ExtendRequest,
-    NackRequest,
     QueueDetail,
     QueuePage,
     QueueStats,
     ReceivedMessages,
     ReceiveRequest,
-    RejectRequest,
-    ReleaseRequest,
     SendRequest,
     SentMessage,
     SettledAnswer,
@@ -56,7 +52,7 @@ from dss.api.queue_shapes import (
     settled,
 )
 from dss.api.queue_stream import stream_route
-from dss.api.routes import Route
+from dss.api.routes import Handler, Route
 from dss.core.queueing.commands import QueueSettings
 from dss.core.ring.ring import LOAD_PERCENT_MAX, VIRTUAL_NODES
 from dss.services.queues.leased import expand_batches
@@ -80,7 +76,7 @@ class _Handlers:
         given = await read_json(request, dict[str, Any])
         return result_response(*await change(self._service, name, given))
 
-    def call(self, op: str) -> Callable[[web.Request], Awaitable[web.Response]]:
+    def call(self, op: str) -> Handler:
         """A route that does what the stream's `op` does; a GET has its args in the query."""
         call = CALLS[op]
 
@@ -120,35 +116,18 @@ class _Handlers:
             200, ReceivedMessages([received(one) for one in expand_batches(taken)])
         )
 
-    async def ack(self, request: web.Request) -> web.Response:
-        name = path_name(request)
-        body = await read_json(request, AckRequest)
-        outcomes = await self._service.ack(name, receipts_of(body))
-        return result_response(*settled(outcomes, body.receipt is not None))
+    def settlement(self, op: str) -> Handler:
+        """Return the handler for one of the SETTLEMENTS."""
+        settlement = SETTLEMENTS[op]
 
-    async def nack(self, request: web.Request) -> web.Response:
-        name = path_name(request)
-        body = await read_json(request, NackRequest)
-        outcomes = await self._service.nack(name, receipts_of(body), body.delay_ms, body.reason)
-        return result_response(*settled(outcomes, body.receipt is not None))
+        async def handle(request: web.Request) -> web.Response:
+            name = path_name(request)
+            body = await read_json(request, settlement.schema)
+            options = settlement.options(body)
+            outcomes = await settlement.method(self._service, name, receipts_of(body), *options)
+            return result_response(*settled(outcomes, body.receipt is not None))
 
-    async def reject(self, request: web.Request) -> web.Response:
-        name = path_name(request)
-        body = await read_json(request, RejectRequest)
-        outcomes = await self._service.reject(name, receipts_of(body), body.reason)
-        return result_response(*settled(outcomes, body.receipt is not None))
-
-    async def release(self, request: web.Request) -> web.Response:
-        name = path_name(request)
-        body = await read_json(request, ReleaseRequest)
-        outcomes = await self._service.release(name, receipts_of(body))
-        return result_response(*settled(outcomes, body.receipt is not None))
-
-    async def extend(self, request: web.Request) -> web.Response:
-        name = path_name(request)
-        body = await read_json(request, ExtendRequest)
-        outcomes = await self._service.extend(name, receipts_of(body), body.visibility_ms)
-        return result_response(*settled(outcomes, body.receipt is not None))
+        return handle
 
     async def ring(self, request: web.Request) -> web.Response:
         return result_response(200, _ring(self._service.placement()))
@@ -192,7 +171,7 @@ def routes(service: QueueService) -> list[Route]:
     def route(
         method: str,
         path: str,
-        handler: Callable[[web.Request], Any],
+        handler: Handler,
         summary: str,
         request: Any = None,
         response: Any = None,
@@ -214,15 +193,22 @@ def routes(service: QueueService) -> list[Route]:
             query=query or {},
         )
 
-    lease_errors = (404, 409, 429, 503, 504)
+    write_errors = (404, 409, 429, 503, 504)
+
+    def settlement(op: str, summary: str) -> Route:
+        return route(
+            "POST", f"{queue}/{op}", handle.settlement(op), summary,
+            SETTLEMENTS[op].schema, SettledAnswer, errors=write_errors,
+        )  # fmt: skip
+
     return [
         route("PUT", queue, handle.put,
               "Make a queue (201) or replace its settings: what is not named gets its default, but "
               "`ordered` and `paused` stay",
-              QueueSettings, QueueDetail, 201, (404, 409, 429, 503, 504), {200: QueueDetail}),
+              QueueSettings, QueueDetail, 201, write_errors, {200: QueueDetail}),
         route("PATCH", queue, handle.change,
               "Make a queue (201) or change some settings: what is not named stays as it is",
-              QueueSettings, QueueDetail, 201, (404, 409, 429, 503, 504), {200: QueueDetail}),
+              QueueSettings, QueueDetail, 201, write_errors, {200: QueueDetail}),
         route("GET", queue, handle.call("queue.get"), "A queue's settings", None, QueueDetail,
               errors=(404, 503)),
         route("DELETE", queue, handle.call("queue.delete"), "Delete a queue and its messages",
@@ -233,40 +219,33 @@ def routes(service: QueueService) -> list[Route]:
               QueueStats, errors=(404, 503)),
         route("POST", f"{queue}/messages", handle.send,
               "Send one message (201) or a batch (200, a result per message)",
-              SendRequest, SentMessage, 201, lease_errors, {200: BatchResults}),
+              SendRequest, SentMessage, 201, write_errors, {200: BatchResults}),
         route("GET", f"{queue}/messages", handle.call("peek"),
               "Look at the oldest messages, or the newest ones; none is taken",
               None, PeekedMessages, errors=(404, 503),
               query={"limit": "how many, 1 to 1,000; default 10", "newest": "true or false"}),
         route("POST", f"{queue}/withdraw", handle.call("withdraw"),
               "Take messages back that nobody has", WithdrawRequest, SettledAnswer,
-              errors=lease_errors),
+              errors=write_errors),
         route("POST", f"{queue}/purge", handle.call("purge"),
-              "Take back everything that nobody has", None, Count, errors=lease_errors),
+              "Take back everything that nobody has", None, Count, errors=write_errors),
         route("POST", f"{queue}/receive", handle.receive,
               "Receive messages, leased until acknowledged; waits up to wait_ms for the first",
               ReceiveRequest, ReceivedMessages, errors=(404, 429, 503, 504)),
-        route("POST", f"{queue}/ack", handle.ack, "Messages are done",
-              AckRequest, SettledAnswer, errors=lease_errors),
-        route("POST", f"{queue}/nack", handle.nack, "A try failed: give messages back",
-              NackRequest, SettledAnswer, errors=lease_errors),
-        route("POST", f"{queue}/reject", handle.reject,
-              "Messages are dead letters now, whatever tries they have left",
-              RejectRequest, SettledAnswer, errors=lease_errors),
-        route("POST", f"{queue}/release", handle.release,
-              "Give messages back that nobody has begun with: that is no try",
-              ReleaseRequest, SettledAnswer, errors=lease_errors),
-        route("POST", f"{queue}/extend", handle.extend, "Lease messages for longer",
-              ExtendRequest, SettledAnswer, errors=lease_errors),
+        settlement("ack", "Acknowledge messages, which removes them from the queue"),
+        settlement("nack", "Report a failed attempt, so that the messages are redelivered"),
+        settlement("reject", "Dead-letter messages now, even if they have attempts left"),
+        settlement("release", "Requeue unprocessed messages without counting an attempt"),
+        settlement("extend", "Extend the visibility timeout of received messages"),
         route("GET", f"{queue}/dead", handle.call("dead.list"), "Dead letters, the oldest first",
               None, DeadPage, errors=(404, 503),
               query={"limit": "items a page, 1 to 1,000; default 100",
                      "cursor": "`next` of the page before"}),
         route("POST", f"{queue}/dead/redrive", handle.call("dead.redrive"),
               "Send dead letters again, also to another queue", RedriveRequest, Count,
-              errors=lease_errors),
+              errors=write_errors),
         route("POST", f"{queue}/dead/drop", handle.call("dead.drop"), "Forget dead letters",
-              DropDeadRequest, Count, errors=lease_errors),
+              DropDeadRequest, Count, errors=write_errors),
         stream_route(service),
         route("GET", "/v1/ring", handle.ring, "Nodes on the ring and their share", None, dict),
         route("GET", "/v1/partitions", handle.partitions,

@@ -8,6 +8,8 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
 CALLER: Final[Any] = web.RequestKey("caller", str) if hasattr(web, "RequestKey") else "caller"
 """`request[CALLER]`: the name of the token that the request came with; absent without tokens.
 (aiohttp before 3.14 has no typed keys.)"""
@@ -24,7 +26,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
 
     method: str
     path: str
-    handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
+    handler: Handler
     summary: str
     request: Any = None
     """A msgspec struct type of the JSON body, or None for no body."""

@@ -15,13 +15,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol, cast
 from weakref import WeakSet
 
 import msgspec
 from aiohttp import web
 
+from dss.api.routes import Handler
 from dss.api.websocket_handshake import upgrade
 from dss.base.compact_encoding import COMPACT_ENCODING, ENCODING_HEADER
 from dss.base.errors import DssError, Indeterminate, Invalid
@@ -234,9 +235,6 @@ async def close_streams(app: web.Application) -> None:
 
 def _connections_of(app: web.Application) -> list[StreamConnection]:
     return [connection for connection in _connections if connection.app is app]
-
-
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 def session_handler(begin: Callable[[StreamConnection], StreamSession]) -> Handler:

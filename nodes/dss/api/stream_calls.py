@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -26,7 +26,8 @@ Value = TypeVar("Value")
 Handle = Callable[[int, Any, int], bool]
 """handle(request_id, args, size): True when the answer comes later, through `finish`. The size is
 that of the args as they came, in bytes."""
-Op = tuple[msgspec.msgpack.Decoder[Any], Handle]
+Op = tuple[Any, Handle]
+"""The schema of an op's args, and its handler."""
 
 _split = msgspec.msgpack.Decoder(list[tuple[int, str, msgspec.Raw]]).decode
 _log = logging.getLogger("dss.http")
@@ -46,7 +47,7 @@ class StreamCalls:
 
     def __init__(self, connection: StreamConnection) -> None:
         self.connection = connection
-        self._ops = self.ops()
+        self._ops = {op: (_decoder(schema), handle) for op, (schema, handle) in self.ops().items()}
         self._loop = asyncio.get_running_loop()
         self._sizes: dict[int, int] = {}
         """Of the requests that wait for their answer."""
@@ -170,6 +171,11 @@ class StreamCalls:
         for request_id in request_ids:
             if request_id in self._sizes:
                 self.finish(request_id, error.status, body)
+
+
+@cache
+def _decoder(schema: Any) -> msgspec.msgpack.Decoder[Any]:
+    return msgspec.msgpack.Decoder(schema)
 
 
 def _known(error: Exception) -> DssError:

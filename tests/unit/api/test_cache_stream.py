@@ -13,8 +13,8 @@ from cache_streams import Setting, run_with_cache_streams
 from raw_stream import RawStream
 from waiting import until
 
-from dss.api import cache_shapes
 from dss.api.cache_stream import PATH, CacheStream
+from dss.base import limits
 from dss.base.errors import TooLarge
 from dss.base.limits import STREAM_MESSAGE_BYTES_MAX, VALUE_BYTES_MAX
 from dss.client import connect
@@ -221,7 +221,7 @@ def test_largest_value__there_and_back(tmp_path: Path) -> None:
 
 
 def test_values_too_large_together__413(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cache_shapes.limits, "STREAM_MESSAGE_BYTES_MAX", 1_000)
+    monkeypatch.setattr(limits, "STREAM_MESSAGE_BYTES_MAX", 1_000)
 
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         await one.one("set", key="k", value=b"x" * 600)

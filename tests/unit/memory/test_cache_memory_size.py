@@ -13,8 +13,6 @@ from cache_cluster import cluster
 from memory_servers import run_with_memory
 from waiting import until
 
-from dss.api import cache_tags
-from dss.api.cache_names import DeletePrefix, delete_prefix
 from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
 from dss.core.mesi.messages import PUT
@@ -23,6 +21,8 @@ from dss.local.options import UpOptions
 from dss.local.up import up
 from dss.memory import tables
 from dss.memory.ports import Memory, MemoryUnavailable, Stored
+from dss.services.cache import tags
+from dss.services.cache.prefixes import delete_prefix
 from dss.topology.memory_url import SqlitePlace, parse_memory_url
 from dss.topology.model import cluster_of
 from dss.topology.render_local import render_local
@@ -84,20 +84,20 @@ def test_tag_is_evicted__an_invalidated_value_does_not_come_back(tmp_path: Path)
     async def scenario() -> None:
         async with cluster(tmp_path, 1, options="?max_mib=4") as made:
             service = made.nodes["cache-1"].service
-            mark = cache_tags.marked("", await cache_tags.take(service, ["t"]))
-            await cache_tags.forget(service, ["t"])
+            mark = tags.tagged_content_type("", await tags.current_generations(service, ["t"]))
+            await tags.invalidate(service, ["t"])
             for n in range(5):
                 await service.write(f"large{n}", PUT, bytes(MIB))
             await service.write("k", PUT, b"loaded before the forget", mark)
-            line = cache_tags.PREFIX + "t"
+            line = tags.KEY_PREFIX + "t"
             assert await service.memory.read(slot_of(line), line) is None
             await made.stop("cache-1")  # this drops the node's copy of the tag
             service = (await made.start("cache-1")).service
             await made.ready()
             found = await service.read("k")
-            assert await cache_tags.seen(service, found) is cache_tags.FORGOTTEN
-            await cache_tags.take(service, ["t"])
-            assert await cache_tags.seen(service, found) is cache_tags.FORGOTTEN
+            assert await tags.verify(service, found) is tags.INVALIDATED
+            await tags.current_generations(service, ["t"])
+            assert await tags.verify(service, found) is tags.INVALIDATED
 
     asyncio.run(scenario())
 
@@ -118,7 +118,7 @@ def test_delete_prefix__also_drops_the_copies_of_evicted_values(
             hits = [service.stats().hits for service in services]
             after: str | None = ""
             while after is not None:
-                after = (await delete_prefix(services[0], DeletePrefix("p/", after))).next
+                after = (await delete_prefix(services[0], "p/", after)).next
             assert [service.stats().hits for service in services] == hits
             for service in services:
                 assert [key for key in keys if (await service.read(key)).status != 404] == [other]

@@ -81,6 +81,18 @@ class CacheService(CacheProcess):
         """Of a line that `lookup` has just found; 0: its value has no end."""
         return line.ttl_left_ms(self._clock_ms())
 
+    def result_from(self, line: Line) -> CacheResult:
+        """Return a line that `lookup` has just found as the result of a successful read."""
+        left_ms = line.ttl_left_ms(self._clock_ms())
+        return CacheResult(
+            0, 200, "", "", line.version, line.value, line.content_type, ttl_left_ms=left_ms
+        )
+
+    def read_local(self, key: str) -> CacheResult | None:
+        """Read `key` from this node's copy. Return None if this node has no valid copy."""
+        line = self.lookup(key)
+        return None if line is None else self.result_from(line)
+
     def read(self, key: str) -> asyncio.Future[CacheResult]:
         """Read through the key's home. Errors are in the answer's status."""
         ref, future = self._open()
@@ -192,7 +204,7 @@ class CacheService(CacheProcess):
             node=self.node_id,
         )
 
-    async def copies(self, prefix: str, after: str) -> KeyPage:
+    async def cached_keys(self, prefix: str, after: str) -> KeyPage:
         """The next keys that nodes have copies of, in order: main memory may have lost them.
 
         A node that another one stands in for is not asked, nor one of an older release.
@@ -215,9 +227,9 @@ class CacheService(CacheProcess):
         last = keys[-1] if len(keys) == limits.BATCH_ITEMS_MAX else ""
         return KeyPage([ListedKey(key, found[key]) for key in keys], last)
 
-    async def loads(self, prefix: str, after: str) -> KeyPage:
+    async def loading_keys(self, prefix: str, after: str) -> KeyPage:
         """Return the next keys that are being loaded, in order. Raises as `copies`."""
-        return await self.copies(prefix, _LOADS + after)
+        return await self.cached_keys(prefix, _LOADS + after)
 
     def stats(self) -> CacheStats:
         """Counters since start. Walks all lines: not for every request."""

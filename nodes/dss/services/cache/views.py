@@ -57,3 +57,19 @@ class CacheStats(msgspec.Struct, frozen=True):
     """Nodes that are away, and whose keys this one serves."""
     homes: list[str]
     """The nodes that the keys are spread over; one that is being added is not among them yet."""
+
+
+class Keys(msgspec.Struct):
+    """One page of keys. A page can be empty even if more pages follow."""
+
+    keys: list[str]
+    next: str | None
+    """The cursor to pass as `after` for the next page, or null if this is the last page."""
+
+
+class DeletedPage(msgspec.Struct):
+    """The result of deleting one page of keys by prefix."""
+
+    deleted: int
+    next: str | None
+    """The cursor to pass as `after` to delete the next page, or null if no keys remain."""

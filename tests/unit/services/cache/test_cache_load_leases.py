@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
-import pytest
 from cache_streams import Setting, run_with_cache_streams
 from raw_stream import RawStream
 
@@ -126,43 +124,5 @@ def test_forgotten_while_many_ask__one_loads(tmp_path: Path) -> None:
         streams = [await setting.stream(node) for node in (1, 2, 1, 2, 1, 2)]
         assert await asyncio.gather(*map(get_or_load, streams)) == [b"new"] * 6
         assert len(loads) == 1
-
-    run_with_cache_streams(tmp_path, scenario)
-
-
-def test_over_http__text_bytes_and_nothing(tmp_path: Path) -> None:
-    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
-        url, http = setting.urls[0], setting.http
-
-        async def claim(key: str) -> dict[str, Any]:
-            async with http.post(f"{url}/v1/cache:claim", json={"key": key}) as got:
-                assert got.status == 200
-                return dict(await got.json())
-
-        found = await claim("k")
-        assert (found["value"], found["value_base64"], found["version"]) == (None, None, 0)
-        params = {"claim": found["claim"], "ttl_ms": "60000"}
-        async with http.put(f"{url}/v1/cache/k", params=params, data=b"text") as put:
-            assert put.status == 201
-        found = await claim("k")
-        assert (found["value"], found["claim"]) == ("text", "")
-        assert 0 < found["ttl_ms"] <= 60_000
-        await one.one("set", key="k", value=b"\xff")
-        assert (await claim("k"))["value_base64"] == "/w=="
-        async with http.put(f"{url}/v1/cache/k", params=params, data=b"late") as put:
-            assert (put.status, (await put.json())["code"]) == (412, "claim_ended")
-
-    run_with_cache_streams(tmp_path, scenario)
-
-
-@pytest.mark.parametrize("text", ["x", "-1", "0", "1.x", "1.gaFh", "", str(2**63)])
-def test_text_that_is_no_claim__refused(tmp_path: Path, text: str) -> None:
-    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
-        await one.one("set", key="k", value=b"1")
-        status, problem = await one.one("claim_back", key="k", claim=text)
-        assert (status, problem["code"], problem["field"]) == (422, "invalid", "claim")
-        async with setting.http.delete(f"{setting.urls[0]}/v1/cache/k?claim={text}") as back:
-            assert back.status == 422
-        assert (await one.one("get", key="k"))[0] == 200, "above all, nothing is deleted"
 
     run_with_cache_streams(tmp_path, scenario)

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
 import msgspec
-import pytest
 from cache_streams import Setting, run_with_cache_streams
 from raw_stream import RawStream
 from waiting import until
 
-from dss.api.cache_tags import PREFIX
-from dss.core.mesi.messages import TAGS
+from dss.services.cache.tags import KEY_PREFIX
 
 
 async def statuses(stream: RawStream, *keys: str) -> list[int]:
@@ -102,51 +99,6 @@ def test_many_count_at_once_after_a_forget__none_is_lost(tmp_path: Path) -> None
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_tags_over_http__and_the_mark_is_never_seen(tmp_path: Path) -> None:
-    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
-        url, http = setting.urls[0], setting.http
-        tags = {"tag": "a"}
-        kind = {"Content-Type": "text/x"}
-        async with http.put(f"{url}/v1/cache/k?tag=b", params=tags, data=b"1", headers=kind) as put:
-            assert put.status == 201
-        async with http.get(f"{url}/v1/cache/k") as got:
-            assert (got.headers["Content-Type"], await got.read()) == ("text/x", b"1")
-        body = {"items": [{"key": "l", "value": "1", "tags": ["b"]}]}
-        async with http.post(f"{url}/v1/cache:set", json=body) as put:
-            assert put.status == 200
-        async with http.post(f"{url}/v1/cache:get", json={"keys": ["k", "l"]}) as got:
-            text = await got.text()
-            assert '"text/x"' in text
-            assert "dss-tags" not in text
-        async with http.post(f"{url}/v1/cache:forget", json={"tags": ["b"]}) as done:
-            assert (done.status, await done.json()) == (200, {})
-        for path in ("k", "l"):
-            async with http.head(f"{url}/v1/cache/{path}") as gone:
-                assert gone.status == 404
-
-    run_with_cache_streams(tmp_path, scenario)
-
-
-@pytest.mark.parametrize(
-    ("op", "args", "field"),
-    [
-        ("set", {"key": "k", "value": b"", "tags": ["t"] * 9}, "tags"),
-        ("set", {"key": "k", "value": b"", "tags": [""]}, "tags[0]"),
-        ("set", {"key": "k", "value": b"", "tags": ["ü" * 101]}, None),
-        ("set", {"key": "k", "value": b"", "content_type": "x" + TAGS}, None),
-        ("forget", {"tags": []}, "tags"),
-    ],
-)
-def test_wrong_tags__refused(
-    tmp_path: Path, op: str, args: dict[str, Any], field: str | None
-) -> None:
-    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
-        status, problem = await one.one(op, **args)
-        assert (status, problem["code"], problem.get("field")) == (422, "invalid", field)
-
-    run_with_cache_streams(tmp_path, scenario)
-
-
 def test_node_of_an_older_release__no_tags_until_it_is_upgraded(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         made = setting.made
@@ -173,7 +125,7 @@ def test_home_of_a_tag_that_is_gone__the_value_is_refused_and_the_tag_named(tmp_
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         made = setting.made
         ring = made.ring
-        tag = next(t for t in map(str, range(99)) if ring.home(PREFIX + t) == "cache-2")
+        tag = next(t for t in map(str, range(99)) if ring.home(KEY_PREFIX + t) == "cache-2")
         near = made.key_at("cache-1")
         assert (await one.one("set", key=near, value=b"1", tags=[tag]))[0] == 201
         assert (await one.one("set", key=near + "x", value=b"1"))[0] == 201
@@ -181,7 +133,7 @@ def test_home_of_a_tag_that_is_gone__the_value_is_refused_and_the_tag_named(tmp_
         assert service.core.takeovers is not None
         service.core.takeovers.stop()
         await made.stop("cache-2")
-        await until(lambda: service.lookup(PREFIX + tag) is None)
+        await until(lambda: service.lookup(KEY_PREFIX + tag) is None)
         status, problem = await one.one("get", key=near)
         assert status == 503
         assert f"tag '{tag}'" in problem["message"]

@@ -92,26 +92,6 @@ def test_delete_prefix__all_of_them_and_no_other(tmp_path: Path) -> None:
     run_with_cache_streams(tmp_path, scenario)
 
 
-@pytest.mark.parametrize(
-    ("op", "args", "field"),
-    [
-        ("keys", {"limit": 1_001}, "limit"),
-        ("keys", {"after": "x" * 257}, "after"),
-        ("delete_prefix", {}, "prefix"),
-        ("delete_many", {"keys": []}, "keys"),
-        ("delete_many", {"keys": ["a", ""]}, "keys[1]"),
-    ],
-)
-def test_wrong_request__names_the_field(
-    tmp_path: Path, op: str, args: dict[str, Any], field: str
-) -> None:
-    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
-        status, problem = await one.one(op, **args)
-        assert (status, problem["code"], problem["field"]) == (422, "invalid", field)
-
-    run_with_cache_streams(tmp_path, scenario)
-
-
 def test_delete_prefix__ends_the_claims_of_its_keys_at_every_home(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,0 +1,242 @@
+"""The table of cache operations that HTTP and the stream share.
+
+Each operation has a request schema, a function that validates the request and starts the work in
+services/cache/, and a function that renders the result. A transport only decodes the request and
+encodes the response.
+
+`get` is not in the table. It is the hot path, so each transport has its own handler for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from dss.api import cache_schemas as schemas
+from dss.api.cache_keys import check_key
+from dss.api.cache_schemas import DEFAULT_CONTENT_TYPE, check_put, check_tags, check_ttl
+from dss.api.problem import ErrorReply
+from dss.base import limits
+from dss.base.errors import Invalid, TooLarge
+from dss.core.mesi.effects import Answer
+from dss.core.mesi.messages import ANY_VERSION
+from dss.services.cache import load_leases, operations, prefixes, tags
+from dss.services.cache.errors import require_success
+from dss.services.cache.service import CacheService
+
+Response = tuple[int, Any]
+"""A status code and a response body that has not been encoded yet."""
+
+
+class Operation(msgspec.Struct, frozen=True):
+    """One cache operation, independent of the transport."""
+
+    schema: Any
+    """The struct type of the request."""
+    start: Callable[[CacheService, Any], Awaitable[Any]]
+    """Validates the request and starts the work. A plain write returns a future, so that the
+    stream needs no task for it."""
+    render: Callable[[Any, Any], Response]
+    """Builds the response from the request and the work's result, or raises the result's error."""
+
+    async def run(self, service: CacheService, args: Any) -> Response:
+        """Validate and execute a request, and return its response."""
+        return self.render(args, await self.start(service, args))
+
+
+# --- validating and starting --------------------------------------------------------------
+
+
+def _set(service: CacheService, args: schemas.SetArgs) -> Awaitable[Answer]:
+    check_put(args)
+    if_match, if_none_match = _versions(args.if_match), _versions(args.if_none_match)
+    return operations.put(service, args, if_match, if_none_match, args.claim)
+
+
+def _delete(service: CacheService, args: schemas.DeleteArgs) -> Awaitable[Answer]:
+    if_match, if_none_match = _versions(args.if_match), _versions(args.if_none_match)
+    return operations.delete(service, check_key(args.key), if_match, if_none_match)
+
+
+def _increment(service: CacheService, args: schemas.Increment) -> Awaitable[Answer]:
+    check_key(args.key)
+    check_ttl(args.ttl_ms)
+    keep_expiry = args.ttl_from == "created"
+    if args.ttl_ms == 0 and keep_expiry:
+        raise Invalid(
+            "ttl_ms 0 expires the counter immediately, so ttl_from must not be 'created'",
+            field="ttl_ms",
+        )
+    return operations.increment(
+        service,
+        args.key,
+        args.delta,
+        ttl_ms=args.ttl_ms,
+        keep_expiry=keep_expiry,
+        create=args.create,
+    )
+
+
+def _touch(service: CacheService, args: schemas.Touch) -> Awaitable[Answer]:
+    check_key(args.key)
+    check_ttl(args.ttl_ms)
+    return operations.touch(service, args.key, args.ttl_ms)
+
+
+def _claim(service: CacheService, args: schemas.ClaimValue) -> Awaitable[tuple[Answer, str]]:
+    check_key(args.key)
+    check_tags(args.tags)
+    return load_leases.get_or_acquire(
+        service,
+        args.key,
+        load_ms=args.load_ms,
+        wait_ms=args.wait_ms,
+        stale_ms=args.stale_ms,
+        tag_names=args.tags,
+    )
+
+
+def _claim_back(service: CacheService, args: schemas.ClaimBackArgs) -> Awaitable[Answer]:
+    return load_leases.release(service, check_key(args.key), args.claim, failed=args.failed)
+
+
+def _forget(service: CacheService, args: schemas.Forget) -> Awaitable[None]:
+    check_tags(args.tags)
+    return tags.invalidate(service, args.tags)
+
+
+def start_reads(service: CacheService, args: schemas.GetMany) -> list[operations.PendingRead]:
+    """Validate all keys of a `get_many`, then start all reads so that they run in parallel."""
+    return [operations.start_read(service, key) for key in _checked_keys(args)]
+
+
+def _get_many(service: CacheService, args: schemas.GetMany) -> Awaitable[list[Answer]]:
+    return operations.finish_reads(service, start_reads(service, args))
+
+
+def _set_many(service: CacheService, args: schemas.SetManyArgs) -> Awaitable[list[Answer]]:
+    for item in args.items:
+        check_put(item)
+    return operations.put_many(service, args.items)
+
+
+def _delete_many(service: CacheService, args: schemas.GetMany) -> Awaitable[list[Answer]]:
+    return operations.delete_many(service, _checked_keys(args))
+
+
+def _keys(service: CacheService, args: schemas.ListKeys) -> Awaitable[object]:
+    return prefixes.list_keys(service, args.prefix, args.after, args.limit)
+
+
+def _delete_prefix(service: CacheService, args: schemas.DeletePrefix) -> Awaitable[object]:
+    return prefixes.delete_prefix(service, args.prefix, args.after)
+
+
+def _checked_keys(args: schemas.GetMany) -> list[str]:
+    for key in args.keys:
+        check_key(key)
+    return args.keys
+
+
+def _versions(condition: schemas.Condition) -> operations.Versions:
+    if condition is None:
+        return None
+    return (ANY_VERSION,) if condition == "*" else tuple(condition)
+
+
+# --- rendering ----------------------------------------------------------------------------
+
+
+def is_not_modified(args: schemas.GetArgs, version: int) -> bool:
+    """Evaluate a read's preconditions. Return True if the client already has this version (304).
+
+    Raises:
+        ErrorReply: 412 `precondition_failed`; `if_match` does not list this version.
+    """
+    if args.if_match is not None and not _matches(args.if_match, version):
+        message = f"cache key {args.key!r}: the condition does not hold: its version is {version}"
+        code = "precondition_failed"
+        raise ErrorReply(412, {"code": code, "message": message, "version": version})
+    return args.if_none_match is not None and _matches(args.if_none_match, version)
+
+
+def _matches(condition: str | list[int], version: int) -> bool:
+    return isinstance(condition, str) or version in condition
+
+
+def _render_set(args: object, result: Answer) -> Response:
+    return require_success(result).status, schemas.Version(result.version)
+
+
+def _render_touch(args: object, result: Answer) -> Response:
+    return 200, schemas.Version(require_success(result).version)
+
+
+def _render_counter(args: object, result: Answer) -> Response:
+    return 200, schemas.Counted(int(require_success(result).value), result.version)
+
+
+def _render_no_content(args: object, result: Answer) -> Response:
+    require_success(result)
+    return 204, None
+
+
+def _render_claim(args: object, outcome: tuple[Answer, str]) -> Response:
+    result, token = outcome
+    if result.status == 404:
+        return 200, schemas.ClaimedValue(None, 0, "", None, token)
+    content_type = require_success(result).content_type or DEFAULT_CONTENT_TYPE
+    ttl_ms = result.ttl_left_ms or None
+    return 200, schemas.ClaimedValue(result.value, result.version, content_type, ttl_ms, token)
+
+
+def render_values(args: schemas.GetMany, results: Sequence[Answer]) -> Response:
+    """Build the response to a `get_many`. Raise TooLarge if the values do not fit one response."""
+    limit = limits.STREAM_MESSAGE_BYTES_MAX
+    if sum(len(result.value) for result in results) > limit:
+        raise TooLarge(f"the values total more than {limit} bytes: request fewer keys", limit=limit)
+    items = []
+    for key, result in zip(args.keys, results, strict=True):
+        item = _batch_item(key, result)
+        if result.status < 400:
+            item["value"] = result.value
+            item["content_type"] = result.content_type or DEFAULT_CONTENT_TYPE
+        items.append(item)
+    return 200, schemas.Results(items)
+
+
+def _render_set_many(args: schemas.SetManyArgs, results: Sequence[Answer]) -> Response:
+    pairs = zip(args.items, results, strict=True)
+    return 200, schemas.Results([_batch_item(item.key, result) for item, result in pairs])
+
+
+def _render_delete_many(args: schemas.GetMany, results: Sequence[Answer]) -> Response:
+    pairs = zip(args.keys, results, strict=True)
+    return 200, schemas.Results([_batch_item(key, result) for key, result in pairs])
+
+
+def _batch_item(key: str, result: Answer) -> dict[str, Any]:
+    if result.status >= 400:
+        return {"ok": False, "key": key, "code": result.code, "message": result.message}
+    return {"ok": True, "key": key, "version": result.version}
+
+
+OPERATIONS: Final[dict[str, Operation]] = {
+    "set": Operation(schemas.SetArgs, _set, _render_set),
+    "delete": Operation(schemas.DeleteArgs, _delete, _render_no_content),
+    "incr": Operation(schemas.Increment, _increment, _render_counter),
+    "touch": Operation(schemas.Touch, _touch, _render_touch),
+    "claim": Operation(schemas.ClaimValue, _claim, _render_claim),
+    "claim_back": Operation(schemas.ClaimBackArgs, _claim_back, _render_no_content),
+    "forget": Operation(schemas.Forget, _forget, lambda args, _: (200, schemas.Forgotten())),
+    "get_many": Operation(schemas.GetMany, _get_many, render_values),
+    "set_many": Operation(schemas.SetManyArgs, _set_many, _render_set_many),
+    "delete_many": Operation(schemas.GetMany, _delete_many, _render_delete_many),
+    "keys": Operation(schemas.ListKeys, _keys, lambda args, page: (200, page)),
+    "delete_prefix": Operation(
+        schemas.DeletePrefix, _delete_prefix, lambda args, page: (200, page)
+    ),
+}
+"""The operations, by their op name on the stream."""

@@ -1,0 +1,281 @@
+"""Request and response schemas of the cache API, and their validation.
+
+Over HTTP, a single value is the raw body and everything else is JSON. On the stream, everything is
+msgpack and values are bytes. A schema is used by both transports unless it says otherwise.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+
+from dss.api.cache_keys import check_key
+from dss.base import limits
+from dss.base.errors import Invalid, TooLarge
+from dss.core.mesi.messages import TAGS
+from dss.services.cache.prefixes import COPIES_CURSOR_PREFIX
+
+DEFAULT_CONTENT_TYPE: Final = "application/octet-stream"
+CONTENT_TYPE_MAX: Final = 256
+_CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
+
+Key = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.NAME_BYTES_MAX)]
+Prefix = Annotated[str, msgspec.Meta(max_length=limits.NAME_BYTES_MAX)]
+Ttl = Annotated[int, msgspec.Meta(ge=0, le=limits.CACHE_TTL_MS_MAX)]
+"""A TTL in ms: 0 to expire immediately, or at least CACHE_TTL_MS_MIN (see `check_ttl`)."""
+Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
+Tag = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.CACHE_TAG_BYTES_MAX)]
+Tags = Annotated[list[Tag], msgspec.Meta(max_length=limits.CACHE_TAGS_MAX)]
+LoadMs = Annotated[int, msgspec.Meta(ge=limits.CACHE_LOAD_MS_MIN, le=limits.CACHE_LOAD_MS_MAX)]
+ContentType = Annotated[str, msgspec.Meta(max_length=CONTENT_TYPE_MAX)]
+LeaseToken = Annotated[str, msgspec.Meta(max_length=4_096)]
+"""A load lease token, or "" for none. With the longest tags, a token has 2,300 characters."""
+BATCH: Final = msgspec.Meta(min_length=1, max_length=limits.BATCH_ITEMS_MAX)
+Condition = (
+    Literal["*"]
+    | Annotated[
+        list[Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]],
+        msgspec.Meta(max_length=limits.BATCH_ITEMS_MAX),
+    ]
+    | None
+)
+"""An `if_match` or `if_none_match` precondition: any version, a list of versions, or none."""
+
+
+# --- requests -----------------------------------------------------------------------------
+
+
+class GetArgs(msgspec.Struct, forbid_unknown_fields=True):
+    """The key to read, with optional preconditions."""
+
+    key: str
+    if_match: Condition = None
+    if_none_match: Condition = None
+
+
+class DeleteArgs(GetArgs, forbid_unknown_fields=True):
+    """The key to delete, with optional preconditions."""
+
+
+class Put(msgspec.Struct, forbid_unknown_fields=True):
+    """A value to store. `check_put` enforces the limits that the field types cannot express."""
+
+    key: str
+    value: bytes
+    content_type: ContentType = ""
+    ttl_ms: Ttl | None = None
+    tags: Tags = []
+
+
+class SetArgs(Put, forbid_unknown_fields=True):
+    """A value to store, with optional preconditions and a load lease."""
+
+    if_match: Condition = None
+    if_none_match: Condition = None
+    claim: LeaseToken = ""
+
+
+class SetManyArgs(msgspec.Struct, forbid_unknown_fields=True):
+    """A batch of values to store. HTTP clients send `SetMany` instead."""
+
+    items: Annotated[list[Put], BATCH]
+
+
+class SetItem(msgspec.Struct, forbid_unknown_fields=True):
+    """A value to store, given either as text in `value` or as bytes in `value_base64`."""
+
+    key: Key
+    value: str | None = None
+    value_base64: str | None = None
+    ttl_ms: Ttl | None = None
+    tags: Tags = []
+    content_type: ContentType = ""
+    """Defaults to UTF-8 plain text for `value`, and to an octet stream for `value_base64`."""
+
+
+class SetMany(msgspec.Struct, forbid_unknown_fields=True):
+    """A batch of values to store over HTTP."""
+
+    items: Annotated[list[SetItem], BATCH]
+
+
+class GetMany(msgspec.Struct, forbid_unknown_fields=True):
+    """A batch of keys to read or delete."""
+
+    keys: Annotated[list[Key], BATCH]
+
+
+class Increment(msgspec.Struct, forbid_unknown_fields=True):
+    """Add `delta` to the integer at `key`. A missing counter starts at 0."""
+
+    key: Key
+    delta: Int64 = 1
+    ttl_ms: Ttl | None = None
+    ttl_from: Literal["now", "created"] = "now"
+    """With `created`, `ttl_ms` applies only to a new counter; an existing one keeps its expiry."""
+    create: bool = True
+    """If false, a missing counter is not created and the response is 404 `not_found`."""
+
+
+class Touch(msgspec.Struct, forbid_unknown_fields=True):
+    """Set a new TTL for the value at `key`. Without `ttl_ms`, the value never expires."""
+
+    key: Key
+    ttl_ms: Ttl | None = None
+
+
+class Forget(msgspec.Struct, forbid_unknown_fields=True):
+    """Invalidate every value that has any of these tags."""
+
+    tags: Annotated[list[Tag], msgspec.Meta(min_length=1, max_length=limits.CACHE_TAGS_MAX)]
+
+
+class ClaimValue(msgspec.Struct, forbid_unknown_fields=True):
+    """Read the value at `key`. If it is missing, one client gets a lease (a claim) to load it."""
+
+    key: Key
+    load_ms: LoadMs = 10_000
+    """How long the lease lasts. When it expires, the next waiting client gets the lease."""
+    wait_ms: Annotated[int, msgspec.Meta(ge=0, le=limits.WAIT_MS_MAX)] = 10_000
+    """How long to wait for a value that another client is loading."""
+    stale_ms: Annotated[int, msgspec.Meta(ge=0, le=limits.CACHE_TTL_MS_MAX)] = 0
+    """Refresh-ahead: if the value expires within this time, one client gets a lease to reload it,
+    while all clients still receive the current value."""
+    tags: Tags = []
+    """The tags that the loaded value will have."""
+
+
+class ClaimBackArgs(msgspec.Struct, forbid_unknown_fields=True):
+    """Release a load lease without storing a value."""
+
+    key: str
+    claim: LeaseToken
+    failed: bool = False
+    """True if the load produced no value. All waiting clients then stop waiting."""
+
+
+class ListKeys(msgspec.Struct, forbid_unknown_fields=True):
+    """List one page of the keys that start with `prefix`."""
+
+    prefix: Prefix = ""
+    after: Annotated[str, msgspec.Meta(max_length=limits.NAME_BYTES_MAX)] = ""
+    """The `next` cursor of the previous page, or "" for the first page."""
+    limit: Annotated[int, msgspec.Meta(ge=1, le=limits.BATCH_ITEMS_MAX)] = limits.BATCH_ITEMS_MAX
+
+
+class DeletePrefix(msgspec.Struct, forbid_unknown_fields=True):
+    """Delete one page of the keys that start with `prefix`. An empty prefix matches every key."""
+
+    prefix: Prefix
+    after: Annotated[
+        str, msgspec.Meta(max_length=len(COPIES_CURSOR_PREFIX) + limits.NAME_BYTES_MAX)
+    ] = ""
+    """The `next` cursor of the previous page, or "" for the first page."""
+
+
+# --- responses ----------------------------------------------------------------------------
+
+
+class Version(msgspec.Struct):
+    """The version that a write created. Over HTTP, it is also the ETag."""
+
+    version: int
+
+
+class CachedValue(msgspec.Struct, gc=False, omit_defaults=True):
+    """The response to a `get` on the stream."""
+
+    value: bytes
+    version: int
+    content_type: str
+    ttl_ms: int | None = None
+
+
+class ClaimedValue(msgspec.Struct, gc=False):
+    """The response to a `claim` on the stream. `value` is None if the key is missing."""
+
+    value: bytes | None
+    version: int
+    content_type: str
+    ttl_ms: int | None
+    claim: str
+    """If not empty, the caller holds the load lease and must store the value with this token."""
+
+
+class Claimed(msgspec.Struct):
+    """The value, in `value` if it is UTF-8 or else in `value_base64`. Both are null on a miss."""
+
+    version: int
+    content_type: str
+    ttl_ms: int | None
+    """The remaining TTL, or null if the value never expires."""
+    claim: str
+    """If not empty, the caller holds the load lease and must store the value with `?claim=`."""
+    value: str | None = None
+    value_base64: str | None = None
+
+
+class Counted(msgspec.Struct):
+    """A counter's value and version after an increment."""
+
+    value: int
+    version: int
+
+
+class Forgotten(msgspec.Struct):
+    """An empty object, which confirms that the tags have been invalidated."""
+
+
+class Results(msgspec.Struct):
+    """One result per item, in request order: `{ok: true, …}` or `{ok: false, code, message}`."""
+
+    results: list[dict[str, Any]]
+
+
+# --- validation ---------------------------------------------------------------------------
+
+
+def check_ttl(ttl_ms: int | None, original_text: str = "") -> None:
+    """Raise Invalid if the TTL is out of range. The error quotes `original_text` if given."""
+    low, high = limits.CACHE_TTL_MS_MIN, limits.CACHE_TTL_MS_MAX
+    if ttl_ms is not None and ttl_ms != 0 and not low <= ttl_ms <= high:
+        raise Invalid(
+            f"ttl_ms={original_text or ttl_ms}: expected whole ms, {low} to {high}, or 0 to expire "
+            "immediately; omit it for a value that never expires",
+            field="ttl_ms",
+        )
+
+
+def check_put(put: Put) -> None:
+    """Raise Invalid or TooLarge if the key, value, TTL, content type or tags break a limit."""
+    check_key(put.key)
+    if len(put.value) > limits.VALUE_BYTES_MAX:
+        raise TooLarge(
+            f"{put.key!r}: the value is larger than {limits.VALUE_BYTES_MAX} bytes",
+            limit=limits.VALUE_BYTES_MAX,
+        )
+    check_ttl(put.ttl_ms)
+    if len(put.content_type) > CONTENT_TYPE_MAX:
+        raise Invalid(f"Content-Type is longer than {CONTENT_TYPE_MAX} characters")
+    if _CONTROL_CHARACTER.search(put.content_type):
+        raise Invalid(
+            "Content-Type has a control character, which is not allowed in an HTTP header",
+            field="content_type",
+        )
+    if TAGS in put.content_type:
+        raise Invalid(f"Content-Type: {TAGS[2:]}… is reserved; pass tags as `tags` or ?tag=…")
+    check_tags(put.tags)
+
+
+def check_tags(tags: Sequence[str]) -> None:
+    """Raise Invalid if a tag is too long in UTF-8 bytes. The schema only counts characters."""
+    high = limits.CACHE_TAG_BYTES_MAX
+    for tag in tags:
+        if (size := len(tag.encode())) > high:
+            raise Invalid(
+                f"the tag {tag[:20]!r}… has {size} bytes; at most {high} of UTF-8 are allowed",
+                limit=high,
+            )

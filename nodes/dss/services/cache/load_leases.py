@@ -1,0 +1,105 @@
+"""Load leases: single-flight loading of a missing value across the cluster.
+
+When several clients miss the same key, the key's home grants one of them a lease to load the value,
+and the others wait for it. The public API calls a load lease a *claim*. The coherence core keeps
+the leases; this module combines them with tags.
+
+A client receives its lease as a token. The token holds the lease number and the generations that
+the value's tags had when the lease was granted. The value is stored with those generations, so an
+invalidation during the load also applies to the loaded value.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import msgspec
+
+from dss.base.errors import Invalid
+from dss.core.mesi.effects import Answer
+from dss.core.mesi.messages import DELETE
+from dss.services.cache import tags
+from dss.services.cache.errors import to_error
+from dss.services.cache.service import CacheService
+
+
+async def get_or_acquire(
+    service: CacheService,
+    key: str,
+    *,
+    load_ms: int,
+    wait_ms: int,
+    stale_ms: int = 0,
+    tag_names: Sequence[str] = (),
+) -> tuple[Answer, str]:
+    """Read a value, or acquire the lease to load it.
+
+    Args:
+        load_ms: how long the lease lasts.
+        wait_ms: how long to wait for a value that another client is loading.
+        stale_ms: also grant a lease if the value expires within this time (refresh-ahead).
+        tag_names: the tags that the loaded value will have.
+
+    Returns:
+        The result of the read, and the lease token. The token is empty if no lease was granted.
+    """
+    if tag_names and not service.knows_claims:
+        # A tagged value could not be stored, so a lease would only make other clients wait.
+        return await tags.verify(service, service.read_local(key) or await service.read(key)), ""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + wait_ms / 1000
+    lease = 0
+    try:
+        for _ in range(tags.ATTEMPTS_MAX):
+            remaining_ms = max(0, round((deadline - clock()) * 1000))
+            result = await service.claim(
+                key, load_ms=load_ms, wait_ms=remaining_ms, stale_ms=stale_ms
+            )
+            lease = result.claim
+            visible = await tags.verify(service, result)
+            if visible is not tags.INVALIDATED:
+                break
+            await tags.delete_if_invalidated(service, key)
+        if not lease:
+            return visible, ""
+        if visible.status >= 400 and visible.status != 404:
+            raise to_error(visible)
+        # Read the generations only now: an invalidation during the wait for the lease does not
+        # apply to a load that starts after it.
+        generations = await tags.current_generations(service, tag_names)
+    except BaseException:  # includes cancellation, when the client disconnects
+        if lease:
+            service.write(key, DELETE, claim=lease)
+        raise
+    return visible, _encode_token(lease, generations)
+
+
+def release(
+    service: CacheService, key: str, token: str, *, failed: bool = False
+) -> asyncio.Future[Answer]:
+    """Release a lease without storing a value, so that the next waiting client gets the lease.
+
+    Args:
+        failed: the load produced no value. All waiting clients stop waiting instead.
+
+    Raises:
+        Invalid: `token` is not a lease token.
+    """
+    return service.write(key, DELETE, claim=decode_token(token)[0], failed=failed)
+
+
+def _encode_token(lease: int, generations: tags.Generations) -> str:
+    return f"{lease}.{tags.encode_generations(generations)}" if generations else str(lease)
+
+
+def decode_token(token: str) -> tuple[int, tags.Generations]:
+    """Return the lease number and the tag generations in a token. Raise Invalid if malformed."""
+    number, _, encoded = token.partition(".")
+    try:
+        lease, generations = int(number), tags.decode_generations(encoded)
+    except (ValueError, msgspec.DecodeError):
+        lease, generations = 0, {}
+    if not 0 < lease < 2**63:
+        raise Invalid("claim: expected the `claim` value from a claim response", field="claim")
+    return lease, generations

@@ -1,0 +1,209 @@
+"""Reads and writes as clients see them, built on the primitives of CacheService.
+
+These functions add two rules that the coherence core does not know:
+
+* A value with an invalidated tag counts as missing (see tags.py). The core still holds that value,
+  so a conditional write or an increment deletes it and tries again.
+* For clients, `ttl_ms` 0 means "expire immediately" and None means "never expire". For the core,
+  0 means "never expire".
+
+A failure on the key itself is reported in the result's status, not raised.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Protocol
+
+from dss.base import limits
+from dss.base.errors import Indeterminate
+from dss.core.mesi.effects import CacheResult
+from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH
+from dss.services.cache import load_leases, tags
+from dss.services.cache.service import CacheService
+
+Versions = tuple[int, ...] | None
+"""The versions that a precondition lists. ANY_VERSION matches any; None means no precondition."""
+PendingRead = CacheResult | asyncio.Future[CacheResult]
+"""A local hit, or a read in progress at the key's home. Its tags have not been verified yet."""
+_StartWrite = Callable[[], asyncio.Future[CacheResult]]
+
+
+class Item(Protocol):
+    """A value to store, with its key and options."""
+
+    key: str
+    value: bytes
+    content_type: str
+    ttl_ms: int | None
+    tags: list[str]
+
+
+def start_read(service: CacheService, key: str) -> PendingRead:
+    """Return the local copy of `key` if there is one, or start a read from the key's home."""
+    return service.read_local(key) or service.read(key)
+
+
+async def finish_read(service: CacheService, read: PendingRead) -> CacheResult:
+    """Wait for a read and verify the value's tags."""
+    return await tags.verify(service, read if isinstance(read, CacheResult) else await read)
+
+
+async def finish_reads(service: CacheService, reads: Sequence[PendingRead]) -> list[CacheResult]:
+    """Wait for several reads and verify the values' tags."""
+    results = [read if isinstance(read, CacheResult) else await read for read in reads]
+    return await tags.verify_many(service, results)
+
+
+def put(
+    service: CacheService,
+    item: Item,
+    if_match: Versions = None,
+    if_none_match: Versions = None,
+    lease_token: str = "",
+) -> asyncio.Future[CacheResult]:
+    """Store a value with its own tags and those recorded in its load lease, if it has one.
+
+    Raises:
+        Invalid: `lease_token` is malformed.
+    """
+    store = partial(_store, service, item, if_match=if_match, if_none_match=if_none_match)
+    if not item.tags and not lease_token:
+        return store(item.content_type)
+    lease, at_grant = load_leases.decode_token(lease_token) if lease_token else (0, {})
+
+    async def store_tagged() -> CacheResult:
+        generations = await tags.current_generations(service, item.tags) | at_grant
+        return await store(tags.tagged_content_type(item.content_type, generations), lease=lease)
+
+    return asyncio.ensure_future(store_tagged())
+
+
+async def put_many(service: CacheService, items: Sequence[Item]) -> list[CacheResult]:
+    """Store several values. Each write succeeds or fails independently.
+
+    Raises:
+        DssError: a tag's generation could not be read. No value has been written.
+    """
+    current = await tags.current_generations(service, (tag for item in items for tag in item.tags))
+    writes = []
+    for item in items:
+        generations = {tag: current[tag] for tag in item.tags}
+        content_type = tags.tagged_content_type(item.content_type, generations)
+        writes.append(_store(service, item, content_type))
+    return [await write for write in writes]
+
+
+def _store(
+    service: CacheService,
+    item: Item,
+    content_type: str,
+    *,
+    if_match: Versions = None,
+    if_none_match: Versions = None,
+    lease: int = 0,
+) -> asyncio.Future[CacheResult]:
+    """Write one item. An item that expires immediately deletes the key's current value instead."""
+    if item.ttl_ms == 0:
+        write = partial(service.write, item.key, DELETE)
+    else:
+        write = partial(service.write, item.key, PUT, item.value, content_type, item.ttl_ms or 0)
+    write = partial(write, if_match=if_match, if_none_match=if_none_match, claim=lease)
+    if item.ttl_ms != 0 and if_match is None and if_none_match is None:
+        return write()
+    return asyncio.ensure_future(_store_if(service, item, write, if_match, if_none_match))
+
+
+async def _store_if(
+    service: CacheService,
+    item: Item,
+    write: _StartWrite,
+    if_match: Versions,
+    if_none_match: Versions,
+) -> CacheResult:
+    """Run a conditional write so that its preconditions treat an invalidated value as missing."""
+    if if_match is not None:
+        await tags.delete_if_invalidated(service, item.key)
+    result = await write()
+    for _ in range(tags.ATTEMPTS_MAX):
+        if if_none_match is None or result.code != "precondition_failed":
+            break
+        if not await tags.delete_if_invalidated(service, item.key):
+            break
+        result = await write()
+    if item.ttl_ms == 0 and (result.status < 400 or result.status == 404):
+        return CacheResult(result.ref, 200, version=result.version)
+    return result
+
+
+def increment(
+    service: CacheService,
+    key: str,
+    delta: int,
+    *,
+    ttl_ms: int | None = None,
+    keep_expiry: bool = False,
+    create: bool = True,
+) -> asyncio.Future[CacheResult]:
+    """Add `delta` to a counter atomically. The result holds the sum, even if `ttl_ms` is 0.
+
+    Args:
+        keep_expiry: apply `ttl_ms` only if this call creates the counter.
+        create: start a missing counter at 0. If False, a missing counter is a 404.
+    """
+    expire_now = ttl_ms == 0
+    # A counter that expires immediately is deleted after the increment. It also gets the shortest
+    # TTL, so that it still expires soon if that deletion fails.
+    core_ttl_ms = limits.CACHE_TTL_MS_MIN if expire_now else ttl_ms or 0
+    write = partial(service.write, key, INCR, ttl_ms=core_ttl_ms, keep_end=keep_expiry)
+    add = partial(write, delta=delta, if_match=None if create else (ANY_VERSION,))
+    return asyncio.ensure_future(_finish_increment(service, key, add, add(), expire_now=expire_now))
+
+
+async def _finish_increment(
+    service: CacheService,
+    key: str,
+    add: _StartWrite,
+    first_attempt: asyncio.Future[CacheResult],
+    *,
+    expire_now: bool,
+) -> CacheResult:
+    """Wait for an increment. If it hit an invalidated counter, delete that counter and retry."""
+    result = await first_attempt
+    for _ in range(tags.ATTEMPTS_MAX):
+        visible = await tags.verify(service, result)
+        if result.status < 400 <= visible.status != 404:
+            raise Indeterminate(
+                f"{key!r} was incremented, but may have been invalidated: {visible.message}"
+            )
+        if visible is not tags.INVALIDATED:
+            break
+        await tags.delete_if_invalidated(service, key)
+        result = await add()
+    if result.code == "precondition_failed":  # the only precondition is that the counter exists
+        return CacheResult(result.ref, 404, "not_found", f"cache key {key!r}: no such key")
+    if expire_now and result.status < 400:
+        await service.write(key, DELETE, if_match=(result.version,))
+    return result
+
+
+async def touch(service: CacheService, key: str, ttl_ms: int | None) -> CacheResult:
+    """Set a new TTL without changing the value. None removes the expiry; 0 deletes the value."""
+    if ttl_ms == 0:
+        return await service.write(key, DELETE)
+    return await tags.verify(service, await service.write(key, TOUCH, ttl_ms=ttl_ms or 0))
+
+
+def delete(
+    service: CacheService, key: str, if_match: Versions = None, if_none_match: Versions = None
+) -> asyncio.Future[CacheResult]:
+    """Delete a value if the preconditions hold."""
+    return service.write(key, DELETE, if_match=if_match, if_none_match=if_none_match)
+
+
+async def delete_many(service: CacheService, keys: Sequence[str]) -> list[CacheResult]:
+    """Delete several values concurrently. Each deletion succeeds or fails independently."""
+    writes = [service.write(key, DELETE) for key in keys]
+    return [await write for write in writes]

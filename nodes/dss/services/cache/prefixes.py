@@ -1,0 +1,97 @@
+"""Listing and deleting keys by prefix, one page at a time.
+
+Each key is deleted through its home, like any other deletion. The keys are found in three phases:
+
+1. Keys that are being loaded. This comes first, because a load that was still running could store
+   its old value behind the scan of the second phase.
+2. Keys in the backing store.
+3. Keys that nodes have copies of, because a copy can outlive an eviction from the backing store.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dss.base import limits
+from dss.core.mesi.effects import CacheResult
+from dss.core.mesi.messages import DELETE
+from dss.memory.ports import KeyPage
+from dss.services.cache import tags
+from dss.services.cache.errors import to_error
+from dss.services.cache.service import CacheService
+from dss.services.cache.views import DeletedPage, Keys
+
+COPIES_CURSOR_PREFIX: Final = f"{tags.KEY_PREFIX}\0"
+"""Marks a `delete_prefix` cursor that points into the third phase, the nodes' copies."""
+
+
+async def list_keys(service: CacheService, prefix: str, after: str, limit: int) -> Keys:
+    """Return one page of the backing store's keys that start with `prefix`."""
+    page = _without_tag_keys(await service.memory.keys(prefix, after, limit))
+    return Keys(await _visible_keys(service, page), page.after or None)
+
+
+async def delete_prefix(service: CacheService, prefix: str, after: str) -> DeletedPage:
+    """Delete one page of the keys that start with `prefix`.
+
+    Args:
+        after: the cursor that the previous page returned, or "" for the first page.
+
+    Raises:
+        DssError: some keys of this page were not deleted. Retry with the same cursor.
+    """
+    deleted = 0
+    if not after:
+        deleted += await _delete_loading_keys(service, prefix)
+    if not after.startswith(COPIES_CURSOR_PREFIX):
+        page = await service.memory.keys(prefix, after, limits.BATCH_ITEMS_MAX)
+        deleted += await _delete_page(service, page)
+        if page.after:
+            return DeletedPage(deleted, page.after)
+        after = COPIES_CURSOR_PREFIX
+    page = await service.cached_keys(prefix, after.removeprefix(COPIES_CURSOR_PREFIX))
+    deleted += await _delete_page(service, page)
+    return DeletedPage(deleted, COPIES_CURSOR_PREFIX + page.after if page.after else None)
+
+
+async def _delete_loading_keys(service: CacheService, prefix: str) -> int:
+    """Delete the keys that are being loaded; CACHE_LOAD_LEASES_MAX bounds their number at each home."""
+    deleted, after = 0, ""
+    while True:
+        page = await service.loading_keys(prefix, after)
+        deleted += await _delete_page(service, page)
+        if not (after := page.after):
+            return deleted
+
+
+async def _delete_page(service: CacheService, page: KeyPage) -> int:
+    """Delete a page of keys and return their number. Invalidated values are not counted."""
+    page = _without_tag_keys(page)
+    visible = set(await _visible_keys(service, page))
+    deleted = 0
+    # Start all deletions before awaiting any, so that the homes work in parallel.
+    writes = {name.key: service.write(name.key, DELETE) for name in page.names}
+    for key, write in writes.items():
+        result = await write
+        if result.status < 400:
+            deleted += key in visible
+        elif result.status != 404:
+            raise to_error(result)
+    return deleted
+
+
+def _without_tag_keys(page: KeyPage) -> KeyPage:
+    names = [name for name in page.names if not name.key.startswith(tags.KEY_PREFIX)]
+    return KeyPage(names, page.after)
+
+
+async def _visible_keys(service: CacheService, page: KeyPage) -> list[str]:
+    """Return the page's keys, except those whose value has an invalidated tag."""
+    stored = [CacheResult(0, 200, content_type=name.content_type) for name in page.names]
+    visible = []
+    for name, result in zip(page.names, await tags.verify_many(service, stored), strict=True):
+        if result.status < 400:
+            visible.append(name.key)
+        elif result is not tags.INVALIDATED:
+            raise to_error(result)
+    return visible

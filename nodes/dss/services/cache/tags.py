@@ -1,0 +1,212 @@
+"""Tag-based invalidation: one write invalidates every cached value that has a tag.
+
+Each tag is a cache line of its own, under a reserved key. The version of that line is the tag's
+*generation*. A tagged value is stored with the generations that its tags had at the time, appended
+to its content type after the separator TAGS. The value counts as missing as soon as any of its
+tags has a different generation, or no line at all.
+
+`invalidate` overwrites the tag's line. The coherence protocol invalidates every copy of that line
+before it acknowledges the write. From then on no node serves a value with the old generation, no
+matter which nodes still hold copies of the value. The public API calls this operation `forget`.
+
+Every value must pass through one of the `verify` functions before a client sees it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import functools
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from dss.base import limits
+from dss.base.errors import Conflict
+from dss.core.mesi.effects import CacheResult
+from dss.core.mesi.messages import ANY_VERSION, DELETE, PUT, TAGS
+from dss.services.cache.errors import to_error
+from dss.services.cache.service import CacheService
+
+KEY_PREFIX: Final = "\0tag:"
+"""The prefix of the reserved keys under which tags are stored."""
+INVALIDATED: Final = CacheResult(0, 404, "not_found", "no such key")
+"""The result that replaces a value with an invalidated tag. Callers compare it by identity."""
+ATTEMPTS_MAX: Final = 8
+"""How many times an operation deletes an invalidated value and retries. More than one retry is
+needed only if another client writes an already invalidated value in between."""
+
+Generations = dict[str, int]
+"""The generation of each tag, by tag name."""
+
+_encode = msgspec.msgpack.Encoder().encode
+_decoder: Final = msgspec.msgpack.Decoder(Generations)
+
+
+# --- encoding -------------------------------------------------------------------------------
+
+
+def encode_generations(generations: Generations) -> str:
+    """Encode generations as URL-safe text."""
+    return base64.urlsafe_b64encode(_encode(generations)).decode()
+
+
+def decode_generations(text: str) -> Generations:
+    """Decode the output of `encode_generations`. Empty text means no tags."""
+    return _decoder.decode(base64.urlsafe_b64decode(text)) if text else {}
+
+
+def tagged_content_type(content_type: str, generations: Generations) -> str:
+    """Return the content type to store: the client's, followed by the tags' generations."""
+    return f"{content_type}{TAGS}{encode_generations(generations)}" if generations else content_type
+
+
+@functools.lru_cache(maxsize=4_096)
+def _split_content_type(stored: str) -> tuple[str, Generations]:
+    """Split a stored content type into the client's content type and the tags' generations."""
+    content_type, _, encoded = stored.partition(TAGS)
+    return content_type, decode_generations(encoded)
+
+
+# --- reading --------------------------------------------------------------------------------
+
+
+async def verify(service: CacheService, result: CacheResult) -> CacheResult:
+    """Check a value's tags against their current generations, and return what a client may see.
+
+    Returns:
+        The value with the generations removed from its content type; INVALIDATED if a tag has been
+        invalidated; or the failed result of reading a tag.
+    """
+    if TAGS not in result.content_type:
+        return result
+    return (await verify_many(service, [result]))[0]
+
+
+def verify_locally(service: CacheService, result: CacheResult) -> CacheResult | None:
+    """Do what `verify` does, using only local copies. Return None if a tag is not cached here."""
+    content_type, generations = _split_content_type(result.content_type)
+    for tag, generation in generations.items():
+        line = service.lookup(KEY_PREFIX + tag)
+        if line is None:
+            return None
+        if line.version != generation:
+            return INVALIDATED
+    return msgspec.structs.replace(result, content_type=content_type)
+
+
+async def verify_many(service: CacheService, results: Sequence[CacheResult]) -> list[CacheResult]:
+    """Apply `verify` to several values. Each distinct tag is read at most once."""
+    splits = [_split_content_type(result.content_type) for result in results]
+    reads: dict[str, CacheResult | asyncio.Future[CacheResult]] = {}
+    for tag in dict.fromkeys(tag for _, generations in splits for tag in generations):
+        line = service.lookup(KEY_PREFIX + tag)
+        hit = None if line is None else CacheResult(0, 200, version=line.version)
+        reads[tag] = hit or service.read(KEY_PREFIX + tag)
+    current = {
+        tag: read if isinstance(read, CacheResult) else await read for tag, read in reads.items()
+    }
+    return [
+        _compare_generations(result, *split, current)
+        for result, split in zip(results, splits, strict=True)
+    ]
+
+
+def _compare_generations(
+    result: CacheResult,
+    content_type: str,
+    generations: Generations,
+    current: Mapping[str, CacheResult],
+) -> CacheResult:
+    for tag, generation in generations.items():
+        line = current[tag]
+        if line.status >= 400 and line.status != 404:
+            return _tag_failure(line, tag)
+        if line.version != generation:
+            return INVALIDATED
+    return msgspec.structs.replace(result, content_type=content_type) if generations else result
+
+
+def _tag_failure(result: CacheResult, tag: str) -> CacheResult:
+    """Add the tag's name to the message of a failed read or write of that tag's line."""
+    return msgspec.structs.replace(result, message=f"cache tag {tag!r}: {result.message}")
+
+
+async def delete_if_invalidated(service: CacheService, key: str) -> bool:
+    """Delete the value of `key` if one of its tags was invalidated, and return True in that case.
+
+    The deletion is conditional on the value's version, so a concurrent write survives.
+
+    Raises:
+        DssError: a tag could not be read.
+    """
+    stored = await service.read(key)
+    visible = await verify(service, stored)
+    if visible is not INVALIDATED:
+        if visible.status >= 400 > stored.status:
+            raise to_error(visible)
+        return False
+    await service.write(key, DELETE, if_match=(stored.version,))
+    return True
+
+
+# --- writing --------------------------------------------------------------------------------
+
+
+async def current_generations(service: CacheService, tags: Iterable[str]) -> Generations:
+    """Return the current generation of each tag, creating the tags that do not exist yet.
+
+    A loader must get the generations before it reads the value from its source. An invalidation
+    during the load then applies to the loaded value too.
+
+    Raises:
+        Conflict: `feature_level`; a cache node of an older release would ignore the tags.
+        DssError: a tag could not be read or created.
+    """
+    distinct = list(dict.fromkeys(tags))
+    if not distinct:
+        return {}
+    _require_tag_support(service)
+    generations = await asyncio.gather(*(_generation(service, tag) for tag in distinct))
+    return dict(zip(distinct, generations, strict=True))
+
+
+async def _generation(service: CacheService, tag: str) -> int:
+    key = KEY_PREFIX + tag
+    line = service.lookup(key)
+    if line is not None:
+        return line.version
+    result = await service.read(key)
+    if result.status == 404:
+        ttl_ms = limits.CACHE_TAG_MS
+        result = await service.write(key, PUT, ttl_ms=ttl_ms, if_none_match=(ANY_VERSION,))
+    # A 412 means that another client created the tag first. The result has that client's version.
+    if result.status >= 400 and result.status != 412:
+        raise to_error(_tag_failure(result, tag))
+    return result.version
+
+
+async def invalidate(service: CacheService, tags: Iterable[str]) -> None:
+    """Invalidate every value that has any of these tags.
+
+    Raises:
+        Conflict: `feature_level`; a cache node of an older release would ignore the tags.
+        DssError: a tag could not be written. The other tags may have been invalidated.
+    """
+    _require_tag_support(service)
+    ttl_ms = limits.CACHE_TAG_MS
+    writes = {tag: service.write(KEY_PREFIX + tag, PUT, ttl_ms=ttl_ms) for tag in tags}
+    for tag, write in writes.items():
+        result = await write
+        if result.status >= 400:
+            raise to_error(_tag_failure(result, tag))
+
+
+def _require_tag_support(service: CacheService) -> None:
+    if not service.knows_claims:
+        raise Conflict(
+            "feature_level",
+            "a cache node of an older release does not know tags: nothing was done; upgrade all "
+            "nodes first",
+        )
