@@ -134,7 +134,7 @@ def build_app(
         return web.Response(body=description, content_type="application/json")
 
     async def docs(request: web.Request) -> web.Response:
-        return web.Response(body=openapi.DOCS_PAGE.encode(), headers=openapi.DOCS_HEADERS)
+        return web.Response(body=openapi.docs_page(), headers=openapi.DOCS_HEADERS)
 
     for path, handler in (("/metrics", metrics), ("/openapi.json", openapi_json), ("/docs", docs)):
         app.router.add_get(path, _instrumented(handler, path, "GET", registry, ending))

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from functools import cache
 from http import HTTPStatus
+from importlib.resources import files
 from typing import Any, Final
 
 import msgspec
@@ -152,83 +154,8 @@ DOCS_HEADERS: Final = {
     ),
 }
 
-DOCS_PAGE: Final = """<!doctype html>
-<html lang="en"><head><meta charset="utf-8"><title>DSS API</title>
-<meta name="viewport" content="width=device-width, initial-scale=1">
-<style>
-:root { color-scheme: light dark; --line: #8884; --soft: #8882; }
-body { font: 15px/1.5 system-ui, sans-serif; max-width: 60rem; margin: 2rem auto; padding: 0 1rem }
-h2 { margin: 2rem 0 .5rem; border-bottom: 1px solid var(--line); text-transform: capitalize }
-details { border: 1px solid var(--line); border-radius: 6px; margin: .4rem 0 }
-summary { cursor: pointer; padding: .4rem .7rem; display: flex; gap: .7rem; flex-wrap: wrap }
-summary b { min-width: 4.2rem } summary span { opacity: .75 }
-code, pre { font: 13px/1.45 ui-monospace, monospace }
-pre { background: var(--soft); padding: .6rem; border-radius: 4px; overflow: auto; margin: .3rem 0 }
-pre { white-space: pre-wrap }
-.in { padding: 0 .9rem .7rem } .get { color: #2a7ae2 } .post { color: #1a9850 }
-.put { color: #c77700 } .delete { color: #d03030 }
-</style></head><body><h1 id="title">DSS API</h1><p id="about"></p>
-<p>Machine-readable: <a href="openapi.json">openapi.json</a></p><main></main><script>
-const make = (tag, text, cls) => {
-  const node = document.createElement(tag);
-  if (text !== undefined) node.textContent = text;
-  if (cls) node.className = cls;
-  return node;
-};
-const shape = (schema, all, depth = 0) => {
-  if (!schema || depth > 5) return "…";
-  if (schema.$ref) return shape(all[schema.$ref.split("/").pop()], all, depth + 1);
-  if (schema.anyOf) return schema.anyOf.map(s => shape(s, all, depth)).join(" | ");
-  if (schema.enum) return schema.enum.map(v => JSON.stringify(v)).join(" | ");
-  if (schema.type === "array") return "[" + shape(schema.items || {}, all, depth + 1) + ", …]";
-  if (schema.properties) {
-    const pad = "  ".repeat(depth + 1), need = schema.required || [];
-    return "{\\n" + Object.entries(schema.properties).map(([name, s]) =>
-      pad + name + (need.includes(name) ? "" : "?") + ": " + shape(s, all, depth + 1) +
-      (s.default !== undefined && s.default !== null ? " = " + JSON.stringify(s.default) : "") +
-      (s.minimum !== undefined ? "  ≥ " + s.minimum : "") +
-      (s.maximum !== undefined ? "  ≤ " + s.maximum : "") +
-      (s.description ? "  // " + s.description : "")
-    ).join("\\n") + "\\n" + "  ".repeat(depth) + "}";
-  }
-  return schema.type || "any";
-};
-const body = (content, all) => {
-  const [kind, value] = Object.entries(content)[0];
-  return kind === "application/json" ? shape(value.schema, all) : kind;
-};
-fetch("openapi.json").then(r => r.json()).then(api => {
-  const all = api.components.schemas, groups = {};
-  document.title = document.getElementById("title").textContent =
-    api.info.title + " " + api.info.version;
-  document.getElementById("about").textContent = api.info.description;
-  for (const [path, methods] of Object.entries(api.paths))
-    for (const [method, op] of Object.entries(methods))
-      (groups[op.tags[0]] ||= []).push([method, path, op]);
-  for (const [tag, ops] of Object.entries(groups)) {
-    const main = document.querySelector("main");
-    main.append(make("h2", tag));
-    for (const [method, path, op] of ops) {
-      const box = make("details"), head = make("summary"), inner = make("div", undefined, "in");
-      head.append(make("b", method.toUpperCase(), method), make("code", path));
-      head.append(make("span", op.summary));
-      for (const p of op.parameters || [])
-        if (p.in !== "path")
-          inner.append(make("div", (p.in === "query" ? "?" : "") + p.name + ": " + p.description));
-      if (op.requestBody) {
-        inner.append(make("div", "Body"), make("pre", body(op.requestBody.content, all)));
-      }
-      const errors = [];
-      for (const [status, answer] of Object.entries(op.responses)) {
-        if (answer.$ref) { errors.push(status); continue; }
-        inner.append(make("div", status + " " + answer.description));
-        if (answer.content) inner.append(make("pre", body(answer.content, all)));
-      }
-      inner.append(make("div", "Errors (application/problem+json): " + errors.join(", ")));
-      box.append(head, inner);
-      main.append(box);
-    }
-  }
-});
-</script></body></html>
-"""
+
+@cache
+def docs_page() -> bytes:
+    """Return the HTML of `/docs`."""
+    return files("dss.api").joinpath("docs.html").read_bytes()
