@@ -51,7 +51,7 @@ async def get_or_acquire(
     deadline = clock() + wait_ms / 1000
     lease = 0
     try:
-        for _ in range(tags.ATTEMPTS_MAX):
+        for _ in range(tags.RETRIES_MAX):
             remaining_ms = max(0, round((deadline - clock()) * 1000))
             result = await service.claim(
                 key, load_ms=load_ms, wait_ms=remaining_ms, stale_ms=stale_ms

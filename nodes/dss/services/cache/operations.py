@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Protocol
+from typing import Final, Protocol
 
 from dss.base import limits
 from dss.base.errors import Indeterminate
@@ -23,6 +23,8 @@ from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH
 from dss.services.cache import load_leases, tags
 from dss.services.cache.service import CacheService
+
+RETRY_AFTER_MS: Final = 100
 
 Versions = tuple[int, ...] | None
 """The versions that a precondition lists. ANY_VERSION matches any; None means no precondition."""
@@ -127,7 +129,7 @@ async def _store_if(
     if if_match is not None:
         await tags.delete_if_invalidated(service, item.key)
     result = await write()
-    for _ in range(tags.ATTEMPTS_MAX):
+    for _ in range(tags.RETRIES_MAX):
         if if_none_match is None or result.code != "precondition_failed":
             break
         if not await tags.delete_if_invalidated(service, item.key):
@@ -172,7 +174,7 @@ async def _finish_increment(
 ) -> CacheResult:
     """Wait for an increment. If it hit an invalidated counter, delete that counter and retry."""
     result = await first_attempt
-    for _ in range(tags.ATTEMPTS_MAX):
+    for retries in range(tags.RETRIES_MAX + 1):
         visible = await tags.verify(service, result)
         if result.status < 400 <= visible.status != 404:
             raise Indeterminate(
@@ -180,6 +182,12 @@ async def _finish_increment(
             )
         if visible is not tags.INVALIDATED:
             break
+        if retries == tags.RETRIES_MAX:
+            # Every attempt changed only the invalidated counter, so the client can safely retry.
+            message = f"cache key {key!r}: concurrent writes prevented its reset; retry the request"
+            return CacheResult(
+                result.ref, 503, "unavailable", message, retry_after_ms=RETRY_AFTER_MS
+            )
         await tags.delete_if_invalidated(service, key)
         result = await add()
     if result.code == "precondition_failed":  # the only precondition is that the counter exists

@@ -33,9 +33,9 @@ KEY_PREFIX: Final = "\0tag:"
 """The prefix of the reserved keys under which tags are stored."""
 INVALIDATED: Final = CacheResult(0, 404, "not_found", "no such key")
 """The result that replaces a value with an invalidated tag. Callers compare it by identity."""
-ATTEMPTS_MAX: Final = 8
+RETRIES_MAX: Final = 8
 """How many times an operation deletes an invalidated value and retries. More than one retry is
-needed only if another client writes an already invalidated value in between."""
+needed only if another client increments, touches or stores an invalidated value in between."""
 
 Generations = dict[str, int]
 """The generation of each tag, by tag name."""

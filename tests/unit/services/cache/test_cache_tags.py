@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import Any
 
 import msgspec
+import pytest
 from cache_streams import Setting, run_with_cache_streams
 from raw_stream import RawStream
 from waiting import until
 
+from dss.core.mesi.messages import DELETE, INCR
 from dss.services.cache.tags import KEY_PREFIX
 
 
@@ -139,5 +142,28 @@ def test_home_of_a_tag_that_is_gone__the_value_is_refused_and_the_tag_named(tmp_
         assert f"tag '{tag}'" in problem["message"]
         _, many = await one.one("get_many", keys=[near])
         assert many["results"][0]["code"] == problem["code"]
+
+    run_with_cache_streams(tmp_path, scenario)
+
+
+def test_incr_that_keeps_losing_the_race_to_delete__never_returns_the_invalidated_count(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        await one.one("set", key="n", value=b"100", tags=["t"])
+        await one.one("forget", tags=["t"])
+        service = setting.made.nodes["cache-1"].service
+        write = service.write
+
+        def write_after_a_rival(key: str, op: int, *args: Any, **options: Any) -> Any:
+            if op == DELETE:  # another client's increment changes the version first
+                write(key, INCR, delta=1)
+            return write(key, op, *args, **options)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(service, "write", write_after_a_rival)
+            status, problem = await one.one("incr", key="n")
+        assert (status, problem.get("code")) == (503, "unavailable"), problem
+        assert (await one.one("incr", key="n"))[1]["value"] == 1
 
     run_with_cache_streams(tmp_path, scenario)
