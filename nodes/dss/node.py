@@ -25,7 +25,7 @@ from dss.api import app as web_app
 from dss.api import backup, cluster
 from dss.api.auth import Guard
 from dss.api.routes import Route
-from dss.api.stream import REFUSAL, close_streams, send_away
+from dss.api.stream import ADMISSION_CHECK, close_streams, evict_streams
 from dss.base import limits
 from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem, CorruptData, DssError
 from dss.base.ids import LOCK_GROUP, META_GROUP
@@ -45,7 +45,7 @@ from dss.core.meta.machine import MetaMachine
 from dss.core.raft.settings import RaftSettings
 from dss.observe import logs, resources
 from dss.observe.metrics import ProcessMonitor, Registry
-from dss.services.cache.agreement import list_of
+from dss.services.cache.agreement import make_peer_list
 from dss.services.peer_lists import PeerLists
 from dss.services.queues.capacity import log_budget
 from dss.services.watched_file import WatchedFile
@@ -110,7 +110,7 @@ class Node:
         self.registry = Registry()
         self._stop = asyncio.Event()
         self._failure = ""
-        self._ending = web_app.Ending()
+        self._ending = web_app.ShutdownFlag()
         self._services: list[Service] = []
         self._routes: list[Route] = []
         self._members: RaftMembers | None = None
@@ -160,7 +160,7 @@ class Node:
             config.cluster_secret.encode(),
             feature_level=config.feature_level_max,
             role=config.role,
-            cache_list=list_of(peer.id for peer in config.cache_peers)
+            cache_list=make_peer_list(peer.id for peer in config.cache_peers)
             if config.role == "cache"
             else CacheList(),
         )
@@ -210,12 +210,12 @@ class Node:
         """Start a graceful shutdown: transfer leadership, then let in-flight requests finish."""
         if self._failure:
             return
-        self._ending.begun = True
+        self._ending.is_set = True
         if host is not None:
             await host.drain()
         if self._cache is not None:
             await self._cache.hand_over()
-        await web_app.leave(runner)
+        await web_app.stop_accepting(runner)
         if self._locks is not None:
             await self._locks.end_waits()
         await web_app.drain(runner)
@@ -235,13 +235,13 @@ class Node:
                 links.links(),
             ),
             guard=guard,
-            ending=self._ending,
+            shutdown=self._ending,
         )
         app.on_shutdown.append(close_streams)
         if self._host is not None:
-            cut_off = IsolationMonitor(self._host, lambda: send_away(app))
+            cut_off = IsolationMonitor(self._host, lambda: evict_streams(app))
             self._services += [cut_off, BridgeMonitor(self._host)]
-            app[REFUSAL] = cut_off.refusal
+            app[ADMISSION_CHECK] = cut_off.refusal
         try:
             await links.start()
             runner = await web_app.serve(app, config.bind_host, config.me.port)
@@ -272,7 +272,7 @@ class Node:
         def reload_cache_nodes(peers: tuple[NodeSpec, ...]) -> None:
             if self._cache is not None:
                 links.learn(peers)
-                self._cache.use_nodes([peer.id for peer in peers])
+                self._cache.set_nodes([peer.id for peer in peers])
 
         self._services += self._peer_lists.watch(reload_cache_nodes)
         if config.auth_tokens_file:

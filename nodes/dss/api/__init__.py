@@ -1,28 +1,43 @@
-"""HTTP and streams: parse, call a service, render.
+"""The HTTP and WebSocket API: decodes and validates requests, calls a service, encodes responses.
 
-* `app.py`: one node's application: routes in, answers out
-* `routes.py`: what a route is
-* `problem.py`: bodies, checked, and problem documents
-* `auth.py`: who may use `/v1`
-* `hosts.py`: under which names a node without tokens may be asked
-* `connections.py`: how many, and how long one may be silent
-* `openapi.py`: `/openapi.json` and `/docs`
-* `cluster.py`: the cluster, its Raft groups, and what administrators ask of them
-* `backup.py`: a group's whole state
-* `locks.py`: routes of sessions and locks
-* `lock_schemas.py`: their bodies
+Shared by all roles:
+
+* `app.py`: builds and serves a node's application
+* `routes.py`: the description of a route
+* `problem.py`: request validation, JSON responses and problem documents
+* `auth.py`: bearer tokens and the cross-origin check
+* `hosts.py`: protection against DNS rebinding
+* `connections.py`: connection limits and timeouts
+* `openapi.py`, `docs.html`: `/openapi.json` and `/docs`
+* `cluster.py`: cluster and Raft status, and their administration
+* `backup.py`: the export of a Raft group's state
+* `stream.py`: the stream protocol over a WebSocket
+* `stream_dispatch.py`: request dispatch for the queue and cache streams
+* `websocket_handshake.py`: the WebSocket opening handshake
+
+Locks:
+
+* `locks.py`: HTTP routes of sessions and locks
+* `lock_schemas.py`: their request and response schemas
 * `lock_events.py`: `/v1/locks:events`
 * `lock_stream.py`: `/v1/locks:stream`
-* `queues.py`: routes of queues
-* `queue_shapes.py`: their bodies, of HTTP and the stream
-* `queue_calls.py`: requests that are not on every message's way
+
+Queues:
+
+* `queues.py`: HTTP routes
+* `queue_schemas.py`: request and response schemas
+* `queue_operations.py`: the tables of operations that HTTP and the stream share
 * `queue_stream.py`: `/v1/queues:stream`
-* `queue_brief.py`: its brief answers
-* `cache.py`: routes of the cache
-* `cache_schemas.py`: their bodies, of HTTP and the stream
-* `cache_keys.py`: keys, in paths and queries
+* `queue_stream_schemas.py`: the schemas that differ on the stream
+* `queue_compact.py`: the stream's compact responses
+* `queue_nodes.py`: `/v1/queue-nodes`, which lock nodes serve
+
+Cache:
+
+* `cache.py`: HTTP routes
+* `cache_schemas.py`: request and response schemas
+* `cache_keys.py`: keys in paths and queries
+* `cache_operations.py`: the table of operations that HTTP and the stream share
 * `cache_stream.py`: `/v1/cache:stream`
-* `stream.py`: the stream protocol over a WebSocket
-* `stream_calls.py`: what the streams of queues and cache share
-* `websocket_handshake.py`: how a WebSocket begins
+* `cache_near.py`: the stream's ops for near caches
 """

@@ -1,8 +1,8 @@
-"""One node's HTTP application: routes in, answers and problem documents out.
+"""Builds and serves a node's HTTP application.
 
-There is no middleware: each route's handler is wrapped once, when the application is built, with
-its own metric children, so that a request pays for no look-up. A catch-all route answers what no
-route matched (404, 405, 421, 422).
+There is no middleware. Each route's handler is wrapped once, when the application is built, with
+its access check and its own metric series, so that a request needs no lookup for either. A
+catch-all route handles the requests that match no route (404, 405, 421, 422).
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from aiohttp.hdrs import AUTHORIZATION
 
 from dss.api import openapi
 from dss.api.auth import ADMIN, GUARDED_PREFIX, Guard, check_origin
-from dss.api.cache_keys import beyond_paths
+from dss.api.cache_keys import unsafe_path_error
 from dss.api.cluster import ClusterView, node_url
 from dss.api.connections import Site
-from dss.api.hosts import Hosts
+from dss.api.hosts import HostAllowlist
 from dss.api.problem import problem_response, result_response
 from dss.api.routes import CALLER, IS_ADMIN, Handler, Route
-from dss.api.stream import leave_streams
+from dss.api.stream import drain_streams
 from dss.base.errors import DssError, Invalid, TooLarge, Unavailable, WrongRole
 from dss.base.limits import BODY_BYTES_MAX
 from dss.base.names import has_dot_segment
@@ -37,14 +37,18 @@ from dss.observe.metrics import Histogram, Registry
 from dss.topology.nodes import NodeConfig
 
 SHUTDOWN_S: Final = 2.0
-"""How long open requests may take to end when the node stops: long polls must not delay it."""
+"""How long open requests may take to finish at shutdown. It is short, so that long polls do not
+delay the shutdown.
+"""
 
 DRAIN_S: Final = 0.5
-"""How long connections may stay after the hand-over, for a request that is on its way."""
+"""How long connections stay open after the handover, so that a request in transit is served."""
 
 KEEP_ALIVE_S: Final = 3_630.0
-"""An idle connection is kept this long: more than proxies do (Envoy: an hour), so that it is they
-who close it. The other way round a request can meet the close, and a POST is not sent again."""
+"""How long an idle connection stays open. It is longer than the idle timeout of proxies (Envoy: one
+hour), so that the proxy closes first. If the node closed first, a request could race with the
+close, and a proxy does not retry a POST.
+"""
 
 ROLE_OF_PREFIX: Final = {
     "sessions": "lock",
@@ -55,17 +59,20 @@ ROLE_OF_PREFIX: Final = {
     "partitions": "queue",
     "cache": "cache",
 }
-"""The first word after /v1/ -> the role that serves it."""
+"""The role that serves each first path segment after /v1/."""
 
 _log = logging.getLogger("dss.http")
 
 
-class Ending:
-    """Whether this node has begun to stop: from then on each answer closes its connection, so
-    that clients leave between two requests instead of losing one."""
+class ShutdownFlag:
+    """Set when the node starts to shut down.
+
+    From then on every response closes its connection. Clients thus move to another node between two
+    requests, instead of losing a request.
+    """
 
     def __init__(self) -> None:
-        self.begun = False
+        self.is_set = False
 
 
 class Ready(msgspec.Struct):
@@ -82,14 +89,14 @@ class _MethodNotAllowed(DssError):
 
 
 class _UnknownRoute(DssError):
-    """No route matches the path. Not `not_found`, which a client would take for a cache miss."""
+    """No route matches the path. The code is not `not_found`, which would read as a cache miss."""
 
     code = "unknown_route"
     status = 404
 
 
 class _HttpFailure(DssError):
-    """aiohttp's own refusals (a bad WebSocket handshake, …), as problems."""
+    """An HTTP error that aiohttp raised, such as a bad WebSocket handshake, as a DssError."""
 
     def __init__(self, error: web.HTTPException) -> None:
         super().__init__(error.text or error.reason)
@@ -105,27 +112,32 @@ def build_app(
     registry: Registry,
     cluster: Callable[[], dict[str, Any]],
     guard: Guard | None = None,
-    ending: Ending | None = None,
+    shutdown: ShutdownFlag | None = None,
 ) -> web.Application:
-    """The application of one node.
+    """Build a node's HTTP application.
 
     Args:
-        routes: those of the node's role and of `api/cluster.py`.
-        readiness: None when ready, else why not, in words.
-        cluster: the body of `GET /v1/cluster` (`api.cluster.cluster_view`).
-        guard: asks every request below /v1 for a token; None: nobody is asked.
-        ending: set when the node begins to stop.
+        routes: the routes of the node's role and of api/cluster.py.
+        readiness: returns None if the node is ready, or else the reason why it is not.
+        cluster: returns the body of `GET /v1/cluster`.
+        guard: checks the token of every request under /v1. None disables authentication.
+        shutdown: the flag that the node sets when it starts to shut down.
     """
-    ending = ending or Ending()
-    hosts = Hosts(config.peers, config.allowed_hosts.split(","))
-    every = [*routes, *_node_routes(readiness, cluster)]
+    shutdown = shutdown or ShutdownFlag()
+    hosts = HostAllowlist(config.peers, config.allowed_hosts.split(","))
+    all_routes = [*routes, *_node_routes(readiness, cluster)]
     app = web.Application(client_max_size=BODY_BYTES_MAX)
-    for route in every:
+    for route in all_routes:
         handler = _instrumented(
-            route.handler, route.path, route.method, registry, ending, _check(guard, hosts, route)
+            route.handler,
+            route.path,
+            route.method,
+            registry,
+            shutdown,
+            _access_check(guard, hosts, route),
         )
         app.router.add_route(route.method, route.path, handler)
-    description = openapi.document(every, config.role, tokens=guard is not None)
+    description = openapi.document(all_routes, config.role, tokens=guard is not None)
 
     async def metrics(request: web.Request) -> web.Response:
         return web.Response(body=registry.render(), headers={"Content-Type": METRICS_TYPE})
@@ -137,24 +149,26 @@ def build_app(
         return web.Response(body=openapi.docs_page(), headers=openapi.DOCS_HEADERS)
 
     for path, handler in (("/metrics", metrics), ("/openapi.json", openapi_json), ("/docs", docs)):
-        app.router.add_get(path, _instrumented(handler, path, "GET", registry, ending))
+        app.router.add_get(path, _instrumented(handler, path, "GET", registry, shutdown))
     unmatched = _instrumented(
-        _unmatched(config, every),
+        _unmatched(config, all_routes),
         "unmatched",
         "any",
         registry,
-        ending,
-        _check_unmatched(guard, hosts),
+        shutdown,
+        _unmatched_access_check(guard, hosts),
     )
     app.router.add_route("*", "/{path:.*}", unmatched)
     return app
 
 
 async def serve(app: web.Application, host: str, port: int) -> web.AppRunner:
-    """Listen; `await runner.cleanup()` stops. `runner.addresses` says where (port 0: any free).
+    """Start listening, and return the runner. Stop it with `await runner.cleanup()`.
+
+    Port 0 picks a free port, which `runner.addresses` reports.
 
     Raises:
-        OSError: the port is taken, or the host is not one of this machine's.
+        OSError: the port is in use, or the host is not an address of this machine.
     """
     runner = web.AppRunner(app, access_log=None, shutdown_timeout=SHUTDOWN_S)
     await runner.setup()
@@ -166,55 +180,56 @@ async def serve(app: web.Application, host: str, port: int) -> web.AppRunner:
     return runner
 
 
-async def leave(runner: web.AppRunner) -> None:
-    """Take no new connections, and nothing more on streams, which close when all is answered."""
+async def stop_accepting(runner: web.AppRunner) -> None:
+    """Stop accepting connections and stream requests. Each stream closes once it is idle."""
     for site in list(runner.sites):
         await site.stop()
-    leave_streams(runner.app)
+    drain_streams(runner.app)
 
 
 async def drain(runner: web.AppRunner) -> None:
-    """`leave`, and give the connections that are in use time to go (see Ending)."""
-    await leave(runner)
+    """Stop accepting connections, and wait up to DRAIN_S for the open ones to close."""
+    await stop_accepting(runner)
     server = runner.server
-    until = asyncio.get_running_loop().time() + DRAIN_S
-    # Bounded, and once in a process's life.
+    deadline = asyncio.get_running_loop().time() + DRAIN_S
+    # Polling is acceptable here: the wait is bounded and happens once per process.
     while (  # noqa: ASYNC110
-        server is not None and server.connections and asyncio.get_running_loop().time() < until
+        server is not None and server.connections and asyncio.get_running_loop().time() < deadline
     ):
         await asyncio.sleep(0.01)
 
 
 Check = Callable[[web.Request], object]
-"""Raises Unauthenticated or Forbidden."""
+"""An access check for a request. It raises Unauthenticated or Forbidden."""
 
 
-def _check(guard: Guard | None, hosts: Hosts, route: Route) -> Check | None:
+def _access_check(guard: Guard | None, hosts: HostAllowlist, route: Route) -> Check | None:
+    """Return a route's access check: tokens if configured, or else the Host and Origin checks."""
     if not route.path.startswith(GUARDED_PREFIX):
         return None
     if guard is None:
         writes = route.writes
 
-        def own_pages(request: web.Request) -> None:
+        def check_host_and_origin(request: web.Request) -> None:
             hosts.check(request.headers)
             if writes:
                 check_origin(request.headers)
 
-        return own_pages
+        return check_host_and_origin
     check, admin = guard.check, route.admin
 
-    def guarded(request: web.Request) -> None:
+    def check_access(request: web.Request) -> None:
         token = check(request.headers.get(AUTHORIZATION), admin=admin)
         request[CALLER] = token.name
         request[IS_ADMIN] = token.role == ADMIN
 
-    return guarded
+    return check_access
 
 
-def _check_unmatched(guard: Guard | None, hosts: Hosts) -> Check:
-    """What is not a route tells nothing either, below /v1."""
+def _unmatched_access_check(guard: Guard | None, hosts: HostAllowlist) -> Check:
+    """Return the access check for unmatched paths, so that errors under /v1 reveal nothing."""
 
-    def guarded(request: web.Request) -> None:
+    def check_access(request: web.Request) -> None:
         if not request.rel_url.path_safe.startswith(GUARDED_PREFIX):
             return
         if guard is None:
@@ -222,7 +237,7 @@ def _check_unmatched(guard: Guard | None, hosts: Hosts) -> Check:
         else:
             guard.check(request.headers.get(AUTHORIZATION), admin=False)
 
-    return guarded
+    return check_access
 
 
 def _instrumented(
@@ -230,21 +245,21 @@ def _instrumented(
     route: str,
     method: str,
     registry: Registry,
-    ending: Ending,
+    shutdown: ShutdownFlag,
     check: Check | None = None,
 ) -> Handler:
-    """`handler` with its caller checked, its errors rendered and its duration observed."""
-    children: dict[int, Histogram] = {}
+    """Wrap `handler` to check access, turn errors into problem documents and record its latency."""
+    histograms: dict[int, Histogram] = {}
 
-    def child(status: int) -> Histogram:
-        made = children[status] = registry.histogram(
+    def add_histogram(status: int) -> Histogram:
+        histogram = histograms[status] = registry.histogram(
             "dss_http_request_duration_seconds",
-            "Time to answer an HTTP request (long polls include their wait).",
+            "The latency of HTTP requests (long polls include their wait).",
             route=route,
             method=method,
             status=str(status),
         )
-        return made
+        return histogram
 
     async def handle(request: web.Request) -> web.StreamResponse:
         started = perf_counter()
@@ -254,32 +269,34 @@ def _instrumented(
                 check(request)
             response = await handler(request)
         except DssError as error:
-            response = _failed(request, error)
+            response = _error_response(request, error)
         except web.HTTPRequestEntityTooLarge:
             limit = BODY_BYTES_MAX
             too_large = TooLarge(f"the body is larger than {limit} bytes", limit=limit)
-            response = _failed(request, too_large)
-        except web.HTTPException as refused:
-            response = _failed(request, _HttpFailure(refused))
+            response = _error_response(request, too_large)
+        except web.HTTPException as http_error:
+            response = _error_response(request, _HttpFailure(http_error))
         except Exception as bug:
             if request.transport is None or request.transport.is_closing():
-                raise  # the client has gone: nobody to answer, nothing to report
+                raise  # the client has disconnected, so there is nothing to send or log
             log_unexpected(_log, f"{method} {route}", bug)
-            response = _failed(request, DssError("internal error; the node's log has the cause"))
+            response = _error_response(
+                request, DssError("internal error; the node's log has the cause")
+            )
         status = response.status
-        if ending.begun:
+        if shutdown.is_set:
             response.force_close()
-        if status != 101:  # a stream's duration is not a request's
-            (children.get(status) or child(status)).observe(perf_counter() - started)
+        if status != 101:  # a stream's lifetime is not a request latency
+            (histograms.get(status) or add_histogram(status)).observe(perf_counter() - started)
         return response
 
     return handle
 
 
-def _failed(request: web.Request, error: DssError) -> web.Response:
-    """The problem document; or, when a streamed answer has begun, the end of the connection."""
+def _error_response(request: web.Request, error: DssError) -> web.Response:
+    """Return the problem document for `error`, or abort the connection if a response has begun."""
     if request.writer.output_size > 0:
-        raise ConnectionResetError(f"the answer had begun: {error.message}") from error
+        raise ConnectionResetError(f"the response had already begun: {error.message}") from error
     return problem_response(error)
 
 
@@ -301,21 +318,21 @@ def _node_routes(
     return [
         Route(
             method="GET", path="/healthz", handler=healthz, response=Alive,
-            summary="The process is alive; depends on nothing else",
+            summary="Liveness probe: succeeds whenever the process is running",
         ),
         Route(
             method="GET", path="/readyz", handler=readyz, response=Ready, errors=(503,),
-            summary="Ready to serve, or 503 with the reason",
+            summary="Readiness probe: 200 if the node can serve, or else 503 with the reason",
         ),
         Route(
             method="GET", path="/v1/cluster", handler=get_cluster, response=ClusterView,
-            summary="All nodes: role, URL, state of the link to each",
+            summary="List all nodes with their role, URL and link state",
         ),
     ]  # fmt: skip
 
 
 def _unmatched(config: NodeConfig, routes: Sequence[Route]) -> Handler:
-    """Answers whatever no route matched: wrong role, bad name, wrong method, no such route."""
+    """Return the handler that explains why no route matched: wrong role, name, method or path."""
     patterns = [
         (re.compile(re.sub(r"{\w+}", "[^/]+", route.path)), route.method) for route in routes
     ]
@@ -334,16 +351,16 @@ def _unmatched(config: NodeConfig, routes: Sequence[Route]) -> Handler:
         if segments[0] == "v1" and len(segments) > 1:
             role = ROLE_OF_PREFIX.get(segments[1].partition(":")[0])
             if role is not None and role != config.role:
-                where = ", ".join(urls[role]) or "none in this cluster"
+                addresses = ", ".join(urls[role]) or "none in this cluster"
                 raise WrongRole(
                     f"{config.node_id} is a {config.role} node; {path} is served by the "
-                    f"{role} nodes: {where}",
+                    f"{role} nodes: {addresses}",
                     role=role,
                     urls=urls[role],
                 )
             if has_dot_segment(path[1:]):
                 if segments[1] == "cache":
-                    raise beyond_paths(f"the path {path!r}")
+                    raise unsafe_path_error(f"the path {path!r}")
                 raise Invalid(
                     f"the path {path!r} has an empty, '.' or '..' segment: a name must not be one, "
                     "and a slash in a name is written %2F"

@@ -1,8 +1,8 @@
-"""Who may use /v1: bearer tokens, compared by their SHA-256 (RFC 6750).
+"""Authentication for /v1: bearer tokens (RFC 6750), compared by their SHA-256 digests.
 
-`/healthz`, `/readyz`, `/metrics`, `/openapi.json` and `/docs` need no token: probes and Prometheus
-have none, and nothing secret stands there. Where no tokens are asked for, a browser's page of
-another site may not write all the same.
+`/healthz`, `/readyz`, `/metrics`, `/openapi.json` and `/docs` need no token, because probes and
+Prometheus have none and these routes expose no secrets. A node without tokens still rejects
+cross-origin writes from browsers.
 """
 
 from __future__ import annotations
@@ -19,68 +19,74 @@ from dss.topology.nodes import TokenSpec
 ADMIN: Final = "admin"
 SCHEME: Final = "bearer "
 GUARDED_PREFIX: Final = "/v1"
-_SEND: Final = (
+_AUTH_HINT: Final = (
     'send "Authorization: Bearer <token>" (the SDK, dss and Locust take it from DSS_TOKEN)'
 )
 
 
 class Guard:
-    """The tokens that are good now; `replace` takes effect with the next request."""
+    """Checks requests against the currently valid tokens."""
 
     def __init__(self, tokens: Sequence[TokenSpec]) -> None:
         self._digests: list[tuple[bytes, TokenSpec]] = []
         self.replace(tokens)
 
     def replace(self, tokens: Sequence[TokenSpec]) -> bool:
-        """Use these from now on; whether they are others than before."""
+        """Replace the valid tokens, starting with the next request. Return True if they changed."""
         before = self._digests
         self._digests = [(bytes.fromhex(token.sha256), token) for token in tokens]
         return self._digests != before
 
     def check(self, authorization: str | None, *, admin: bool) -> TokenSpec:
-        """Whose request it is.
+        """Authenticate a request and return its token's specification.
 
         Args:
-            authorization: the header's value.
-            admin: the route is an administrator's.
+            authorization: the value of the Authorization header.
+            admin: True if the route requires an admin token.
 
         Raises:
-            Unauthenticated: no token, or none that is known.
-            Forbidden: a client's token on an administrator's route.
+            Unauthenticated: the token is missing or unknown.
+            Forbidden: a client token was used on an admin route.
         """
         if authorization is None:
-            raise Unauthenticated(f"no token: {_SEND}")
+            raise Unauthenticated(f"no token: {_AUTH_HINT}")
         if authorization[: len(SCHEME)].lower() != SCHEME:
-            raise Unauthenticated(f"the Authorization header is not a bearer token: {_SEND}")
+            raise Unauthenticated(f"the Authorization header is not a bearer token: {_AUTH_HINT}")
         token = authorization[len(SCHEME) :].strip()
         digest = sha256(token.encode("utf-8", "surrogateescape")).digest()
         found: TokenSpec | None = None
-        for known, spec in self._digests:  # every one of them: the time must not tell which
+        # Compare all tokens, so that the timing does not reveal which one matched.
+        for known, spec in self._digests:
             if compare_digest(known, digest):
                 found = spec
         if found is None:
             raise Unauthenticated("the token is not known here, or not any more")
         if admin and found.role != ADMIN:
-            raise Forbidden(f"the token {found.name!r} is a client's; this takes an admin's")
+            raise Forbidden(
+                f"the token {found.name!r} is a client token; this route needs an admin token"
+            )
         return found
 
 
 def check_origin(headers: Mapping[str, str]) -> None:
-    """Without tokens, whoever reaches a node may write, so a browser must not be lent to others.
+    """Reject a request that a browser sent on behalf of another site (cross-site request forgery).
 
-    Browsers say where a request comes from (`Sec-Fetch-Site`, `Origin`; W3C Fetch Metadata, RFC
-    6454); curl, the SDK and proxies say nothing, or pass it on.
+    Without tokens, anyone who can reach a node may write, including a web page in a user's browser.
+    Browsers identify a request's source in `Sec-Fetch-Site` and `Origin` (W3C Fetch Metadata, RFC
+    6454). curl and the SDK send neither header, and proxies pass them on.
 
     Raises:
-        Forbidden: a page of another origin sent it.
+        Forbidden: a page of another origin sent the request.
     """
     origin = headers.get("Origin")
     site = headers.get("Sec-Fetch-Site")
     if site is None:
-        own = origin is None or urlsplit(origin).netloc.lower() == headers.get("Host", "").lower()
+        same_origin = (
+            origin is None or urlsplit(origin).netloc.lower() == headers.get("Host", "").lower()
+        )
     else:
-        own = site in ("same-origin", "none")
-    if not own:
+        same_origin = site in ("same-origin", "none")
+    if not same_origin:
         raise Forbidden(
             f"a page of another origin ({(origin or 'unknown')[:200]!r}) sent this: without tokens "
             "(AUTH_TOKENS_FILE) only this node's own pages may write"

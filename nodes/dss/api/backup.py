@@ -1,4 +1,4 @@
-"""`GET /v1/raft/groups/{group_id}/state`: what `dss backup` reads from each group's leader."""
+"""The route from which `dss backup` reads a Raft group's state on the group's leader."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dss.consensus.host import Host
 
 
 def routes(host: Host, cluster_id: str) -> list[Route]:
-    """An administrator's: a state has every message and every session's id in it."""
+    """Return the backup route. It is admin-only: a state holds all messages and session ids."""
     readers = asyncio.Semaphore(BACKUP_READERS_MAX)
 
     async def state(request: web.Request) -> web.StreamResponse:
@@ -26,26 +26,26 @@ def routes(host: Host, cluster_id: str) -> list[Route]:
             raise NotFound(f"{host.node_id} has no group {name!r}: see /v1/raft/status")
         if readers.locked():
             raise Overloaded(
-                f"{BACKUP_READERS_MAX} backups read from {host.node_id} already",
+                f"{BACKUP_READERS_MAX} backups are already reading from {host.node_id}",
                 retry_after_ms=1_000,
             )
-        async with readers, export(host, int(name)) as found:
+        async with readers, export(host, int(name)) as exported:
             headers = {
                 "Content-Type": "application/octet-stream",
                 "Cache-Control": "no-store",
                 "Server": "dss",
                 "DSS-Cluster-Id": cluster_id,
-                "DSS-Index": str(found.index),
-                "DSS-Log-Ms": str(found.log_ms),
-                "DSS-SHA256": await asyncio.to_thread(_digest, found.pieces),
+                "DSS-Index": str(exported.index),
+                "DSS-Log-Ms": str(exported.log_ms),
+                "DSS-SHA256": await asyncio.to_thread(_digest, exported.pieces),
             }
-            return await _send(request, web.StreamResponse(headers=headers), found.pieces)
+            return await _send(request, web.StreamResponse(headers=headers), exported.pieces)
 
     return [
         Route(
             method="GET", path="/v1/raft/groups/{group_id}/state", handler=state,
             errors=(429, 503), admin=True, response=bytes,
-            summary="The whole state of a group that this node leads, for a backup",
+            summary="Export the state of a Raft group that this node leads, for a backup",
         ),
     ]  # fmt: skip
 
@@ -64,10 +64,11 @@ async def _send(
     try:
         await response.prepare(request)
         for piece in pieces:
-            for at in range(0, len(piece), SNAPSHOT_CHUNK_BYTES):
+            for offset in range(0, len(piece), SNAPSHOT_CHUNK_BYTES):
                 async with asyncio.timeout(BACKUP_IDLE_MS_MAX / 1_000):
-                    await response.write(piece[at : at + SNAPSHOT_CHUNK_BYTES])
-                await asyncio.sleep(0)  # a fast reader never makes `write` wait
+                    await response.write(piece[offset : offset + SNAPSHOT_CHUNK_BYTES])
+                # Yield to the event loop, because `write` never blocks for a fast reader.
+                await asyncio.sleep(0)
     except (TimeoutError, ConnectionError):
         if request.transport is not None:
             request.transport.abort()

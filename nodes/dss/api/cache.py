@@ -16,17 +16,17 @@ import msgspec
 from aiohttp import web
 
 from dss.api import cache_schemas as schemas
-from dss.api.cache_keys import ANY_KEY, KEY_QUERY, key_of
+from dss.api.cache_keys import KEY_QUERY, VALUE_PATH, read_key
 from dss.api.cache_operations import OPERATIONS, is_not_modified
 from dss.api.cache_schemas import DEFAULT_CONTENT_TYPE
 from dss.api.cache_stream import stream_route
 from dss.api.problem import (
     check_utf8,
-    has_gone,
+    field_error,
+    is_disconnected,
     read_body,
     read_json,
     result_response,
-    wrong_field,
 )
 from dss.api.routes import Handler, Route
 from dss.base import limits
@@ -124,7 +124,7 @@ def routes(service: CacheService) -> list[Route]:
             summary="Delete one page of the keys that start with a prefix; continue with `next`",
         ),
         *_value_routes(handlers, "/v1/cache/{key}", {}),
-        *_value_routes(handlers, ANY_KEY, KEY_QUERY),
+        *_value_routes(handlers, VALUE_PATH, KEY_QUERY),
         Route(
             method="GET", path="/v1/cache/{key}/line", handler=handlers.line, response=LineView,
             summary="Get a key's MESI state on this node, and its home, owner, sharers and version",
@@ -183,7 +183,7 @@ class _Handlers:
         return handle
 
     async def get(self, request: web.Request) -> web.Response:
-        key = key_of(request)
+        key = read_key(request)
         read = operations.start_read(self._service, key)
         result = require_success(await operations.finish_read(self._service, read))
         headers = {
@@ -202,7 +202,7 @@ class _Handlers:
         return web.Response(body=result.value, headers=headers)
 
     async def put(self, request: web.Request) -> web.Response:
-        key, ttl_ms, conditions = key_of(request), _parse_ttl(request), _parse_conditions(request)
+        key, ttl_ms, conditions = read_key(request), _parse_ttl(request), _parse_conditions(request)
         content_type = request.headers.get("Content-Type", "")
         args = schemas.SetArgs(key, b"", content_type, ttl_ms, _parse_tags(request), *conditions)
         schemas.check_put(args)  # reject a bad request without waiting for its body
@@ -221,7 +221,7 @@ class _Handlers:
         return response
 
     async def delete(self, request: web.Request) -> web.Response:
-        args = schemas.DeleteArgs(key_of(request), *_parse_conditions(request))
+        args = schemas.DeleteArgs(read_key(request), *_parse_conditions(request))
         if "claim" not in request.query:
             return result_response(*await OPERATIONS["delete"].run(self._service, args))
         failed = request.query.get("failed", "").lower() == "true"
@@ -245,7 +245,7 @@ class _Handlers:
     async def claim(self, request: web.Request) -> web.Response:
         args = await read_json(request, schemas.ClaimValue)
         status, body = await OPERATIONS["claim"].run(self._service, args)
-        if body.claim and has_gone(request):
+        if body.claim and is_disconnected(request):
             load_leases.release(self._service, args.key, body.claim)
         value = {} if body.value is None else _json_value(body.value)
         claimed = schemas.Claimed(body.version, body.content_type, body.ttl_ms, body.claim, **value)
@@ -257,11 +257,11 @@ class _Handlers:
         try:
             args = msgspec.convert(query, schemas.ListKeys, strict=False)
         except msgspec.ValidationError as error:
-            raise wrong_field(str(error), "the query") from error
+            raise field_error(str(error), "the query") from error
         return result_response(*await OPERATIONS["keys"].run(self._service, args))
 
     async def line(self, request: web.Request) -> web.Response:
-        return result_response(200, await self._service.line(key_of(request)))
+        return result_response(200, await self._service.line(read_key(request)))
 
     async def stats(self, request: web.Request) -> web.Response:
         return result_response(200, self._service.stats())

@@ -1,14 +1,13 @@
-"""The ops of a client that keeps copies of values in its own memory.
+"""The stream ops for clients with a near cache, which keep copies of values in their own memory.
 
-| op | args | answer |
+| op | args | response |
 |---|---|---|
-| near_renew | `fresh`, `gone` | 200 `{lease_ms}`; 0: nothing may be kept now |
-| near_get | `key` | 200 as get, and `near`: true when the value may be kept |
+| near_renew | `fresh`, `gone` | 200 `{lease_ms}`; 0 means that the client may keep nothing now |
+| near_get | `key` | 200 as get, and `near`: true if the client may keep the value |
 | near_gone | `number` | 204 |
 
-The push `{event: "near_drop", number, key}` asks for the end of a copy, or of all where `key` is
-nil; `near_gone` says that it has come. What must not live here: who may keep what
-(core/mesi/near.py).
+The node pushes `{event: "near_drop", number, key}` to invalidate a copy, or all copies if `key` is
+nil. The client acknowledges the push with `near_gone`. The rules are in core/mesi/near.py.
 """
 
 from __future__ import annotations
@@ -22,14 +21,14 @@ import msgspec
 from dss.api.cache_keys import check_key
 from dss.api.cache_schemas import DEFAULT_CONTENT_TYPE
 from dss.api.stream import StreamConnection
-from dss.api.stream_calls import Op
+from dss.api.stream_dispatch import Op
 from dss.base.limits import CACHE_NEAR_KEYS_MAX
 from dss.core.mesi.messages import TAGS
 from dss.services.cache.service import CacheService
 
 
 class RenewArgs(msgspec.Struct, forbid_unknown_fields=True):
-    """`fresh`: the client keeps nothing at all; `gone`: keys that it does not keep any more."""
+    """A lease renewal. `fresh` is true if the client has no copies; `gone` lists evicted keys."""
 
     fresh: bool = False
     gone: Annotated[list[str], msgspec.Meta(max_length=CACHE_NEAR_KEYS_MAX)] = []
@@ -39,7 +38,7 @@ class KeyArgs(msgspec.Struct, forbid_unknown_fields=True):
     key: str
 
 
-class GoneArgs(msgspec.Struct, forbid_unknown_fields=True):
+class DropAckArgs(msgspec.Struct, forbid_unknown_fields=True):
     number: int
 
 
@@ -55,11 +54,11 @@ class NearValue(msgspec.Struct, gc=False, omit_defaults=True):
     near: bool = False
 
 
-class NearCalls:
-    """Those of one stream.
+class NearCacheOps:
+    """Handles the near-cache ops of one stream connection.
 
     Args:
-        read: answers a read that a home or tags decide, as StreamCalls' handlers do.
+        read: the stream's handler for an ordinary `get`, used for misses and tagged values.
     """
 
     def __init__(
@@ -71,26 +70,26 @@ class NearCalls:
         self._service = service
         self._connection = connection
         self._read = read
-        self._flushing = False
-        self._stream = 0
-        """Its number, once it has asked for a lease."""
+        self._flush_scheduled = False
+        self._stream_id = 0
+        """This stream's id in the service, or 0 until the client first requests a lease."""
 
     def ops(self) -> Mapping[str, Op]:
         return {
             "near_renew": (RenewArgs, self._renew),
             "near_get": (KeyArgs, self._get),
-            "near_gone": (GoneArgs, self._gone),
+            "near_gone": (DropAckArgs, self._acknowledge_drop),
         }
 
     def end(self) -> None:
-        """The stream is over."""
-        if self._stream:
-            self._service.near.leave(self._stream)
+        """Unregister the stream after its connection has closed."""
+        if self._stream_id:
+            self._service.near.unregister(self._stream_id)
 
     def _renew(self, request_id: int, args: RenewArgs, size: int) -> bool:
         near = self._service.near
-        self._stream = self._stream or near.join(self._tell)
-        lease_ms = near.renew(self._stream, fresh=args.fresh, gone=args.gone)
+        self._stream_id = self._stream_id or near.register(self._push_invalidation)
+        lease_ms = near.renew(self._stream_id, fresh=args.fresh, gone=args.gone)
         self._connection.respond(request_id, 200, Renewed(lease_ms))
         return False
 
@@ -98,7 +97,7 @@ class NearCalls:
         check_key(args.key)
         service = self._service
         line = service.lookup(args.key)
-        # The version of a value with tags does not say whether it counts.
+        # A tagged value cannot be kept: a tag invalidation does not change its version.
         if line is None or TAGS in line.content_type:
             return self._read(request_id, args.key, size)
         value = NearValue(
@@ -106,23 +105,23 @@ class NearCalls:
             line.version,
             line.content_type or DEFAULT_CONTENT_TYPE,
             service.ttl_left_ms(line) or None,
-            near=service.near.grant(self._stream, line),
+            near=service.near.grant(self._stream_id, line),
         )
         self._connection.respond(request_id, 200, value)
         return False
 
-    def _gone(self, request_id: int, args: GoneArgs, size: int) -> bool:
-        self._service.near.dropped(self._stream, args.number)
+    def _acknowledge_drop(self, request_id: int, args: DropAckArgs, size: int) -> bool:
+        self._service.near.dropped(self._stream_id, args.number)
         self._connection.respond(request_id, 204, None)
         return False
 
-    def _tell(self, number: int, key: str | None) -> None:
-        """With whatever else is to be said this turn."""
+    def _push_invalidation(self, number: int, key: str | None) -> None:
+        """Push an invalidation, batched with the other messages of this event loop iteration."""
         self._connection.push({"event": "near_drop", "number": number, "key": key})
-        if not self._flushing:
-            self._flushing = True
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
-        self._flushing = False
+        self._flush_scheduled = False
         self._connection.flush()

@@ -31,7 +31,7 @@ from functools import partial
 from typing import Any, Final
 
 from dss.api.cache_keys import check_key
-from dss.api.cache_near import NearCalls
+from dss.api.cache_near import NearCacheOps
 from dss.api.cache_operations import (
     OPERATIONS,
     Operation,
@@ -50,7 +50,7 @@ from dss.api.cache_schemas import (
 )
 from dss.api.routes import Route
 from dss.api.stream import StreamConnection, session_handler
-from dss.api.stream_calls import Op, StreamCalls
+from dss.api.stream_dispatch import Op, StreamDispatcher
 from dss.base.clock import boottime_ms
 from dss.core.mesi.effects import FOREVER_MS, CacheResult
 from dss.core.mesi.lines import Line
@@ -62,11 +62,11 @@ from dss.services.cache.service import CacheService
 PATH: Final = "/v1/cache:stream"
 
 
-class CacheStream(StreamCalls):
+class CacheStream(StreamDispatcher):
     """Handles the cache requests of one stream connection."""
 
     def __init__(self, service: CacheService, connection: StreamConnection) -> None:
-        self._near = NearCalls(service, connection, self._get_key)
+        self._near = NearCacheOps(service, connection, self._get_key)
         super().__init__(connection)
         self._service = service
         self._now_ms = 0
@@ -85,13 +85,13 @@ class CacheStream(StreamCalls):
         self._near.end()
         super().end()
 
-    def taken(self) -> None:
+    def after_message(self) -> None:
         self._now_ms = 0
 
     def _start(self, operation: Operation, request_id: int, args: Any, size: int) -> bool:
         """Start an operation from the shared table, and respond when it completes."""
         future = asyncio.ensure_future(operation.start(self._service, args))
-        return self.when_done(request_id, future, partial(operation.render, args))
+        return self.finish_when_done(request_id, future, partial(operation.render, args))
 
     def _get(self, request_id: int, args: GetArgs, size: int) -> bool:
         key = args.key
@@ -113,7 +113,7 @@ class CacheStream(StreamCalls):
             self.connection.respond(request_id, *_render_read(args, result))
             return False
         future = asyncio.ensure_future(operations.finish_read(service, read))
-        return self.when_done(request_id, future, partial(_render_read, args))
+        return self.finish_when_done(request_id, future, partial(_render_read, args))
 
     def _get_key(self, request_id: int, key: str, size: int) -> bool:
         return self._get(request_id, GetArgs(key), size)
@@ -130,7 +130,7 @@ class CacheStream(StreamCalls):
             self.connection.respond(request_id, *render_values(args, hits))
             return False
         future = asyncio.ensure_future(operations.finish_reads(self._service, reads))
-        return self.when_done(request_id, future, partial(render_values, args))
+        return self.finish_when_done(request_id, future, partial(render_values, args))
 
     def _claim(self, request_id: int, args: ClaimValue, size: int) -> bool:
         """Handle `claim` in a task that a disconnect cancels, so that the lease is released."""
@@ -140,7 +140,7 @@ class CacheStream(StreamCalls):
         async def respond() -> None:
             self.finish(request_id, *operation.render(args, await pending))
 
-        self.spawn([request_id], respond(), cancel=True)
+        self.spawn([request_id], respond(), cancel_on_disconnect=True)
         return True
 
 

@@ -1,4 +1,4 @@
-"""What every node tells about the cluster and its Raft groups, and what may be asked of those."""
+"""The routes that report on the cluster and its Raft groups, and that administer those groups."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ from dss.topology.nodes import NodeConfig, NodeSpec
 
 
 class NodeView(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """One node as the answering node sees it. `up`: the peer link to it is established."""
+    """One node as the responding node sees it. `up` is true if the peer link to it is connected."""
 
     id: str
     role: str
     url: str
     up: bool
     since_ms: int = 0
-    """For how long the link has been in this state."""
+    """How long the link has been in its current state."""
     reason: str = ""
-    """Why the link is down."""
+    """The reason why the link is down."""
 
 
 class ClusterView(msgspec.Struct, kw_only=True):
     cluster_id: str
     node_id: str
-    """Who answers."""
+    """The id of the responding node."""
     role: str
     nodes: list[NodeView]
 
@@ -42,24 +42,27 @@ class ClusterView(msgspec.Struct, kw_only=True):
 class LinkView(msgspec.Struct):
     up: bool
     since_ms: int
-    """For how long it has been so."""
+    """How long the link has been in its current state."""
 
 
 class RaftStatus(msgspec.Struct, kw_only=True):
     node_id: str
     boot_id: str
-    """Changes with every start of the process."""
+    """A random id that changes with every start of the process."""
     role: str
-    """`lock`, `queue` or `cache`."""
+    """The node's role: `lock`, `queue` or `cache`."""
     version: str
-    """Of its release."""
+    """The DSS release that the node runs."""
     feature_level: int
-    """The newest that this node supports, as it is set up; each group has its own."""
+    """The highest feature level that this node is configured to support. Each group reports the
+    level that it actually uses.
+    """
     links: dict[str, LinkView]
-    """The peer link to every other node of the cluster."""
+    """The state of the peer link to each other node, by node id."""
     groups: list[dict[str, Any]]
-    """`group_id`, `role`, `leader`, `term`, `voted_for`, `last_log_term`, `last_log_index`,
-    `feature_level`, …"""
+    """The status of each Raft group on this node: `group_id`, `role`, `leader`, `term`,
+    `voted_for`, `last_log_term`, `last_log_index`, `feature_level` and more.
+    """
 
 
 GroupId = Annotated[int, msgspec.Meta(ge=0)]
@@ -69,15 +72,16 @@ WaitMs = Annotated[int, msgspec.Meta(ge=1, le=BACKOFF_MS_MAX)]
 class BackoffRequest(msgspec.Struct, forbid_unknown_fields=True):
     group_id: GroupId
     boot_id: str | None = None
-    """Refused (409 `boot_mismatch`) unless this process has it."""
+    """If given, the request fails with 409 `boot_mismatch` unless the process has this boot id."""
     wait_ms: WaitMs | None = None
-    """How long it must not campaign; default: twice the longest election timeout."""
+    """How long the node must not start an election. Defaults to twice the longest election timeout.
+    """
 
 
 class BackoffAnswer(msgspec.Struct):
     group_id: int
     role: str
-    """What it was when it was asked."""
+    """The node's Raft role when the request arrived."""
     term: int
     wait_ms: int
 
@@ -85,7 +89,7 @@ class BackoffAnswer(msgspec.Struct):
 class TransferRequest(msgspec.Struct, forbid_unknown_fields=True):
     group_id: GroupId
     to: str | None = None
-    """A voter's id; default: the one whose log is closest to the leader's."""
+    """The id of the voter that should lead. Defaults to the voter with the most up-to-date log."""
 
 
 class TransferAnswer(msgspec.Struct):
@@ -97,19 +101,20 @@ class TransferAnswer(msgspec.Struct):
 class MemberView(msgspec.Struct):
     node_id: str
     incarnation: str
-    """Of its data directory: a node whose disk was lost comes back with another one."""
+    """The id of the node's data directory. A node that lost its disk returns with a different id.
+    """
     role: str
-    """`voter` or `learner`: one that is catching up, and becomes a voter by itself."""
+    """`voter`, or `learner` for a member that is catching up and will be promoted automatically."""
     leader: bool
     up: bool
-    """The leader's link to it is up, and it has the listed incarnation."""
+    """True if the leader is connected to this member and the member has the listed incarnation."""
     lost_disk: bool
-    """Its link proves another incarnation: replace it."""
+    """True if the node connected with a different incarnation. The member must then be replaced."""
     lag: int
-    """Log entries that it has not acknowledged yet."""
+    """The number of log entries that the member has not acknowledged yet."""
     last_contact_ms: int
     supports_level: int | None = None
-    """The newest feature level that it supports; null: it is not linked."""
+    """The highest feature level that the member supports, or null if it is not connected."""
 
 
 class GroupMembersView(msgspec.Struct):
@@ -127,29 +132,29 @@ class MembersView(msgspec.Struct):
 
 class AddMemberRequest(msgspec.Struct, forbid_unknown_fields=True):
     node_id: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
-    """A lock node that runs."""
+    """The id of a running lock node."""
 
 
 def node_url(node: NodeSpec) -> str:
-    """How others reach a node's HTTP."""
+    """Return the base URL of a node's HTTP API."""
     host = f"[{node.host}]" if ":" in node.host else node.host
     return f"http://{host}:{node.port}"
 
 
 def cluster_view(config: NodeConfig, links: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
-    """The body of `GET /v1/cluster`, out of `Transport.links()`; `config` lists all nodes."""
+    """Build the body of `GET /v1/cluster` from the configured nodes and `Transport.links()`."""
     nodes = []
     for peer in config.peers:
-        me = peer.id == config.node_id
+        is_self = peer.id == config.node_id
         link = links.get(peer.id, {})
         nodes.append(
             NodeView(
                 id=peer.id,
                 role=config.role_of(peer.id) or "",
                 url=node_url(peer),
-                up=me or bool(link.get("up", False)),
-                since_ms=0 if me else int(link.get("since_ms", 0)),
-                reason="" if me else str(link.get("reason", "") or ""),
+                up=is_self or bool(link.get("up", False)),
+                since_ms=0 if is_self else int(link.get("since_ms", 0)),
+                reason="" if is_self else str(link.get("reason", "") or ""),
             )
         )
     view = ClusterView(
@@ -160,13 +165,16 @@ def cluster_view(config: NodeConfig, links: Mapping[str, Mapping[str, Any]]) -> 
 
 
 def member_routes(config: NodeConfig, members: RaftMembers | None) -> list[Route]:
-    """Who belongs to the lock nodes' groups. Any lock node answers; `members` is None on others."""
+    """Return the routes that manage the membership of the lock nodes' Raft groups.
+
+    `members` is None on queue and cache nodes, where these routes respond with 421.
+    """
 
     def service() -> RaftMembers:
         if members is None:
             urls = [node_url(peer) for peer in config.raft_peers]
             raise WrongRole(
-                f"{config.node_id} is a {config.role} node; members are a matter of the lock "
+                f"{config.node_id} is a {config.role} node; membership is managed by the lock "
                 f"nodes: {', '.join(urls)}",
                 role="lock",
                 urls=urls,
@@ -188,7 +196,7 @@ def member_routes(config: NodeConfig, members: RaftMembers | None) -> list[Route
         Route(
             method="GET", path="/v1/raft/members", handler=view, errors=errors, admin=True,
             response=MembersView,
-            summary="The members of the lock nodes' groups, as their leaders see them",
+            summary="List the members of the lock nodes' Raft groups, as their leaders see them",
         ),
         Route(
             method="POST", path="/v1/raft/members", handler=add, errors=errors, admin=True,
@@ -198,13 +206,13 @@ def member_routes(config: NodeConfig, members: RaftMembers | None) -> list[Route
         Route(
             method="DELETE", path="/v1/raft/members/{node_id}", handler=remove,
             errors=(404, *errors), admin=True, response=MembersView,
-            summary="Remove a lock node; a leader hands over first",
+            summary="Remove a lock node; if it is the leader, it transfers leadership first",
         ),
     ]  # fmt: skip
 
 
 def routes(admin: RaftAdmin) -> list[Route]:
-    """The Raft routes of a node; those that change something are an administrator's."""
+    """Return a node's Raft routes. Those that change state require an admin token."""
 
     async def status(request: web.Request) -> web.Response:
         return result_response(200, admin.status())
@@ -220,16 +228,16 @@ def routes(admin: RaftAdmin) -> list[Route]:
     return [
         Route(
             method="GET", path="/v1/raft/status", handler=status, response=RaftStatus,
-            summary="This node's Raft groups: role, term, leader, indexes; its peer links",
+            summary="Get this node's peer links and Raft groups: role, term, leader, indexes",
         ),
         Route(
             method="POST", path="/v1/raft/backoff", handler=backoff, errors=(404, 409),
             admin=True, request=BackoffRequest, response=BackoffAnswer,
-            summary="Give up this member's candidacy in one group and sit out the next election",
+            summary="Withdraw this member's candidacy in one group and skip the next election",
         ),
         Route(
             method="POST", path="/v1/raft/transfer", handler=transfer, errors=(404, 409, 503),
             admin=True, request=TransferRequest, response=TransferAnswer,
-            summary="Hand this member's leadership of one group to another voter",
+            summary="Transfer this member's leadership of one group to another voter",
         ),
     ]  # fmt: skip

@@ -1,9 +1,10 @@
-"""The connections of a node's HTTP port: how many, how long one may be silent, what is not HTTP.
+"""Limits the connections to a node's HTTP port, and handles requests that are not valid HTTP.
 
-A connection is in a request, between two, or it owes a request's head. Those without a request
-make room for others, the one that owes a head first, then the one that has been idle longest; a
-request (a long poll, an event stream, a WebSocket, a slow upload) never does. A body's own times
-are problem.py's.
+A connection is in one of three states: serving a request, idle between requests, or awaiting a
+request head (the request line and headers). At the connection limit, the connection that has
+awaited its head longest is closed first, and then the one that has been idle longest. A connection
+that is serving a request (a long poll, an event stream, a WebSocket, a slow upload) is never
+evicted. The timeouts for request bodies are in problem.py.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ from dss.transport.accept import (
     listen,
 )
 
-_QUIET_S: Final = 1.0
-"""Malformed requests leave one line in so long, with their number."""
+_LOG_INTERVAL_S: Final = 1.0
+"""Malformed requests are logged at most once per this interval, with their count."""
 _TOO_LONG: Final = "a line or a header of the request's head is longer than 8,190 bytes"
 _MALFORMED: Final = (
-    "the request's head is not HTTP/1.1. Look for a control character in a header, such as the "
+    "the request's head is not HTTP/1.1. Check for a control character in a header, such as the "
     "carriage return that a file with Windows line ends leaves behind a token"
 )
 
@@ -41,17 +42,20 @@ _log = logging.getLogger("dss.http")
 
 
 class _Malformed(DssError):
-    """What the parser refused. Its own words quote the request, with the token in it."""
+    """A request that the HTTP parser rejected. The parser's message is not used: it can quote a
+    token.
+    """
 
     code = "malformed_request"
     status = 400
 
 
 class Connections:
-    """All connections of one application.
+    """Tracks the state of all connections to one application, and enforces their limits.
 
     Args:
-        open_max: how many there may be; default: what the process's limit of open files leaves.
+        open_max: the maximum number of connections. By default it is derived from the process's
+            limit on open files.
     """
 
     def __init__(self, server: web.Server, keep_alive_s: float, open_max: int = 0) -> None:
@@ -60,133 +64,138 @@ class Connections:
         self._open_max = open_max or connections_max()
         self._loop = asyncio.get_running_loop()
         self._open: set[_Connection] = set()
-        self._heads: dict[_Connection, float] = {}
-        """Those that owe a head, and since when; the oldest first."""
+        self._awaiting_head: dict[_Connection, float] = {}
+        """The connections that await a request head, with the time each began to wait, oldest
+        first.
+        """
         self._idle: dict[_Connection, None] = {}
-        """Those between two requests, the longest first."""
+        """The connections that are idle between requests, longest idle first."""
         self._timer: asyncio.TimerHandle | None = None
-        self._malformed = 0
-        self._malformed_at = -_QUIET_S
-        server.request_handler = self._counted(server.request_handler)
+        self._malformed_count = 0
+        self._malformed_logged_at = -_LOG_INTERVAL_S
+        server.request_handler = self._tracked(server.request_handler)
 
-    def _counted(
+    def _tracked(
         self, handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
     ) -> Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]:
-        heads, idle = self._heads, self._idle
+        awaiting_head, idle = self._awaiting_head, self._idle
 
         def handle(request: web.BaseRequest) -> Awaitable[web.StreamResponse]:
             connection = request.protocol
-            if heads.pop(connection, None) is None:  # type: ignore[call-overload]
+            if awaiting_head.pop(connection, None) is None:  # type: ignore[call-overload]
                 idle.pop(connection, None)  # type: ignore[call-overload]
-            connection.waits = False  # type: ignore[attr-defined]
+            connection.idle = False  # type: ignore[attr-defined]
             return handler(request)
 
         return handle
 
-    def make(self) -> asyncio.Protocol:
-        """The protocol of one more."""
+    def create_protocol(self) -> asyncio.Protocol:
+        """Create and register the protocol object for a new connection."""
         connection = _Connection(
             self._server,
             loop=self._loop,
             access_log=None,
             keepalive_timeout=self._keep_alive_s,
         )
-        connection.all = self
+        connection.tracker = self
         self._open.add(connection)
-        self.owes_head(connection)
+        self.mark_awaiting_head(connection)
         return connection
 
-    def room(self) -> float:
-        """See transport.accept.Room."""
-        without_request = len(self._heads) + len(self._idle)
+    def reserve_capacity(self) -> float:
+        """Return 0 if another connection can be accepted, or else the seconds to wait.
+
+        At the limit, this evicts one connection that is not serving a request, if there is one.
+        """
+        without_request = len(self._awaiting_head) + len(self._idle)
         if len(self._open) < self._open_max and without_request < IDLE_CONNECTIONS_MAX:
             return 0.0
-        leaver = next(iter(self._heads), None)
-        if leaver is None or self._heads[leaver] + EVICTION_GRACE_S > self._loop.time():
-            leaver = next(iter(self._idle), None)
-        if leaver is None:
+        victim = next(iter(self._awaiting_head), None)
+        if victim is None or self._awaiting_head[victim] + EVICTION_GRACE_S > self._loop.time():
+            victim = next(iter(self._idle), None)
+        if victim is None:
             return ACCEPT_RETRY_S
-        self._close(leaver)
+        self._close(victim)
         return EVICTION_DELAY_S
 
-    def owes_head(self, connection: _Connection) -> None:
-        """It is new, or has begun to ask for something."""
+    def mark_awaiting_head(self, connection: _Connection) -> None:
+        """Start the head timeout for a connection that is new or has begun to send a request."""
         self._idle.pop(connection, None)
-        now = self._heads[connection] = self._loop.time()
+        now = self._awaiting_head[connection] = self._loop.time()
         if self._timer is None:
-            self._timer = self._loop.call_at(now + HEAD_MS_MAX / 1_000, self._close_late)
+            self._timer = self._loop.call_at(now + HEAD_MS_MAX / 1_000, self._close_overdue)
 
-    def is_idle(self, connection: _Connection) -> None:
-        """Its request has been answered."""
+    def mark_idle(self, connection: _Connection) -> None:
+        """Record that a connection has sent its response and is now idle."""
         self._idle[connection] = None
 
-    def lost(self, connection: _Connection) -> None:
+    def remove(self, connection: _Connection) -> None:
         self._open.discard(connection)
-        self._heads.pop(connection, None)
+        self._awaiting_head.pop(connection, None)
         self._idle.pop(connection, None)
 
-    def malformed(self, remote: str | None, reason: str) -> None:
-        """Say so, without a word of the request; not for each one of a flood."""
-        self._malformed += 1
+    def log_malformed(self, remote: str | None, reason: str) -> None:
+        """Log a malformed request, with rate limiting and without any of the request's content."""
+        self._malformed_count += 1
         now = self._loop.time()
-        if now - self._malformed_at >= _QUIET_S:
+        if now - self._malformed_logged_at >= _LOG_INTERVAL_S:
             event(
                 _log, "malformed_request", level=logging.WARNING,
-                remote=remote, reason=reason, count=self._malformed,
+                remote=remote, reason=reason, count=self._malformed_count,
             )  # fmt: skip
-            self._malformed, self._malformed_at = 0, now
+            self._malformed_count, self._malformed_logged_at = 0, now
 
-    def _close_late(self) -> None:
+    def _close_overdue(self) -> None:
         self._timer = None
-        late = self._loop.time() - HEAD_MS_MAX / 1_000
-        for connection, since in list(self._heads.items()):
-            if since > late:
-                self._timer = self._loop.call_at(since + HEAD_MS_MAX / 1_000, self._close_late)
+        cutoff = self._loop.time() - HEAD_MS_MAX / 1_000
+        for connection, since in list(self._awaiting_head.items()):
+            if since > cutoff:
+                self._timer = self._loop.call_at(since + HEAD_MS_MAX / 1_000, self._close_overdue)
                 return
             self._close(connection)
 
     def _close(self, connection: _Connection) -> None:
-        self._heads.pop(connection, None)
+        self._awaiting_head.pop(connection, None)
         self._idle.pop(connection, None)
         connection.force_close()
 
 
 class _Connection(web.RequestHandler):
-    """aiohttp's, which tells `Connections` where it stands."""
+    """An aiohttp connection handler that reports its state changes to `Connections`."""
 
-    __slots__ = ("all", "rest", "waits")
+    __slots__ = ("idle", "tracker", "unread_body")
 
-    all: Connections
-    waits: bool
-    """Between two requests."""
-    rest: Any
-    """What was not there yet of the last request's body when it was answered."""
+    tracker: Connections
+    idle: bool
+    """True while the connection is between two requests."""
+    unread_body: Any
+    """The previous request's body stream, if it was still incomplete when the response was sent."""
 
     def __init__(self, server: web.Server, **options: Any) -> None:
         super().__init__(server, **options)
-        self.waits = False
-        self.rest = None
+        self.idle = False
+        self.unread_body = None
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self.all.lost(self)
+        self.tracker.remove(self)
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        if self.waits and (self.rest is None or self.rest.is_eof()):
-            self.waits = False
-            self.all.owes_head(self)
+        if self.idle and (self.unread_body is None or self.unread_body.is_eof()):
+            self.idle = False
+            self.tracker.mark_awaiting_head(self)
         super().data_received(data)
 
     def log_access(
         self, request: web.BaseRequest, response: web.StreamResponse, time: float | None
     ) -> None:
-        """Called when an answer has left."""
-        self.rest = None if request.content.is_eof() else request.content
-        self.waits = True
-        self.all.is_idle(self)
+        """Mark the connection as idle. aiohttp calls this hook after it has sent a response."""
+        self.unread_body = None if request.content.is_eof() else request.content
+        self.idle = True
+        self.tracker.mark_idle(self)
 
     def log_exception(self, *args: Any, **options: Any) -> None:
-        """Not what is wrong with a body whose request has been answered: the words quote it."""
+        """Log an exception, except for a broken request body, whose message quotes the body."""
         if not isinstance(options.get("exc_info"), web.RequestPayloadError):
             super().log_exception(*args, **options)
 
@@ -197,28 +206,30 @@ class _Connection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Answer what is not HTTP. The rest has been answered and logged in app.py, unless nobody
-        could hear it: its client has gone."""
+        """Respond to a request that is not valid HTTP.
+
+        app.py handles all other errors. They arrive here only if the client has disconnected.
+        """
         if not isinstance(exc, HttpProcessingError):
-            raise ConnectionResetError("nobody is there to be answered") from exc
+            raise ConnectionResetError("the client has disconnected") from exc
         kind = type(exc).__name__
-        self.all.malformed(request.remote, kind)
+        self.tracker.log_malformed(request.remote, kind)
         response = problem_response(_Malformed(_TOO_LONG if kind == "LineTooLong" else _MALFORMED))
         response.force_close()
         return response
 
 
 class Site(web.BaseSite):
-    """A runner's port whose connections are bounded."""
+    """An aiohttp listening site that enforces the connection limits."""
 
     def __init__(self, runner: web.AppRunner, host: str, port: int, keep_alive_s: float) -> None:
         super().__init__(runner)
-        self._at = (host, port)
+        self._address = (host, port)
         self._keep_alive_s = keep_alive_s
 
     @property
     def name(self) -> str:
-        return "http://{}:{}".format(*self._at)
+        return "http://{}:{}".format(*self._address)
 
     async def start(self) -> None:
         await super().start()
@@ -226,7 +237,7 @@ class Site(web.BaseSite):
         assert server is not None
         connections = Connections(server, self._keep_alive_s)
         self._server: TcpListener | None = await listen(
-            *self._at, connections.room, connections.make
+            *self._address, connections.reserve_capacity, connections.create_protocol
         )
 
     async def stop(self) -> None:

@@ -1,16 +1,17 @@
-"""Under which names a node without tokens may be asked: what keeps DNS rebinding out.
+"""Protects a node without tokens against DNS rebinding, by checking the `Host` header.
 
-A web page can make its own host name point at this node's address; its browser then takes the node
-for the page's own server, and lets the page read and write. Such a name is one that its owner can
-put into the public DNS, and it stands in the request's `Host`. So these names are good:
+A web page can point its own host name at this node's address. The browser then treats the node as
+the page's own server, and lets the page read and write. Such a name must be in the public DNS, and
+it appears in the request's `Host`. The following names are therefore safe:
 
-* addresses, and `localhost`: no page has them;
-* the cluster's own: ids and hosts of the peer lists, its Kubernetes Services, `ALLOWED_HOSTS`;
-* names that the public DNS cannot have: of one word (Compose's services, a container's alias, the
-  machines of a network), and those that end in `.local`, `.internal`, `.home.arpa`, `.lan`, `.svc`
-  or `.localhost`.
+* IP addresses and `localhost`;
+* the cluster's own names: the ids and hosts in the peer lists, its Kubernetes Services, and
+  `ALLOWED_HOSTS`;
+* names that cannot be in the public DNS: single labels (Compose services, container aliases,
+  machines on a LAN), and names that end in `.local`, `.internal`, `.home.arpa`, `.lan`, `.svc` or
+  `.localhost`.
 
-With tokens any name is good: the page has none.
+A node with tokens accepts any name, because the page has no token.
 """
 
 from __future__ import annotations
@@ -23,43 +24,43 @@ from dss.base.errors import Forbidden
 from dss.topology.nodes import NodeSpec
 
 ALL: Final = "*"
-_PRIVATE_ENDS: Final = (".local", ".internal", ".home.arpa", ".lan", ".svc", ".localhost")
-"""Kept out of the public DNS: for networks, for private use, Kubernetes' Services, this machine."""
-_REMEMBERED_MAX: Final = 1_000
+_PRIVATE_SUFFIXES: Final = (".local", ".internal", ".home.arpa", ".lan", ".svc", ".localhost")
+"""Domain suffixes that are reserved for private use and do not exist in the public DNS."""
+_ACCEPTED_CACHE_MAX: Final = 1_000
 
 
-class Hosts:
-    """The names that are good, for one node.
+class HostAllowlist:
+    """The host names under which one node may be addressed.
 
     Args:
-        allowed: further ones, in lower case; `*`: every name.
+        allowed: additional names, in lower case. `*` allows every name.
     """
 
     def __init__(self, peers: Sequence[NodeSpec], allowed: Sequence[str] = ()) -> None:
-        self._own = {*allowed, *(name for peer in peers for name in _names_of(peer))}
-        self._good: set[str] = set()
-        """`Host` headers that were: the same few come with every request."""
+        self._own_names = {*allowed, *(name for peer in peers for name in _names_of(peer))}
+        self._accepted: set[str] = set()
+        """A cache of accepted `Host` values, because the same few arrive with every request."""
 
     def check(self, headers: Mapping[str, str]) -> None:
-        """Raises Forbidden when `Host` may be another site's name for this node."""
+        """Raise Forbidden if the `Host` header could be an attacker's name for this node."""
         host = headers.get("Host")
-        if host is None or host in self._good:  # browsers always send it
+        if host is None or host in self._accepted:  # browsers always send a Host header
             return
-        if not self._is_good(_name(host)):
+        if not self._is_allowed(_host_name(host)):
             raise Forbidden(
                 f"the request is for the host {host[:200]!r}, which is none of this cluster's "
-                "names: without tokens a web page could use that to get in. Ask for an address or "
-                "localhost, name the host in ALLOWED_HOSTS, or set AUTH_TOKENS_FILE"
+                "names: it is refused to prevent DNS rebinding. Use an IP address or localhost, "
+                "add the host to ALLOWED_HOSTS, or set AUTH_TOKENS_FILE"
             )
-        if len(self._good) < _REMEMBERED_MAX:
-            self._good.add(host)
+        if len(self._accepted) < _ACCEPTED_CACHE_MAX:
+            self._accepted.add(host)
 
-    def _is_good(self, name: str) -> bool:
+    def _is_allowed(self, name: str) -> bool:
         return (
             "." not in name
-            or name.endswith(_PRIVATE_ENDS)
-            or name in self._own
-            or ALL in self._own
+            or name.endswith(_PRIVATE_SUFFIXES)
+            or name in self._own_names
+            or ALL in self._own_names
             or _is_address(name)
         )
 
@@ -68,7 +69,7 @@ def _names_of(peer: NodeSpec) -> Iterator[str]:
     yield peer.id.lower()
     host = peer.host.lower().rstrip(".")
     yield host
-    # Kubernetes: pod.service-nodes.namespace.svc; clients in pods also say service.namespace.
+    # On Kubernetes the host is pod.service-nodes.namespace.svc, and clients also use shorter forms.
     labels = host.split(".")
     if len(labels) == 4 and labels[3] == "svc":
         pod, service, namespace, _ = labels
@@ -77,8 +78,8 @@ def _names_of(peer: NodeSpec) -> Iterator[str]:
         yield f"{service.removesuffix('-nodes')}.{namespace}"
 
 
-def _name(host: str) -> str:
-    """Without its port and its last dot."""
+def _host_name(host: str) -> str:
+    """Return a `Host` value without its port and trailing dot."""
     if host.startswith("["):
         return host[1:].partition("]")[0]
     return host.partition(":")[0].rstrip(".").lower()

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final, TypeVar
 import msgspec
 from aiohttp import web
 
-from dss.api.problem import path_name, read_json, wrong_field
+from dss.api.problem import field_error, path_name, read_json
 from dss.core.locks.commands import (
     Acquire,
     AcquireMany,
@@ -94,7 +94,7 @@ async def read_command(request: web.Request, kind: type[Command]) -> Command:
     try:
         return kind(**fields)
     except ValueError as error:  # an invalid combination of fields
-        raise wrong_field(str(error)) from error
+        raise field_error(str(error)) from error
 
 
 class SessionAnswer(msgspec.Struct):

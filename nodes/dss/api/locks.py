@@ -18,7 +18,7 @@ from dss.api import lock_events
 from dss.api import lock_schemas as schemas
 from dss.api.lock_schemas import read_command
 from dss.api.lock_stream import LockStream
-from dss.api.problem import has_gone, path_name, result_response
+from dss.api.problem import is_disconnected, path_name, result_response
 from dss.api.routes import CALLER, IS_ADMIN, Route
 from dss.api.stream import session_handler
 from dss.base.errors import Invalid
@@ -108,11 +108,11 @@ class _Handlers:
         if command.wait_ms > DISCONNECT_POLL_INTERVAL_S * 1_000:
             while not pending.done() and not disconnected:
                 await asyncio.wait((pending,), timeout=DISCONNECT_POLL_INTERVAL_S)
-                disconnected = has_gone(request)
+                disconnected = is_disconnected(request)
             if disconnected:
                 self._service.disconnects.on_http_disconnect(command, pending, bool(key))
         result = await pending
-        if not disconnected and has_gone(request):
+        if not disconnected and is_disconnected(request):
             self._service.disconnects.on_http_disconnect(command, pending, bool(key))
         return result_response(*redact_result(result))
 

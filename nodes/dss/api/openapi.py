@@ -1,6 +1,6 @@
-"""`/openapi.json` (OpenAPI 3.1) out of the routes, and `/docs`, one page that renders it.
+"""Generates `/openapi.json` (OpenAPI 3.1) from the routes, and loads the page that renders it.
 
-The page is self-contained: no CDN, nothing but this node.
+The page, docs.html, is self-contained: it loads nothing from a CDN or any other host.
 """
 
 from __future__ import annotations
@@ -24,35 +24,43 @@ _REF: Final = "#/components/schemas/{name}"
 
 
 class Problem(msgspec.Struct, kw_only=True):
-    """RFC 9457. `code` is stable; further members depend on it."""
+    """An error response (RFC 9457). `code` is stable, and determines any additional fields."""
 
     type: str
     title: str
     status: int
     detail: str
-    """One line for a person: what happened, where, what to do next."""
+    """A human-readable message: what happened, where, and what to do next."""
     code: str
     retry_after_ms: int | None = None
-    """Repeating the same request after this time may help."""
+    """If present, retrying the same request after this time may succeed."""
 
 
 def document(routes: Sequence[Route], role: str, *, tokens: bool = False) -> bytes:
-    """The OpenAPI document of one node, encoded.
+    """Return a node's OpenAPI document as JSON.
 
     Args:
-        tokens: routes below /v1 want a bearer token.
+        tokens: True if the routes under /v1 require a bearer token.
     """
-    kinds = [
-        kind for route in routes for kind in (route.request, route.response, *route.also.values())
+    body_types = [
+        body_type
+        for route in routes
+        for body_type in (route.request, route.response, *route.also.values())
     ]
-    kinds = [kind for kind in [*kinds, Problem] if kind is not None and kind is not bytes]
-    # Schemas once per type; two routes may share one.
-    unique = list(dict.fromkeys(kinds))
+    body_types = [
+        body_type
+        for body_type in [*body_types, Problem]
+        if body_type is not None and body_type is not bytes
+    ]
+    # Generate each type's schema once, because routes can share a type.
+    unique = list(dict.fromkeys(body_types))
     schemas, components = msgspec.json.schema_components(unique, ref_template=_REF)
-    by_kind = dict(zip(unique, schemas, strict=True))
+    schema_by_type = dict(zip(unique, schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
-        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, by_kind, tokens)
+        paths.setdefault(route.path, {})[route.method.lower()] = _operation(
+            route, schema_by_type, tokens
+        )
     return msgspec.json.encode(
         {
             "openapi": "3.1.0",
@@ -69,7 +77,7 @@ def document(routes: Sequence[Route], role: str, *, tokens: bool = False) -> byt
                 "responses": {
                     "Problem": {
                         "description": "An error; `code` says which.",
-                        "content": {PROBLEM_TYPE: {"schema": by_kind[Problem]}},
+                        "content": {PROBLEM_TYPE: {"schema": schema_by_type[Problem]}},
                     }
                 },
             },
@@ -88,8 +96,8 @@ def _operation(route: Route, schemas: dict[Any, dict[str, Any]], tokens: bool) -
         for name in _PARAMETER.findall(route.path)
     ]
     parameters += [
-        {"name": name, "in": place, "description": text, "schema": {"type": "string"}}
-        for place, described in (("query", route.query), ("header", route.headers))
+        {"name": name, "in": location, "description": text, "schema": {"type": "string"}}
+        for location, described in (("query", route.query), ("header", route.headers))
         for name, text in described.items()
     ]
     if parameters:
@@ -104,7 +112,7 @@ def _operation(route: Route, schemas: dict[Any, dict[str, Any]], tokens: bool) -
     if parameters:
         errors.add(422)
     if _PARAMETER.search(route.path):
-        errors.add(404)  # a name whose slashes are not encoded is another path
+        errors.add(404)  # a name with unencoded slashes matches no route
     if route.request is not None:
         errors |= {413, 422}
     if tokens and route.path.startswith(GUARDED_PREFIX):
@@ -114,28 +122,30 @@ def _operation(route: Route, schemas: dict[Any, dict[str, Any]], tokens: bool) -
         errors.add(403)
     successes = {route.status: route.response} | route.also
     operation["responses"] = {
-        str(status): _success(status, kind, schemas) for status, kind in successes.items()
+        str(status): _success(status, body_type, schemas) for status, body_type in successes.items()
     } | {str(status): problem for status in sorted(errors)}
     return operation
 
 
-def _success(status: int, kind: Any, schemas: dict[Any, dict[str, Any]]) -> dict[str, Any]:
+def _success(status: int, body_type: Any, schemas: dict[Any, dict[str, Any]]) -> dict[str, Any]:
     success: dict[str, Any] = {"description": HTTPStatus(status).phrase}
-    if kind is not None:
-        success["content"] = _content(kind, schemas, "*/*")
+    if body_type is not None:
+        success["content"] = _content(body_type, schemas, "*/*")
     return success
 
 
-def _content(kind: Any, schemas: dict[Any, dict[str, Any]], raw: str) -> dict[str, Any]:
-    """`bytes` stands for a raw body, of the content type `raw`. (A request's Content-Type is no
-    header parameter in OpenAPI: it stands here.)"""
-    if kind is bytes:
+def _content(body_type: Any, schemas: dict[Any, dict[str, Any]], raw: str) -> dict[str, Any]:
+    """Return the OpenAPI content map for a body. `bytes` is a raw body of the media type `raw`.
+
+    OpenAPI declares a request's Content-Type here, not as a header parameter.
+    """
+    if body_type is bytes:
         return {raw: {}}
-    return {JSON_TYPE: {"schema": schemas[kind]}}
+    return {JSON_TYPE: {"schema": schemas[body_type]}}
 
 
 def operation_id(route: Route) -> str:
-    """`post_v1_locks_name_acquire`: unique, since method and path are."""
+    """Derive a unique id from a route's method and path, such as `post_v1_locks_name_acquire`."""
     words = re.findall(r"\w+", route.path)
     return "_".join([route.method.lower(), *words])
 

@@ -1,6 +1,6 @@
-"""Bodies in and out of HTTP: checked requests, JSON answers, problem documents (RFC 9457).
+"""Helpers that read and validate requests, and build JSON responses and RFC 9457 problem documents.
 
-Every handler uses these helpers, so that a wrong body, a bad name and an error look the same on
+Every handler uses them, so that an invalid body, an invalid name and an error look the same on
 every route.
 """
 
@@ -19,7 +19,7 @@ from dss.base.errors import DssError, Invalid, TooLarge
 from dss.base.limits import BODY_BYTES_MAX, BODY_IDLE_MS_MAX, BODY_MS_MAX, NAME_BYTES_MAX
 from dss.base.names import has_dot_segment, size_if_too_long
 
-Struct = TypeVar("Struct")
+Schema = TypeVar("Schema")
 
 JSON_TYPE: Final = "application/json"
 PROBLEM_TYPE: Final = "application/problem+json"
@@ -33,37 +33,39 @@ _AT_FIELD: Final = re.compile(r" - at `(?:key in )?\$\.?(.*)`$")
 _MISSING_FIELD: Final = re.compile(r"missing required field `(.*?)`")
 _UNKNOWN_FIELD: Final = re.compile(r"unknown field `(.*?)`")
 _REASON_CHARS_MAX: Final = 300
-"""msgspec quotes unknown field names and values in full, and they can be as large as the body."""
+"""The length limit for a msgspec error message. It quotes unknown field names and values in full,
+so it can be as large as the body.
+"""
 
 
 class ErrorReply(DssError):
-    """An error that a state machine or another node answered: its code and status are kept."""
+    """An error that a state machine or another node returned, with its original code and status."""
 
     def __init__(self, status: int, body: Any) -> None:
-        members = dict(body) if isinstance(body, dict) else {}
-        code = members.pop("code", None)
-        message = members.pop("message", None)
-        retry_after_ms = members.pop("retry_after_ms", None)
+        fields = dict(body) if isinstance(body, dict) else {}
+        code = fields.pop("code", None)
+        message = fields.pop("message", None)
+        retry_after_ms = fields.pop("retry_after_ms", None)
         super().__init__(str(message or HTTPStatus(status).phrase), retry_after_ms=retry_after_ms)
-        self.extra = members
+        self.extra = fields
         self.status = status
         self.code = str(code or "internal")
 
 
 class BodyTimeout(DssError):
-    """The client fell silent in the middle of its request."""
+    """The client stopped sending in the middle of the request body."""
 
     code = "body_timeout"
     status = 408
 
 
-# --- answers ------------------------------------------------------------------------------
+# --- responses ----------------------------------------------------------------------------
 
 
 def problem_response(error: DssError) -> web.Response:
-    """The problem document of `error`: type, title, status, detail, code, its extra members.
+    """Render `error` as a problem document, including its extra fields.
 
-    `Retry-After` (whole seconds, rounded up) accompanies `retry_after_ms`.
+    If the error has `retry_after_ms`, the response also has `Retry-After`, rounded up to seconds.
     """
     document: dict[str, Any] = dict(error.extra)
     document.update(
@@ -83,11 +85,10 @@ def problem_response(error: DssError) -> web.Response:
 
 
 def result_response(status: int, body: Any) -> web.Response:
-    """A machine's or a call's `(status, body)` as HTTP.
+    """Render a `(status, body)` result as an HTTP response.
 
-    Args:
-        status: below 400: `body` becomes the JSON body (None becomes `{}`; 204 has no body).
-        body: from 400 on: `{code, message, retry_after_ms?, …}`, rendered as a problem.
+    Below status 400, `body` is encoded as JSON: None becomes `{}`, and a 204 has no body. From 400
+    on, `body` is `{code, message, retry_after_ms?, …}` and is rendered as a problem document.
     """
     if status >= 400:
         return problem_response(ErrorReply(status, body))
@@ -101,20 +102,20 @@ def result_response(status: int, body: Any) -> web.Response:
 
 
 async def read_body(request: web.Request) -> bytes:
-    """The whole body.
+    """Read the whole request body.
 
     Raises:
-        TooLarge: it is longer than BODY_BYTES_MAX; refused by its Content-Length when it has one.
-        BodyTimeout: the rest of it did not come.
-        Invalid: its chunks or its compression are broken.
+        TooLarge: the body exceeds BODY_BYTES_MAX. Content-Length is checked before reading.
+        BodyTimeout: the rest of the body did not arrive in time.
+        Invalid: the chunked encoding or the compression is broken.
     """
-    announced = request.content_length
-    if announced is not None and announced > BODY_BYTES_MAX:
+    declared_length = request.content_length
+    if declared_length is not None and declared_length > BODY_BYTES_MAX:
         _body_too_large()
     content = request.content
     try:
-        body = await (content.readany() if content.is_eof() else _arriving(content))
-    except web.RequestPayloadError:  # its words quote the body
+        body = await (content.readany() if content.is_eof() else _read_with_timeouts(content))
+    except web.RequestPayloadError:  # its message quotes the body, so do not pass it on
         raise Invalid(
             "the body cannot be read: its Transfer-Encoding or Content-Encoding is broken"
         ) from None
@@ -123,47 +124,47 @@ async def read_body(request: web.Request) -> bytes:
     return body
 
 
-async def _arriving(content: StreamReader) -> bytes:
-    """A body that is still on its way: it may be slow, but not silent."""
+async def _read_with_timeouts(content: StreamReader) -> bytes:
+    """Read a body that is still arriving, with an idle timeout and an overall timeout."""
     clock = asyncio.get_running_loop().time
-    ends = clock() + BODY_MS_MAX / 1_000
+    deadline = clock() + BODY_MS_MAX / 1_000
     body = bytearray()
     try:
         async with asyncio.timeout(BODY_IDLE_MS_MAX / 1_000) as limit:
-            while piece := await content.readany():
-                body += piece
+            while chunk := await content.readany():
+                body += chunk
                 if len(body) > BODY_BYTES_MAX:
                     _body_too_large()
-                limit.reschedule(min(ends, clock() + BODY_IDLE_MS_MAX / 1_000))
+                limit.reschedule(min(deadline, clock() + BODY_IDLE_MS_MAX / 1_000))
     except TimeoutError:
         raise BodyTimeout(
-            f"{len(body)} bytes of the body came, and then none for {BODY_IDLE_MS_MAX // 1_000} "
-            f"s, or not all of them within {BODY_MS_MAX // 1_000} s; nothing was done"
+            f"the body timed out after {len(body)} bytes (limits: {BODY_IDLE_MS_MAX // 1_000} s "
+            f"without data, {BODY_MS_MAX // 1_000} s in total); nothing was done"
         ) from None
     return bytes(body)
 
 
-def has_gone(request: web.Request) -> bool:
-    """Whether it is known that nobody can get the answer any more."""
+def is_disconnected(request: web.Request) -> bool:
+    """Return True if the client's connection is known to be closed."""
     return request.transport is None or request.transport.is_closing()
 
 
-async def read_json(request: web.Request, kind: type[Struct]) -> Struct:
-    """The JSON body as a validated `kind`; an empty body counts as `{}`.
+async def read_json(request: web.Request, schema: type[Schema]) -> Schema:
+    """Decode and validate the JSON body as `schema`. An empty body counts as `{}`.
 
     Raises:
-        Invalid: not JSON (with `line` and `column`), nested too deeply, or a field that is
-            missing, unknown, of the wrong type or beyond its limit (with `field`).
-        TooLarge: longer than BODY_BYTES_MAX.
+        Invalid: the body is not JSON (with `line` and `column`) or is nested too deeply; or a field
+            is missing, unknown, of the wrong type or out of range (with `field`).
+        TooLarge: the body exceeds BODY_BYTES_MAX.
     """
     body = await read_body(request)
-    decoder = _decoders.get(kind)
+    decoder = _decoders.get(schema)
     if decoder is None:
-        decoder = _decoders[kind] = msgspec.json.Decoder(kind)
+        decoder = _decoders[schema] = msgspec.json.Decoder(schema)
     try:
-        decoded: Struct = decoder.decode(body or b"{}")
+        decoded: Schema = decoder.decode(body or b"{}")
     except msgspec.ValidationError as error:
-        raise wrong_field(str(error)) from error
+        raise field_error(str(error)) from error
     except RecursionError:
         raise Invalid(
             "the JSON body is nested too deeply: flatten it, or send the value as a string"
@@ -173,18 +174,18 @@ async def read_json(request: web.Request, kind: type[Struct]) -> Struct:
     return decoded
 
 
-def check_one_page(request: web.Request) -> None:
-    """Of a list that is always whole: no cursor is one of its own. Raises Invalid."""
+def reject_cursor(request: web.Request) -> None:
+    """Raise Invalid if the request has a `cursor`. For list routes that are never paginated."""
     if cursor := request.query.get("cursor"):
         raise Invalid(f"cursor {cursor[:40]!r}: this list has one page, so leave the cursor out")
 
 
 def path_name(request: web.Request, key: str = "name") -> str:
-    """The decoded path parameter `key`, checked as a name.
+    """Return the percent-decoded path parameter `key`, validated as a name.
 
     Raises:
-        Invalid: longer than NAME_BYTES_MAX bytes of UTF-8, not UTF-8, or with an empty, `.` or
-            `..` segment (proxies would rewrite such a path).
+        Invalid: the name is longer than NAME_BYTES_MAX bytes, is not UTF-8, or has an empty, `.` or
+            `..` segment, which proxies would rewrite.
     """
     name = request.match_info[key]
     if "%" in name:
@@ -194,7 +195,7 @@ def path_name(request: web.Request, key: str = "name") -> str:
 
 
 def check_name(name: str) -> None:
-    """The rule of names, for paths, bodies and streams alike; raises Invalid."""
+    """Raise Invalid if a lock or queue name is too long or has an empty, `.` or `..` segment."""
     if size := size_if_too_long(name):
         raise Invalid(
             f"the name has {size} bytes; at most {NAME_BYTES_MAX} bytes of UTF-8 are allowed",
@@ -205,7 +206,11 @@ def check_name(name: str) -> None:
 
 
 def check_utf8(raw: str) -> None:
-    """Of a decoded name that still has a '%': `raw` held %25, or bytes that are not UTF-8."""
+    """Raise Invalid unless `raw`, a percent-encoded path or query, decodes to valid UTF-8.
+
+    aiohttp leaves invalid bytes percent-encoded, so the decoded name cannot distinguish them from
+    an encoded percent sign.
+    """
     try:
         unquote_to_bytes(raw).decode("utf-8")
     except UnicodeDecodeError as error:
@@ -218,17 +223,17 @@ def _body_too_large() -> NoReturn:
     raise TooLarge(f"the body is larger than {BODY_BYTES_MAX} bytes", limit=BODY_BYTES_MAX)
 
 
-def wrong_field(reason: str, what: str = "the JSON body") -> Invalid:
-    """msgspec's complaint about a decoded `what`, with `field` where it names one."""
+def field_error(reason: str, subject: str = "the JSON body") -> Invalid:
+    """Convert a msgspec validation message about `subject` to an Invalid that names the field."""
     if len(reason) > _REASON_CHARS_MAX:  # keep the end, which has the field's path
         reason = f"{reason[: _REASON_CHARS_MAX // 2]}…{reason[-_REASON_CHARS_MAX // 2 :]}"
-    place = _AT_FIELD.search(reason)
-    parent = place.group(1) if place else ""
-    plain = reason[: place.start()] if place else reason
+    location = _AT_FIELD.search(reason)
+    parent = location.group(1) if location else ""
+    plain = reason[: location.start()] if location else reason
     named = _MISSING_FIELD.search(plain) or _UNKNOWN_FIELD.search(plain)
     field = ".".join(part for part in (parent, named.group(1) if named else "") if part)
     if not field:
-        return Invalid(f"{what}: {plain}")
+        return Invalid(f"{subject}: {plain}")
     return Invalid(f"field {field!r}: {plain}", field=field)
 
 

@@ -1,4 +1,4 @@
-"""`/v1/queue-nodes` on lock nodes: which queue nodes carry partitions, and how that changes."""
+"""`/v1/queue-nodes`: lists, adds, removes and replaces queue nodes. Served by lock nodes."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ class QueueNodesView(msgspec.Struct):
 
 class AddQueueNodeRequest(msgspec.Struct, forbid_unknown_fields=True):
     node_id: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
-    """A queue node that runs."""
+    """The id of a running queue node."""
     dry_run: bool = False
-    """Say what would move, and change nothing."""
+    """If true, report which partitions would move, and change nothing."""
 
 
 class ChangeQueueNodeRequest(msgspec.Struct, forbid_unknown_fields=True):
     dry_run: bool = False
-    """Say what would move, and change nothing."""
+    """If true, report which partitions would move, and change nothing."""
 
 
 def routes(nodes: QueueNodes) -> list[Route]:
-    """An administrator's."""
+    """Return the routes that manage queue nodes. All of them require an admin token."""
 
     async def view(request: web.Request) -> web.Response:
         return result_response(200, QueueNodesView(await nodes.view()))
@@ -53,21 +53,21 @@ def routes(nodes: QueueNodes) -> list[Route]:
         Route(
             method="GET", path="/v1/queue-nodes", handler=view, errors=(503, 504), admin=True,
             response=QueueNodesView,
-            summary="The queue nodes: how many partitions each should carry, and its disk",
+            summary="List the queue nodes, with their assigned partition counts and disks",
         ),
         Route(
             method="POST", path="/v1/queue-nodes", handler=add, errors=errors, admin=True,
             request=AddQueueNodeRequest, response=Plan,
-            summary="Give a queue node its share of the partitions",
+            summary="Add a queue node and move its share of the partitions to it",
         ),
         Route(
             method="POST", path=f"{one}/remove", handler=remove, errors=(404, *errors), admin=True,
             request=ChangeQueueNodeRequest, response=Plan,
-            summary="Bring a queue node's partitions to the others",
+            summary="Remove a queue node and move its partitions to the other nodes",
         ),
         Route(
             method="POST", path=f"{one}/replace", handler=replace, errors=(404, *errors),
             admin=True, response=Plan,
-            summary="Let a queue node in again that has lost its disk",
+            summary="Replace a queue node that has lost its disk",
         ),
     ]  # fmt: skip

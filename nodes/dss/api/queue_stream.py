@@ -1,21 +1,21 @@
-"""`/v1/queues:stream`: the queue routes as ops of the stream protocol.
+"""`/v1/queues:stream`: the queue operations over the stream protocol.
 
-| op | args, beside `queue` | answer |
+| op | args, besides `queue` | response |
 |---|---|---|
-| send | `body_json` or `body_bytes`, and queue_shapes.MessageFields; or a batch | 201, 200 |
+| send | `body_json` or `body_bytes`, and the MessageFields; or a batch | 201, 200 |
 | receive | `max`, `wait_ms`, `visibility_ms` | 200 `{messages}` |
-| cancel | `request`: the id of a receive; no `queue` | 200, and the receive gives no messages |
-| ack, nack, reject, release, extend | `receipts` or `receipt`, and what the routes take | 200 |
+| cancel | `request`: the id of a receive; no `queue` | 200, and the receive returns no messages |
+| ack, nack, reject, release, extend | `receipts` or `receipt`, and the options as over HTTP | 200 |
 | queue.put, queue.change | `settings` | 201 or 200, the queue |
 | queue.list | no `queue` | 200 `{items}` |
-| queue.get, queue.delete, queue.stats, peek, purge, withdraw, dead.… | see queue_calls.py | 200 |
+| queue.get, queue.delete, queue.stats, peek, purge, withdraw, dead.… | queue_operations.py | 200 |
 
-Bodies are msgpack bytes: `body_json` holds the JSON text of a value (over HTTP `body`),
-`body_bytes` any bytes (over HTTP `body_base64`); a received message has the one it was sent with.
+Bodies are msgpack bytes: `body_json` holds JSON text (`body` over HTTP), and `body_bytes` holds
+binary data (`body_base64` over HTTP). A received message has the field that it was sent with.
 
-Requests of one message that mean the same (sends to one queue, acks of one queue, …) go to the
-service as one batch: 64 producers in one process cost one log entry, not 64. Each is answered as
-if it had come alone. What must not live here: what the ops do (services/queues/service.py).
+Requests in one WebSocket message that have the same op, queue and options go to the service as one
+batch, so 64 producers in one process cost one log entry instead of 64. Each request still gets the
+response that it would have got alone.
 """
 
 from __future__ import annotations
@@ -28,23 +28,23 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.api import queue_brief, queue_calls
-from dss.api.problem import check_name, wrong_field
-from dss.api.queue_calls import CALLS, SETTLEMENTS, NoArgs
-from dss.api.queue_shapes import BatchResults, receipts_of, sent, settled
-from dss.api.queue_stream_shapes import (
+from dss.api import queue_compact, queue_operations
+from dss.api.problem import check_name, field_error
+from dss.api.queue_operations import OPERATIONS, SETTLEMENTS, NoArgs
+from dss.api.queue_schemas import BatchResults, parse_receipts, render_sent, render_settled
+from dss.api.queue_stream_schemas import (
     SETTLEMENT_ARGS,
     CancelArgs,
     ReceiveArgs,
     SendArgs,
     SettingsArgs,
-    body_of,
-    messages_of,
-    received,
+    parse_messages,
+    render_received,
+    render_stream_body,
 )
 from dss.api.routes import Route
 from dss.api.stream import StreamConnection, session_handler
-from dss.api.stream_calls import Op, StreamCalls
+from dss.api.stream_dispatch import Op, StreamDispatcher
 from dss.base.errors import Invalid, Overloaded, RemoteError, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.core.machine import Result
@@ -55,8 +55,12 @@ from dss.services.queues.service import QueueService
 PATH: Final = "/v1/queues:stream"
 
 
-class _Part(msgspec.Struct, frozen=True, gc=False):
-    """One request of a batch: its messages, its receipts, or a range as long as it wants many."""
+class _Request(msgspec.Struct, frozen=True, gc=False):
+    """One client request within a batch.
+
+    `items` holds its messages or its receipts. For a receive, it is a range whose length is the
+    maximum number of messages.
+    """
 
     request_id: int
     items: Sequence[Any]
@@ -65,35 +69,35 @@ class _Part(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Batch:
-    """Requests of one stream message that go to the service together."""
+    """The requests from one WebSocket message that go to the service in a single call."""
 
-    __slots__ = ("bytes", "items", "parts")
+    __slots__ = ("bytes", "items", "requests")
 
     def __init__(self) -> None:
-        self.parts: list[_Part] = []
+        self.requests: list[_Request] = []
         self.items = 0
         self.bytes = 0
 
 
-_Key = tuple[str, str, tuple[Any, ...]]
-"""(op, queue, its further arguments)."""
+_BatchKey = tuple[str, str, tuple[Any, ...]]
+"""The op, queue and options that all requests of a batch have in common."""
 
 
-class QueueStream(StreamCalls):
-    """One connection's queue requests."""
+class QueueStream(StreamDispatcher):
+    """Handles the queue requests of one stream connection."""
 
     def __init__(self, service: QueueService, connection: StreamConnection) -> None:
         super().__init__(connection)
         self._service = service
-        brief = connection.brief
-        self._sent = queue_brief.sent if brief else sent
-        self._settled = queue_brief.settled if brief else settled
-        self._received = queue_brief.received if brief else received
-        self._batches: dict[_Key, _Batch] = {}
-        self._looking: dict[int, bool] = {}
-        """Receives that do not wait by themselves yet: whether they have been cancelled."""
+        compact = connection.compact
+        self._render_sent = queue_compact.render_sent if compact else render_sent
+        self._render_settled = queue_compact.render_settled if compact else render_settled
+        self._render_received = queue_compact.render_received if compact else render_received
+        self._batches: dict[_BatchKey, _Batch] = {}
+        self._batched_receives: dict[int, bool] = {}
+        """The receives that have not started a long poll yet, by request id; True if cancelled."""
         self._polls: dict[int, asyncio.Task[None]] = {}
-        """Receives that wait by themselves."""
+        """The task of each receive that is in its own long poll, by request id."""
 
     def ops(self) -> Mapping[str, Op]:
         return {
@@ -104,138 +108,152 @@ class QueueStream(StreamCalls):
             "queue.change": (SettingsArgs, self._change),
             "queue.list": (NoArgs, self._list),
             **{op: (SETTLEMENT_ARGS[op], partial(self._settle, op)) for op in SETTLEMENTS},
-            **{op: (dict[str, Any], partial(self._call, op)) for op in CALLS},
+            **{op: (dict[str, Any], partial(self._operation, op)) for op in OPERATIONS},
         }
 
-    # --- one request --------------------------------------------------------------------------
+    # --- op handlers --------------------------------------------------------------------------
 
     def _send(self, request_id: int, args: SendArgs, size: int) -> bool:
         if size > BODY_BYTES_MAX:
             limit = BODY_BYTES_MAX
             raise TooLarge(f"the args of send are larger than {limit} bytes", limit=limit)
-        messages, single = messages_of(args)
+        messages, single = parse_messages(args)
         if not messages:
             check_name(args.queue)
             self.connection.respond(request_id, 200, BatchResults([]))
             return False
-        part = _Part(request_id, messages, single)
-        return self._join(("send", args.queue, ()), part, size)
+        request = _Request(request_id, messages, single)
+        return self._add_to_batch(("send", args.queue, ()), request, size)
 
     def _receive(self, request_id: int, args: ReceiveArgs, size: int) -> bool:
-        part = _Part(request_id, range(args.max), wait_ms=args.wait_ms)
-        self._join(("receive", args.queue, (args.visibility_ms,)), part)
-        self._looking[request_id] = False
+        request = _Request(request_id, range(args.max), wait_ms=args.wait_ms)
+        self._add_to_batch(("receive", args.queue, (args.visibility_ms,)), request)
+        self._batched_receives[request_id] = False
         return True
 
     def _cancel(self, request_id: int, args: CancelArgs, size: int) -> bool:
-        """Its caller has gone: it takes nothing any more, and what it took goes back."""
-        if args.request in self._looking:
-            self._looking[args.request] = True
+        """Cancel a receive. It returns no messages, and any that it has leased are released."""
+        if args.request in self._batched_receives:
+            self._batched_receives[args.request] = True
         elif args.request in self._polls:
-            self._loop.call_soon(self._polls[args.request].cancel)  # it may not have begun yet
+            # Defer the cancellation, because the task may not have started yet.
+            self._loop.call_soon(self._polls[args.request].cancel)
         self.connection.respond(request_id, 200, {})
         return False
 
     def _settle(self, op: str, request_id: int, args: Any, size: int) -> bool:
-        part = _Part(request_id, receipts_of(args), args.receipt is not None)
-        return self._join((op, args.queue, SETTLEMENTS[op].options(args)), part)
+        request = _Request(request_id, parse_receipts(args), args.receipt is not None)
+        return self._add_to_batch((op, args.queue, SETTLEMENTS[op].options(args)), request)
 
     def _put(self, request_id: int, args: SettingsArgs, size: int) -> bool:
         check_name(args.queue)
-        work = queue_calls.put(self._service, args.queue, args.settings, inside=True)
-        return self._answer(request_id, work)
+        work = queue_operations.put(self._service, args.queue, args.settings, nested=True)
+        return self._respond_later(request_id, work)
 
     def _change(self, request_id: int, args: SettingsArgs, size: int) -> bool:
         check_name(args.queue)
-        work = queue_calls.change(self._service, args.queue, args.settings, inside=True)
-        return self._answer(request_id, work)
+        work = queue_operations.change(self._service, args.queue, args.settings, nested=True)
+        return self._respond_later(request_id, work)
 
     def _list(self, request_id: int, args: NoArgs, size: int) -> bool:
-        async def found() -> Result:
-            return 200, await queue_calls.list_queues(self._service)
+        async def list_queues() -> Result:
+            return 200, await queue_operations.list_queues(self._service)
 
-        return self._answer(request_id, found())
+        return self._respond_later(request_id, list_queues())
 
-    def _call(self, op: str, request_id: int, args: dict[str, Any], size: int) -> bool:
+    def _operation(self, op: str, request_id: int, args: dict[str, Any], size: int) -> bool:
         queue = args.pop("queue", None)
         if not isinstance(queue, str):
             raise Invalid("field 'queue': the queue's name is missing", field="queue")
         check_name(queue)
-        call = CALLS[op]
+        operation = OPERATIONS[op]
         try:
-            converted = msgspec.convert(args, call.args)
+            converted = msgspec.convert(args, operation.schema)
         except msgspec.ValidationError as error:
-            raise wrong_field(str(error), f"the args of {op}") from error
-        return self._answer(request_id, call.run(self._service, queue, converted, body_of))
+            raise field_error(str(error), f"the args of {op}") from error
+        work = operation.run(self._service, queue, converted, render_stream_body)
+        return self._respond_later(request_id, work)
 
-    def _answer(self, request_id: int, work: Awaitable[Result]) -> bool:
-        async def answer() -> None:
+    def _respond_later(self, request_id: int, work: Awaitable[Result]) -> bool:
+        async def respond() -> None:
             self.finish(request_id, *await work)
 
-        self.spawn([request_id], answer())
+        self.spawn([request_id], respond())
         return True
 
     # --- batches ------------------------------------------------------------------------------
 
-    def _join(self, key: _Key, part: _Part, size: int = 0) -> bool:
-        """A batch has no more than one HTTP request may have. Raises Invalid: the queue's name."""
-        batch, count = self._batches.get(key), len(part.items)
+    def _add_to_batch(self, key: _BatchKey, request: _Request, size: int = 0) -> bool:
+        """Add a request to its batch, starting a new batch at the limits of one HTTP request.
+
+        Raises:
+            Invalid: the queue's name is invalid.
+        """
+        batch, count = self._batches.get(key), len(request.items)
         if batch is None:
             check_name(key[1])
             batch = self._batches[key] = _Batch()
         elif batch.items + count > BATCH_ITEMS_MAX or batch.bytes + size > BODY_BYTES_MAX:
-            self._begin(key, batch.parts)
+            self._start_batch(key, batch.requests)
             batch = self._batches[key] = _Batch()
-        batch.parts.append(part)
+        batch.requests.append(request)
         batch.items += count
         batch.bytes += size
         return True
 
-    def taken(self) -> None:
+    def after_message(self) -> None:
+        """Start all batches that the incoming message has produced."""
         batches, self._batches = self._batches, {}
         for key, batch in batches.items():
-            if key[0] == "ack" and _goes_on(batches):
-                (part,) = batch.parts
-                self.spawn([part.request_id], self._run_piggybacked_ack(key[1], part))
+            if key[0] == "ack" and _is_followed_by_poll(batches):
+                (request,) = batch.requests
+                self.spawn([request.request_id], self._run_piggybacked_ack(key[1], request))
             else:
-                self._begin(key, batch.parts)
+                self._start_batch(key, batch.requests)
 
-    def _begin(self, key: _Key, parts: list[_Part]) -> None:
-        op, queue, more = key
-        request_ids = [part.request_id for part in parts]
+    def _start_batch(self, key: _BatchKey, requests: list[_Request]) -> None:
+        op, queue, options = key
+        request_ids = [request.request_id for request in requests]
         if op == "send":
-            self.spawn(request_ids, self._run_send(queue, parts))
-        elif op == "receive" and len(parts) == 1:
-            self._poll(queue, more[0], parts[0], over=self._looking.pop(parts[0].request_id))
+            self.spawn(request_ids, self._run_send(queue, requests))
+        elif op == "receive" and len(requests) == 1:
+            cancelled = self._batched_receives.pop(request_ids[0])
+            self._start_poll(queue, options[0], requests[0], skip=cancelled)
         elif op == "receive":
-            self.spawn(request_ids, self._run_receive(queue, more[0], parts), cancel=True)
+            work = self._run_receive(queue, options[0], requests)
+            self.spawn(request_ids, work, cancel_on_disconnect=True)
         else:
-            self.spawn(request_ids, self._run_settle(op, queue, more, parts))
+            self.spawn(request_ids, self._run_settle(op, queue, options, requests))
 
-    async def _run_send(self, queue: str, parts: list[_Part]) -> None:
-        """Where a queue is too full for all, or does not allow one of them, each tries alone."""
-        refused = []
+    async def _run_send(self, queue: str, requests: list[_Request]) -> None:
+        """Send a batch. If it is invalid or does not fit the queue, retry its requests one by one.
+
+        That way, one request cannot make the others in its batch fail.
+        """
+        retry_separately = []
         try:
-            outcomes = await self._send_batch(queue, _messages(parts))
+            outcomes = await self._send_batch(queue, _messages(requests))
         except Invalid:  # nothing was sent
-            if len(parts) == 1:
+            if len(requests) == 1:
                 raise
-            refused = parts
+            retry_separately = requests
         else:
-            if len(outcomes) == len(parts):  # each gets an outcome of its own anyway
+            # Each request needs an outcome of its own, so expand a range of outcomes only once.
+            if len(outcomes) == len(requests):
                 outcomes = list(outcomes)
-            for part, own in _shares(parts, outcomes):
-                if own[0].status >= 400 and len(parts) > 1 and _found_no_room(own):
-                    refused.append(part)
+            for request, own in _split_outcomes(requests, outcomes):
+                if own[0].status >= 400 and len(requests) > 1 and _all_overloaded(own):
+                    retry_separately.append(request)
                 else:
-                    self.finish(part.request_id, *self._sent(own, part.single))
-        for part in refused:  # one after another: the length is checked before each
+                    self.finish(request.request_id, *self._render_sent(own, request.single))
+        # Retry in sequence, so that each send sees the queue length after the previous one.
+        for request in retry_separately:
             try:
-                outcomes = await self._send_batch(queue, part.items)
+                outcomes = await self._send_batch(queue, request.items)
             except Invalid as error:
-                self.finish(part.request_id, error.status, error.body())
+                self.finish(request.request_id, error.status, error.body())
             else:
-                self.finish(part.request_id, *self._sent(outcomes, part.single))
+                self.finish(request.request_id, *self._render_sent(outcomes, request.single))
 
     async def _send_batch(self, queue: str, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
         try:
@@ -246,121 +264,140 @@ class QueueStream(StreamCalls):
             return [Outcome(error.status, error.body())] * len(messages)
 
     async def _run_settle(
-        self, op: str, queue: str, more: tuple[Any, ...], parts: list[_Part]
+        self, op: str, queue: str, options: tuple[Any, ...], requests: list[_Request]
     ) -> None:
-        outcomes = await SETTLEMENTS[op].method(self._service, queue, _items(parts), *more)
-        for part, own in _shares(parts, outcomes):
-            self.finish(part.request_id, *self._settled(own, part.single))
+        outcomes = await SETTLEMENTS[op].method(self._service, queue, _items(requests), *options)
+        for request, own in _split_outcomes(requests, outcomes):
+            self.finish(request.request_id, *self._render_settled(own, request.single))
 
-    async def _run_piggybacked_ack(self, queue: str, part: _Part) -> None:
+    async def _run_piggybacked_ack(self, queue: str, request: _Request) -> None:
         """Run an ack that may wait briefly to share a log write with the next proposal."""
-        outcomes = await self._service.ack(queue, part.items, immediate=False)
-        self.finish(part.request_id, *self._settled(outcomes, part.single))
+        outcomes = await self._service.ack(queue, request.items, immediate=False)
+        self.finish(request.request_id, *self._render_settled(outcomes, request.single))
 
-    async def _run_receive(self, queue: str, visibility_ms: int | None, parts: list[_Part]) -> None:
-        """Several take what there is together, in their order; who goes empty waits by itself."""
-        waiting = deque(parts)
+    async def _run_receive(
+        self, queue: str, visibility_ms: int | None, requests: list[_Request]
+    ) -> None:
+        """Serve several receives from shared non-blocking reads, in request order.
+
+        A receive that gets no messages continues with its own long poll.
+        """
+        waiting = deque(requests)
         try:
             while waiting:
-                wanted = min(BATCH_ITEMS_MAX, sum(len(part.items) for part in waiting))
-                taken = await self._service.receive(queue, wanted, 0, visibility_ms)
+                max_messages = min(BATCH_ITEMS_MAX, sum(len(request.items) for request in waiting))
+                taken = await self._service.receive(queue, max_messages, 0, visibility_ms)
                 if not taken:
                     break
-                self._share(queue, waiting, taken)
+                self._distribute(queue, waiting, taken)
         finally:
-            cancelled = {part.request_id: self._looking.pop(part.request_id) for part in parts}
-        for part in waiting:
-            over = cancelled[part.request_id] or not part.wait_ms
-            self._poll(queue, visibility_ms, part, over=over)
+            cancelled = {
+                request.request_id: self._batched_receives.pop(request.request_id)
+                for request in requests
+            }
+        for request in waiting:
+            skip = cancelled[request.request_id] or not request.wait_ms
+            self._start_poll(queue, visibility_ms, request, skip=skip)
 
-    def _share(self, queue: str, waiting: deque[_Part], taken: Sequence[Leased]) -> None:
-        left = LeasedBuffer(taken)
-        while waiting and left:
-            part = waiting.popleft()
-            wanted = 0 if self._looking[part.request_id] else len(part.items)
-            self._finish_receive(part, left.take(wanted))
-        if left:
-            self._service.release_undelivered(queue, left.take(BATCH_ITEMS_MAX))
+    def _distribute(self, queue: str, waiting: deque[_Request], taken: Sequence[Leased]) -> None:
+        """Distribute leased messages to the waiting receives in order, and release any surplus."""
+        remaining = LeasedBuffer(taken)
+        while waiting and remaining:
+            request = waiting.popleft()
+            max_messages = 0 if self._batched_receives[request.request_id] else len(request.items)
+            self._finish_receive(request, remaining.take(max_messages))
+        if remaining:
+            self._service.release_undelivered(queue, remaining.take(BATCH_ITEMS_MAX))
 
-    def _poll(self, queue: str, visibility_ms: int | None, part: _Part, *, over: bool) -> None:
-        if over:
-            self._finish_receive(part, [])
+    def _start_poll(
+        self, queue: str, visibility_ms: int | None, request: _Request, *, skip: bool
+    ) -> None:
+        """Start the long poll of one receive. If `skip`, respond with no messages instead."""
+        if skip:
+            self._finish_receive(request, [])
             return
-        work = self._run_one(queue, visibility_ms, part)
-        self._polls[part.request_id] = self.spawn([part.request_id], work, cancel=True)
+        work = self._run_poll(queue, visibility_ms, request)
+        self._polls[request.request_id] = self.spawn(
+            [request.request_id], work, cancel_on_disconnect=True
+        )
 
-    async def _run_one(self, queue: str, visibility_ms: int | None, part: _Part) -> None:
+    async def _run_poll(self, queue: str, visibility_ms: int | None, request: _Request) -> None:
         taken: Sequence[Leased] = []
         try:
-            taken = await self._service.receive(queue, len(part.items), part.wait_ms, visibility_ms)
+            taken = await self._service.receive(
+                queue, len(request.items), request.wait_ms, visibility_ms
+            )
         except asyncio.CancelledError:
-            self._finish_receive(part, [])
+            self._finish_receive(request, [])
             raise
         finally:
-            del self._polls[part.request_id]
-        self._finish_receive(part, taken)
+            del self._polls[request.request_id]
+        self._finish_receive(request, taken)
 
-    def _finish_receive(self, part: _Part, taken: Sequence[Leased]) -> None:
-        self.finish(part.request_id, 200, self._received(taken))
+    def _finish_receive(self, request: _Request, taken: Sequence[Leased]) -> None:
+        self.finish(request.request_id, 200, self._render_received(taken))
 
 
 def stream_route(service: QueueService) -> Route:
-    """The route of the stream."""
+    """Return the route that opens a queue stream."""
     return Route(
         method="GET",
         path=PATH,
         handler=session_handler(partial(QueueStream, service)),
         status=101,
         errors=(400, 503),
-        summary="WebSocket: msgpack arrays of [request_id, op, args] and answers",
+        summary="Open a WebSocket that carries msgpack arrays of [request_id, op, args]",
     )
 
 
-def _goes_on(batches: Mapping[_Key, _Batch]) -> bool:
-    """Whether a message is one ack, and then one receive that waits at the same queue: what a
-    consumer says that does not wait for the ack's answer."""
+def _is_followed_by_poll(batches: Mapping[_BatchKey, _Batch]) -> bool:
+    """Return True if the batches are one request followed by one long poll on the same queue.
+
+    A consumer sends an ack in this pattern when it does not wait for the ack's response, so that
+    ack can be piggybacked on a later log write.
+    """
     if len(batches) != 2:
         return False
     (first, acks), (second, receives) = batches.items()
     return (
         second[:2] == ("receive", first[1])
-        and len(acks.parts) == len(receives.parts) == 1
-        and receives.parts[0].wait_ms > 0
+        and len(acks.requests) == len(receives.requests) == 1
+        and receives.requests[0].wait_ms > 0
     )
 
 
-def _items(parts: Sequence[_Part]) -> list[Any]:
+def _items(requests: Sequence[_Request]) -> list[Any]:
     items: list[Any] = []
-    for part in parts:
-        items += part.items
+    for request in requests:
+        items += request.items
     return items
 
 
-def _messages(parts: Sequence[_Part]) -> Sequence[AnyMessage]:
-    """As `_items`: mere bodies of one form stay that."""
-    first = parts[0].items
+def _messages(requests: Sequence[_Request]) -> Sequence[AnyMessage]:
+    """Concatenate the requests' messages, keeping a batch of option-free bodies in that form."""
+    first = requests[0].items
     if type(first) is not Bodies:
-        return _items(parts)
+        return _items(requests)
     bodies: list[bytes] = []
-    for part in parts:
-        if type(part.items) is not Bodies or part.items.base64 != first.base64:
-            return _items(parts)
-        bodies += part.items.bodies
+    for request in requests:
+        if type(request.items) is not Bodies or request.items.base64 != first.base64:
+            return _items(requests)
+        bodies += request.items.bodies
     return Bodies(bodies, first.base64)
 
 
-def _found_no_room(outcomes: Sequence[Outcome]) -> bool:
-    return all(one.status == Overloaded.status for one in outcomes)
+def _all_overloaded(outcomes: Sequence[Outcome]) -> bool:
+    return all(outcome.status == Overloaded.status for outcome in outcomes)
 
 
-def _shares(
-    parts: Sequence[_Part], outcomes: Sequence[Outcome]
-) -> list[tuple[_Part, Sequence[Outcome]]]:
-    """Each request's own outcomes."""
-    shares = []
-    at = 0
-    for part in parts:
-        end = at + len(part.items)
-        shares.append((part, outcomes[at:end]))
-        at = end
-    return shares
+def _split_outcomes(
+    requests: Sequence[_Request], outcomes: Sequence[Outcome]
+) -> list[tuple[_Request, Sequence[Outcome]]]:
+    """Pair each request with its slice of the batch's outcomes."""
+    pairs = []
+    start = 0
+    for request in requests:
+        end = start + len(request.items)
+        pairs.append((request, outcomes[start:end]))
+        start = end
+    return pairs

@@ -1,7 +1,7 @@
-"""HTTP routes of queues: parse, call the service, render. What must not live here: decisions.
+"""The HTTP routes of queues.
 
-A JSON body is kept and given back as the bytes that were sent; `body_base64` carries any bytes.
-What is asked for seldom stands in queue_calls.py, for the stream as well.
+A message's JSON body is stored and returned as the exact bytes that were sent. `body_base64`
+carries binary data. The operations that HTTP shares with the stream are in queue_operations.py.
 """
 
 from __future__ import annotations
@@ -10,22 +10,22 @@ from base64 import b64encode
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from aiohttp import web
 
-from dss.api import queue_calls
+from dss.api import queue_operations
 from dss.api.problem import (
-    check_one_page,
-    has_gone,
+    field_error,
+    is_disconnected,
     path_name,
     read_json,
+    reject_cursor,
     result_response,
-    wrong_field,
 )
-from dss.api.queue_calls import (
-    CALLS,
+from dss.api.queue_operations import (
+    OPERATIONS,
     SETTLEMENTS,
     Count,
     DeadPage,
@@ -35,7 +35,7 @@ from dss.api.queue_calls import (
     RedriveRequest,
     WithdrawRequest,
 )
-from dss.api.queue_shapes import (
+from dss.api.queue_schemas import (
     BatchResults,
     QueueDetail,
     QueuePage,
@@ -45,11 +45,11 @@ from dss.api.queue_shapes import (
     SendRequest,
     SentMessage,
     SettledAnswer,
-    messages_of,
-    receipts_of,
-    received,
-    sent,
-    settled,
+    parse_messages,
+    parse_receipts,
+    render_received,
+    render_sent,
+    render_settled,
 )
 from dss.api.queue_stream import stream_route
 from dss.api.routes import Handler, Route
@@ -58,62 +58,73 @@ from dss.core.ring.ring import LOAD_PERCENT_MAX, VIRTUAL_NODES
 from dss.services.queues.leased import expand_batches
 from dss.services.queues.service import QueueService
 
+_PEEK_QUERY: Final = {
+    "limit": "The number of messages, 1 to 1,000; default 10",
+    "newest": "`true` for the newest messages instead of the oldest",
+}
+_DEAD_QUERY: Final = {
+    "limit": "The page size, 1 to 1,000; default 100",
+    "cursor": "The `next` cursor of the previous page",
+}
+
 
 class _Handlers:
-    """One method per route; each parses, calls and renders."""
+    """The HTTP handlers. Each one parses a request, calls the service and renders the response."""
 
     def __init__(self, service: QueueService) -> None:
         self._service = service
 
     async def put(self, request: web.Request) -> web.Response:
-        return await self._set(request, queue_calls.put)
+        return await self._set(request, queue_operations.put)
 
     async def change(self, request: web.Request) -> web.Response:
-        return await self._set(request, queue_calls.change)
+        return await self._set(request, queue_operations.change)
 
     async def _set(self, request: web.Request, change: Callable[..., Any]) -> web.Response:
         name = path_name(request)
-        given = await read_json(request, dict[str, Any])
-        return result_response(*await change(self._service, name, given))
+        fields = await read_json(request, dict[str, Any])
+        return result_response(*await change(self._service, name, fields))
 
-    def call(self, op: str) -> Handler:
-        """A route that does what the stream's `op` does; a GET has its args in the query."""
-        call = CALLS[op]
+    def operation(self, op: str) -> Handler:
+        """Return the handler for one of the OPERATIONS. A GET has its arguments in the query."""
+        operation = OPERATIONS[op]
 
         async def handle(request: web.Request) -> web.Response:
             name = path_name(request)
-            if call.args is NoArgs:
+            if operation.schema is NoArgs:
                 args = NoArgs()
             elif request.method == "GET":
                 try:
-                    args = msgspec.convert(dict(request.query), call.args, strict=False)
+                    args = msgspec.convert(dict(request.query), operation.schema, strict=False)
                 except msgspec.ValidationError as error:
-                    raise wrong_field(str(error), "the query") from error
+                    raise field_error(str(error), "the query") from error
             else:
-                args = await read_json(request, call.args)
-            return result_response(*await call.run(self._service, name, args, _http_body))
+                args = await read_json(request, operation.schema)
+            return result_response(
+                *await operation.run(self._service, name, args, _render_http_body)
+            )
 
         return handle
 
     async def list_queues(self, request: web.Request) -> web.Response:
-        check_one_page(request)
-        return result_response(200, await queue_calls.list_queues(self._service))
+        reject_cursor(request)
+        return result_response(200, await queue_operations.list_queues(self._service))
 
     async def send(self, request: web.Request) -> web.Response:
         name = path_name(request)
         body = await read_json(request, SendRequest)
-        messages = messages_of(body)
+        messages = parse_messages(body)
         outcomes = await self._service.send(name, messages) if messages else []
-        return result_response(*sent(outcomes, body.messages is None))
+        return result_response(*render_sent(outcomes, body.messages is None))
 
     async def receive(self, request: web.Request) -> web.Response:
         name = path_name(request)
         body = await read_json(request, ReceiveRequest)
         taken = await self._service.receive(
-            name, body.max, body.wait_ms, body.visibility_ms, partial(has_gone, request)
+            name, body.max, body.wait_ms, body.visibility_ms, partial(is_disconnected, request)
         )
         return result_response(
-            200, ReceivedMessages([received(one) for one in expand_batches(taken)])
+            200, ReceivedMessages([render_received(one) for one in expand_batches(taken)])
         )
 
     def settlement(self, op: str) -> Handler:
@@ -124,8 +135,8 @@ class _Handlers:
             name = path_name(request)
             body = await read_json(request, settlement.schema)
             options = settlement.options(body)
-            outcomes = await settlement.method(self._service, name, receipts_of(body), *options)
-            return result_response(*settled(outcomes, body.receipt is not None))
+            outcomes = await settlement.method(self._service, name, parse_receipts(body), *options)
+            return result_response(*render_settled(outcomes, body.receipt is not None))
 
         return handle
 
@@ -133,16 +144,16 @@ class _Handlers:
         return result_response(200, _ring(self._service.placement()))
 
     async def partitions(self, request: web.Request) -> web.Response:
-        check_one_page(request)
+        reject_cursor(request)
         return result_response(200, {"items": self._service.placement(), "next": None})
 
 
-def _http_body(body: bytes, base64: bool) -> dict[str, Any]:
+def _render_http_body(body: bytes, base64: bool) -> dict[str, Any]:
     return {"body_base64": b64encode(body).decode()} if base64 else {"body": msgspec.Raw(body)}
 
 
 def _ring(partitions: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Per node how many partitions it holds, should lead and leads."""
+    """Summarize per node how many partitions it hosts, should lead, and currently leads."""
     held = Counter(node for row in partitions for node in row["replicas"])
     preferred = Counter(row["preferred_leader"] for row in partitions)
     leads = Counter(row["leader"] for row in partitions)
@@ -164,90 +175,99 @@ def _ring(partitions: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
 
 def routes(service: QueueService) -> list[Route]:
-    """The routes of a queue node."""
-    handle = _Handlers(service)
+    """Return the routes of a queue node."""
+    handlers = _Handlers(service)
     queue = "/v1/queues/{name}"
-
-    def route(
-        method: str,
-        path: str,
-        handler: Handler,
-        summary: str,
-        request: Any = None,
-        response: Any = None,
-        status: int = 200,
-        errors: tuple[int, ...] = (),
-        also: dict[int, Any] | None = None,
-        query: dict[str, str] | None = None,
-    ) -> Route:
-        return Route(
-            method=method,
-            path=path,
-            handler=handler,
-            summary=summary,
-            request=request,
-            response=response,
-            status=status,
-            errors=errors,
-            also=also or {},
-            query=query or {},
-        )
-
+    read_errors = (404, 503)
     write_errors = (404, 409, 429, 503, 504)
 
     def settlement(op: str, summary: str) -> Route:
-        return route(
-            "POST", f"{queue}/{op}", handle.settlement(op), summary,
-            SETTLEMENTS[op].schema, SettledAnswer, errors=write_errors,
+        return Route(
+            method="POST", path=f"{queue}/{op}", handler=handlers.settlement(op), summary=summary,
+            request=SETTLEMENTS[op].schema, response=SettledAnswer, errors=write_errors,
         )  # fmt: skip
 
     return [
-        route("PUT", queue, handle.put,
-              "Make a queue (201) or replace its settings: what is not named gets its default, but "
-              "`ordered` and `paused` stay",
-              QueueSettings, QueueDetail, 201, write_errors, {200: QueueDetail}),
-        route("PATCH", queue, handle.change,
-              "Make a queue (201) or change some settings: what is not named stays as it is",
-              QueueSettings, QueueDetail, 201, write_errors, {200: QueueDetail}),
-        route("GET", queue, handle.call("queue.get"), "A queue's settings", None, QueueDetail,
-              errors=(404, 503)),
-        route("DELETE", queue, handle.call("queue.delete"), "Delete a queue and its messages",
-              status=204, errors=(404, 503, 504)),
-        route("GET", "/v1/queues", handle.list_queues, "All queues", None, QueuePage,
-              errors=(503,)),
-        route("GET", f"{queue}/stats", handle.call("queue.stats"), "Counts of a queue", None,
-              QueueStats, errors=(404, 503)),
-        route("POST", f"{queue}/messages", handle.send,
-              "Send one message (201) or a batch (200, a result per message)",
-              SendRequest, SentMessage, 201, write_errors, {200: BatchResults}),
-        route("GET", f"{queue}/messages", handle.call("peek"),
-              "Look at the oldest messages, or the newest ones; none is taken",
-              None, PeekedMessages, errors=(404, 503),
-              query={"limit": "how many, 1 to 1,000; default 10", "newest": "true or false"}),
-        route("POST", f"{queue}/withdraw", handle.call("withdraw"),
-              "Take messages back that nobody has", WithdrawRequest, SettledAnswer,
-              errors=write_errors),
-        route("POST", f"{queue}/purge", handle.call("purge"),
-              "Take back everything that nobody has", None, Count, errors=write_errors),
-        route("POST", f"{queue}/receive", handle.receive,
-              "Receive messages, leased until acknowledged; waits up to wait_ms for the first",
-              ReceiveRequest, ReceivedMessages, errors=(404, 429, 503, 504)),
+        Route(
+            method="PUT", path=queue, handler=handlers.put, request=QueueSettings,
+            status=201, response=QueueDetail, also={200: QueueDetail}, errors=write_errors,
+            summary="Create a queue (201) or replace its settings; omitted ones get their "
+            "defaults, except `ordered` and `paused`, which keep their values",
+        ),
+        Route(
+            method="PATCH", path=queue, handler=handlers.change, request=QueueSettings,
+            status=201, response=QueueDetail, also={200: QueueDetail}, errors=write_errors,
+            summary="Create a queue (201) or update some settings; omitted ones keep their values",
+        ),
+        Route(
+            method="GET", path=queue, handler=handlers.operation("queue.get"),
+            response=QueueDetail, errors=read_errors, summary="Get a queue's settings",
+        ),
+        Route(
+            method="DELETE", path=queue, handler=handlers.operation("queue.delete"),
+            status=204, errors=(404, 503, 504), summary="Delete a queue and its messages",
+        ),
+        Route(
+            method="GET", path="/v1/queues", handler=handlers.list_queues,
+            response=QueuePage, errors=(503,), summary="List all queues",
+        ),
+        Route(
+            method="GET", path=f"{queue}/stats", handler=handlers.operation("queue.stats"),
+            response=QueueStats, errors=read_errors, summary="Get a queue's message counts",
+        ),
+        Route(
+            method="POST", path=f"{queue}/messages", handler=handlers.send, request=SendRequest,
+            status=201, response=SentMessage, also={200: BatchResults}, errors=write_errors,
+            summary="Send one message (201) or a batch (200, a result per message)",
+        ),
+        Route(
+            method="GET", path=f"{queue}/messages", handler=handlers.operation("peek"),
+            query=_PEEK_QUERY, response=PeekedMessages, errors=read_errors,
+            summary="Peek at the oldest or the newest messages without receiving them",
+        ),
+        Route(
+            method="POST", path=f"{queue}/withdraw", handler=handlers.operation("withdraw"),
+            request=WithdrawRequest, response=SettledAnswer, errors=write_errors,
+            summary="Delete the given messages, unless a consumer has leased them",
+        ),
+        Route(
+            method="POST", path=f"{queue}/purge", handler=handlers.operation("purge"),
+            response=Count, errors=write_errors,
+            summary="Delete all messages that no consumer has leased",
+        ),
+        Route(
+            method="POST", path=f"{queue}/receive", handler=handlers.receive,
+            request=ReceiveRequest, response=ReceivedMessages, errors=(404, 429, 503, 504),
+            summary="Receive messages and lease them for the visibility timeout; waits up to "
+            "wait_ms for the first one",
+        ),
         settlement("ack", "Acknowledge messages, which removes them from the queue"),
         settlement("nack", "Report a failed attempt, so that the messages are redelivered"),
         settlement("reject", "Dead-letter messages now, even if they have attempts left"),
         settlement("release", "Requeue unprocessed messages without counting an attempt"),
         settlement("extend", "Extend the visibility timeout of received messages"),
-        route("GET", f"{queue}/dead", handle.call("dead.list"), "Dead letters, the oldest first",
-              None, DeadPage, errors=(404, 503),
-              query={"limit": "items a page, 1 to 1,000; default 100",
-                     "cursor": "`next` of the page before"}),
-        route("POST", f"{queue}/dead/redrive", handle.call("dead.redrive"),
-              "Send dead letters again, also to another queue", RedriveRequest, Count,
-              errors=write_errors),
-        route("POST", f"{queue}/dead/drop", handle.call("dead.drop"), "Forget dead letters",
-              DropDeadRequest, Count, errors=write_errors),
+        Route(
+            method="GET", path=f"{queue}/dead", handler=handlers.operation("dead.list"),
+            query=_DEAD_QUERY, response=DeadPage, errors=read_errors,
+            summary="List dead letters, oldest first",
+        ),
+        Route(
+            method="POST", path=f"{queue}/dead/redrive", handler=handlers.operation("dead.redrive"),
+            request=RedriveRequest, response=Count, errors=write_errors,
+            summary="Send dead letters again, to their own queue or to another one",
+        ),
+        Route(
+            method="POST", path=f"{queue}/dead/drop", handler=handlers.operation("dead.drop"),
+            request=DropDeadRequest, response=Count, errors=write_errors,
+            summary="Delete dead letters",
+        ),
         stream_route(service),
-        route("GET", "/v1/ring", handle.ring, "Nodes on the ring and their share", None, dict),
-        route("GET", "/v1/partitions", handle.partitions,
-              "Where each partition should be, and who leads it", None, dict),
+        Route(
+            method="GET", path="/v1/ring", handler=handlers.ring, response=dict,
+            summary="List the nodes on the hash ring and their share of the partitions",
+        ),
+        Route(
+            method="GET", path="/v1/partitions", handler=handlers.partitions, response=dict,
+            summary="List each partition's assigned replicas and its leader",
+        ),
     ]  # fmt: skip

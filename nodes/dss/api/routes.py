@@ -1,4 +1,4 @@
-"""What a route is. Each `api/<role>.py` returns a list of these; `app.py` serves them."""
+"""The description of an HTTP route. Each role's module returns a list of these to app.py."""
 
 from __future__ import annotations
 
@@ -11,16 +11,17 @@ from aiohttp import web
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 CALLER: Final[Any] = web.RequestKey("caller", str) if hasattr(web, "RequestKey") else "caller"
-"""`request[CALLER]`: the name of the token that the request came with; absent without tokens.
-(aiohttp before 3.14 has no typed keys.)"""
+"""The request key for the name of the request's token. It is absent if authentication is disabled.
+(aiohttp before 3.14 has no typed keys.)
+"""
 IS_ADMIN: Final[Any] = web.RequestKey("admin", bool) if hasattr(web, "RequestKey") else "admin"
-"""`request[IS_ADMIN]`: whether that token is an administrator's; absent without tokens."""
+"""The request key that is True for an admin token. It is absent if authentication is disabled."""
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True):
-    """One operation of the HTTP API; also one entry of `/openapi.json`.
+    """One operation of the HTTP API, which is also one entry of `/openapi.json`.
 
-    `path` is written as in OpenAPI: `/v1/locks/{name}/acquire`. `{name}` never spans a slash:
+    `path` uses OpenAPI syntax: `/v1/locks/{name}/acquire`. A parameter never spans a slash, so
     slashes in names are percent-encoded. The handler raises DssError for every failure.
     """
 
@@ -29,23 +30,24 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     handler: Handler
     summary: str
     request: Any = None
-    """A msgspec struct type of the JSON body, or None for no body."""
+    """The struct type of the JSON request body, `bytes` for a raw body, or None for no body."""
     response: Any = None
-    """A msgspec struct type of the 2xx JSON body, or None for no body."""
+    """The struct type of the JSON response body, `bytes` for a raw body, or None for no body."""
     status: int = 200
     also: dict[int, Any] = {}
-    """Further answers that are no problem, as with `response`: status -> type of the body."""
+    """Additional success responses, as a map from status to body type."""
     errors: tuple[int, ...] = ()
-    """Statuses of failures: all but 500, those of bodies and parameters (404, 413, 422), and those
-    of tokens and origins (401, 403)."""
+    """The error statuses to document. The generic ones are added automatically: 500, those for
+    invalid bodies and parameters (404, 413, 422), and those for access checks (401, 403).
+    """
     admin: bool = False
-    """Where tokens are asked for: an administrator's alone will do."""
+    """True if the route requires an admin token when authentication is enabled."""
     query: dict[str, str] = {}
-    """Query parameters: name -> one-line description."""
+    """The query parameters, each with a one-line description."""
     headers: dict[str, str] = {}
-    """Request headers that the handler reads: name -> one-line description."""
+    """The request headers that the handler reads, each with a one-line description."""
 
     @property
     def writes(self) -> bool:
-        """It changes something, or opens a stream that can."""
+        """True if the route changes state, or opens a stream that can."""
         return self.method not in ("GET", "HEAD") or self.path.endswith(":stream")

@@ -1,14 +1,20 @@
-"""The stream protocol over a WebSocket: many requests in flight, one message per flush.
+"""The stream protocol: multiplexed requests over a WebSocket (RFC 6455).
 
-A binary message is a msgpack array of `[request_id, op, args]`, answered by arrays of
-`[request_id, status, result]`; id 0 is for pushes. The same for every service: what the ops mean
-is in the submit function, which is called as the message is read (base/websocket.py).
-Source: RFC 6455.
+A client message is a msgpack array of `[request_id, op, args]`. The node responds with arrays of
+`[request_id, status, result]`, one WebSocket message per flush. Request id 0 marks a push. This
+layer is the same for every service; a StreamSession gives the ops their meaning.
 
-Close codes: 1002 not RFC 6455; 1003 a text message; 1007 not the protocol; 1009 a message beyond
-STREAM_MESSAGE_BYTES_MAX; 1001 the node stops or is cut off from the others, and has taken nothing
-that is unanswered; 1012 it stops, and may have; 1011 a bug. A client that does not read its answers
-is cut off.
+Close codes:
+
+* 1001: the node is shutting down or is isolated. Requests without a response were not accepted.
+* 1002: a violation of RFC 6455.
+* 1003: a text message.
+* 1007: a message that does not follow this protocol.
+* 1009: a message larger than STREAM_MESSAGE_BYTES_MAX.
+* 1011: an internal error.
+* 1012: the node is shutting down. Requests without a response may have been executed.
+
+A client that does not read its responses is disconnected.
 """
 
 from __future__ import annotations
@@ -38,69 +44,82 @@ from dss.observe.logs import log_unexpected
 
 
 class StreamSession(Protocol):
-    """What a service keeps with one connection."""
+    """A service's handler for the requests of one stream connection."""
 
     def submit(self, payload: bytes) -> None:
-        """Take one message; every id in it is answered once, now or later.
+        """Handle one incoming message. Each request in it gets exactly one response, now or later.
 
         Raises:
-            Invalid: the payload is not the protocol.
+            Invalid: the payload does not follow the protocol.
         """
 
     def end(self) -> None:
-        """Called once, when the connection is over: nobody listens to answers any more."""
+        """Clean up after the connection has closed. Called once; later responses are discarded."""
 
 
 SERVICE_RESTART: Final = 1012
 INTERNAL_ERROR: Final = 1011
-_STOPS: Final = "this node stops"
-_CUT_OFF: Final = "this node is cut off from the others"
-LAST_ANSWERS_S: Final = 0.1
-"""For what a node that is cut off can still answer: that nothing was done."""
-REFUSAL: Final = web.AppKey[Callable[[], DssError | None]]("refusal")
-"""Of an application: why it takes no new streams now; None: it does."""
+_SHUTDOWN_REASON: Final = "this node is shutting down"
+_ISOLATED_REASON: Final = "this node is cut off from the other nodes"
+ISOLATION_GRACE_S: Final = 0.1
+"""How long an isolated node lets accepted requests finish, typically with a definite "not executed"
+error, before it reports their outcome as unknown.
+"""
+ADMISSION_CHECK: Final = web.AppKey[Callable[[], DssError | None]]("refusal")
+"""The application key of a function that returns an error while new streams must be rejected, and
+None otherwise.
+"""
 
 _log = logging.getLogger("dss.http")
 _encode = msgspec.msgpack.Encoder().encode
-_Answer = tuple[int, int, Any]
+_Response = tuple[int, int, Any]
 
 
 class StreamConnection:
-    """One client's connection: an engine.ports.StreamSink.
+    """One client's stream connection. It implements engine.ports.StreamSink.
 
-    Messages are taken and answers leave straight from and to the transport, so that neither a
-    message nor a flush costs a task or an await.
+    It reads from and writes to the transport directly, so that neither a message nor a flush needs
+    a task or an await.
     """
 
-    __slots__ = ("__weakref__", "_answers", "_end", "_open", "_submit", "app", "brief", "leaving")
+    __slots__ = (
+        "__weakref__",
+        "_pending",
+        "_responses",
+        "_submit",
+        "_websocket",
+        "app",
+        "compact",
+        "draining",
+    )
 
     def __init__(self, app: web.Application, transport: asyncio.Transport) -> None:
         self.app = app
-        self._end = WebSocketConnection(
+        self._websocket = WebSocketConnection(
             transport,
-            self._received,
+            self._on_message,
             message_bytes_max=STREAM_MESSAGE_BYTES_MAX,
             unread_bytes_max=STREAM_OUTBOX_BYTES_MAX,
             heartbeat_s=STREAM_HEARTBEAT_S,
             close_s=STREAM_CLOSE_S,
         )
         self._submit: Callable[[bytes], None] | None = None
-        self._open: dict[int, None] = {}
-        self._answers: list[_Answer] = []
-        self.brief = False
-        """Its client reads the brief forms of answers."""
-        self.leaving = False
-        """Nothing more is taken: what comes is left unanswered."""
+        self._pending: dict[int, None] = {}
+        self._responses: list[_Response] = []
+        self.compact = False
+        """True if the client requested compact responses."""
+        self.draining = False
+        """True once the connection ignores new requests and only finishes the accepted ones."""
 
     async def serve(self, request: web.Request, submit: Callable[[bytes], None]) -> None:
-        """Take its messages until it is over."""
+        """Pass incoming messages to `submit` until the connection closes."""
         self._submit = submit
-        # What it wants of a parser is feed_data and feed_eof.
-        request.protocol.set_parser(cast(Any, self._end))
-        await asyncio.shield(self._end.closed)
+        # aiohttp only calls feed_data and feed_eof on a parser.
+        request.protocol.set_parser(cast(Any, self._websocket))
+        await asyncio.shield(self._websocket.closed)
 
-    def _received(self, payload: bytes) -> None:
-        if self.leaving or self._submit is None:
+    def _on_message(self, payload: bytes) -> None:
+        if self.draining or self._submit is None:
             return
         try:
             self._submit(payload)
@@ -112,124 +131,134 @@ class StreamConnection:
 
     @property
     def in_flight(self) -> int:
-        return len(self._open)
+        return len(self._pending)
 
     @property
     def unread_bytes(self) -> int:
-        """What has been said and the client has not taken yet."""
-        return self._end.unsent_bytes
+        """The number of bytes that are buffered because the client has not read them yet."""
+        return self._websocket.unsent_bytes
 
     def take(self, request_ids: Sequence[int]) -> int:
-        """See engine.ports.StreamSink.take."""
-        unanswered = self._open
-        before = len(unanswered)
+        """Register a message's request ids, and return how many fit within the in-flight limit.
+
+        The caller must respond to the remaining ones with 429.
+
+        Raises:
+            Invalid: an id is 0 or is already in flight.
+        """
+        pending = self._pending
+        before = len(pending)
         if not before and len(request_ids) == 1 and request_ids[0]:
-            unanswered[request_ids[0]] = None
+            pending[request_ids[0]] = None
             return 1
-        unanswered.update(dict.fromkeys(request_ids))
-        if len(unanswered) != before + len(request_ids):
-            raise Invalid("a request id is used twice while the first is unanswered")
-        if 0 in unanswered:
+        pending.update(dict.fromkeys(request_ids))
+        if len(pending) != before + len(request_ids):
+            raise Invalid("a request id was used twice while its first request was still in flight")
+        if 0 in pending:
             raise Invalid("request id 0 is reserved for pushes")
         return max(0, min(len(request_ids), STREAM_IN_FLIGHT_MAX - before))
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
-        """See engine.ports.Sink.respond. After the connection's end: nobody listens."""
-        if self._open.pop(request_id, False) is None:
-            self._answers.append((request_id, status, body))
+        """Queue a response for the next flush. After the connection has closed, it is discarded."""
+        if self._pending.pop(request_id, False) is None:
+            self._responses.append((request_id, status, body))
 
     def push(self, body: Any) -> None:
-        """Something that nobody asked for: request id 0. It leaves with the next flush."""
-        self._answers.append((0, 200, body))
+        """Queue an unsolicited message, with request id 0, for the next flush."""
+        self._responses.append((0, 200, body))
 
     def flush(self) -> None:
-        """Everything answered since the last flush, as one message (more when it is huge)."""
-        if self._answers:
-            self._say_answers()
-            if self.leaving:
+        """Send all queued responses as one message, or as several if they exceed the size limit."""
+        if self._responses:
+            self._send_responses()
+            if self.draining:
                 self._close_if_idle()
 
-    def _say_answers(self) -> None:
-        answers = self._answers
-        if answers:
-            self._answers = []
-            self._send(answers)
+    def _send_responses(self) -> None:
+        responses = self._responses
+        if responses:
+            self._responses = []
+            self._send(responses)
 
-    def leave(self) -> None:
-        """The node stops: close as soon as everything taken is answered."""
-        self.leaving = True
+    def drain(self) -> None:
+        """Stop accepting requests, and close as soon as all accepted ones have their response."""
+        self.draining = True
         self._close_if_idle()
 
     def _close_if_idle(self) -> None:
-        if not self._open:
-            self._say_answers()  # what is answered and not said would be asked of another node
-            self.close(GOING_AWAY, _STOPS)
+        if not self._pending:
+            self._send_responses()  # or the client would resend completed requests to another node
+            self.close(GOING_AWAY, _SHUTDOWN_REASON)
 
     async def stop(self) -> None:
-        """Close now, because the node stops; returns when it is over."""
-        self._say_answers()
-        self.close(SERVICE_RESTART if self._open else GOING_AWAY, _STOPS)
-        await asyncio.shield(self._end.closed)
+        """Close immediately for a node shutdown, and wait until the close completes."""
+        self._send_responses()
+        self.close(SERVICE_RESTART if self._pending else GOING_AWAY, _SHUTDOWN_REASON)
+        await asyncio.shield(self._websocket.closed)
 
-    def give_up(self) -> None:
-        """Close now, because the node is cut off. What it has taken may have happened."""
-        lost = Indeterminate(f"{_CUT_OFF}: it may have happened or not").body()
-        for request_id in list(self._open):
-            self.respond(request_id, Indeterminate.status, lost)
-        self._say_answers()
-        self.close(GOING_AWAY, _CUT_OFF)
+    def close_isolated(self) -> None:
+        """Close because the node is isolated, failing in-flight requests with 504 (unknown)."""
+        unknown_outcome = Indeterminate(
+            f"{_ISOLATED_REASON}: the request may or may not have been executed"
+        ).body()
+        for request_id in list(self._pending):
+            self.respond(request_id, Indeterminate.status, unknown_outcome)
+        self._send_responses()
+        self.close(GOING_AWAY, _ISOLATED_REASON)
 
-    def drop(self) -> None:
-        """The connection is over: later answers are discarded."""
-        self._open.clear()
-        self._answers.clear()
+    def _discard_pending(self) -> None:
+        """Forget all in-flight requests and queued responses, because the connection is closing."""
+        self._pending.clear()
+        self._responses.clear()
 
-    def cut_off(self) -> None:
-        """Whoever served it has ended."""
-        self.drop()
-        self._end.abort()
+    def abort(self) -> None:
+        """Drop the connection without a closing handshake."""
+        self._discard_pending()
+        self._websocket.abort()
 
     def close(self, code: int, reason: str) -> None:
-        """Say why and close; a peer that does not play along is cut off after STREAM_CLOSE_S."""
-        self.drop()
-        self._end.close(code, reason)
+        """Start the closing handshake. A client that ignores it is dropped after STREAM_CLOSE_S."""
+        self._discard_pending()
+        self._websocket.close(code, reason)
 
-    def _send(self, answers: list[_Answer]) -> None:
-        message = _encode(answers)
-        if len(message) > STREAM_MESSAGE_BYTES_MAX and len(answers) > 1:
-            middle = len(answers) // 2
-            self._send(answers[:middle])
-            self._send(answers[middle:])
+    def _send(self, responses: list[_Response]) -> None:
+        message = _encode(responses)
+        if len(message) > STREAM_MESSAGE_BYTES_MAX and len(responses) > 1:
+            middle = len(responses) // 2
+            self._send(responses[:middle])
+            self._send(responses[middle:])
             return
-        self._end.send(message)
-        if self._end.closed.done():
-            self.drop()
+        self._websocket.send(message)
+        if self._websocket.closed.done():
+            self._discard_pending()
 
 
 _connections: WeakSet[StreamConnection] = WeakSet()
 
 
-def leave_streams(app: web.Application) -> None:
-    """A planned stop begins: the streams of this application close one by one."""
+def drain_streams(app: web.Application) -> None:
+    """Start a graceful shutdown of the application's streams. Each one closes once it is idle."""
     for connection in _connections_of(app):
-        connection.leave()
+        connection.drain()
 
 
-def send_away(app: web.Application) -> None:
-    """This node is cut off: the clients of its streams go to another one, with all that it has not
-    taken yet."""
-    leave_streams(app)
+def evict_streams(app: web.Application) -> None:
+    """Close all streams because this node is isolated, so that clients move to another node.
 
-    def give_up() -> None:
+    Accepted requests get ISOLATION_GRACE_S to finish, and then fail with an unknown outcome.
+    """
+    drain_streams(app)
+
+    def close_remaining() -> None:
         for connection in _connections_of(app):
-            if connection.leaving:
-                connection.give_up()
+            if connection.draining:
+                connection.close_isolated()
 
-    asyncio.get_running_loop().call_later(LAST_ANSWERS_S, give_up)
+    asyncio.get_running_loop().call_later(ISOLATION_GRACE_S, close_remaining)
 
 
 async def close_streams(app: web.Application) -> None:
-    """For `app.on_shutdown`: close those that are left."""
+    """Close all remaining streams immediately. Register this in `app.on_shutdown`."""
     await asyncio.gather(*(connection.stop() for connection in _connections_of(app)))
 
 
@@ -237,25 +266,25 @@ def _connections_of(app: web.Application) -> list[StreamConnection]:
     return [connection for connection in _connections if connection.app is app]
 
 
-def session_handler(begin: Callable[[StreamConnection], StreamSession]) -> Handler:
-    """The handler of a `…:stream` route; `begin` makes what is kept with each connection."""
+def session_handler(create_session: Callable[[StreamConnection], StreamSession]) -> Handler:
+    """Return the handler of a `…:stream` route, which creates one session per connection."""
 
     async def handle(request: web.Request) -> web.StreamResponse:
-        refusal = request.app.get(REFUSAL)
-        if refusal is not None and (error := refusal()) is not None:
+        admission_check = request.app.get(ADMISSION_CHECK)
+        if admission_check is not None and (error := admission_check()) is not None:
             raise error
         response = await upgrade(request)
         transport = request.transport
-        if transport is None:  # gone during the handshake
+        if transport is None:  # the client disconnected during the handshake
             return response
         connection = StreamConnection(request.app, transport)
-        connection.brief = request.headers.get(ENCODING_HEADER) == COMPACT_ENCODING
+        connection.compact = request.headers.get(ENCODING_HEADER) == COMPACT_ENCODING
         _connections.add(connection)
-        session = begin(connection)
+        session = create_session(connection)
         try:
             await connection.serve(request, session.submit)
         finally:
-            connection.cut_off()
+            connection.abort()
             session.end()
             _connections.discard(connection)
         return response

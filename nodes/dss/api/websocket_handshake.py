@@ -1,6 +1,7 @@
-"""The server's half of a WebSocket's opening handshake (RFC 6455 §4.2).
+"""The server side of the WebSocket opening handshake (RFC 6455 §4.2).
 
-aiohttp's own WebSocketResponse would read through a queue and a task.
+aiohttp's WebSocketResponse is not used, because it would pass every message through a queue and a
+task.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ _KEY_BYTES: Final = 16
 
 
 async def upgrade(request: web.Request) -> web.StreamResponse:
-    """Switch protocols: the 101 has been sent, and nothing has been read since.
+    """Send the 101 response that switches the connection to WebSocket. No frame is read yet.
 
     Raises:
-        web.HTTPBadRequest: it does not ask for a WebSocket.
+        web.HTTPBadRequest: the request is not a valid WebSocket handshake.
     """
     headers = {
         "Upgrade": "websocket",
@@ -36,23 +37,23 @@ async def upgrade(request: web.Request) -> web.StreamResponse:
 
 
 def _accept(request: web.Request) -> str:
-    asked = request.headers
-    if "websocket" not in _tokens(asked.get("Upgrade")):
-        raise web.HTTPBadRequest(text="this is a WebSocket: ask with `Upgrade: websocket`")
-    if "upgrade" not in _tokens(asked.get("Connection")):
-        raise web.HTTPBadRequest(text="this is a WebSocket: ask with `Connection: Upgrade`")
-    if asked.get("Sec-WebSocket-Version") != _VERSION:
+    headers = request.headers
+    if "websocket" not in _tokens(headers.get("Upgrade")):
+        raise web.HTTPBadRequest(text="this route is a WebSocket: send `Upgrade: websocket`")
+    if "upgrade" not in _tokens(headers.get("Connection")):
+        raise web.HTTPBadRequest(text="this route is a WebSocket: send `Connection: Upgrade`")
+    if headers.get("Sec-WebSocket-Version") != _VERSION:
         raise web.HTTPBadRequest(
-            text=f"Sec-WebSocket-Version is {_VERSION} here",
+            text=f"Sec-WebSocket-Version must be {_VERSION}",
             headers={"Sec-WebSocket-Version": "13"},
         )
-    key = asked.get("Sec-WebSocket-Key", "")
+    key = headers.get("Sec-WebSocket-Key", "")
     try:
         valid = len(base64.b64decode(key, validate=True)) == _KEY_BYTES
     except binascii.Error:
         valid = False
     if not valid:
-        raise web.HTTPBadRequest(text="Sec-WebSocket-Key is 16 bytes in base64")
+        raise web.HTTPBadRequest(text="Sec-WebSocket-Key must be 16 bytes in base64")
     return accept_key(key)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dss.api.hosts import Hosts
+from dss.api.hosts import HostAllowlist
 from dss.base.errors import Forbidden
 from dss.topology.nodes import NodeSpec
 
@@ -24,7 +24,7 @@ PEERS = (
     ],
 )  # fmt: skip
 def test_own_names_addresses_and_private_names__are_good(host: str | None) -> None:
-    hosts = Hosts(PEERS, ["dss.example.com"])
+    hosts = HostAllowlist(PEERS, ["dss.example.com"])
     for _ in range(2):
         hosts.check({} if host is None else {"Host": host})
 
@@ -34,5 +34,5 @@ def test_own_names_addresses_and_private_names__are_good(host: str | None) -> No
 )
 def test_name_that_a_page_could_have__refused_with_what_to_do(host: str) -> None:
     with pytest.raises(Forbidden, match=r"ALLOWED_HOSTS, or set AUTH_TOKENS_FILE"):
-        Hosts(PEERS).check({"Host": host})
-    Hosts(PEERS, ["*"]).check({"Host": host})
+        HostAllowlist(PEERS).check({"Host": host})
+    HostAllowlist(PEERS, ["*"]).check({"Host": host})

@@ -296,7 +296,7 @@ def test_client_that_never_reads__is_disconnected_with_little_buffered(monkeypat
     unread = []
 
     def noting(connection):
-        unread.append(WebSocketConnection.unsent_bytes.fget(connection._end))
+        unread.append(WebSocketConnection.unsent_bytes.fget(connection._websocket))
         return unread[-1]
 
     monkeypatch.setattr(StreamConnection, "unread_bytes", property(noting))
@@ -316,7 +316,7 @@ def test_client_that_never_reads__is_disconnected_with_little_buffered(monkeypat
         writer.write(frame(BINARY, payload, b"\0\0\0\0"))
         await until(lambda: unread and unread[-1] > module.STREAM_EVENTS_UNREAD_BYTES)
         [connection] = [each for each in stream._connections if each.app is app]
-        await connection._end.closed
+        await connection._websocket.closed
         writer.close()
         assert max(unread) < 2 * module.STREAM_EVENTS_UNREAD_BYTES
 

@@ -13,11 +13,11 @@ from queue_servers import LONG_MS, Setting, run_with_queue_servers
 from raw_stream import RawStream
 from waiting import until
 
-from dss.api import stream_calls
+from dss.api import stream_dispatch
 from dss.api.app import drain
 from dss.api.auth import Guard
 from dss.api.queue_stream import PATH
-from dss.api.stream import leave_streams
+from dss.api.stream import drain_streams
 from dss.base.errors import Conflict, Invalid, NotFound
 from dss.base.limits import BODY_BYTES_MAX, STREAM_IN_FLIGHT_MAX
 from dss.client import Message, connect
@@ -357,7 +357,7 @@ def test_too_many_requests_in_flight__the_rest_is_429() -> None:
 def test_too_many_bytes_in_flight__429_until_they_are_answered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(stream_calls, "STREAM_IN_FLIGHT_BYTES_MAX", 1_000)
+    monkeypatch.setattr(stream_dispatch, "STREAM_IN_FLIGHT_BYTES_MAX", 1_000)
 
     async def scenario(setting: Setting) -> None:
         stream = await setting.stream()
@@ -396,7 +396,7 @@ def test_node_that_stops__takes_no_more_and_closes_when_all_it_took_is_answered(
         await stream.one("queue.put", queue="q")
         ids = await stream.send(("receive", {"queue": "q", "wait_ms": LONG_MS}))
         await until(lambda: setting.services[0].polls.waiting == 1)
-        leave_streams(setting.runners[0].app)
+        drain_streams(setting.runners[0].app)
         before = setting.entries()
         await stream.send(sends(1)[0])
         with pytest.raises(TimeoutError):

@@ -16,11 +16,11 @@ from aiohttp.test_utils import make_mocked_request
 from waiting import until
 
 from dss.api.stream import (
-    REFUSAL,
+    ADMISSION_CHECK,
     StreamConnection,
     close_streams,
-    leave_streams,
-    send_away,
+    drain_streams,
+    evict_streams,
     session_handler,
 )
 from dss.base.errors import Invalid, NoQuorum
@@ -184,7 +184,7 @@ async def test_graceful_shutdown__ready_responses_are_sent_before_1001(
     setting: Setting,
 ) -> None:
     async def leave(app: web.Application) -> None:
-        leave_streams(app)
+        drain_streams(app)
 
     for stop in (leave, close_streams):
         async with setting.http.ws_connect(PATH) as ws:
@@ -203,7 +203,7 @@ async def test_graceful_shutdown_with_a_request_in_flight__1001_after_its_respon
     async with setting.http.ws_connect(PATH) as ws:
         await ws.send_bytes(pack([[1, "never", None]]))
         await until(lambda: setting.sessions and setting.sessions[0].connection.in_flight)
-        leave_streams(setting.app)
+        drain_streams(setting.app)
         await ws.send_bytes(pack([[2, "echo", "too late"]]))
         await asyncio.sleep(0.02)
         connection = setting.sessions[0].connection
@@ -226,7 +226,7 @@ async def test_node_that_is_cut_off__admitted_requests_are_indeterminate_and_lat
     async with setting.http.ws_connect(PATH) as idle, setting.http.ws_connect(PATH) as busy:
         await busy.send_bytes(pack([[1, "never", None]]))
         await until(lambda: any(one.connection.in_flight for one in setting.sessions))
-        send_away(setting.app)
+        evict_streams(setting.app)
         await busy.send_bytes(pack([[2, "echo", "too late"]]))
         assert await next_responses(idle) == 1001
         [[request_id, status, body]] = await next_responses(busy)
@@ -240,7 +240,7 @@ def test_node_that_is_cut_off__refuses_new_streams_until_it_reconnects() -> None
     async def run() -> None:
         app = web.Application()
         app.router.add_get(PATH, session_handler(Echo))
-        app[REFUSAL] = lambda: reason[0] if reason else None
+        app[ADMISSION_CHECK] = lambda: reason[0] if reason else None
         request = make_mocked_request("GET", PATH, app=app)
         handler = session_handler(Echo)
         with pytest.raises(NoQuorum, match="cut off"):

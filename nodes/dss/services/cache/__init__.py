@@ -1,8 +1,14 @@
-"""The cache service: carries out what the coherence core (core/mesi) asks for.
+"""The cache service: runs the coherence core (core/mesi) and builds the client operations on it.
 
-* `service.py`: what clients ask
-* `process.py`: events and effects, in cycles; how a node begins, stops, and begins anew
-* `agreement.py`: when a node may begin
-* `memory_work.py`: what goes to main memory, and what comes back
-* `metrics.py`, `views.py`: what it tells of itself
+* `process.py`: the event loop around the core; startup, graceful shutdown and restart
+* `agreement.py`: waits until all cache nodes have the same peer list
+* `backing_store.py`: executes the core's effects on the backing store
+* `near.py`: the streams of clients that have a near cache
+* `service.py`: the primitive reads and writes, and the node's status
+* `tags.py`: tag-based invalidation
+* `load_leases.py`: single-flight loading
+* `operations.py`: reads and writes as clients see them
+* `prefixes.py`: listing and deleting keys by prefix
+* `errors.py`: failed results as exceptions
+* `views.py`, `metrics.py`: response types and metrics
 """

@@ -1,11 +1,10 @@
-"""That the cache nodes which serve have the same CACHE_PEERS: by it each finds a key's home.
+"""Ensures that all serving cache nodes have the same CACHE_PEERS.
 
-With different lists two nodes could be the home of one key, and give out old values. So a node
-begins only when all cache nodes that it reaches have its list, whether they are in it or not. Those
-that have begun take no notice of one with another list, and go on. A node that gets another list
-while it runs begins anew.
-
-What must not live here: who is in the list (topology/).
+Each node computes a key's home from that list. With different lists, two nodes could both act as
+the home of one key and serve stale values. A node therefore starts serving only when every cache
+node that it can reach has the same list, whether or not that node is on the list. A node that is
+already serving ignores a newcomer with a different list. A node whose own list changes restarts its
+core.
 """
 
 from __future__ import annotations
@@ -16,24 +15,23 @@ from typing import Final
 
 from dss.transport.ports import CacheList, Transport
 
-LOOK_S: Final = 0.02
-"""How often a process that has not begun looks whether it may, and one that stops whether its keys
-are served elsewhere."""
+POLL_INTERVAL_S: Final = 0.02
+"""How often a node checks a condition that it waits for during startup or shutdown."""
 
 
-def list_of(nodes: Iterable[str]) -> CacheList:
-    """What the others hear from a node that has these in its list from now on."""
+def make_peer_list(nodes: Iterable[str]) -> CacheList:
+    """Return the peer list that this node announces to other nodes, stamped with the time."""
     return CacheList(",".join(sorted(nodes)), time.time_ns() // 1_000_000)
 
 
-class Agreement:
-    """Of one node, until it begins anew.
+class PeerListAgreement:
+    """Decides when one node may start serving. A new peer list needs a new instance.
 
     Args:
-        node_id: this node; one that has gone from its list never begins.
-        nodes: those in its list.
-        mine: what the others hear from this node; without nodes any list will do.
-        before: those that were in the list which this node had before.
+        node_id: this node. If it is not in `nodes`, it never starts.
+        nodes: the nodes on this node's list.
+        own_list: the list as announced to other nodes. An empty list is compatible with any list.
+        previous_nodes: the nodes on this node's previous list.
     """
 
     def __init__(
@@ -41,56 +39,70 @@ class Agreement:
         transport: Transport,
         node_id: str,
         nodes: Collection[str],
-        mine: CacheList,
+        own_list: CacheList,
         lease_ms: int,
-        before: Iterable[str] = (),
+        previous_nodes: Iterable[str] = (),
     ) -> None:
         now = time.monotonic()
-        self.begun = False
+        self.started = False
         self._transport = transport
         self._others = frozenset(nodes) - {node_id}
-        self._gone = "" if node_id in nodes else f"{node_id} has gone from CACHE_PEERS: stop it"
-        self._mine = mine
+        self._removed_reason = (
+            "" if node_id in nodes else f"{node_id} is no longer in CACHE_PEERS: stop it"
+        )
+        self._own_list = own_list
         self._lease_s = lease_ms / 1_000
-        self._alone_at = now + self._lease_s
-        self._changed = dict.fromkeys(node for node in before if node != node_id)
-        """Who has had another list."""
-        self._quiet_at = now + 2 * self._lease_s if self._changed else now
+        self._start_without_peers_at = now + self._lease_s
+        self._changed = dict.fromkeys(node for node in previous_nodes if node != node_id)
+        """The nodes that have had a different list, and may have handed out copies under it."""
+        self._old_copies_expire_at = now + 2 * self._lease_s if self._changed else now
 
-    def theirs(self, node_id: str) -> CacheList | None:
-        """The list of a node that is linked and has another one than this."""
+    def conflicting_list(self, node_id: str) -> CacheList | None:
+        """Return the peer list of a connected node if it differs from ours, or else None."""
         peer = self._transport.peer(node_id)
-        if peer is None or not peer.cache_list.nodes or not self._mine.nodes:
+        if peer is None or not peer.cache_list.nodes or not self._own_list.nodes:
             return None
-        return peer.cache_list if peer.cache_list.nodes != self._mine.nodes else None
+        return peer.cache_list if peer.cache_list.nodes != self._own_list.nodes else None
 
     def problem(self) -> str:
-        """Why this node must not begin: who has another list; empty: nobody."""
-        if self._gone:
-            return self._gone
+        """Return the reason why the peer lists prevent this node from serving, or "" if none."""
+        if self._removed_reason:
+            return self._removed_reason
         for node_id in self._transport.links():
-            theirs = self.theirs(node_id)
-            if theirs is not None:
+            peer_list = self.conflicting_list(node_id)
+            if peer_list is not None:
                 return (
-                    f"CACHE_PEERS has {self._mine.nodes} here, and {theirs.nodes} on {node_id}: "
-                    "this node serves when all cache nodes have the same"
+                    f"CACHE_PEERS has {self._own_list.nodes} here, and {peer_list.nodes} on "
+                    f"{node_id}: this node will serve once all cache nodes have the same list"
                 )
         return ""
 
-    def may_begin(self) -> bool:
-        """Not before all copies have ended that came from a node with another list. Each that has
-        this one by now says so; one may be gone without a word. For those that are away a node
-        waits a lease."""
+    def can_start(self) -> bool:
+        """Return True if this node may start serving now.
+
+        All copies that were granted under a different list must have expired first. A connected
+        node that announces our list confirms this for itself. If such a node is unreachable, this
+        node waits for two leases. It waits one lease for any other unreachable node.
+        """
         now = time.monotonic()
         if self.problem():
-            self._changed |= {n: None for n in self._transport.links() if self.theirs(n)}
-            self._quiet_at = now + 2 * self._lease_s
+            self._changed |= {n: None for n in self._transport.links() if self.conflicting_list(n)}
+            self._old_copies_expire_at = now + 2 * self._lease_s
             return False
-        away = {n for n in {*self._others, *self._changed} if self._transport.peer(n) is None}
-        quiet = now >= self._quiet_at or away.isdisjoint(self._changed)
-        return quiet and (away.isdisjoint(self._others) or now >= self._alone_at)
+        unreachable = {
+            n for n in {*self._others, *self._changed} if self._transport.peer(n) is None
+        }
+        no_old_copies = now >= self._old_copies_expire_at or unreachable.isdisjoint(self._changed)
+        return no_old_copies and (
+            unreachable.isdisjoint(self._others) or now >= self._start_without_peers_at
+        )
 
-    def must_end(self, node_id: str) -> bool:
-        """Whether this node has begun without seeing that older one with another list."""
-        theirs = self.theirs(node_id)
-        return self.begun and theirs is not None and theirs.since_ms <= self._mine.since_ms
+    def must_stop_for(self, node_id: str) -> bool:
+        """Return True if this node is serving although `node_id` has an older, different list.
+
+        This happens if this node started while the other one was unreachable.
+        """
+        peer_list = self.conflicting_list(node_id)
+        return (
+            self.started and peer_list is not None and peer_list.since_ms <= self._own_list.since_ms
+        )

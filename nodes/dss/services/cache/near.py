@@ -1,7 +1,7 @@
-"""Streams of clients with a near cache: who they are, and how they are told to drop copies.
+"""Connects the streams of near-cache clients to the core.
 
-What must not live here: who may keep what (core/mesi/near.py), the protocol's ops
-(api/cache_near.py).
+The core (core/mesi/near.py) decides which client may keep which copy. This module gives each stream
+an id and routes the core's invalidations to it. The wire ops are in api/cache_near.py.
 """
 
 from __future__ import annotations
@@ -12,71 +12,77 @@ from dss.core.mesi.effects import InvalidateNearCopy
 from dss.core.mesi.lines import Line
 from dss.core.mesi.near import NearTracker
 
-Tell = Callable[[int, str | None], None]
-"""tell(number, key): drop that key, or all without one; then say that number."""
+Notify = Callable[[int, str | None], None]
+"""`notify(number, key)` pushes an invalidation of `key`, or of all keys if `key` is None. The
+client acknowledges it with `number`.
+"""
 
 
 class NearStreams:
-    """Those of one node.
+    """The near-cache streams that are connected to this node.
 
     Args:
-        near: the core's part.
-        may_keep: whether clients may keep copies now.
-        step: has the core make a step soon.
+        near: the core's record of the clients' copies.
+        is_enabled: returns True while clients are allowed to keep copies.
+        schedule_step: schedules a step of the core.
         clock_ms: CLOCK_BOOTTIME in ms.
     """
 
     def __init__(
         self,
         near: NearTracker,
-        may_keep: Callable[[], bool],
-        step: Callable[[], None],
+        is_enabled: Callable[[], bool],
+        schedule_step: Callable[[], None],
         clock_ms: Callable[[], int],
     ) -> None:
         self._near = near
-        self._may_keep = may_keep
-        self._step = step
+        self._is_enabled = is_enabled
+        self._schedule_step = schedule_step
         self._clock_ms = clock_ms
-        self._streams: dict[int, Tell] = {}
-        self._next = 1
+        self._streams: dict[int, Notify] = {}
+        self._next_id = 1
 
-    def use(self, near: NearTracker) -> None:
-        """Another core's, once no client has a copy any more."""
+    def attach(self, near: NearTracker) -> None:
+        """Switch to a new core's tracker. Call this only after all clients' copies have expired."""
         self._near = near
 
-    def join(self, tell: Tell) -> int:
-        """A stream's number."""
-        number = self._next
-        self._next += 1
-        self._streams[number] = tell
-        return number
+    def register(self, notify: Notify) -> int:
+        """Register a stream and return its id."""
+        stream = self._next_id
+        self._next_id += 1
+        self._streams[stream] = notify
+        return stream
 
-    def leave(self, stream: int) -> None:
-        """The stream has ended. Its client may not know yet: what it has waits for its lease."""
+    def unregister(self, stream: int) -> None:
+        """Unregister a closed stream.
+
+        Its client may not have noticed the disconnect, so its copies count until its lease expires.
+        """
         self._streams.pop(stream, None)
 
     def renew(self, stream: int, *, fresh: bool, gone: Sequence[str]) -> int:
-        """See Near.renew."""
-        if not self._may_keep():
+        """Renew a client's lease and return its length in ms, or 0 if near caching is disabled."""
+        if not self._is_enabled():
             return 0
         length_ms = self._near.renew(stream, self._clock_ms(), fresh=fresh, gone=gone)
-        self._look()
+        self._step_if_needed()
         return length_ms
 
     def grant(self, stream: int, line: Line) -> bool:
-        """Whether the client may keep a line that `lookup` has just found."""
+        """Return True if the client may keep a copy of a line that `lookup` has just found."""
         return self._near.grant(stream, line, self._clock_ms())
 
     def dropped(self, stream: int, number: int) -> None:
-        """See Near.dropped."""
+        """Record a client's acknowledgement of the invalidation `number`."""
         self._near.dropped(stream, number)
-        self._look()
+        self._step_if_needed()
 
-    def _look(self) -> None:
+    def _step_if_needed(self) -> None:
         if self._near.needs_step:
-            self._step()
+            self._schedule_step()
 
-    def tell(self, effect: InvalidateNearCopy) -> None:
-        tell = self._streams.get(effect.client)
-        if tell is not None:
-            tell(effect.number, effect.key)
+    def notify(self, effect: InvalidateNearCopy) -> None:
+        """Push an invalidation to its client, unless the client's stream has closed."""
+        notify = self._streams.get(effect.client)
+        if notify is not None:
+            notify(effect.number, effect.key)

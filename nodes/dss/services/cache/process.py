@@ -1,10 +1,11 @@
-"""One cache node's process: a coherence core from its beginning to its end, and the next one.
+"""Runs a cache node's coherence core on asyncio: startup, event processing, shutdown and restart.
 
-Events (clients' misses and writes, peers' casts, answers of main memory) wait in an inbox; the
-first one schedules a cycle, which steps the core once with all of them. What goes to one peer in a
-cycle travels as one cast.
+Events (client misses and writes, peer messages, backing store results) collect in an inbox. The
+first event schedules a cycle, which steps the core once with all of them. All messages that a cycle
+produces for one peer are sent as one batch.
 
-What must not live here: the protocol (core/mesi), what clients may ask (service.py).
+A *restart* here replaces the core inside the running process, under a new boot id. It happens when
+the peer list changes, or when another node has taken over this node's keys.
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ from dss.core.mesi.messages import CacheMessage
 from dss.core.mesi.node import CacheNode
 from dss.core.ring.ring import Ring, slot_of
 from dss.memory.ports import Memory
-from dss.services.cache.agreement import LOOK_S, Agreement, list_of
-from dss.services.cache.memory_work import TEND_EVERY_S, MemoryWork
+from dss.services.cache.agreement import POLL_INTERVAL_S, PeerListAgreement, make_peer_list
+from dss.services.cache.backing_store import SLOT_REFRESH_INTERVAL_S, BackingStoreDriver
 from dss.services.cache.near import NearStreams
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import CacheList, Peer, Transport
@@ -48,29 +49,36 @@ from dss.transport.ports import CacheList, Peer, Transport
 log = logging.getLogger("dss.cache")
 
 CAST: Final = "cache"
-NEAR_ENDS_S: Final = 1.1 * limits.CACHE_NEAR_MS / 1000
-"""Clients read no near copy any more that was not renewed for so long."""
-_OF_PEERS: Final = (LinkUp, LinkDown, Receive)
-SHUT_DOWN: Final = CacheResult(0, 503, "unavailable", "the node is stopping", retry_after_ms=500)
-CUT_SHORT: Final = CacheResult(
-    0, 504, "indeterminate", "the node ended meanwhile; a write may or may not have happened"
+NEAR_EXPIRY_S: Final = 1.1 * limits.CACHE_NEAR_MS / 1000
+"""The time after which every near-cache copy has expired unless its lease was renewed."""
+_PEER_EVENTS: Final = (LinkUp, LinkDown, Receive)
+SHUTTING_DOWN: Final = CacheResult(
+    0, 503, "unavailable", "the node is stopping", retry_after_ms=500
 )
-"""For what was under way."""
-BEGINS_ANEW: Final = CacheResult(0, 503, "unavailable", "the node begins anew", retry_after_ms=500)
+INTERRUPTED: Final = CacheResult(
+    0,
+    504,
+    "indeterminate",
+    "the node stopped during the request; a write may or may not have happened",
+)
+"""The result of the requests that were in flight when the node stopped serving."""
+RESTARTING: Final = CacheResult(
+    0, 503, "unavailable", "the node's cache is restarting", retry_after_ms=500
+)
 
 _encode = msgspec.msgpack.Encoder().encode
-_messages: msgspec.msgpack.Decoder[list[CacheMessage]] = msgspec.msgpack.Decoder(list[CacheMessage])
+_decoder: msgspec.msgpack.Decoder[list[CacheMessage]] = msgspec.msgpack.Decoder(list[CacheMessage])
 
 
 class CacheProcess:
-    """See the module.
+    """Owns a cache node's coherence core and connects it to peers, timers and the backing store.
 
     Args:
-        transport: links to the other cache nodes.
-        memory: not started yet; this service starts and stops it.
-        config: `node_id`, `cache_peers`, `cache_capacity_mib`, `cache_lease_ms`.
-        boot_id: of this process, the one that peers see on the link.
-        cache_list: see agreement.py.
+        transport: the links to the other cache nodes.
+        memory: the backing store. This object starts and stops it.
+        config: supplies `node_id`, `cache_peers`, `cache_capacity_mib` and `cache_lease_ms`.
+        boot_id: this process's id, as peers see it on the link.
+        cache_list: the peer list that this node announces (see agreement.py).
         clock_ms: CLOCK_BOOTTIME in ms.
     """
 
@@ -91,39 +99,42 @@ class CacheProcess:
         self._clock_ms = clock_ms
         self._level = config.feature_level_max
         self._lease_ms = config.cache_lease_ms
-        self._older: dict[str, None] = {}
-        """Cache nodes that had no feature level 3 when their link last came up."""
+        self._older_nodes: dict[str, None] = {}
+        """The cache nodes that were below feature level 3 when their link last came up."""
         self._peers: dict[str, None] = {}
-        self._wanted = frozenset(peer.id for peer in config.cache_peers)
-        self._listed = self._wanted
-        """The newest list; it is wanted when its new nodes are there."""
-        self._use(self._wanted, cache_list)
-        self._beginning: asyncio.Task[None] | None = None
-        self._tending: asyncio.Task[None] | None = None
+        self._target_nodes = frozenset(peer.id for peer in config.cache_peers)
+        self._configured_nodes = self._target_nodes
+        """The most recently configured peer list. It takes effect once its new nodes connect."""
+        self._set_peers(self._target_nodes, cache_list)
+        self._start_task: asyncio.Task[None] | None = None
+        self._refresh_task: asyncio.Task[None] | None = None
         self._make_core(boot_id)
         self.near = NearStreams(
             self.core.near,
-            lambda: self.knows_claims and not (self._failed or self._stopped or self._coming_back),
+            lambda: (
+                self.supports_tags_and_leases
+                and not (self._failure or self._stopped or self._restart_task)
+            ),
             self._schedule,
             clock_ms,
         )
         self._inbox: list[Event] = []
         self._scheduled = False
-        self._answers: dict[int, asyncio.Future[CacheResult]] = {}
+        self._pending: dict[int, asyncio.Future[CacheResult]] = {}
         self._next_ref = 1
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = FOREVER_MS
-        self._failed = ""
-        self._refuses = False
-        """Clients' requests, while those from before are still answered."""
-        self._coming_back: asyncio.Task[None] | None = None
+        self._failure = ""
+        self._rejecting = False
+        """True while new client requests are rejected and earlier ones are still finishing."""
+        self._restart_task: asyncio.Task[None] | None = None
         self._stopped = False
         self._loop = asyncio.get_running_loop()
 
-    def _use(self, nodes: Iterable[str], cache_list: CacheList) -> None:
+    def _set_peers(self, nodes: Iterable[str], cache_list: CacheList) -> None:
         before, self._peers = self._peers, dict.fromkeys(nodes)
         self._ring = Ring(self._peers)
-        self._agreement = Agreement(
+        self._agreement = PeerListAgreement(
             self._transport, self.node_id, self._peers, cache_list, self._lease_ms, before
         )
 
@@ -140,280 +151,314 @@ class CacheProcess:
             takeover_enabled=self._level >= CACHE_HAND_OVER_LEVEL,
         )
         self._agent = self.core.agent
-        self._memory_work = MemoryWork(
+        self._store_driver = BackingStoreDriver(
             self.memory,
             self._ring,
             self.node_id,
             boot_id,
             self.core.epoch,
-            self._put,
+            self._enqueue,
             self._clock_ms,
         )
 
-    # --- life cycle -------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Begin. Main memory and peers may come later; `readiness` says what is missing."""
+        """Start without waiting for peers or the backing store. `readiness` reports what is
+        missing.
+        """
         self._transport.on_cast(CAST, self._on_cast)
         self._transport.on_link(self._on_link)
         await self.memory.start()
         for node_id in self._peers:
             if node_id != self.node_id and self._transport.peer(node_id) is not None:
                 self._on_link(node_id, True, "")
-        self._beginning = self._loop.create_task(self._begin(), name="cache-begin")
+        self._start_task = self._loop.create_task(self._start_when_agreed(), name="cache-begin")
         if self._level >= CACHE_HAND_OVER_LEVEL:
-            self._tending = self._loop.create_task(self._tend(), name="cache-tend")
+            self._refresh_task = self._loop.create_task(self._refresh_slots(), name="cache-tend")
 
-    async def _tend(self) -> None:
-        """Keep this home's slots in main memory, during its tenure: nobody else has them then."""
+    async def _refresh_slots(self) -> None:
+        """Periodically refresh this home's slot records while it holds the ownership lease.
+
+        The lease guarantees that no other node owns the slots in the meantime.
+        """
         while True:
-            await asyncio.sleep(TEND_EVERY_S)
-            stays = self.core.handover.stage is Stage.SERVING and not self._failed
-            now_ms, tenure = self._clock_ms(), self.core.ownership
-            sure = tenure is not None and now_ms < tenure.until_ms
-            if stays and sure and not self.core.directory.unavailable_reason(now_ms):
-                await self._memory_work.tend_slots()
+            await asyncio.sleep(SLOT_REFRESH_INTERVAL_S)
+            serving = self.core.handover.stage is Stage.SERVING and not self._failure
+            now_ms, ownership_lease = self._clock_ms(), self.core.ownership
+            has_lease = ownership_lease is not None and now_ms < ownership_lease.until_ms
+            if serving and has_lease and not self.core.directory.unavailable_reason(now_ms):
+                await self._store_driver.refresh_next_slots()
 
-    async def _begin(self) -> None:
-        """Let what has come be worked on as soon as all cache nodes agree on whose keys are whose;
-        clients wait for nodes that start, but not for people."""
-        while not self._agreement.may_begin():
+    async def _start_when_agreed(self) -> None:
+        """Start processing events as soon as all cache nodes agree on the peer list.
+
+        Client requests wait while peers are starting. If the lists differ, requests fail with 503,
+        because only an administrator can fix that.
+        """
+        while not self._agreement.can_start():
             problem = self._agreement.problem()
             if problem:
-                self._inbox = [event for event in self._inbox if isinstance(event, _OF_PEERS)]
-                self._answer_all(CacheResult(0, 503, "unavailable", problem, retry_after_ms=1_000))
-            await asyncio.sleep(LOOK_S)
-        self._agreement.begun = True
+                self._inbox = [event for event in self._inbox if isinstance(event, _PEER_EVENTS)]
+                self._complete_all(
+                    CacheResult(0, 503, "unavailable", problem, retry_after_ms=1_000)
+                )
+            await asyncio.sleep(POLL_INTERVAL_S)
+        self._agreement.started = True
         self._schedule()
 
     async def hand_over(self) -> None:
-        """Before a planned stop: let another cache node serve this one's keys. Bounded."""
-        await self._stay()
-        await self._leave()
+        """Hand this node's keys to another node for a graceful shutdown, waiting a bounded time."""
+        await self._cancel_background_tasks()
+        await self._hand_over_keys()
 
-    async def _leave(self) -> None:
-        if self._stopped or self._failed or not self._agreement.begun:
+    async def _hand_over_keys(self) -> None:
+        if self._stopped or self._failure or not self._agreement.started:
             return
         handover = self.core.handover
         if not self.core.directory.unavailable_reason(self._clock_ms()):
-            await self._memory_work.renew_slots()
+            await self._store_driver.renew_slots()
         self._inbox.append(Leave())
         self._cycle()
         if not self.core.directory.slots_acquired:
-            await self._memory_work.stop()  # it would take the slots from a stand-in
+            # Stop acquiring slots, or a retry would take the slots back from the successor
+            await self._store_driver.stop()
         if handover.stage is not Stage.DONE:
             self.memory.renounce()
-        until = self._loop.time() + limits.CACHE_HAND_OVER_MS / 1000 + LOOK_S
-        # Bounded, and once in a process's life.
-        while handover.stage is not Stage.DONE and self._loop.time() < until:
-            if self._failed:
+        deadline = self._loop.time() + limits.CACHE_HAND_OVER_MS / 1000 + POLL_INTERVAL_S
+        # Polling is acceptable here: the wait is bounded and rare.
+        while handover.stage is not Stage.DONE and self._loop.time() < deadline:
+            if self._failure:
                 break
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         if handover.successor:
             log.info("%s serves this node's keys until it is back", handover.successor)
         else:
-            log.info("nobody serves this node's keys until it is back")
-            await self._close()
+            log.info("no node took over; this node's keys are unavailable until it is back")
+            await self._drain()
 
-    async def _close(self) -> None:
-        """Begin nothing more for any node, and let end what has begun. Bounded."""
-        self.core.close("this node stops or begins anew", self._clock_ms())
+    async def _drain(self) -> None:
+        """Reject new transactions from all nodes, and wait a bounded time for the open ones."""
+        self.core.close("this node is shutting down or restarting", self._clock_ms())
         self._inbox.append(Tick())
-        if self._agreement.begun:
+        if self._agreement.started:
             self._cycle()
-        until = self._loop.time() + limits.CACHE_HAND_OVER_MS / 1000
-        # Bounded, and seldom done.
-        while self.core.is_busy and self._loop.time() < until:  # noqa: ASYNC110
-            await asyncio.sleep(LOOK_S)
+        deadline = self._loop.time() + limits.CACHE_HAND_OVER_MS / 1000
+        # Polling is acceptable here: the wait is bounded and rare.
+        while self.core.is_busy and self._loop.time() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def stop(self) -> None:
-        """Answer what is open with 503, release main memory."""
+        """Stop serving, fail all open requests with 504, and close the backing store."""
         self._stopped = True
-        await self._stay()
-        await self._memory_work.stop()
+        await self._cancel_background_tasks()
+        await self._store_driver.stop()
         if self._timer is not None:
             self._timer.cancel()
-        self._answer_all(CUT_SHORT)
+        self._complete_all(INTERRUPTED)
         await self.memory.stop()
 
-    async def _come_back(self) -> None:
-        """Another process serves this home's keys. If it is another node, which has found this one
-        silent, begin anew as a new process would: it claims them back."""
+    async def _recover_from_failover(self) -> None:
+        """React to the loss of this home's slots to another process.
+
+        If another node took them over because this node was silent, restart the core, which
+        acquires them again. If a process with the same node id has them, only log an error.
+        """
         why = self.core.directory.withdrawn.partition(": ")[2]
-        owner = await self._memory_work.owner()
+        owner = await self._store_driver.owner()
         if owner == self.node_id or self._level < CACHE_HAND_OVER_LEVEL:
             log.error("this home withdraws: %s; restart this node if it is the right one", why)
             return
         log.warning(
-            "%s serves this node's keys, which was silent: it begins anew", owner or "nobody"
+            "this node was silent and lost its keys (now served by %s): restarting the cache",
+            owner or "no node",
         )
-        await self._begin_anew()
+        await self._restart()
 
-    def use_nodes(self, nodes: Collection[str]) -> None:
-        """Serve together with these, once all of them have that list. Until then those that have
-        the old one serve all keys. Without this node: serve no more."""
-        self._listed = frozenset(nodes)
-        self._follow_list()
+    def set_nodes(self, nodes: Collection[str]) -> None:
+        """Change the peer list. The new list is served once all its nodes have it.
 
-    def _follow_list(self) -> None:
-        """A node that serves waits for those that are new: nobody would serve their keys."""
-        nodes = self._listed
-        new = nodes - self._wanted - {self.node_id}
-        waits = self._agreement.begun and not all(map(self._transport.peer, new))
-        if self._wanted == nodes or waits or self._stopped:
+        Until then, the nodes that still have the old list serve all keys. If this node is not in
+        `nodes`, it stops serving.
+        """
+        self._configured_nodes = frozenset(nodes)
+        self._apply_configured_nodes()
+
+    def _apply_configured_nodes(self) -> None:
+        """Switch to the configured peer list, unless a new node on it is not connected yet.
+
+        A serving node waits for the new nodes, because their keys would be unavailable otherwise.
+        """
+        nodes = self._configured_nodes
+        new = nodes - self._target_nodes - {self.node_id}
+        must_wait = self._agreement.started and not all(map(self._transport.peer, new))
+        if self._target_nodes == nodes or must_wait or self._stopped:
             return
-        self._wanted = nodes
-        if self._coming_back is not None:
-            self._coming_back.cancel()
-        self._coming_back = self._loop.create_task(self._change(nodes), name="cache-change")
+        self._target_nodes = nodes
+        if self._restart_task is not None:
+            self._restart_task.cancel()
+        self._restart_task = self._loop.create_task(self._reconfigure(nodes), name="cache-change")
 
-    async def _change(self, nodes: Collection[str]) -> None:
-        log.info("%s serve together from now on: this node begins anew", ", ".join(sorted(nodes)))
-        await self._leave()
-        self._refuses = True
-        await self._close()
-        await self._begin_anew(nodes)
+    async def _reconfigure(self, nodes: Collection[str]) -> None:
+        log.info("the cache nodes are now %s: restarting the cache", ", ".join(sorted(nodes)))
+        await self._hand_over_keys()
+        self._rejecting = True
+        await self._drain()
+        await self._restart(nodes)
 
-    async def _begin_anew(self, nodes: Collection[str] | None = None) -> None:
-        """As a new process would. With `nodes`, not before they agree."""
-        await asyncio.sleep(NEAR_ENDS_S)  # clients' copies are not renewed meanwhile
+    async def _restart(self, nodes: Collection[str] | None = None) -> None:
+        """Replace the core, as if the process had restarted.
+
+        With `nodes`, the new core starts only after all cache nodes agree on that list.
+        """
+        await asyncio.sleep(NEAR_EXPIRY_S)  # let the clients' near-cache copies expire
         boot_id = secrets.token_hex(16)
         cache_list = None
         if nodes is not None:
-            cache_list = list_of(nodes)
-            self._use(nodes, cache_list)
+            cache_list = make_peer_list(nodes)
+            self._set_peers(nodes, cache_list)
         self._transport.reconnect_as(boot_id, cache_list)
         self._inbox.append(LinkDown(self.node_id))
-        self._cycle()  # what is still open then was never sent
-        self._memory_work.retire()
+        self._cycle()  # any request that is still open after this cycle was never sent
+        self._store_driver.retire()
         counters = self._agent.counters
         self._make_core(boot_id)
-        self.near.use(self.core.near)
+        self.near.attach(self.core.near)
         for name in counters.__struct_fields__:
             setattr(self._agent.counters, name, getattr(counters, name))
         self._inbox.clear()
-        self._answer_all(BEGINS_ANEW)
-        self._coming_back = None
-        self._refuses = False
-        self._failed = ""
-        if self._agreement.begun:
+        self._complete_all(RESTARTING)
+        self._restart_task = None
+        self._rejecting = False
+        self._failure = ""
+        if self._agreement.started:
             self._schedule()
-        elif self._beginning is None or self._beginning.done():
-            self._beginning = self._loop.create_task(self._begin(), name="cache-begin")
+        elif self._start_task is None or self._start_task.done():
+            self._start_task = self._loop.create_task(self._start_when_agreed(), name="cache-begin")
 
-    async def _stay(self) -> None:
-        """Begin no more, nor anew: this node stops."""
-        for task in (self._beginning, self._coming_back, self._tending):
+    async def _cancel_background_tasks(self) -> None:
+        """Cancel the startup, restart and slot refresh tasks, in preparation for shutdown."""
+        for task in (self._start_task, self._restart_task, self._refresh_task):
             if task is not None:
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
 
-    def _answer_all(self, answer: CacheResult) -> None:
-        for future in self._answers.values():
+    def _complete_all(self, result: CacheResult) -> None:
+        for future in self._pending.values():
             if not future.done():
-                future.set_result(answer)
-        self._answers.clear()
+                future.set_result(result)
+        self._pending.clear()
 
     @property
-    def knows_claims(self) -> bool:
-        """Whether this and each cache node seen has feature level 3: claims, TOUCH, tags."""
-        return self._level >= CACHE_HAND_OVER_LEVEL and not self._older
+    def supports_tags_and_leases(self) -> bool:
+        """True if all known cache nodes have feature level 3, which adds load leases, tags and
+        TOUCH.
+        """
+        return self._level >= CACHE_HAND_OVER_LEVEL and not self._older_nodes
 
     # --- events in --------------------------------------------------------------------------
 
-    def _open(self) -> tuple[int, asyncio.Future[CacheResult]]:
-        """A request's number and its answer; 0: it is refused, and must not be put in."""
+    def _new_request(self) -> tuple[int, asyncio.Future[CacheResult]]:
+        """Register a request, and return its reference number and the future for its result.
+
+        If the request is rejected, the number is 0 and the future is already complete. The caller
+        must not enqueue the request in that case.
+        """
         future: asyncio.Future[CacheResult] = self._loop.create_future()
-        if self._stopped or self._failed or self._refuses:
-            future.set_result(BEGINS_ANEW if self._refuses else SHUT_DOWN)
+        if self._stopped or self._failure or self._rejecting:
+            future.set_result(RESTARTING if self._rejecting else SHUTTING_DOWN)
             return 0, future
         ref = self._next_ref
         self._next_ref += 1
-        self._answers[ref] = future
+        self._pending[ref] = future
         return ref, future
 
-    def _put(self, event: Event) -> None:
+    def _enqueue(self, event: Event) -> None:
         self._inbox.append(event)
         self._schedule()
 
     def _schedule(self) -> None:
-        if not self._scheduled and not self._stopped and self._agreement.begun:
+        if not self._scheduled and not self._stopped and self._agreement.started:
             self._scheduled = True
             self._loop.call_soon(self._cycle)
 
     def _on_cast(self, peer: Peer, body: bytes) -> None:
         if peer.node_id not in self._peers:
             return
-        for message in _messages.decode(body):
+        for message in _decoder.decode(body):
             self._inbox.append(Receive(peer.node_id, peer.boot_id, message))
         self._schedule()
 
     def _on_link(self, node_id: str, up: bool, reason: str) -> None:
-        self._follow_list()
-        if up and self._agreement.must_end(node_id) and not self._failed:
-            self._end(self._agreement.problem())
-            log.error("%s", self._failed)
-            if self._coming_back is not None:
-                self._coming_back.cancel()
-            again = self._begin_anew(self._wanted)
-            self._coming_back = self._loop.create_task(again, name="cache-come-back")
-        if node_id not in self._peers or (up and self._agreement.theirs(node_id) is not None):
+        self._apply_configured_nodes()
+        if up and self._agreement.must_stop_for(node_id) and not self._failure:
+            self._stop_serving(self._agreement.problem())
+            log.error("%s", self._failure)
+            if self._restart_task is not None:
+                self._restart_task.cancel()
+            restart = self._restart(self._target_nodes)
+            self._restart_task = self._loop.create_task(restart, name="cache-come-back")
+        if node_id not in self._peers or (
+            up and self._agreement.conflicting_list(node_id) is not None
+        ):
             return
         peer = self._transport.peer(node_id) if up else None
         if peer is None:
-            self._put(LinkDown(node_id))
+            self._enqueue(LinkDown(node_id))
             return
         if peer.feature_level < CACHE_HAND_OVER_LEVEL:
-            self._older[node_id] = None
+            self._older_nodes[node_id] = None
         else:
-            self._older.pop(node_id, None)
+            self._older_nodes.pop(node_id, None)
         level = min(peer.feature_level, self._level)
-        self._put(LinkUp(node_id, peer.boot_id, level >= CACHE_HAND_OVER_LEVEL))
+        self._enqueue(LinkUp(node_id, peer.boot_id, level >= CACHE_HAND_OVER_LEVEL))
 
     # --- the cycle --------------------------------------------------------------------------
 
     def _cycle(self) -> None:
-        """Step the core with everything that waits; carry its effects out."""
+        """Step the core with all queued events, and execute its effects."""
         self._scheduled = False
-        if self._stopped or self._failed:
-            self._inbox.clear()  # peers go on sending
+        if self._stopped or self._failure:
+            self._inbox.clear()  # peers keep sending, so the inbox would grow without bound
             return
         now_ms = self._clock_ms()
         events, self._inbox = self._inbox, []
         if now_ms >= self.core.next_deadline_ms():
             events.append(Tick())
         try:
-            self._carry_out(self.core.step(events, now_ms), now_ms)
+            self._execute(self.core.step(events, now_ms), now_ms)
         except Exception as error:
             self._fail(error)
             return
-        self._arm(now_ms)
-        stays = self.core.handover.stage is Stage.SERVING
-        if self.core.directory.withdrawn and stays and self._coming_back is None:
-            self._coming_back = self._loop.create_task(self._come_back(), name="cache-come-back")
+        self._set_timer(now_ms)
+        serving = self.core.handover.stage is Stage.SERVING
+        if self.core.directory.withdrawn and serving and self._restart_task is None:
+            self._restart_task = self._loop.create_task(
+                self._recover_from_failover(), name="cache-come-back"
+            )
 
-    def _carry_out(self, effects: list[Effect], now_ms: int) -> None:
+    def _execute(self, effects: list[Effect], now_ms: int) -> None:
         outboxes: dict[str, list[CacheMessage]] = {}
-        answers = self._answers
+        pending = self._pending
         for effect in effects:
             if isinstance(effect, CacheResult):
-                future = answers.pop(effect.ref, None)
+                future = pending.pop(effect.ref, None)
                 if future is not None and not future.done():
                     future.set_result(effect)
-                elif effect.claim:  # its client has gone
-                    self._put(ReleaseLoadLease(effect.key, effect.claim))
+                elif effect.claim:  # the client has disconnected, so release its load lease
+                    self._enqueue(ReleaseLoadLease(effect.key, effect.claim))
             elif isinstance(effect, Send):
                 outboxes.setdefault(effect.peer, []).append(effect.message)
             elif isinstance(effect, InvalidateNearCopy):
-                self.near.tell(effect)
+                self.near.notify(effect)
             else:
-                self._memory_work.carry_out(effect, now_ms)
+                self._store_driver.execute(effect, now_ms)
         for peer, messages in outboxes.items():
-            for body in _bodies(messages):
+            for body in _encode_batches(messages):
                 self._transport.cast(peer, CAST, body)
 
-    def _arm(self, now_ms: int) -> None:
-        """One timer, at the core's next deadline; an early one is harmless."""
+    def _set_timer(self, now_ms: int) -> None:
+        """Set the single timer to the core's next deadline. Firing early is harmless."""
         due_ms = self.core.next_deadline_ms()
         if due_ms >= self._timer_ms or due_ms >= FOREVER_MS:
             return
@@ -421,30 +466,32 @@ class CacheProcess:
             self._timer.cancel()
         self._timer_ms = due_ms
         delay_s = max(1, due_ms - now_ms) / 1000
-        self._timer = self._loop.call_later(delay_s, self._fire)
+        self._timer = self._loop.call_later(delay_s, self._on_timer)
 
-    def _fire(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         self._timer_ms = FOREVER_MS
         self._schedule()
 
     def _fail(self, error: Exception) -> None:
-        """Stop serving after a defect: the cycle's events and effects are partly lost."""
+        """Stop serving after an internal error, because the cycle's events and effects are partly
+        lost.
+        """
         log.critical("coherence core: %s", error, exc_info=error)
         cause = f"{type(error).__name__}: {error}".split("\n")[0]
-        self._end(f"the cache has stopped after an internal error: {cause}")
+        self._stop_serving(f"the cache has stopped after an internal error: {cause}")
 
-    def _end(self, why: str) -> None:
-        """Serve nothing more rather than something wrong."""
-        self._failed = why
-        self._answer_all(CUT_SHORT)
+    def _stop_serving(self, reason: str) -> None:
+        """Fail all open requests and drop all copies, so that no stale value can be served."""
+        self._failure = reason
+        self._complete_all(INTERRUPTED)
         self._agent.drop_all()
 
 
-def _bodies(messages: list[CacheMessage]) -> list[bytes]:
-    """One msgpack array, cut in halves while it is larger than a cast should be."""
+def _encode_batches(messages: list[CacheMessage]) -> list[bytes]:
+    """Encode messages as one msgpack array, or as several if one would exceed the size limit."""
     body = _encode(messages)
     if len(body) <= limits.CACHE_CAST_BYTES_MAX or len(messages) == 1:
         return [body]
     half = len(messages) // 2
-    return _bodies(messages[:half]) + _bodies(messages[half:])
+    return _encode_batches(messages[:half]) + _encode_batches(messages[half:])

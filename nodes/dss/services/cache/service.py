@@ -1,8 +1,7 @@
-"""What clients ask a cache node for: any key, on any of them.
+"""The primitive reads and writes of a cache node. Any node accepts any key.
 
-A local hit is a plain function call: no task, no await, no cycle (process.py).
-
-What must not live here: HTTP (api/cache.py).
+A local hit is a plain function call, with no task, await or processing cycle (see process.py).
+These primitives ignore tags: operations.py builds the operations that clients see on top of them.
 """
 
 from __future__ import annotations
@@ -36,15 +35,16 @@ LINE_CALL: Final = "cache.line"
 LINE_TIMEOUT_MS: Final = 1_000
 COPIES_CALL: Final = "cache.copies"
 COPIES_TIMEOUT_MS: Final = 3_000
-_LOADS: Final = "\U0010ffff" * (limits.NAME_BYTES_MAX // 4 + 1)
-"""In front of the cursor of a COPIES_CALL: list the keys that are being loaded instead of the
-copies. It sorts after every key, so a node of an older release returns an empty page."""
+_LOADING_CURSOR_PREFIX: Final = "\U0010ffff" * (limits.NAME_BYTES_MAX // 4 + 1)
+"""A cursor prefix that makes a COPIES_CALL list the keys that are being loaded instead of the
+cached keys. It sorts after every key, so a node of an older release returns an empty page.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class CacheService(CacheProcess):
-    """As its process, with what clients and people may ask."""
+    """A cache node's process, extended with reads, writes and status queries."""
 
     async def start(self) -> None:
         self._transport.on_call(LINE_CALL, self._on_line_call)
@@ -52,16 +52,16 @@ class CacheService(CacheProcess):
         await super().start()
 
     def readiness(self) -> str | None:
-        """None: ready; else why not."""
-        if not self._agreement.begun:
+        """Return None if this node is ready to serve, or else the reason why it is not."""
+        if not self._agreement.started:
             return self._agreement.problem() or "waiting for the other cache nodes"
-        why = self._failed or self.core.directory.unavailable_reason(self._clock_ms())
-        if why and self._memory_work.problem:
-            return f"{why}: {self._memory_work.problem}"
-        return why or None
+        reason = self._failure or self.core.directory.unavailable_reason(self._clock_ms())
+        if reason and self._store_driver.problem:
+            return f"{reason}: {self._store_driver.problem}"
+        return reason or None
 
     def status(self) -> dict[str, Any]:
-        """For status pages: JSON-able."""
+        """Return a JSON-serializable summary for status pages."""
         return {
             "memory": self.memory.kind,
             "warnings": self.memory.warnings(),
@@ -73,20 +73,20 @@ class CacheService(CacheProcess):
         }
 
     def lookup(self, key: str) -> Line | None:
-        """A hit on this node, or None. The check and the read of the line's fields must happen
-        without an await between them."""
+        """Return this node's valid copy of `key`, or None.
+
+        The caller must read the line's fields before its next await, because the line can be
+        invalidated at any await.
+        """
         return self._agent.lookup(key, self._clock_ms())
 
     def ttl_left_ms(self, line: Line) -> int:
-        """Of a line that `lookup` has just found; 0: its value has no end."""
+        """Return the remaining TTL of a line that `lookup` just found, or 0 if it has none."""
         return line.ttl_left_ms(self._clock_ms())
 
     def result_from(self, line: Line) -> CacheResult:
         """Return a line that `lookup` has just found as the result of a successful read."""
-        left_ms = line.ttl_left_ms(self._clock_ms())
-        return CacheResult(
-            0, 200, "", "", line.version, line.value, line.content_type, ttl_left_ms=left_ms
-        )
+        return self._result_at(line, self._clock_ms())
 
     def read_local(self, key: str) -> CacheResult | None:
         """Read `key` from this node's copy. Return None if this node has no valid copy."""
@@ -94,42 +94,34 @@ class CacheService(CacheProcess):
         return None if line is None else self.result_from(line)
 
     def read(self, key: str) -> asyncio.Future[CacheResult]:
-        """Read through the key's home. Errors are in the answer's status."""
-        ref, future = self._open()
+        """Read `key` through its home. A failure is reported in the result's status."""
+        ref, future = self._new_request()
         if ref:
-            self._put(Read(ref, key))
+            self._enqueue(Read(ref, key))
         return future
 
     def claim(
         self, key: str, *, load_ms: int, wait_ms: int, stale_ms: int = 0
     ) -> asyncio.Future[CacheResult]:
-        """Read, or be the one in the whole cluster who loads: then `CacheResult.claim` is above 0.
+        """Read `key`, or acquire its load lease. The result's `claim` is the lease number, or 0.
 
         Args:
-            load_ms: the claim ends after this.
-            wait_ms: how long to wait for a value that another one loads.
-            stale_ms: also load a value that has at most this left. Others get it meanwhile.
+            load_ms: how long the lease lasts.
+            wait_ms: how long to wait for a value that another client is loading.
+            stale_ms: also grant a lease if the value expires within this time. Other clients still
+                get the current value during the reload.
         """
         now_ms = self._clock_ms()
         line = self._agent.lookup(key, now_ms)
         if line is not None and (
             line.expires_ms - now_ms > stale_ms or now_ms < line.loading_until_ms
         ):
-            found: asyncio.Future[CacheResult] = self._loop.create_future()
-            left_ms = line.ttl_left_ms(now_ms)
-            answer = CacheResult(
-                0,
-                200,
-                version=line.version,
-                value=line.value,
-                content_type=line.content_type,
-                ttl_left_ms=left_ms,
-            )
-            found.set_result(answer)
-            return found
-        ref, future = self._open()
+            hit: asyncio.Future[CacheResult] = self._loop.create_future()
+            hit.set_result(self._result_at(line, now_ms))
+            return hit
+        ref, future = self._new_request()
         if ref:
-            self._put(ReadOrLoad(ref, key, load_ms, wait_ms, stale_ms))
+            self._enqueue(ReadOrLoad(ref, key, load_ms, wait_ms, stale_ms))
         return future
 
     def write(
@@ -147,20 +139,21 @@ class CacheService(CacheProcess):
         claim: int = 0,
         failed: bool = False,
     ) -> asyncio.Future[CacheResult]:
-        """Put, delete, add or touch (`op` of core/mesi/messages); `status` tells errors.
+        """Put, delete, increment or touch a value. A failure is reported in the result's status.
 
         Args:
-            keep_end: `ttl_ms` counts only if this makes the counter; else it keeps its end.
-            claim: store only while this claim is open, else 412 `claim_ended`. With DELETE: give
-                the claim back, and delete nothing.
-            failed: the claim is given back because its load produced no value to store.
+            op: PUT, DELETE, INCR or TOUCH, from core/mesi/messages.py.
+            keep_end: apply `ttl_ms` only if this write creates the counter.
+            claim: a load lease number. A PUT fails with 412 `claim_ended` if that lease has ended.
+                A DELETE releases the lease and deletes nothing.
+            failed: the lease is released because its load produced no value to store.
         """
         if claim and op == DELETE:
-            self._put(ReleaseLoadLease(key, claim, failed))
-            given_back: asyncio.Future[CacheResult] = self._loop.create_future()
-            given_back.set_result(CacheResult(0, 204))
-            return given_back
-        ref, future = self._open()
+            self._enqueue(ReleaseLoadLease(key, claim, failed))
+            released: asyncio.Future[CacheResult] = self._loop.create_future()
+            released.set_result(CacheResult(0, 204))
+            return released
+        ref, future = self._new_request()
         write = Write(
             ref,
             key,
@@ -175,22 +168,24 @@ class CacheService(CacheProcess):
             claim,
         )
         if ref:
-            self._put(write)
+            self._enqueue(write)
         return future
 
     async def line(self, key: str) -> LineView:
-        """Where `key` stands: the copy here, and what its home knows."""
+        """Describe `key` for diagnostics: this node's copy and its home's directory entry."""
         home = self._ring.home(key)
         view: HomeView | None
         if home == self.node_id:
             view = self._home_view(key)
         else:
             try:
-                answer = await self._transport.call(home, LINE_CALL, key.encode(), LINE_TIMEOUT_MS)
-                view = msgspec.msgpack.decode(answer, type=HomeView)
+                response = await self._transport.call(
+                    home, LINE_CALL, key.encode(), LINE_TIMEOUT_MS
+                )
+                view = msgspec.msgpack.decode(response, type=HomeView)
             except DssError:
                 view = None
-        state, version, left = self._agent.state_of(key, self._clock_ms())
+        state, version, lease_left_ms = self._agent.state_of(key, self._clock_ms())
         return LineView(
             key=key,
             state=state.name,
@@ -200,39 +195,44 @@ class CacheService(CacheProcess):
             sharers=view.sharers if view else None,
             phase=view.phase if view else None,
             epoch=self.core.epoch,
-            lease_ms_left=left if 0 < left < FOREVER_MS // 2 else None,
+            lease_ms_left=lease_left_ms if 0 < lease_left_ms < FOREVER_MS // 2 else None,
             node=self.node_id,
         )
 
     async def cached_keys(self, prefix: str, after: str) -> KeyPage:
-        """The next keys that nodes have copies of, in order: main memory may have lost them.
+        """Return the next sorted page of the keys that any node has a copy of.
 
-        A node that another one stands in for is not asked, nor one of an older release.
+        The backing store may have evicted these keys already. Nodes that have been replaced by a
+        failover home, and nodes of an older release, are skipped.
 
         Raises:
-            Unavailable: a node does not answer.
+            Unavailable: a node did not respond.
         """
-        found = self._copies_here(prefix, after)
+        content_types = self._local_keys(prefix, after)
         routes, body = self._agent.routes, _encode((prefix, after))
         for node in self._peers:
-            if node == self.node_id or node in self._older or routes.node_of(node) != node:
+            if node == self.node_id or node in self._older_nodes or routes.node_of(node) != node:
                 continue
             try:
-                answer = await self._transport.call(node, COPIES_CALL, body, COPIES_TIMEOUT_MS)
+                response = await self._transport.call(node, COPIES_CALL, body, COPIES_TIMEOUT_MS)
             except DssError as error:
-                why = f"{node} does not say which copies it has: repeat the request"
-                raise Unavailable(why) from error
-            found |= msgspec.msgpack.decode(answer, type=dict[str, str])
-        keys = sorted(found)[: limits.BATCH_ITEMS_MAX]
+                reason = f"{node} did not list its cached keys: retry the request"
+                raise Unavailable(reason) from error
+            content_types |= msgspec.msgpack.decode(response, type=dict[str, str])
+        keys = sorted(content_types)[: limits.BATCH_ITEMS_MAX]
         last = keys[-1] if len(keys) == limits.BATCH_ITEMS_MAX else ""
-        return KeyPage([ListedKey(key, found[key]) for key in keys], last)
+        return KeyPage([ListedKey(key, content_types[key]) for key in keys], last)
 
     async def loading_keys(self, prefix: str, after: str) -> KeyPage:
-        """Return the next keys that are being loaded, in order. Raises as `copies`."""
-        return await self.cached_keys(prefix, _LOADS + after)
+        """Return the next sorted page of the keys that are being loaded, on any node.
+
+        Raises:
+            Unavailable: a node did not respond.
+        """
+        return await self.cached_keys(prefix, _LOADING_CURSOR_PREFIX + after)
 
     def stats(self) -> CacheStats:
-        """Counters since start. Walks all lines: not for every request."""
+        """Return this node's statistics. This scans all lines, so do not call it per request."""
         counters, agent = self._agent.counters, self._agent
         reads = counters.hits + counters.misses
         return CacheStats(
@@ -256,22 +256,29 @@ class CacheService(CacheProcess):
             homes=sorted(self._peers),
         )
 
+    @staticmethod
+    def _result_at(line: Line, now_ms: int) -> CacheResult:
+        left_ms = line.ttl_left_ms(now_ms)
+        return CacheResult(
+            0, 200, "", "", line.version, line.value, line.content_type, ttl_left_ms=left_ms
+        )
+
     def _on_line_call(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         reply(200, _encode(self._home_view(bytes(body).decode())))
 
     def _on_copies_call(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        reply(200, _encode(self._copies_here(*msgspec.msgpack.decode(body, type=tuple[str, str]))))
+        reply(200, _encode(self._local_keys(*msgspec.msgpack.decode(body, type=tuple[str, str]))))
 
-    def _copies_here(self, prefix: str, after: str) -> dict[str, str]:
-        """Key -> content type, of one page. Walks all lines."""
+    def _local_keys(self, prefix: str, after: str) -> dict[str, str]:
+        """Return one page of this node's keys with their content types. This scans all lines."""
         keys: Iterable[str] = self._agent.keys()
-        if after.startswith(_LOADS):
-            after = after.removeprefix(_LOADS)
+        if after.startswith(_LOADING_CURSOR_PREFIX):
+            after = after.removeprefix(_LOADING_CURSOR_PREFIX)
             directories = (self.core.directory, *self.core.handover.failover_homes.values())
             keys = (key for directory in directories for key in directory.loading_keys())
         now_ms = self._clock_ms()
-        wanted = (key for key in keys if key > after and key.startswith(prefix))
-        page = heapq.nsmallest(limits.BATCH_ITEMS_MAX, wanted)
+        matching = (key for key in keys if key > after and key.startswith(prefix))
+        page = heapq.nsmallest(limits.BATCH_ITEMS_MAX, matching)
         lines = {key: self._agent.peek(key, now_ms) for key in page}
         return {key: line.content_type if line else "" for key, line in lines.items()}
 

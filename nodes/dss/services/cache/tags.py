@@ -204,7 +204,7 @@ async def invalidate(service: CacheService, tags: Iterable[str]) -> None:
 
 
 def _require_tag_support(service: CacheService) -> None:
-    if not service.knows_claims:
+    if not service.supports_tags_and_leases:
         raise Conflict(
             "feature_level",
             "a cache node of an older release does not know tags: nothing was done; upgrade all "

@@ -1,7 +1,4 @@
-"""What a cache node shows of itself: the shapes of `/v1/cache/{key}/line` and `/v1/cache:stats`.
-
-What must not live here: what is in them (service.py).
-"""
+"""The response types that the cache service builds itself: diagnostics and pages of keys."""
 
 from __future__ import annotations
 
@@ -9,7 +6,7 @@ import msgspec
 
 
 class HomeView(msgspec.Struct, frozen=True, array_like=True):
-    """A line as its home sees it."""
+    """A key's directory entry at its home, as sent between nodes."""
 
     owner: str | None
     sharers: list[str]
@@ -17,7 +14,7 @@ class HomeView(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LineView(msgspec.Struct, frozen=True):
-    """`GET /v1/cache/{key}/line`. `state` is the copy on the answering node."""
+    """The coherence state of one key. `state` describes the responding node's copy."""
 
     key: str
     state: str
@@ -25,17 +22,19 @@ class LineView(msgspec.Struct, frozen=True):
     home: str
     owner: str | None
     sharers: list[str] | None
-    """None: the home could not be asked."""
+    """The nodes that hold a shared copy, or None if the home did not respond."""
     phase: str | None
-    """What the home is doing with the key; None: the home could not be asked."""
+    """The home's current transaction phase for this key, or None if the home did not respond."""
     epoch: int
     lease_ms_left: int | None
-    """None: no copy here, or a copy on its home node, which needs no lease."""
+    """The time left on this copy's lease. None if there is no copy, or if this node is the key's
+    home and needs no lease.
+    """
     node: str
 
 
 class CacheStats(msgspec.Struct, frozen=True):
-    """`GET /v1/cache:stats`, of the answering node."""
+    """The responding node's cache statistics."""
 
     node: str
     hits: int
@@ -54,9 +53,9 @@ class CacheStats(msgspec.Struct, frozen=True):
     memory: str
     warnings: list[str]
     stands_in_for: list[str]
-    """Nodes that are away, and whose keys this one serves."""
+    """The unavailable nodes whose keys this node serves as their failover home."""
     homes: list[str]
-    """The nodes that the keys are spread over; one that is being added is not among them yet."""
+    """The nodes that the keys are distributed over. Excludes a node that is still being added."""
 
 
 class Keys(msgspec.Struct):

@@ -16,7 +16,7 @@ from cache_cluster import Cluster, cluster
 from cache_http import http
 from waiting import run, until
 
-from dss.api.cache_near import NearCalls
+from dss.api.cache_near import NearCacheOps
 from dss.client import Client, connect, sync
 
 
@@ -155,7 +155,7 @@ def test_loop_that_stands_still_beyond_the_lease__reads_no_old_value(tmp_path: P
 def test_node_without_near_caches__all_works_as_without(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(NearCalls, "ops", lambda self: {})
+    monkeypatch.setattr(NearCacheOps, "ops", lambda self: {})
 
     async def scenario(made: Cluster, near: Client, other: Client) -> None:
         await other.cache.put("k", "v")
@@ -169,7 +169,7 @@ def test_node_without_near_caches__all_works_as_without(
 
 def test_older_cache_node_in_the_cluster__nothing_is_kept(tmp_path: Path) -> None:
     async def scenario(made: Cluster, near: Client, other: Client) -> None:
-        made.nodes["cache-1"].service._older["cache-2"] = None
+        made.nodes["cache-1"].service._older_nodes["cache-2"] = None
         await other.cache.put("k", "v")
         for _ in range(20):
             assert await near.cache.get("k") == "v"

@@ -25,8 +25,8 @@ from dss.core.mesi.ownership import OwnershipLease
 from dss.core.mesi.takeover import TakeoverMonitor
 from dss.core.ring.ring import Ring
 from dss.memory.ports import MemoryUnavailable
-from dss.services.cache import memory_work
-from dss.services.cache.memory_work import MemoryWork
+from dss.services.cache import backing_store
+from dss.services.cache.backing_store import BackingStoreDriver
 
 SEEDS = 20
 BATCH = 20
@@ -373,13 +373,13 @@ def test_node_rejoins__its_pending_takeover_is_not_retried(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The new core would mistake the result for a handover, and skip the safety wait."""
-    monkeypatch.setattr(memory_work, "CLAIM_PAUSE_S", 0.01)
+    monkeypatch.setattr(backing_store, "RETRY_DELAY_S", 0.01)
 
     async def main() -> None:
         claim: asyncio.Future[dict[int, int]] = asyncio.get_running_loop().create_future()
         memory: Any = SimpleNamespace(acquire_slots=lambda *_: claim)
         events: list[fx.Event] = []
-        work = MemoryWork(memory, Ring(["a", "b"]), "b", "b1", 1, events.append, lambda: 0)
+        work = BackingStoreDriver(memory, Ring(["a", "b"]), "b", "b1", 1, events.append, lambda: 0)
         work.carry_out(fx.TakeOverSlots("a", "a1"), 0)
         claim.set_exception(MemoryUnavailable("it is away"))
         await asyncio.sleep(0)

@@ -150,7 +150,7 @@ def test_main_memory_fails_while_a_home_stops__its_stand_in_serves_as_soon_as_it
             blocker = sqlite3.connect(tmp_path / "memory.db", isolation_level=None)
             blocker.execute("BEGIN IMMEDIATE")
             stop = asyncio.create_task(home.hand_over())
-            await until(lambda: "not standing in for cache-1" in caplog.text)
+            await until(lambda: "cannot take over for cache-1" in caplog.text)
             blocker.execute("ROLLBACK")
             blocker.close()
             await until(lambda: other.core.handover.replaced_homes == ["cache-1"])
@@ -303,12 +303,12 @@ def test_home_of_an_older_release__says_what_it_does_not_know_and_does_nothing(
     async def main() -> None:
         async with cluster(tmp_path) as made:
             one, two = (node.service for node in made.nodes.values())
-            assert (one.knows_claims, two.knows_claims) == (True, True)
+            assert (one.supports_tags_and_leases, two.supports_tags_and_leases) == (True, True)
             await made.stop("cache-1")
             made.configs["cache-1"] = replace(made.configs["cache-1"], feature_level_max=2)
             old = (await made.start("cache-1")).service
             await made.ready()
-            assert (old.knows_claims, two.knows_claims) == (False, False)
+            assert (old.supports_tags_and_leases, two.supports_tags_and_leases) == (False, False)
             key = made.key_at("cache-1")
             await put(two, key, b"1")
             for answer in (

@@ -111,7 +111,7 @@ def test_node_of_an_older_release__no_tags_until_it_is_upgraded(tmp_path: Path) 
         await made.start("cache-2")
         await made.ready()
         service = made.nodes["cache-1"].service
-        await until(lambda: not service.knows_claims)
+        await until(lambda: not service.supports_tags_and_leases)
         for op, args in (
             ("set", {"key": "k", "value": b"1", "tags": ["t"]}),
             ("forget", {"tags": ["t"]}),

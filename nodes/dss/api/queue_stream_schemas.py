@@ -1,6 +1,6 @@
-"""What queue requests and messages look like on the stream: bodies are msgpack bytes.
+"""The queue schemas that differ on the stream, where message bodies are msgpack bytes.
 
-Everything that is no body is as over HTTP (queue_shapes.py).
+Everything except the bodies is the same as over HTTP (queue_schemas.py).
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from dss.api.queue_calls import SETTLEMENTS
-from dss.api.queue_shapes import (
+from dss.api.queue_operations import SETTLEMENTS
+from dss.api.queue_schemas import (
     MessageFields,
     ReceiveRequest,
-    batch_alone,
-    planned,
+    mixed_batch_error,
+    with_options,
 )
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
@@ -29,20 +29,20 @@ _check_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
 
 
 class StreamMessage(MessageFields, forbid_unknown_fields=True, kw_only=True):
-    """Exactly one of `body_json` (a JSON text) and `body_bytes`."""
+    """A message to send, with either `body_json` (JSON text) or `body_bytes`."""
 
     body_json: bytes | None = None
     body_bytes: bytes | None = None
 
 
 class SendArgs(StreamMessage, forbid_unknown_fields=True, kw_only=True):
-    """One message, or a batch in one of the three lists (and then nothing else)."""
+    """Either one message, or a batch in exactly one of the three list fields."""
 
     queue: str
     messages: Annotated[list[StreamMessage], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] | None = None
     bodies_json: _Bodies | None = None
     bodies_bytes: _Bodies | None = None
-    """Of messages that have nothing but a body."""
+    """`bodies_json` and `bodies_bytes` are batches of messages without options."""
 
 
 class ReceiveArgs(ReceiveRequest, forbid_unknown_fields=True, kw_only=True):
@@ -68,7 +68,7 @@ class CancelArgs(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class StreamReceived(msgspec.Struct, omit_defaults=True, gc=False):
-    """A received message; see queue_shapes.ReceivedMessage."""
+    """A received message on the stream. The fields match queue_schemas.ReceivedMessage."""
 
     id: str
     receipt: str
@@ -86,53 +86,60 @@ class StreamReceivedMessages(msgspec.Struct):
     messages: list[StreamReceived]
 
 
-def messages_of(args: SendArgs) -> tuple[Sequence[AnyMessage], bool]:
-    """The messages, and whether it is one by itself. Raises Invalid, naming the field."""
+def parse_messages(args: SendArgs) -> tuple[Sequence[AnyMessage], bool]:
+    """Return the messages of a send, and True if it is a single message rather than a batch.
+
+    Raises:
+        Invalid: a field is invalid, or the request mixes a batch with other fields.
+    """
     queue, batch, texts, data = args.queue, args.messages, args.bodies_json, args.bodies_bytes
     if batch is None and texts is None and data is None:
-        return [_message(args, "")], True
+        return [_parse_message(args, "")], True
     if data is not None and args == SendArgs(queue=queue, bodies_bytes=data):
         return Bodies(data, True), False
     if texts is not None and args == SendArgs(queue=queue, bodies_json=texts):
-        checked = [_json(one, "bodies_json[{}]", i) for i, one in enumerate(texts)]
+        checked = [_validated_json(one, "bodies_json[{}]", i) for i, one in enumerate(texts)]
         return Bodies(checked, False), False
     if batch is not None and args == SendArgs(queue=queue, messages=batch):
-        return [_message(new, f"messages[{i}].") for i, new in enumerate(batch)], False
+        return [_parse_message(new, f"messages[{i}].") for i, new in enumerate(batch)], False
     if batch is not None:
-        raise batch_alone()
-    raise batch_alone("bodies_json" if data is None else "bodies_bytes")
+        raise mixed_batch_error()
+    raise mixed_batch_error("bodies_json" if data is None else "bodies_bytes")
 
 
-def _message(new: StreamMessage, place: str) -> AnyMessage:
-    """Raises Invalid, naming the field, unless there is exactly one body, and JSON if so named."""
+def _parse_message(new: StreamMessage, field_prefix: str) -> AnyMessage:
+    """Convert one message. Raise Invalid unless it has exactly one body, which must be valid."""
     if new.body_bytes is not None and new.body_json is None:
-        return planned(Message(new.body_bytes, True, new.headers, new.key), new, place)
+        return with_options(Message(new.body_bytes, True, new.headers, new.key), new, field_prefix)
     if new.body_json is None or new.body_bytes is not None:
-        field = f"{place}body_json"
+        field = f"{field_prefix}body_json"
         raise Invalid(
             f"field {field!r}: a message has either 'body_json' (a JSON text) or 'body_bytes'",
             field=field,
         )
-    body = _json(new.body_json, "{}body_json", place)
-    return planned(Message(body, False, new.headers, new.key), new, place)
+    body = _validated_json(new.body_json, "{}body_json", field_prefix)
+    return with_options(Message(body, False, new.headers, new.key), new, field_prefix)
 
 
-def _json(text: bytes, field: str, place: str | int) -> bytes:
-    """Without the space around it. Raises Invalid, naming `field` with `place` in it."""
+def _validated_json(text: bytes, field: str, argument: str | int) -> bytes:
+    """Validate JSON text and return it without surrounding whitespace.
+
+    An error names the field `field.format(argument)`, which is built only on failure.
+    """
     try:
         return bytes(_check_json(text))
     except (msgspec.DecodeError, RecursionError) as error:
-        field = field.format(place)
+        field = field.format(argument)
         raise Invalid(f"field {field!r} is not JSON: {error}", field=field) from error
 
 
-def body_of(body: bytes, base64: bool) -> dict[str, Any]:
-    """The member that shows a message's body."""
+def render_stream_body(body: bytes, base64: bool) -> dict[str, Any]:
+    """Return the stream's response field for a message body."""
     return {"body_bytes" if base64 else "body_json": body}
 
 
-def received(taken: Sequence[Leased]) -> StreamReceivedMessages:
-    """As `receive` answers them."""
+def render_received(taken: Sequence[Leased]) -> StreamReceivedMessages:
+    """Build the regular (not compact) response to a `receive`."""
     messages = []
     for each in expand_batches(taken):
         one = each.delivered

@@ -1,8 +1,7 @@
-"""What queue requests and answers look like, over HTTP and the stream: shapes and checks.
+"""Request and response schemas of the queue API, with their validation and rendering.
 
-Over HTTP a message's body is a JSON value or base64 text; over the stream it is bytes, of which the
-field's name says whether they are JSON. Everything else is the same on both. What must not live
-here: routes, ops, decisions.
+Over HTTP, a message's body is a JSON value or base64 text. On the stream it is bytes, and the field
+name says whether they are JSON (see queue_stream_schemas.py). Everything else is the same on both.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from dss.api.problem import wrong_field
+from dss.api.problem import field_error
 from dss.base.errors import Invalid
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
@@ -52,33 +51,38 @@ Receipts = Annotated[list[Receipt], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
 
 
 class MessageFields(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """What a producer says of a message, besides its body."""
+    """The options that a producer can set on a message, besides its body."""
 
     headers: StoredHeaders | None = None
-    """Up to 32. The four of a death may be there besides, and are not kept: so a message from a
-    `dead_letter_queue` can be forwarded as it came."""
+    """Up to 32 headers. The four dead-letter headers are also accepted, but not stored, so that a
+    message from a `dead_letter_queue` can be forwarded unchanged.
+    """
     key: Key | None = None
-    """Messages of one key keep their order."""
+    """The ordering key. Messages with the same key keep their order."""
     delay_ms: LongDelayMs = 0
     at_ms: Annotated[int, msgspec.Meta(ge=0)] | None = None
-    """Instead of a delay: Unix time in ms, at most 366 days ahead. What is past means now."""
+    """An alternative to `delay_ms`: the Unix time in ms at which the message becomes visible, at
+    most 366 days ahead. A time in the past means now.
+    """
     ttl_ms: TtlMs | None = None
-    """Not delivered so long after the send."""
+    """The message expires if it is not delivered within this time after the send."""
     priority: Priority = 0
-    """Higher ones first."""
+    """Messages with a higher priority are delivered first."""
     dedup_id: DedupId | None = None
-    """A repeat within the queue's `dedup_window_ms` adds nothing, and gets the first one's id."""
+    """A deduplication id. Sending it again within the queue's `dedup_window_ms` adds no message and
+    returns the first message's id.
+    """
 
 
 class NewMessage(MessageFields, forbid_unknown_fields=True, kw_only=True):
-    """Exactly one of `body` (any JSON value) and `body_base64`."""
+    """A message to send, with either `body` (any JSON value) or `body_base64`."""
 
     body: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
     body_base64: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class SendRequest(NewMessage, forbid_unknown_fields=True, kw_only=True):
-    """One message, or a batch in `messages` (and then nothing else)."""
+    """Either one message, or a batch in `messages` with no other fields."""
 
     messages: Annotated[list[NewMessage], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] | None = None
 
@@ -87,24 +91,24 @@ class ReceiveRequest(msgspec.Struct, forbid_unknown_fields=True):
     max: BatchSize = 1
     wait_ms: WaitMs = 0
     visibility_ms: VisibilityMs | None = None
-    """Default: the queue's setting."""
+    """The visibility timeout for these messages. Defaults to the queue's setting."""
 
 
 class AckRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """Either `receipts`, answered per item, or one `receipt`, answered by the status."""
+    """Identifies received messages: either `receipts`, with a result per item, or one `receipt`."""
 
     receipts: Receipts | None = None
     receipt: Receipt | None = None
 
 
 class ReleaseRequest(AckRequest, forbid_unknown_fields=True):
-    """As an ack."""
+    """Identifies the received messages to requeue: either `receipts` or one `receipt`."""
 
 
 class NackRequest(AckRequest, forbid_unknown_fields=True):
     delay_ms: LongDelayMs = 0
     reason: Reason = ""
-    """Kept with the dead letter, if this was the last try."""
+    """The failure reason. It is stored with the dead letter if this was the last attempt."""
 
 
 class RejectRequest(AckRequest, forbid_unknown_fields=True):
@@ -118,11 +122,12 @@ class ExtendRequest(AckRequest, forbid_unknown_fields=True):
 class SentMessage(msgspec.Struct, omit_defaults=True):
     id: str
     duplicate: bool = False
-    """Its `dedup_id` was there before: nothing was added, and this is the first one's id."""
+    """True if the `dedup_id` was already known. No message was added, and `id` is the original's.
+    """
 
 
 class ItemResult(msgspec.Struct, omit_defaults=True, gc=False):
-    """`ok`, or why not: `status` is what the item alone would have been answered with."""
+    """The result of one batch item. `status` is the HTTP status it would have had on its own."""
 
     ok: bool
     id: str | None = None
@@ -138,7 +143,7 @@ class BatchResults(msgspec.Struct):
 
 class SettledAnswer(msgspec.Struct):
     results: list[ItemResult] | msgspec.UnsetType = msgspec.UNSET
-    """Absent where one `receipt` was named: the status says it all."""
+    """One result per receipt. Absent if the request had a single `receipt`."""
 
 
 class ReceivedMessage(msgspec.Struct, omit_defaults=True):
@@ -146,12 +151,16 @@ class ReceivedMessage(msgspec.Struct, omit_defaults=True):
     receipt: str
     deliveries: int
     redelivered: bool
-    """It was delivered before: whoever had it may have done part of the work."""
+    """True if the message was delivered before, so another consumer may have partly processed it.
+    """
     tries: int
-    """Deliveries that were not released, this one included: what `max_deliveries` bounds."""
+    """The number of deliveries, including this one and excluding released ones. `max_deliveries`
+    limits this number.
+    """
     token: int | None = None
-    """Fencing: rises with every delivery, so also from one message of a key to the next. Absent
-    below feature level 3."""
+    """A fencing token. It increases with every delivery, and therefore also from one message of a
+    key to the next. Absent below feature level 3.
+    """
     body: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
     body_base64: str | msgspec.UnsetType = msgspec.UNSET
     headers: dict[str, str] | None = None
@@ -175,7 +184,7 @@ class QueueDetail(msgspec.Struct):
     expires_ms: int | None
     max_bytes: int | None
     version: int
-    """Rises with each change of the settings."""
+    """A number that increases with every change of the settings."""
 
 
 class QueueItem(msgspec.Struct):
@@ -192,14 +201,15 @@ class QueuePage(msgspec.Struct):
 
 
 class QueueStats(msgspec.Struct, omit_defaults=True):
-    """Counts over all partitions; the second group since the queue was made."""
+    """A queue's counts over all partitions. From `sent` on, they are totals since its creation."""
 
     name: str
     ready: int
     leased: int
     delayed: int
     behind: int
-    """In an ordered queue: an earlier message of the key is not done yet."""
+    """The number of messages in an ordered queue that wait for an earlier message with their key.
+    """
     dead: int
     bytes: int
     sent: int
@@ -212,100 +222,114 @@ class QueueStats(msgspec.Struct, omit_defaults=True):
     released: int
     rejected: int
     lapsed: int
-    """Messages whose `ttl_ms` was over."""
+    """The number of messages that expired because their `ttl_ms` passed."""
     withdrawn: int
-    """Purged ones, too."""
+    """The number of messages that were withdrawn or purged."""
     redriven: int
-    """Dead letters sent again."""
+    """The number of dead letters that were sent again."""
     dropped: int
-    """Dead letters."""
+    """The number of dead letters that were deleted."""
     duplicates: int
     oldest_age_ms: int | None = None
 
 
-# --- checks and renderings ----------------------------------------------------------------
+# --- parsing and rendering ----------------------------------------------------------------
 
 
 class SettingsField(msgspec.Struct):
     settings: QueueSettings
 
 
-def change_of(given: dict[str, Any], *, inside: bool) -> tuple[QueueSettings, tuple[str, ...]]:
-    """Settings that a request names, and which these are. Raises Invalid, naming the field.
+def parse_settings(
+    fields: dict[str, Any], *, nested: bool
+) -> tuple[QueueSettings, tuple[str, ...]]:
+    """Validate queue settings, and return them with the names of those that the request set.
 
     Args:
-        inside: they are the request's field `settings`, not the request itself.
+        nested: True if `fields` is the request's `settings` field rather than the whole request.
+            This affects the field path in errors.
+
+    Raises:
+        Invalid: a setting is unknown or out of range.
     """
     try:
-        if inside:
-            return msgspec.convert({"settings": given}, SettingsField).settings, tuple(given)
-        return msgspec.convert(given, QueueSettings), tuple(given)
+        if nested:
+            return msgspec.convert({"settings": fields}, SettingsField).settings, tuple(fields)
+        return msgspec.convert(fields, QueueSettings), tuple(fields)
     except msgspec.ValidationError as error:
-        raise wrong_field(str(error), "the settings") from error
+        raise field_error(str(error), "the settings") from error
 
 
-def detail(entry: QueueEntry) -> QueueDetail:
+def render_detail(entry: QueueEntry) -> QueueDetail:
     settings = msgspec.structs.asdict(entry.settings)
     return QueueDetail(name=entry.name, version=entry.version, **settings)
 
 
-def messages_of(body: SendRequest) -> list[Message | MessageWithOptions]:
-    """The one message, or those of the batch. Raises Invalid, naming the field."""
+def parse_messages(body: SendRequest) -> list[Message | MessageWithOptions]:
+    """Return the messages of a send request. Raise Invalid if a field is invalid."""
     if body.messages is None:
-        return [message_of(body, "")]
+        return [parse_message(body, "")]
     if body != SendRequest(messages=body.messages):
-        raise batch_alone()
-    return [message_of(new, f"messages[{i}].") for i, new in enumerate(body.messages)]
+        raise mixed_batch_error()
+    return [parse_message(new, f"messages[{i}].") for i, new in enumerate(body.messages)]
 
 
-def batch_alone(field: str = "messages") -> Invalid:
-    return Invalid(f"a batch has nothing but {field!r}", field=field)
+def mixed_batch_error(field: str = "messages") -> Invalid:
+    """Return the error for a batch request that also has single-message fields."""
+    return Invalid(f"a batch must have no fields other than {field!r}", field=field)
 
 
-def message_of(new: NewMessage, place: str) -> Message | MessageWithOptions:
-    """Raises Invalid, naming the field, unless there is exactly one body."""
+def parse_message(new: NewMessage, field_prefix: str) -> Message | MessageWithOptions:
+    """Convert one message of a request. Errors name the field, prefixed with `field_prefix`."""
     if new.body is not msgspec.UNSET and new.body_base64 is msgspec.UNSET:
-        return planned(Message(bytes(new.body), False, new.headers, new.key), new, place)
+        return with_options(
+            Message(bytes(new.body), False, new.headers, new.key), new, field_prefix
+        )
     if new.body is msgspec.UNSET and new.body_base64 is not msgspec.UNSET:
         try:
             data = base64.b64decode(new.body_base64, validate=True)
         except (binascii.Error, ValueError) as error:
-            field = f"{place}body_base64"
+            field = f"{field_prefix}body_base64"
             raise Invalid(f"field {field!r} is not base64: {error}", field=field) from error
-        return planned(Message(data, True, new.headers, new.key), new, place)
-    field = f"{place}body"
+        return with_options(Message(data, True, new.headers, new.key), new, field_prefix)
+    field = f"{field_prefix}body"
     raise Invalid(
         f"field {field!r}: a message has either 'body' (any JSON value) or 'body_base64'",
         field=field,
     )
 
 
-def planned(message: Message, new: MessageFields, place: str) -> Message | MessageWithOptions:
-    """`message` with what else its producer said of it. Raises Invalid, naming the field."""
+def with_options(
+    message: Message, new: MessageFields, field_prefix: str
+) -> Message | MessageWithOptions:
+    """Validate the producer's options, and return `message` with those options attached."""
     if message.headers:
-        message = _with_own_headers(message, message.headers, place)
-    delay_ms = new.delay_ms if new.at_ms is None else _delay_until(new.at_ms, new, place)
+        message = _without_dead_letter_headers(message, message.headers, field_prefix)
+    delay_ms = new.delay_ms if new.at_ms is None else _delay_until(new.at_ms, new, field_prefix)
     if new.ttl_ms is None and new.dedup_id is None and not new.priority:
         if not delay_ms:
             return message
-        if delay_ms <= VISIBILITY_MS_MAX:  # as in releases that know no longer ones
+        # Use a plain Message for a short delay, because older releases understand it.
+        if delay_ms <= VISIBILITY_MS_MAX:
             return msgspec.structs.replace(message, delay_ms=delay_ms)
     if new.ttl_ms is not None and new.ttl_ms <= delay_ms:
-        field = f"{place}ttl_ms"
+        field = f"{field_prefix}ttl_ms"
         raise Invalid(
-            f"field {field!r}: the message would be over before its delay of {delay_ms} ms is",
+            f"field {field!r}: the message would expire before its delay of {delay_ms} ms ends",
             field=field,
         )
     return MessageWithOptions(message, delay_ms, new.ttl_ms, new.priority, new.dedup_id)
 
 
-def _with_own_headers(message: Message, headers: dict[str, str], place: str) -> Message:
-    """Without those that tell of a death: only the queue itself can say that."""
+def _without_dead_letter_headers(
+    message: Message, headers: dict[str, str], field_prefix: str
+) -> Message:
+    """Strip the dead-letter headers, which only the queue may set, and check the header count."""
     if not headers.keys().isdisjoint(DEAD_LETTER_HEADERS):
         headers = {name: text for name, text in headers.items() if name not in DEAD_LETTER_HEADERS}
         message = msgspec.structs.replace(message, headers=headers or None)
     if len(headers) > HEADERS_MAX:
-        field, count = f"{place}headers", len(headers)
+        field, count = f"{field_prefix}headers", len(headers)
         raise Invalid(
             f"field {field!r}: a message has at most {HEADERS_MAX} headers, not {count}",
             field=field,
@@ -314,8 +338,8 @@ def _with_own_headers(message: Message, headers: dict[str, str], place: str) -> 
     return message
 
 
-def _delay_until(at_ms: int, new: MessageFields, place: str) -> int:
-    field = f"{place}at_ms"
+def _delay_until(at_ms: int, new: MessageFields, field_prefix: str) -> int:
+    field = f"{field_prefix}at_ms"
     delay_ms = max(0, at_ms - round(time() * 1_000))
     if new.delay_ms:
         raise Invalid(f"field {field!r}: give either 'at_ms' or 'delay_ms'", field=field)
@@ -328,7 +352,7 @@ def _delay_until(at_ms: int, new: MessageFields, place: str) -> int:
     return delay_ms
 
 
-def received(taken: Leased) -> ReceivedMessage:
+def render_received(taken: Leased) -> ReceivedMessage:
     one = taken.delivered
     message = ReceivedMessage(
         message_id(taken.partition, one.sequence),
@@ -347,36 +371,39 @@ def received(taken: Leased) -> ReceivedMessage:
     return message
 
 
-def receipts_of(body: AckRequest) -> list[str]:
+def parse_receipts(body: AckRequest) -> list[str]:
     if (body.receipts is None) == (body.receipt is None):
         raise Invalid("give either 'receipts' (a list) or one 'receipt'", field="receipts")
     return body.receipts if body.receipts is not None else [str(body.receipt)]
 
 
-def sent(outcomes: Sequence[Outcome], single: bool) -> Result:
-    """A send's answer: of one message 201 `{id}` or its failure, else a result per message."""
+def render_sent(outcomes: Sequence[Outcome], single: bool) -> Result:
+    """Render a send: 201 `{id}` or an error for a single message, or else a result per message."""
     if single and outcomes[0].status < 400:
         return 201, SentMessage(message_id(*outcomes[0].body), outcomes[0].duplicate)
-    return _results(outcomes, single)
+    return _render_outcomes(outcomes, single)
 
 
-def settled(outcomes: Sequence[Outcome], single: bool) -> Result:
-    """The answer to what names receipts or ids: 200 `{}` or its failure, or results."""
+def render_settled(outcomes: Sequence[Outcome], single: bool) -> Result:
+    """Render a settlement: 200 `{}` or an error for a single item, or else a result per item."""
     if single and outcomes[0].status < 400:
         return 200, {}
-    return _results(outcomes, single)
+    return _render_outcomes(outcomes, single)
 
 
-def _results(outcomes: Sequence[Outcome], single: bool) -> Result:
-    """A batch of which no item was surely done is answered as a whole: by a 504 if there is one,
-    for then not all may be repeated."""
+def _render_outcomes(outcomes: Sequence[Outcome], single: bool) -> Result:
+    """Render one result per item, or a single error if every item failed with status 429 or above.
+
+    That error is a 504 if any item had one, because the client cannot safely retry the whole batch
+    then.
+    """
     if single or (outcomes and all(outcome.status >= 429 for outcome in outcomes)):
         worst = max(outcomes, key=lambda outcome: outcome.status == 504)
         return worst.status, worst.body
-    return 200, BatchResults([_result(one) for one in outcomes])
+    return 200, BatchResults([_render_item(one) for one in outcomes])
 
 
-def _result(outcome: Outcome) -> ItemResult:
+def _render_item(outcome: Outcome) -> ItemResult:
     if outcome.status < 400:
         name = message_id(*outcome.body) if outcome.body else None
         return ItemResult(True, name, outcome.duplicate)

@@ -1,4 +1,4 @@
-"""api/stream_calls.py: what is not the protocol is the client's error."""
+"""api/stream_dispatch.py: what is not the protocol is the client's error."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from dss.api.stream_calls import StreamCalls
+from dss.api.stream_dispatch import StreamDispatcher
 from dss.base.errors import Invalid
 
 
-class NoOps(StreamCalls):
+class NoOps(StreamDispatcher):
     def ops(self) -> dict[str, Any]:
         return {}
 

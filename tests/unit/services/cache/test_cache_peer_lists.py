@@ -90,7 +90,7 @@ def test_node_that_began_unseen__waits_when_it_meets_an_older_one_with_another_l
         assert (await read_with_retries(one, made.key_at("cache-1"))).status == 404
         two = await made.start("cache-2")
         for node in (one, two):
-            node.service.use_nodes(list(made.full))
+            node.service.set_nodes(list(made.full))
         await made.ready()
         for name in list(made.nodes):
             await made.stop(name)
@@ -146,7 +146,7 @@ def test_other_list_while_all_run__nobody_reads_an_old_value_and_no_write_is_los
         for pause_s, nodes in ((0.0, 3), (0.3, 2), (0.7, 3)):
             names = [f"cache-{n}" for n in range(1, nodes + 1)]
             for node in made.nodes.values():
-                node.service.use_nodes(names)
+                node.service.set_nodes(names)
                 await asyncio.sleep(pause_s)
             if nodes == 2:
                 await until(lambda: "stop it" in problem(made.nodes["cache-3"]))
@@ -174,7 +174,7 @@ def test_list_names_a_node_that_is_late__all_keys_are_served_until_it_comes(tmp_
             await made.start(name)
         await made.ready()
         for node in made.nodes.values():
-            node.service.use_nodes(list(made.full))
+            node.service.set_nodes(list(made.full))
         await asyncio.sleep(1)
         for number in range(30):
             assert (await node.service.write(f"key/{number}", PUT, b"1")).status < 300

@@ -1,0 +1,39 @@
+"""Compact responses on the queue stream, which avoid a map and strings per message of a batch.
+
+A client requests them with the header `DSS-Answers: brief`. A batch that failed in part, or that
+went to several partitions, gets the regular response.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from dss.api import queue_schemas
+from dss.core.machine import Result
+from dss.services.queues.base import DONE, Outcome, SentRange
+from dss.services.queues.leased import Leased
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def render_sent(outcomes: Sequence[Outcome], single: bool) -> Result:
+    """Render a send as `{done, partition, first}` if its sequence numbers are consecutive."""
+    if single or type(outcomes) is not SentRange:
+        return queue_schemas.render_sent(outcomes, single)
+    first = outcomes.sequences.start
+    return 200, {"done": len(outcomes), "partition": outcomes.partition, "first": first}
+
+
+def render_settled(outcomes: Sequence[Outcome], single: bool) -> Result:
+    """Render a batch settlement as `{done}`, the number of messages, if all of them succeeded."""
+    if single or outcomes.count(DONE) < len(outcomes):
+        return queue_schemas.render_settled(outcomes, single)
+    return 200, {"done": len(outcomes)}
+
+
+def render_received(taken: Sequence[Leased]) -> dict[str, bytes]:
+    """Render messages as `{packed}`: nested msgpack that a client decodes into its own types."""
+    return {"packed": _encode(taken)}

@@ -1,0 +1,270 @@
+"""The tables of queue operations that HTTP and the stream share.
+
+OPERATIONS holds the management operations, such as peek, purge and dead-letter handling.
+SETTLEMENTS holds ack, nack, reject, release and extend. On the stream, the op name is the table key
+and the args have the additional field `queue`. Send and receive are the hot path, so each transport
+has its own handlers for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from dss.api.queue_schemas import (
+    AckRequest,
+    ExtendRequest,
+    NackRequest,
+    QueueItem,
+    QueuePage,
+    QueueStats,
+    RejectRequest,
+    ReleaseRequest,
+    parse_settings,
+    render_detail,
+    render_settled,
+)
+from dss.base.errors import Invalid
+from dss.base.limits import BATCH_ITEMS_MAX, LIST_ITEMS_DEFAULT, LIST_ITEMS_MAX
+from dss.core.machine import Result
+from dss.core.queueing.commands import Name
+from dss.core.queueing.receipts import message_id, parse_id
+from dss.services.queues.base import Outcome
+from dss.services.queues.peek import PeekedItem
+from dss.services.queues.registry import PRESERVED_SETTINGS
+from dss.services.queues.service import QueueService
+
+Id = Annotated[str, msgspec.Meta(max_length=64)]
+Ids = Annotated[list[Id], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
+PageSize = Annotated[int, msgspec.Meta(ge=1, le=LIST_ITEMS_MAX)]
+BodyRenderer = Callable[[bytes, bool], dict[str, Any]]
+"""`render_body(body, is_binary)` returns the response field for a message body on one transport."""
+
+
+class NoArgs(msgspec.Struct, forbid_unknown_fields=True):
+    pass
+
+
+class WithdrawRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The messages to withdraw: either `ids`, with a result per item, or a single `id`."""
+
+    ids: Ids | None = None
+    id: Id | None = None
+
+
+class PeekRequest(msgspec.Struct, forbid_unknown_fields=True):
+    limit: PageSize = 10
+    newest: bool = False
+
+
+class DeadPageRequest(msgspec.Struct, forbid_unknown_fields=True):
+    limit: PageSize = LIST_ITEMS_DEFAULT
+    cursor: Id | None = None
+
+
+class DropDeadRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """Selects dead letters: either those in `ids`, or `all` of them."""
+
+    ids: Ids | None = None
+    all: bool = False
+
+
+class RedriveRequest(DropDeadRequest, forbid_unknown_fields=True):
+    to: Name | None = None
+    """The destination queue. Defaults to the queue that holds the dead letters."""
+
+
+class Count(msgspec.Struct):
+    count: int
+
+
+class _MessageView(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """A stored message as HTTP shows it. On the stream, the body is `body_json` or `body_bytes`."""
+
+    id: str
+    tries: int
+    deliveries: int
+    age_ms: int
+    """The time since the message was sent."""
+    body: Any = None
+    body_base64: str | None = None
+    headers: dict[str, str] | None = None
+    key: str | None = None
+    priority: int = 0
+
+
+class PeekedMessage(_MessageView, omit_defaults=True, kw_only=True):
+    state: str
+    """`ready`, `leased`, `delayed`, or `behind` if it waits for an earlier message with its key."""
+    due_ms: int | None = None
+    """The time until the message's lease or delay ends."""
+
+
+class PeekedMessages(msgspec.Struct):
+    items: list[PeekedMessage]
+
+
+class DeadLetter(_MessageView, omit_defaults=True, kw_only=True):
+    dead_ms: int | None = None
+    """The time since the message was dead-lettered. This field and `cause` are absent if that
+    happened below feature level 3.
+    """
+    cause: str | None = None
+    """How the last attempt ended: `nacked`, `rejected`, or `expired` if its lease ran out."""
+    reason: str | None = None
+    """The reason that the consumer gave with its nack or reject."""
+
+
+class DeadPage(msgspec.Struct):
+    items: list[DeadLetter]
+    next: str | None = None
+    """The `cursor` for the next page, or null if this is the last page."""
+
+
+async def put(
+    service: QueueService, queue: str, fields: dict[str, Any], *, nested: bool = False
+) -> Result:
+    """Create a queue or replace its settings. See `parse_settings` for `fields` and `nested`."""
+    settings, named = parse_settings(fields, nested=nested)
+    preserved = tuple(name for name in PRESERVED_SETTINGS if name in named)
+    entry, created = await service.put(queue, settings, preserved)
+    return 201 if created else 200, render_detail(entry)
+
+
+async def change(
+    service: QueueService, queue: str, fields: dict[str, Any], *, nested: bool = False
+) -> Result:
+    """Create a queue, or update only the settings that `fields` names."""
+    entry, created = await service.change(queue, *parse_settings(fields, nested=nested))
+    return 201 if created else 200, render_detail(entry)
+
+
+async def _get(service: QueueService, queue: str, args: NoArgs, _: BodyRenderer) -> Result:
+    return 200, render_detail(await service.get(queue))
+
+
+async def _delete(service: QueueService, queue: str, args: NoArgs, _: BodyRenderer) -> Result:
+    await service.delete(queue)
+    return 204, None
+
+
+async def _stats(service: QueueService, queue: str, args: NoArgs, _: BodyRenderer) -> Result:
+    await service.get(queue)
+    return 200, QueueStats(queue, **(await service.stats([queue]))[queue])
+
+
+async def list_queues(service: QueueService) -> QueuePage:
+    stats = await service.stats([entry.name for entry in await service.list_queues()])
+    return QueuePage(
+        [
+            QueueItem(name, part["ready"], part["leased"], part["delayed"], part["dead"])
+            for name, part in stats.items()
+        ]
+    )
+
+
+async def _withdraw(
+    service: QueueService, queue: str, args: WithdrawRequest, _: BodyRenderer
+) -> Result:
+    if (args.ids is None) == (args.id is None):
+        raise Invalid("give either 'ids' (a list) or one 'id'", field="ids")
+    ids = args.ids if args.ids is not None else [str(args.id)]
+    return render_settled(await service.withdraw(queue, ids), args.id is not None)
+
+
+async def _purge(service: QueueService, queue: str, args: NoArgs, _: BodyRenderer) -> Result:
+    return 200, Count(await service.purge(queue))
+
+
+async def _peek(
+    service: QueueService, queue: str, args: PeekRequest, render_body: BodyRenderer
+) -> Result:
+    messages = await service.peek(queue, args.limit, args.newest)
+    return 200, {"items": [_render_message(message, render_body) for message in messages]}
+
+
+async def _list_dead(
+    service: QueueService, queue: str, args: DeadPageRequest, render_body: BodyRenderer
+) -> Result:
+    after = parse_id(args.cursor) if args.cursor else (-1, 0)
+    messages, last = await service.dead_letters(queue, args.limit, after)
+    items = [_render_message(message, render_body) for message in messages]
+    return 200, {"items": items, "next": message_id(*last) if last is not None else None}
+
+
+async def _redrive(
+    service: QueueService, queue: str, args: RedriveRequest, _: BodyRenderer
+) -> Result:
+    return 200, Count(await service.redrive(queue, _selected_ids(args), args.to))
+
+
+async def _drop_dead(
+    service: QueueService, queue: str, args: DropDeadRequest, _: BodyRenderer
+) -> Result:
+    return 200, Count(await service.drop_dead(queue, _selected_ids(args)))
+
+
+def _selected_ids(args: DropDeadRequest) -> list[str] | None:
+    """Return the ids of the selected dead letters, or None if the request selects all of them."""
+    if (args.ids is None) != args.all:
+        raise Invalid("give either 'ids' (a list of dead letters) or 'all': true", field="ids")
+    return args.ids
+
+
+def _render_message(message: PeekedItem, render_body: BodyRenderer) -> dict[str, Any]:
+    """Render a stored message with the fields of PeekedMessage or DeadLetter, omitting nulls."""
+    view: dict[str, Any] = {
+        "id": message_id(message.partition, message.sequence),
+        "tries": message.tries,
+        "deliveries": message.deliveries,
+        "age_ms": message.age_ms,
+        "state": message.state if message.state != "dead" else None,
+        "priority": message.priority or None,
+        **render_body(message.body, message.base64),
+    }
+    for name in ("headers", "key", "due_ms", "dead_ms", "cause", "reason"):
+        view[name] = getattr(message, name)
+    return {name: value for name, value in view.items() if value is not None}
+
+
+class Operation(msgspec.Struct, frozen=True):
+    """A management operation: its request schema and the function that executes it."""
+
+    schema: Any
+    run: Callable[[QueueService, str, Any, BodyRenderer], Awaitable[Result]]
+
+
+OPERATIONS: Final[dict[str, Operation]] = {
+    "queue.get": Operation(NoArgs, _get),
+    "queue.delete": Operation(NoArgs, _delete),
+    "queue.stats": Operation(NoArgs, _stats),
+    "withdraw": Operation(WithdrawRequest, _withdraw),
+    "purge": Operation(NoArgs, _purge),
+    "peek": Operation(PeekRequest, _peek),
+    "dead.list": Operation(DeadPageRequest, _list_dead),
+    "dead.redrive": Operation(RedriveRequest, _redrive),
+    "dead.drop": Operation(DropDeadRequest, _drop_dead),
+}
+
+
+class Settlement(msgspec.Struct, frozen=True):
+    """An operation on received messages, which the consumer identifies by their receipts."""
+
+    schema: type[AckRequest]
+    method: Callable[..., Awaitable[list[Outcome]]]
+    """The QueueService method. It takes the queue's name, the receipts and the options."""
+    options: Callable[[Any], tuple[Any, ...]]
+    """Extracts the method's remaining arguments from a request. The stream batches only requests
+    with equal options."""
+
+
+SETTLEMENTS: Final[dict[str, Settlement]] = {
+    "ack": Settlement(AckRequest, QueueService.ack, lambda args: ()),
+    "nack": Settlement(NackRequest, QueueService.nack, lambda args: (args.delay_ms, args.reason)),
+    "reject": Settlement(RejectRequest, QueueService.reject, lambda args: (args.reason,)),
+    "release": Settlement(ReleaseRequest, QueueService.release, lambda args: ()),
+    "extend": Settlement(ExtendRequest, QueueService.extend, lambda args: (args.visibility_ms,)),
+}
+"""The settlements, by op name. The op name is also the last segment of the HTTP path."""

@@ -1,0 +1,198 @@
+"""Request dispatch for the queue and cache streams: decoding, backpressure and response batching.
+
+The requests of one connection run concurrently, in no guaranteed order. Responses that are
+available immediately are sent before the next message is read. All other responses that become
+ready in the same event loop iteration are sent as one message.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from functools import cache, partial
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from dss.api.problem import field_error
+from dss.api.stream import StreamConnection
+from dss.base.errors import DssError, Invalid, Overloaded
+from dss.base.limits import STREAM_IN_FLIGHT_BYTES_MAX, STREAM_IN_FLIGHT_MAX
+from dss.core.machine import DECODE_ERRORS
+from dss.observe.logs import log_unexpected
+
+Value = TypeVar("Value")
+OpHandler = Callable[[int, Any, int], bool]
+"""`handle(request_id, args, size)` returns False if it has responded, or True if it will respond
+later through `finish`. `size` is the length of the encoded args in bytes.
+"""
+Op = tuple[Any, OpHandler]
+"""The schema of an op's args, and its handler."""
+
+_decode_requests = msgspec.msgpack.Decoder(list[tuple[int, str, msgspec.Raw]]).decode
+_log = logging.getLogger("dss.http")
+
+_TOO_MANY: Final = (
+    f"more than {STREAM_IN_FLIGHT_MAX} requests in flight on this stream: wait for responses"
+)
+_TOO_LARGE: Final = (
+    f"more than {STREAM_IN_FLIGHT_BYTES_MAX} bytes of requests in flight on this stream: "
+    "wait for responses"
+)
+RETRY_MS: Final = 100
+
+
+class StreamDispatcher:
+    """A StreamSession that dispatches each request to its op's handler. Subclasses define `ops`."""
+
+    def __init__(self, connection: StreamConnection) -> None:
+        self.connection = connection
+        self._ops = {op: (_decoder(schema), handle) for op, (schema, handle) in self.ops().items()}
+        self._loop = asyncio.get_running_loop()
+        self._sizes: dict[int, int] = {}
+        """The encoded size of each request that is waiting for its response, by request id."""
+        self._in_flight_bytes = 0
+        self._flush_scheduled = False
+        self._tasks: dict[asyncio.Task[None], bool] = {}
+        """The running tasks, each mapped to True if a disconnect should cancel it."""
+
+    def ops(self) -> Mapping[str, Op]:
+        """Return this connection's ops by name."""
+        raise NotImplementedError
+
+    def after_message(self) -> None:
+        """Run after all requests of an incoming message have been dispatched. Subclasses override
+        it.
+        """
+
+    def submit(self, payload: bytes) -> None:
+        """Decode a message, dispatch its requests and flush the immediate responses."""
+        try:
+            requests = _decode_requests(payload)
+        except DECODE_ERRORS as error:
+            raise Invalid(f"a message must be [[request_id, op, args], …]: {error}") from error
+        connection = self.connection
+        admitted = connection.take([request[0] for request in requests])
+        for request_id, op, raw in requests[:admitted]:
+            try:
+                deferred = self._handle(request_id, op, raw)
+            except Exception as exception:
+                client_error = _to_client_error(exception)
+                connection.respond(request_id, client_error.status, client_error.body())
+                continue
+            if deferred:
+                size = self._sizes[request_id] = len(raw)
+                self._in_flight_bytes += size
+        if admitted < len(requests):
+            body = Overloaded(_TOO_MANY, retry_after_ms=RETRY_MS).body()
+            for request_id, _, _ in requests[admitted:]:
+                connection.respond(request_id, Overloaded.status, body)
+        self.after_message()
+        connection.flush()
+
+    def _handle(self, request_id: int, op: str, raw: msgspec.Raw) -> bool:
+        entry = self._ops.get(op)
+        if entry is None:
+            raise Invalid(f"unknown op {op!r}; known: {', '.join(sorted(self._ops))}")
+        if self._in_flight_bytes > STREAM_IN_FLIGHT_BYTES_MAX:
+            raise Overloaded(_TOO_LARGE, retry_after_ms=RETRY_MS)
+        decoder, handle = entry
+        try:
+            args = decoder.decode(raw)
+        except msgspec.ValidationError as error:
+            raise field_error(str(error), f"the args of {op}") from error
+        except DECODE_ERRORS as error:
+            raise Invalid(f"the args of {op}: {error}") from error
+        return handle(request_id, args, len(raw))
+
+    def finish(self, request_id: int, status: int, body: Any) -> None:
+        """Send a deferred response, batched with the others of this event loop iteration."""
+        self._in_flight_bytes -= self._sizes.pop(request_id, 0)
+        self.connection.respond(request_id, status, body)
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._flush_scheduled = False
+        self.connection.flush()
+
+    def end(self) -> None:
+        """Cancel the tasks that only wait on the client's behalf. Writes run to completion."""
+        for task, cancel_on_disconnect in list(self._tasks.items()):
+            if cancel_on_disconnect:
+                task.cancel()
+
+    # --- deferred responses -------------------------------------------------------------------
+
+    def finish_when_done(
+        self,
+        request_id: int,
+        future: asyncio.Future[Value],
+        render: Callable[[Value], tuple[int, Any]],
+    ) -> bool:
+        """Respond with `render(result)`, or with the error, once `future` completes.
+
+        This uses a callback instead of a task. It returns True, for an op handler to pass on.
+        """
+        future.add_done_callback(partial(self._on_done, request_id, render))
+        return True
+
+    def _on_done(
+        self,
+        request_id: int,
+        render: Callable[[Value], tuple[int, Any]],
+        future: asyncio.Future[Value],
+    ) -> None:
+        if future.cancelled():  # the event loop is shutting down
+            return
+        try:
+            status, body = render(future.result())
+        except Exception as exception:
+            error = _to_client_error(exception)
+            status, body = error.status, error.body()
+        self.finish(request_id, status, body)
+
+    def spawn(
+        self,
+        request_ids: Sequence[int],
+        work: Coroutine[Any, Any, None],
+        *,
+        cancel_on_disconnect: bool = False,
+    ) -> asyncio.Task[None]:
+        """Run `work` in a task. If it raises, the requests still without a response get its error.
+
+        Args:
+            cancel_on_disconnect: True for work that is useless once the client has disconnected.
+        """
+        task = self._loop.create_task(self._run_and_report_error(request_ids, work))
+        self._tasks[task] = cancel_on_disconnect
+        task.add_done_callback(self._tasks.pop)
+        return task
+
+    async def _run_and_report_error(
+        self, request_ids: Sequence[int], work: Coroutine[Any, Any, None]
+    ) -> None:
+        try:
+            await work
+            return
+        except Exception as exception:
+            error = _to_client_error(exception)
+        body = error.body()
+        for request_id in request_ids:
+            if request_id in self._sizes:
+                self.finish(request_id, error.status, body)
+
+
+@cache
+def _decoder(schema: Any) -> msgspec.msgpack.Decoder[Any]:
+    return msgspec.msgpack.Decoder(schema)
+
+
+def _to_client_error(error: Exception) -> DssError:
+    """Return the error for the client. An unexpected exception is logged and becomes a 500."""
+    if isinstance(error, DssError):
+        return error
+    log_unexpected(_log, "stream", error)
+    return DssError("internal error; the node's log has the cause")
