@@ -1,4 +1,4 @@
-"""Two or three CacheServices in one process, over real peer links and a real main memory."""
+"""A cluster of CacheServices in one process, with real peer links and a real backing store."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Node:
 
 
 class Cluster:
-    """All nodes; `restart` gives one a new process."""
+    """The configuration and the running nodes of a test cluster. A stopped node can start again."""
 
     def __init__(self, count: int, memory_url: str, capacity_mib: int = 64) -> None:
         specs = tuple(
@@ -78,7 +78,7 @@ class Cluster:
         await self.nodes.pop(name).stop()
 
     def key_at(self, home: str) -> str:
-        """A key whose home is `home`."""
+        """Return a key whose home is the node `home`."""
         return next(k for k in (f"key/{n}" for n in range(1_000)) if self.ring.home(k) == home)
 
     async def ready(self) -> None:
@@ -93,13 +93,13 @@ class Cluster:
 
 @asynccontextmanager
 async def cluster(folder: Path, count: int = 2, *, options: str = "") -> AsyncIterator[Cluster]:
-    """A ready cluster over SQLite in `folder`; `options` end its URL."""
-    made = Cluster(count, f"sqlite://{folder}/memory.db{options}")
+    """Run a ready cluster with a SQLite backing store in `folder`. `options` is the URL's query."""
+    cache_nodes = Cluster(count, f"sqlite://{folder}/memory.db{options}")
     try:
-        for name in made.configs:
-            await made.start(name)
-        await made.ready()
-        yield made
+        for name in cache_nodes.configs:
+            await cache_nodes.start(name)
+        await cache_nodes.ready()
+        yield cache_nodes
     finally:
-        for name in list(made.nodes):
-            await made.stop(name)
+        for name in list(cache_nodes.nodes):
+            await cache_nodes.stop(name)

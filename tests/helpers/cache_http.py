@@ -19,13 +19,13 @@ Call = Callable[[str], URL]
 
 
 @asynccontextmanager
-async def http(made: Cluster) -> AsyncIterator[tuple[ClientSession, Call, Call]]:
+async def http(cache_nodes: Cluster) -> AsyncIterator[tuple[ClientSession, Call, Call]]:
     runners, urls = [], []
-    for name, node in made.nodes.items():
+    for name, node in cache_nodes.nodes.items():
         registry = Registry()
         metrics.register(registry, node.service)
         app = build_app(
-            config=made.configs[name],
+            config=cache_nodes.configs[name],
             routes=cache_api.routes(node.service),
             readiness=node.service.readiness,
             registry=registry,
@@ -36,7 +36,7 @@ async def http(made: Cluster) -> AsyncIterator[tuple[ClientSession, Call, Call]]
         host, port = runner.addresses[0][:2]
         urls.append(f"http://{host}:{port}")
     try:
-        trace = declared(cache_api.routes(next(iter(made.nodes.values())).service))
+        trace = declared(cache_api.routes(next(iter(cache_nodes.nodes.values())).service))
         async with ClientSession(trace_configs=[trace]) as client:
             yield (
                 client,

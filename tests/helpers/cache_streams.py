@@ -24,7 +24,7 @@ TOKEN = {"Authorization": "Bearer secret"}
 
 
 class Setting:
-    """Two cache nodes with HTTP servers, and a stream to each."""
+    """Two cache nodes with their HTTP servers, and an authenticated client session for them."""
 
     def __init__(
         self,

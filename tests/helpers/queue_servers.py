@@ -1,4 +1,4 @@
-"""Three queue nodes over fakes (queue_world.py), each with its real HTTP server."""
+"""Three queue nodes on fake consensus and links (queue_world.py), each with a real HTTP server."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 from queue_world import World
-from raw_stream import Answer, RawStream
+from raw_stream import RawStream, Response
 from waiting import run
 
 from dss.api.app import build_app, serve
@@ -21,11 +21,11 @@ from dss.observe.metrics import Registry
 from dss.services.queues.service import QueueService
 
 LONG_MS = 20_000
-"""A visibility, or a wait, that outlasts every test."""
+"""A visibility timeout or wait time that is longer than any test."""
 
 
 class Setting:
-    """A world of three queue nodes, each with its HTTP server."""
+    """Three queue nodes with their HTTP servers, and a client session for them."""
 
     def __init__(
         self,
@@ -44,22 +44,22 @@ class Setting:
     async def stream(self, node: int = 1) -> RawStream:
         return RawStream(await self.http.ws_connect(self.urls[node - 1] + PATH))
 
-    async def post(self, path: str, json: Any, node: int = 1) -> Answer:
+    async def post(self, path: str, json: Any, node: int = 1) -> Response:
         url = f"{self.urls[node - 1]}/v1/queues/{path}"
-        async with self.http.post(url, json=json) as answer:
-            return answer.status, await answer.json()
+        async with self.http.post(url, json=json) as response:
+            return response.status, await response.json()
 
-    async def get(self, path: str, node: int = 1) -> Answer:
-        async with self.http.get(f"{self.urls[node - 1]}/v1/queues/{path}") as answer:
-            return answer.status, await answer.json()
+    async def get(self, path: str, node: int = 1) -> Response:
+        async with self.http.get(f"{self.urls[node - 1]}/v1/queues/{path}") as response:
+            return response.status, await response.json()
 
     def routes_used(self) -> bool:
-        """Whether any route was written to over HTTP; a stream's handshake is a GET."""
+        """Return True if any node has served a POST or PUT. A stream's handshake is a GET."""
         seen = b"".join(registry.render() for registry in self.registries)
         return b'method="POST"' in seen or b'method="PUT"' in seen
 
     def entries(self) -> int:
-        """Log entries of all partitions so far."""
+        """Return the total number of log entries in all partitions."""
         return sum(self.world.groups[number].index for number in self.world.queue_groups())
 
 

@@ -1,4 +1,4 @@
-"""api/app.py over a real server: health, metrics, documents, and what no route matches."""
+"""api/app.py on a real server: health, metrics, documentation and unmatched requests."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ ROUTES = [
 
 
 class Admin:
-    """Stands in for consensus.admin.RaftAdmin."""
+    """A fake consensus.admin.RaftAdmin."""
 
     def status(self) -> dict[str, Any]:
         links = {"lock-2": {"up": True, "since_ms": 5}}
@@ -123,7 +123,7 @@ def run_with_node(scenario: Scenario, readiness: Callable[[], str | None] = lamb
     run(main())
 
 
-async def ask(
+async def fetch(
     http: ClientSession, method: str, url: str, body: Any = None
 ) -> tuple[int, dict[str, Any]]:
     async with http.request(method, URL(url, encoded=True), json=body) as response:
@@ -134,17 +134,17 @@ async def ask(
         return response.status, document
 
 
-def test_health_and_readiness__tell_apart_alive_and_ready() -> None:
+def test_health_and_readiness__distinguish_alive_from_ready() -> None:
     reason: list[str | None] = ["lock group: no leader yet"]
 
     async def scenario(http: ClientSession, base: str) -> None:
-        assert await ask(http, "GET", base + "/healthz") == (200, {"alive": True})
-        status, problem = await ask(http, "GET", base + "/readyz")
+        assert await fetch(http, "GET", base + "/healthz") == (200, {"alive": True})
+        status, problem = await fetch(http, "GET", base + "/readyz")
         assert status == 503
         assert problem["ready"] is False
         assert problem["detail"] == "lock group: no leader yet"
         reason[0] = None
-        assert await ask(http, "GET", base + "/readyz") == (200, {"ready": True})
+        assert await fetch(http, "GET", base + "/readyz") == (200, {"ready": True})
 
     run_with_node(scenario, lambda: reason[0])
 
@@ -169,7 +169,7 @@ def test_health_and_readiness__tell_apart_alive_and_ready() -> None:
 )
 def test_unmatched_request__is_a_problem(method: str, path: str, status: int, code: str) -> None:
     async def scenario(http: ClientSession, base: str) -> None:
-        answered, problem = await ask(http, method, base + path)
+        answered, problem = await fetch(http, method, base + path)
         assert (answered, problem["code"]) == (status, code)
 
     run_with_node(scenario)
@@ -177,7 +177,7 @@ def test_unmatched_request__is_a_problem(method: str, path: str, status: int, co
 
 def test_wrong_role__names_the_right_nodes() -> None:
     async def scenario(http: ClientSession, base: str) -> None:
-        _, problem = await ask(http, "GET", base + "/v1/cache/x")
+        _, problem = await fetch(http, "GET", base + "/v1/cache/x")
         assert problem["role"] == "cache"
         assert problem["urls"] == ["http://[::1]:8021"]
         assert "http://[::1]:8021" in problem["detail"]
@@ -185,25 +185,25 @@ def test_wrong_role__names_the_right_nodes() -> None:
     run_with_node(scenario)
 
 
-def test_handler_errors__are_problems_and_a_bug_tells_the_client_nothing() -> None:
+def test_handler_errors__are_problems_and_a_bug_reveals_no_details() -> None:
     async def scenario(http: ClientSession, base: str) -> None:
         body = {"session": "abc"}
-        assert await ask(http, "POST", base + "/v1/locks/a%2Fb/acquire", body) == (
+        assert await fetch(http, "POST", base + "/v1/locks/a%2Fb/acquire", body) == (
             200,
             {"token": 3},
         )
-        status, problem = await ask(http, "POST", base + "/v1/locks/busy/acquire", body)
+        status, problem = await fetch(http, "POST", base + "/v1/locks/busy/acquire", body)
         assert (status, problem["code"], problem["position"]) == (409, "lock_timeout", 1)
-        status, problem = await ask(http, "POST", base + "/v1/locks/bug/acquire", body)
+        status, problem = await fetch(http, "POST", base + "/v1/locks/bug/acquire", body)
         assert (status, problem["code"]) == (500, "internal")
         assert "secret detail" not in str(problem)
-        status, problem = await ask(http, "POST", base + "/v1/locks/x/acquire", {})
+        status, problem = await fetch(http, "POST", base + "/v1/locks/x/acquire", {})
         assert (status, problem["field"]) == (422, "session")
 
     run_with_node(scenario)
 
 
-def test_error_after_the_answer_began__breaks_the_connection() -> None:
+def test_error_after_the_response_began__breaks_the_connection() -> None:
     async def scenario(http: ClientSession, base: str) -> None:
         async with http.get(base + "/v1/locks") as response:
             assert response.status == 200
@@ -216,9 +216,9 @@ def test_error_after_the_answer_began__breaks_the_connection() -> None:
 def test_metrics__carry_route_method_and_status() -> None:
     async def scenario(http: ClientSession, base: str) -> None:
         for _ in range(3):
-            await ask(http, "POST", base + "/v1/locks/x/acquire", {"session": "a"})
-        await ask(http, "POST", base + "/v1/locks/busy/acquire", {"session": "a"})
-        await ask(http, "GET", base + "/nothing")
+            await fetch(http, "POST", base + "/v1/locks/x/acquire", {"session": "a"})
+        await fetch(http, "POST", base + "/v1/locks/busy/acquire", {"session": "a"})
+        await fetch(http, "GET", base + "/nothing")
         async with http.get(base + "/metrics") as response:
             text = await response.text()
             assert response.headers["Content-Type"].startswith("text/plain")
@@ -233,7 +233,7 @@ def test_metrics__carry_route_method_and_status() -> None:
 
 def test_openapi__describes_every_route_with_resolvable_references() -> None:
     async def scenario(http: ClientSession, base: str) -> None:
-        status, api = await ask(http, "GET", base + "/openapi.json")
+        status, api = await fetch(http, "GET", base + "/openapi.json")
         assert status == 200
         assert api["openapi"].startswith("3.1")
         operation = api["paths"]["/v1/locks/{name}/acquire"]["post"]
@@ -272,7 +272,7 @@ def test_docs__is_one_page_that_loads_nothing_from_elsewhere() -> None:
 
 def test_cluster__lists_all_nodes_with_role_url_and_link() -> None:
     async def scenario(http: ClientSession, base: str) -> None:
-        _, view = await ask(http, "GET", base + "/v1/cluster")
+        _, view = await fetch(http, "GET", base + "/v1/cluster")
         by_id = {entry["id"]: entry for entry in view["nodes"]}
         assert view["node_id"] == "lock-1"
         assert by_id["lock-1"]["up"] is True
@@ -280,7 +280,7 @@ def test_cluster__lists_all_nodes_with_role_url_and_link() -> None:
             "id": "queue-1", "role": "queue", "url": "http://127.0.0.1:8011",
             "up": False, "since_ms": 700, "reason": "refused",
         }  # fmt: skip
-        status = await ask(http, "GET", base + "/v1/raft/status")
+        status = await fetch(http, "GET", base + "/v1/raft/status")
         assert status == (
             200,
             ADMIN.status(),
@@ -302,14 +302,14 @@ def test_raft_backoff_and_transfer__checked_passed_on_and_rendered() -> None:
         url = base + "/v1/raft/backoff"
         body = {"group_id": 1, "boot_id": "b1", "wait_ms": 500}
         expected = {"group_id": 1, "role": "candidate", "term": 7, "wait_ms": 500}
-        assert await ask(http, "POST", url, body) == (200, expected)
-        status, problem = await ask(http, "POST", url, body | {"boot_id": "b0"})
+        assert await fetch(http, "POST", url, body) == (200, expected)
+        status, problem = await fetch(http, "POST", url, body | {"boot_id": "b0"})
         assert (status, problem["code"], problem["boot_id"]) == (409, "boot_mismatch", "b1")
         for wrong in ({}, body | {"group_id": -1}, body | {"wait_ms": 60_001}, body | {"x": 1}):
-            assert (await ask(http, "POST", url, wrong))[0] == 422, wrong
+            assert (await fetch(http, "POST", url, wrong))[0] == 422, wrong
         url = base + "/v1/raft/transfer"
         expected = {"group_id": 0, "leader": "lock-3", "term": 8}
-        assert await ask(http, "POST", url, {"group_id": 0, "to": "lock-3"}) == (200, expected)
-        assert (await ask(http, "POST", url, {}))[0] == 422
+        assert await fetch(http, "POST", url, {"group_id": 0, "to": "lock-3"}) == (200, expected)
+        assert (await fetch(http, "POST", url, {}))[0] == 422
 
     run_with_node(scenario)

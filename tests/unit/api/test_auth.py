@@ -1,4 +1,4 @@
-"""Tokens at the door: who is let in where, and what the others are told."""
+"""Authentication: which token gives access to which route, and the errors for the others."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def run_with_node(
     run(main())
 
 
-async def ask(
+async def fetch(
     http: ClientSession, method: str, url: str, authorization: str | None = None
 ) -> tuple[int, str, dict[str, str]]:
     headers = {"Authorization": authorization} if authorization is not None else {}
@@ -91,14 +91,14 @@ async def ask(
     [None, "", "Bearer", "Bearer ", "Bearer wrong", "Basic Y2xpZW50", "admin-token",
      "Bearer admin-token x", "Bearer Admin-token", "Bearer \xff"],
 )  # fmt: skip
-def test_without_a_good_token__401_on_every_route_below_v1(authorization: str | None) -> None:
+def test_without_a_valid_token__401_on_every_route_below_v1(authorization: str | None) -> None:
     async def scenario(http: ClientSession, base: str) -> None:
         for method, path in (
             ("GET", "/v1/locks/a"), ("POST", "/v1/raft/backoff"), ("GET", "/v1/cluster"),
             ("GET", "/v1/locks:stream"), ("GET", "/v1/nothing"), ("GET", "/v1/queues/q"),
             ("DELETE", "/v1/locks/a"), ("GET", "/v1"), ("GET", "/%76%31/locks/a"),
         ):  # fmt: skip
-            status, code, headers = await ask(http, method, base + path, authorization)
+            status, code, headers = await fetch(http, method, base + path, authorization)
             assert (status, code) == (401, "unauthenticated"), path
             assert headers["WWW-Authenticate"].startswith("Bearer")
 
@@ -108,22 +108,22 @@ def test_without_a_good_token__401_on_every_route_below_v1(authorization: str | 
 def test_probes_metrics_and_documentation__need_no_token() -> None:
     async def scenario(http: ClientSession, base: str) -> None:
         for path in ("/healthz", "/readyz", "/metrics", "/openapi.json", "/docs"):
-            assert (await ask(http, "GET", base + path))[0] == 200, path
-        assert (await ask(http, "GET", base + "/elsewhere"))[0] == 404
+            assert (await fetch(http, "GET", base + path))[0] == 200, path
+        assert (await fetch(http, "GET", base + "/elsewhere"))[0] == 404
 
     run_with_node(scenario)
 
 
-def test_a_clients_token__everything_but_the_administrators_routes() -> None:
+def test_client_token__allows_everything_but_the_admin_routes() -> None:
     async def scenario(http: ClientSession, base: str) -> None:
         for scheme in ("Bearer", "bearer", "BEARER"):
-            found = await ask(http, "GET", f"{base}/v1/locks/a", f"{scheme} client-token")
+            found = await fetch(http, "GET", f"{base}/v1/locks/a", f"{scheme} client-token")
             assert found[0] == 200
         url = base + "/v1/raft/backoff"
-        status, code, headers = await ask(http, "POST", url, "Bearer client-token")
+        status, code, headers = await fetch(http, "POST", url, "Bearer client-token")
         assert (status, code) == (403, "forbidden")
         assert "WWW-Authenticate" not in headers
-        assert (await ask(http, "POST", url, "Bearer admin-token"))[0] == 200
+        assert (await fetch(http, "POST", url, "Bearer admin-token"))[0] == 200
 
     run_with_node(scenario)
 
@@ -140,21 +140,21 @@ def test_stream__the_handshake_needs_the_token() -> None:
     run_with_node(scenario)
 
 
-def test_replaced_tokens__the_next_request_feels_it() -> None:
+def test_replaced_tokens__apply_to_the_next_request() -> None:
     guard = Guard(TOKENS)
 
     async def scenario(http: ClientSession, base: str) -> None:
         url = base + "/v1/locks/a"
-        assert (await ask(http, "GET", url, "Bearer client-token"))[0] == 200
+        assert (await fetch(http, "GET", url, "Bearer client-token"))[0] == 200
         assert guard.replace((TOKENS[0], spec("app", "new-token", "client")))
         assert not guard.replace((TOKENS[0], spec("app", "new-token", "client")))
-        assert (await ask(http, "GET", url, "Bearer client-token"))[0] == 401
-        assert (await ask(http, "GET", url, "Bearer new-token"))[0] == 200
+        assert (await fetch(http, "GET", url, "Bearer client-token"))[0] == 401
+        assert (await fetch(http, "GET", url, "Bearer new-token"))[0] == 200
 
     run_with_node(scenario, guard)
 
 
-def test_openapi__says_what_needs_which_token() -> None:
+def test_openapi__documents_which_routes_need_which_token() -> None:
     async def scenario(http: ClientSession, base: str) -> None:
         async with http.get(base + "/openapi.json") as response:
             api = await response.json()
@@ -169,7 +169,7 @@ def test_openapi__says_what_needs_which_token() -> None:
     run_with_node(scenario)
 
 
-def test_errors__name_the_token_and_never_hold_it() -> None:
+def test_errors__name_the_token_and_never_contain_its_secret() -> None:
     guard = Guard(TOKENS)
     with pytest.raises(Forbidden, match="'app'") as forbidden:
         guard.check("Bearer client-token", admin=True)
@@ -201,7 +201,7 @@ def test_no_tokens__a_page_of_another_origin_cannot_write(
             assert response.status == (200 if allowed else 403)
             if not allowed:
                 assert "another origin" in (await response.json())["detail"]
-        # Reading cannot be told to a page of another origin by the browser: no need to refuse.
+        # Reads are allowed, because the browser hides the response from a cross-origin page.
         async with http.get(base + "/v1/locks/a", headers=sent) as response:
             assert response.status == 200
         if not allowed:

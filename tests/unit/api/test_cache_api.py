@@ -27,7 +27,7 @@ def run_with_http(
     run(main())
 
 
-def test_put_get_delete__body_type_and_version_travel(tmp_path: Path) -> None:
+def test_put_get_delete__preserve_body_type_and_version(tmp_path: Path) -> None:
     async def scenario(client: ClientSession, one: Call, two: Call) -> None:
         path = "/v1/cache/a%2Fb%20c"
         body = b"\x00\xffbytes"
@@ -86,7 +86,7 @@ def test_limits__named_in_the_problem(tmp_path: Path) -> None:
             assert bad.status == 422, ttl
             assert ttl in (await bad.json())["detail"]
         assert (await client.get(one("/v1/cache/" + "k" * 257))).status == 422
-        # As a claim answers who is to load without storing.
+        # A claim response has an empty `claim` for a client that must load without storing.
         assert (await client.put(one("/v1/cache/k?claim="), data=b"old")).status == 422
 
     run_with_http(tmp_path, scenario)
@@ -135,7 +135,7 @@ def test_stats_and_metrics__count_hits_and_invalidations(tmp_path: Path) -> None
     run_with_http(tmp_path, scenario)
 
 
-def test_every_route__reads_conditions_and_content_type_just_where_the_document_says_so(
+def test_every_route__honours_conditions_and_content_type_exactly_as_documented(
     tmp_path: Path,
 ) -> None:
     async def scenario(client: ClientSession, one: Call, two: Call) -> None:
@@ -175,7 +175,7 @@ def test_every_route__reads_conditions_and_content_type_just_where_the_document_
     run_with_http(tmp_path, scenario)
 
 
-def test_read_under_a_condition_that_does_not_hold__412_is_declared(tmp_path: Path) -> None:
+def test_read_with_a_failed_precondition__412_is_declared(tmp_path: Path) -> None:
     async def scenario(client: ClientSession, one: Call, two: Call) -> None:
         await client.put(one("/v1/cache/k"), data=b"1")
         for url in (one, two):
@@ -192,7 +192,7 @@ KEYS = [
 
 
 @pytest.mark.parametrize("key", KEYS)
-def test_any_text__is_a_key_at_the_route_that_carries_it(tmp_path: Path, key: str) -> None:
+def test_any_text__is_a_valid_key_on_the_query_route(tmp_path: Path, key: str) -> None:
     async def scenario(client: ClientSession, one: Call, two: Call) -> None:
         path, value = "/v1/cache/" + quote(key, safe=""), "/v1/cache:value?key=" + quote(key)
         put = await client.put(one(value), data=b"v", headers={"Content-Type": "text/x"})
@@ -230,7 +230,7 @@ def test_any_text__is_a_key_at_the_route_that_carries_it(tmp_path: Path, key: st
         ("/v1/cache:line?key=" + "k" * 257, 422, "invalid"),
     ],
 )
-def test_key_that_did_not_arrive_whole__is_no_miss(
+def test_key_altered_in_the_path__is_not_reported_as_a_miss(
     tmp_path: Path, path: str, status: int, code: str
 ) -> None:
     async def scenario(client: ClientSession, one: Call, two: Call) -> None:
@@ -240,7 +240,7 @@ def test_key_that_did_not_arrive_whole__is_no_miss(
     run_with_http(tmp_path, scenario)
 
 
-def test_life_of_a_value__up_to_a_year_and_down_to_nothing(tmp_path: Path) -> None:
+def test_ttl__ranges_from_zero_to_a_year(tmp_path: Path) -> None:
     async def scenario(client: ClientSession, one: Call, two: Call) -> None:
         k = "/v1/cache/k"
         year = await client.put(one(f"{k}?ttl_ms={365 * 86_400_000}"), data=b"5")
@@ -248,7 +248,7 @@ def test_life_of_a_value__up_to_a_year_and_down_to_nothing(tmp_path: Path) -> No
         assert (await client.get(two(k))).status == 200
         refused = await client.put(two(f"{k}?ttl_ms=0"), data=b"6", headers={"If-Match": '"99"'})
         assert refused.status == 412
-        for _ in range(2):  # the second time nothing is there
+        for _ in range(2):  # the second time, the key has no value
             gone = await client.put(two(f"{k}?ttl_ms=0"), data=b"6")
             assert (gone.status, await gone.json()) == (200, {"version": 0})
             assert (await client.get(one(k))).status == 404
@@ -274,7 +274,7 @@ def test_life_of_a_value__up_to_a_year_and_down_to_nothing(tmp_path: Path) -> No
 
 
 def test_weak_etags__compared_weakly_to_read_and_match_nothing_to_write(tmp_path: Path) -> None:
-    """A proxy that compresses has made them weak (RFC 9110 §8.8.3.2, §13.1)."""
+    """A compressing proxy makes ETags weak (RFC 9110 §8.8.3.2, §13.1)."""
 
     async def scenario(client: ClientSession, one: Call, two: Call) -> None:
         k = "/v1/cache/k"

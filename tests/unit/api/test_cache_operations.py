@@ -12,7 +12,7 @@ from raw_stream import RawStream
 from dss.core.mesi.messages import TAGS
 
 
-def test_tags_over_http__and_the_mark_is_never_seen(tmp_path: Path) -> None:
+def test_tags_over_http__work_and_the_stored_generations_stay_hidden(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         url, http = setting.urls[0], setting.http
         tags = {"tag": "a"}
@@ -57,7 +57,7 @@ def test_wrong_tags__refused(
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_over_http__text_bytes_and_nothing(tmp_path: Path) -> None:
+def test_claim_over_http__returns_text_bytes_or_no_value(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         url, http = setting.urls[0], setting.http
 
@@ -83,7 +83,7 @@ def test_over_http__text_bytes_and_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["x", "-1", "0", "1.x", "1.gaFh", "", str(2**63)])
-def test_text_that_is_no_claim__refused(tmp_path: Path, text: str) -> None:
+def test_malformed_lease_token__refused(tmp_path: Path, text: str) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         await one.one("set", key="k", value=b"1")
         status, problem = await one.one("claim_back", key="k", claim=text)

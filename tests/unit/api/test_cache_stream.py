@@ -1,4 +1,4 @@
-"""`/v1/cache:stream` over real WebSockets of two real nodes: the routes' answers, hits at once."""
+"""`/v1/cache:stream` over real WebSockets to two real nodes: responses and synchronous hits."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_conditions__304_and_412_on_hits_and_misses(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         _, made = await one.one("set", key="k", value=b"1", if_none_match="*")
         version = made["version"]
-        for _ in range(2):  # the first asks the home, the second is a copy here
+        for _ in range(2):  # the first read goes to the home; the second is a local hit
             fresh = await two.one("get", key="k", if_none_match=[5_000, version])
             assert fresh == (304, {"version": version})
             status, problem = await two.one("get", key="k", if_match=[5_000])
@@ -61,7 +61,7 @@ def test_conditions__304_and_412_on_hits_and_misses(tmp_path: Path) -> None:
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_any_key_and_a_life_of_0__taken_by_every_op(tmp_path: Path) -> None:
+def test_any_key_and_a_ttl_of_0__accepted_by_every_op(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         for key in ("https://example.org/a", "/index.html", "a//b", "..", "tag:"):
             assert (await one.one("set", key=key, value=b"5"))[0] == 201
@@ -86,7 +86,7 @@ def test_any_key_and_a_life_of_0__taken_by_every_op(tmp_path: Path) -> None:
 def test_incr_on_two_nodes_at_once__counts_every_one(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         incr = ("incr", {"key": "n", "delta": 2})
-        await asyncio.gather(one.ask(*[incr] * 20), two.ask(*[incr] * 20))
+        await asyncio.gather(one.request_many(*[incr] * 20), two.request_many(*[incr] * 20))
         status, counted = await one.one("incr", key="n", delta=0)
         assert (status, counted["value"]) == (200, 80)
         await one.one("set", key="text", value=b"x")
@@ -102,13 +102,13 @@ def test_batches__results_in_order_with_bytes(tmp_path: Path) -> None:
             {"key": "a", "value": b"\xff", "content_type": "x/y"},
             {"key": "b", "value": b"2", "ttl_ms": 60_000},
         ]
-        status, answer = await one.one("set_many", items=items)
-        versions = [result["version"] for result in answer["results"]]
-        assert (status, [result["key"] for result in answer["results"]]) == (200, ["a", "b"])
-        await two.one("get", key="b")  # now one of them is a copy here, and one is not
+        status, response = await one.one("set_many", items=items)
+        versions = [result["version"] for result in response["results"]]
+        assert (status, [result["key"] for result in response["results"]]) == (200, ["a", "b"])
+        await two.one("get", key="b")  # now one key is cached on this node and the other is not
         for _ in range(2):
-            status, answer = await two.one("get_many", keys=["a", "none", "b"])
-            first, missing, last = answer["results"]
+            status, response = await two.one("get_many", keys=["a", "none", "b"])
+            first, missing, last = response["results"]
             assert first == {
                 "ok": True, "key": "a", "version": versions[0], "value": b"\xff",
                 "content_type": "x/y",
@@ -119,7 +119,7 @@ def test_batches__results_in_order_with_bytes(tmp_path: Path) -> None:
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_hit__answered_within_the_call_that_read_it(tmp_path: Path) -> None:
+def test_hit__is_served_synchronously_by_submit(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         await one.one("set", key="hot", value=b"1")
         service = setting.made.nodes["cache-2"].service
@@ -133,7 +133,7 @@ def test_hit__answered_within_the_call_that_read_it(tmp_path: Path) -> None:
         [frame] = connection.frames  # nothing has run but submit
         assert [(number, status) for number, status, _ in frame] == [(1, 200), (2, 200)]
         assert frame[0][2].value == b"1"
-        await one.one("set", key="hot", value=b"2")  # destroys the copy
+        await one.one("set", key="hot", value=b"2")  # invalidates the copy
         stream.submit(msgpack([[3, "get", {"key": "hot"}]]))
         await until(lambda: len(connection.frames) > 1)
         assert connection.frames[1][0][2].value == b"2"
@@ -142,7 +142,7 @@ def test_hit__answered_within_the_call_that_read_it(tmp_path: Path) -> None:
 
 
 class FakeConnection:
-    """What StreamCalls needs of a StreamConnection."""
+    """The part of a StreamConnection that StreamDispatcher uses."""
 
     def __init__(self) -> None:
         self.pending: list[Any] = []
@@ -151,8 +151,8 @@ class FakeConnection:
     def take(self, request_ids: list[int]) -> int:
         return len(request_ids)
 
-    def respond(self, *answer: Any) -> None:
-        self.pending.append(answer)
+    def respond(self, *response: Any) -> None:
+        self.pending.append(response)
 
     def flush(self) -> None:
         if self.pending:
@@ -167,12 +167,14 @@ def msgpack(value: Any) -> bytes:
 def test_many_requests_of_one_message__few_frames(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         keys = [f"k{n}" for n in range(64)]
-        answers = await one.ask(*[("set", {"key": key, "value": key.encode()}) for key in keys])
-        assert {status for status, _ in answers} == {201}
-        await one.ask(*[("get", {"key": key}) for key in keys])
+        responses = await one.request_many(
+            *[("set", {"key": key, "value": key.encode()}) for key in keys]
+        )
+        assert {status for status, _ in responses} == {201}
+        await one.request_many(*[("get", {"key": key}) for key in keys])
         one.frames = []
-        answers = await one.ask(*[("get", {"key": key}) for key in keys])
-        assert [body["value"] for _, body in answers] == [key.encode() for key in keys]
+        responses = await one.request_many(*[("get", {"key": key}) for key in keys])
+        assert [body["value"] for _, body in responses] == [key.encode() for key in keys]
         assert one.frames == [one.frames[0]]
 
     run_with_cache_streams(tmp_path, scenario)
@@ -199,11 +201,11 @@ def test_many_requests_of_one_message__few_frames(tmp_path: Path) -> None:
         ("put", {"key": "k"}, 422, None),
     ],
 )
-def test_wrong_request__its_own_error_and_the_others_go_on(
+def test_invalid_request__fails_without_affecting_the_others(
     tmp_path: Path, op: str, args: dict[str, Any], status: int, field: str | None
 ) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
-        wrong, right = await one.ask((op, args), ("incr", {"key": "n"}))
+        wrong, right = await one.request_many((op, args), ("incr", {"key": "n"}))
         assert (wrong[0], wrong[1].get("field")) == (status, field), wrong
         assert wrong[1]["code"] == ("invalid" if status == 422 else "too_large")
         assert right[0] == 200
@@ -211,7 +213,7 @@ def test_wrong_request__its_own_error_and_the_others_go_on(
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_largest_value__there_and_back(tmp_path: Path) -> None:
+def test_largest_value__round_trips(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         value = b"x" * VALUE_BYTES_MAX
         assert (await one.one("set", key="k", value=value))[0] == 201
@@ -226,27 +228,29 @@ def test_values_too_large_together__413(tmp_path: Path, monkeypatch: pytest.Monk
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         await one.one("set", key="k", value=b"x" * 600)
         for stream in (one, two):
-            for _ in range(2):  # asked for, and from copies
+            for _ in range(2):  # first through the home, then from local copies
                 status, problem = await stream.one("get_many", keys=["k", "k"])
                 assert (status, problem["code"], problem["limit"]) == (413, "too_large", 1_000)
 
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_home_that_is_gone__another_node_serves_its_keys_and_the_others_do_not_wait(
+def test_home_fails__another_node_serves_its_keys_and_other_keys_do_not_wait(
     tmp_path: Path,
 ) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         far = setting.made.key_at("cache-2")
         near = setting.made.key_at("cache-1")
         await setting.made.stop("cache-2")
-        lost, kept = await one.ask(("set", {"key": far, "value": b"1"}), ("incr", {"key": near}))
+        lost, kept = await one.request_many(
+            ("set", {"key": far, "value": b"1"}), ("incr", {"key": near})
+        )
         assert (lost[0], kept[0]) == (201, 200)
 
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_client_that_goes_with_writes_under_way__they_happen(tmp_path: Path) -> None:
+def test_client_disconnects_with_writes_in_flight__they_complete(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         await one.send(*[("incr", {"key": "n"})] * 10)
         await one.ws.close()
@@ -260,7 +264,7 @@ def test_client_that_goes_with_writes_under_way__they_happen(tmp_path: Path) -> 
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_tokens__asked_for_at_the_handshake(tmp_path: Path) -> None:
+def test_tokens__checked_at_the_handshake(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         async with (
             aiohttp.ClientSession() as stranger,
@@ -272,7 +276,7 @@ def test_tokens__asked_for_at_the_handshake(tmp_path: Path) -> None:
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_sdk__whole_life_over_the_stream_alone(tmp_path: Path) -> None:
+def test_sdk__all_operations_use_only_the_stream(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         async with connect(setting.urls, token="secret") as client:
             cache = client.cache

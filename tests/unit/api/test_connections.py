@@ -64,7 +64,7 @@ def run_with_node(scenario: Scenario) -> None:
 
 
 async def say(port: int, *pieces: bytes, pause_s: float = 0.0) -> bytes:
-    """What is answered until the end of the connection."""
+    """Return everything that the server sends until it closes the connection."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     for piece in pieces:
         writer.write(piece)
@@ -84,7 +84,7 @@ def post(size: int, extra: bytes = b"") -> bytes:
 GET = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
-def test_head_that_does_not_come__connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_request_head_never_arrives__connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "HEAD_MS_MAX", 300)
 
     async def scenario(port: int) -> None:
@@ -125,7 +125,7 @@ def test_long_poll_slow_upload_and_idle_client__outlive_the_deadline_of_a_head(
     run_with_node(scenario)
 
 
-def test_body_that_falls_silent__408(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_body_stalls__408(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(problem, "BODY_IDLE_MS_MAX", 300)
 
     async def scenario(port: int) -> None:
@@ -137,7 +137,7 @@ def test_body_that_falls_silent__408(monkeypatch: pytest.MonkeyPatch) -> None:
     run_with_node(scenario)
 
 
-def test_more_connections_than_descriptors__silent_and_idle_ones_leave_a_request_does_not(
+def test_connection_limit__evicts_silent_and_idle_connections_but_no_request(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(connections, "connections_max", lambda: 10)
@@ -162,7 +162,7 @@ def test_more_connections_than_descriptors__silent_and_idle_ones_leave_a_request
     run_with_node(scenario)
 
 
-def test_head_that_is_not_http__one_line_without_its_text(
+def test_malformed_request_head__logs_one_line_without_its_content(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     written = io.StringIO()

@@ -1,4 +1,4 @@
-"""Without tokens: under which names a node may be asked."""
+"""The `Host` names that a node without tokens accepts."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PEERS = (
         "demo-lock-1.demo-lock-nodes", "host.docker.internal:8001", "dss.example.com", None,
     ],
 )  # fmt: skip
-def test_own_names_addresses_and_private_names__are_good(host: str | None) -> None:
+def test_own_names_addresses_and_private_names__are_allowed(host: str | None) -> None:
     hosts = HostAllowlist(PEERS, ["dss.example.com"])
     for _ in range(2):
         hosts.check({} if host is None else {"Host": host})
@@ -32,7 +32,7 @@ def test_own_names_addresses_and_private_names__are_good(host: str | None) -> No
 @pytest.mark.parametrize(
     "host", ["other.example:30501", "other.dev", "127.0.0.1.other.example", "localhost.example."]
 )
-def test_name_that_a_page_could_have__refused_with_what_to_do(host: str) -> None:
+def test_public_dns_name__refused_with_advice(host: str) -> None:
     with pytest.raises(Forbidden, match=r"ALLOWED_HOSTS, or set AUTH_TOKENS_FILE"):
         HostAllowlist(PEERS).check({"Host": host})
     HostAllowlist(PEERS, ["*"]).check({"Host": host})

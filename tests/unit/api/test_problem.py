@@ -1,4 +1,4 @@
-"""api/problem.py over a real server: names, bodies and errors as a client meets them."""
+"""api/problem.py on a real server: names, bodies and errors as a client sees them."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ def test_name_against_the_rules__is_422(path: str) -> None:
     assert (status, problem["code"]) == (422, "invalid")
 
 
-def test_colon_route__never_meets_a_lock_of_that_name() -> None:
+def test_colon_route__never_collides_with_a_lock_of_that_name() -> None:
     async def scenario() -> None:
         async with server() as (http, base):
             async with http.post(base + "/v1/locks:acquire") as response:

@@ -1,4 +1,4 @@
-"""Dead letters, withdrawing, purging, looking, settings: over HTTP and over the stream."""
+"""Dead letters, withdraw, purge, peek and settings, over HTTP and over the stream."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from dss.core.queueing.commands import QueueSettings
 from dss.services.queues import maintenance
 
 
-async def made(setting: Setting, **settings: Any) -> Any:
-    """A stream, and the queue `jobs`."""
+async def create_queue(setting: Setting, **settings: Any) -> Any:
+    """Create the queue `jobs` and return an open stream."""
     stream = await setting.stream()
     status, _ = await stream.one("queue.put", queue="jobs", settings=settings)
     assert status == 201
@@ -24,34 +24,34 @@ async def made(setting: Setting, **settings: Any) -> Any:
 
 async def send(stream: Any, *bodies: int, **fields: Any) -> list[str]:
     messages = [{"body_json": b"%d" % body, **fields} for body in bodies]
-    status, answer = await stream.one("send", queue="jobs", messages=messages)
+    status, response = await stream.one("send", queue="jobs", messages=messages)
     assert status == 200
-    return [result["id"] for result in answer["results"]]
+    return [result["id"] for result in response["results"]]
 
 
 async def take(stream: Any, count: int = 10, queue: str = "jobs") -> list[dict[str, Any]]:
     taken: list[dict[str, Any]] = []
     while len(taken) < count:
-        status, answer = await stream.one("receive", queue=queue, max=count, wait_ms=LONG_MS)
+        status, response = await stream.one("receive", queue=queue, max=count, wait_ms=LONG_MS)
         assert status == 200
-        taken += answer["messages"]
+        taken += response["messages"]
     return taken
 
 
-async def kill(stream: Any, *bodies: int) -> list[str]:
-    """Messages that are dead letters now; their ids."""
+async def dead_letter(stream: Any, *bodies: int) -> list[str]:
+    """Send messages, dead-letter them, and return their ids."""
     ids = await send(stream, *bodies)
     taken = await take(stream, len(bodies))
     receipts = [message["receipt"] for message in taken]
-    answer = await stream.one("reject", queue="jobs", receipts=receipts, reason="no such mailbox")
-    assert answer[1]["results"] == [{"ok": True}] * len(bodies)
+    response = await stream.one("reject", queue="jobs", receipts=receipts, reason="no such mailbox")
+    assert response[1]["results"] == [{"ok": True}] * len(bodies)
     return ids
 
 
 def test_dead_letters__read_sent_again_and_dropped() -> None:
     async def scenario(setting: Setting) -> None:
-        stream = await made(setting)
-        ids = await kill(stream, *range(5))
+        stream = await create_queue(setting)
+        ids = await dead_letter(stream, *range(5))
         status, page = await setting.get("jobs/dead?limit=3", node=2)
         assert (status, len(page["items"])) == (200, 3)
         status, rest = await stream.one("dead.list", queue="jobs", cursor=page["next"])
@@ -68,8 +68,8 @@ def test_dead_letters__read_sent_again_and_dropped() -> None:
         assert sorted(message["id"] for message in again) == sorted(ids[:2])
         assert await stream.one("dead.drop", queue="jobs", ids=[ids[2]]) == (200, {"count": 1})
         await stream.one("queue.put", queue="other")
-        answer = await stream.one("dead.redrive", queue="jobs", all=True, to="other")
-        assert answer == (200, {"count": 2})
+        response = await stream.one("dead.redrive", queue="jobs", all=True, to="other")
+        assert response == (200, {"count": 2})
         assert len(await take(stream, 2, "other")) == 2
         status, stats = await stream.one("queue.stats", queue="jobs")
         assert (stats["dead"], stats["redriven"], stats["dropped"]) == (0, 4, 1)
@@ -78,16 +78,16 @@ def test_dead_letters__read_sent_again_and_dropped() -> None:
 
 
 @pytest.mark.parametrize("at_once", [1, 6], ids=["one by one", "in one millisecond"])
-def test_dead_letters_beyond_the_bound__the_longest_dead_go(
+def test_dead_letters_beyond_the_limit__the_oldest_are_dropped(
     at_once: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(maintenance, "INTERVAL_S", 0.02)
 
     async def scenario(setting: Setting) -> None:
-        stream = await made(setting, max_dead_letters=2)
+        stream = await create_queue(setting, max_dead_letters=2)
         ids = []
         for first in range(0, 6, at_once):
-            ids += await kill(stream, *range(first, first + at_once))
+            ids += await dead_letter(stream, *range(first, first + at_once))
 
         async def left() -> list[str]:
             return [one["id"] for one in (await setting.get("jobs/dead"))[1]["items"]]
@@ -101,21 +101,23 @@ def test_dead_letters_beyond_the_bound__the_longest_dead_go(
 
 
 def a_minute_later(setting: Setting) -> None:
-    """For all that looks whether a queue is used."""
+    """Age every node's record of queue use by a minute, as if that time had passed."""
     for service in setting.services:
-        looks = service._maintenance
-        looks._started_s -= 61.0
-        looks._used = {name: (version, at - 61.0) for name, (version, at) in looks._used.items()}
+        queue_upkeep = service._maintenance
+        queue_upkeep._started_s -= 61.0
+        queue_upkeep._used = {
+            name: (version, at - 61.0) for name, (version, at) in queue_upkeep._used.items()
+        }
 
 
-def test_queue_made_a_moment_ago__does_not_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_created_a_moment_ago__does_not_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(maintenance, "INTERVAL_S", 0.02)
     monkeypatch.setattr(maintenance, "EXPIRY_INTERVAL_S", 0.02)
 
     async def scenario(setting: Setting) -> None:
-        await made(setting, expires_ms=60_000)
+        await create_queue(setting, expires_ms=60_000)
         a_minute_later(setting)
-        # Committed, while the node that was asked for it has not come to its answer.
+        # The creation is committed, but the node that received the request has not responded yet.
         registry = setting.services[0]._registry
         await registry.put("fresh", QueueSettings(expires_ms=60_000))
         await until(lambda: "jobs" not in setting.services[2]._view.queues)
@@ -129,7 +131,7 @@ def test_unused_queue__is_deleted_and_a_used_one_is_not(monkeypatch: pytest.Monk
     monkeypatch.setattr(maintenance, "EXPIRY_INTERVAL_S", 3_600.0)
 
     async def scenario(setting: Setting) -> None:
-        stream = await made(setting, expires_ms=60_000)
+        stream = await create_queue(setting, expires_ms=60_000)
         await stream.one("queue.put", queue="used", settings={"expires_ms": 60_000})
         await stream.one("queue.put", queue="lasts")
         a_minute_later(setting)
@@ -142,9 +144,9 @@ def test_unused_queue__is_deleted_and_a_used_one_is_not(monkeypatch: pytest.Monk
     run_with_queue_servers(scenario)
 
 
-def test_repeated_send__answered_with_the_first_id() -> None:
+def test_duplicate_send__returns_the_first_id() -> None:
     async def scenario(setting: Setting) -> None:
-        stream = await made(setting)
+        stream = await create_queue(setting)
         message = {"body": 1, "dedup_id": "order-7"}
         status, first = await setting.post("jobs/messages", message)
         assert status == 201
@@ -152,17 +154,17 @@ def test_repeated_send__answered_with_the_first_id() -> None:
             again = await setting.post("jobs/messages", message, node=node)
             assert again == (201, {"id": first["id"], "duplicate": True})
         batch = {"messages": [message, {"body": 2}]}
-        status, answer = await setting.post("jobs/messages", batch)
-        assert answer["results"][0] == {"ok": True, "id": first["id"], "duplicate": True}
+        status, response = await setting.post("jobs/messages", batch)
+        assert response["results"][0] == {"ok": True, "id": first["id"], "duplicate": True}
         assert len(await take(stream, 2)) == 2
         assert setting.services[0].counts["jobs"].sent == 2
 
     run_with_queue_servers(scenario)
 
 
-def test_withdrawn_purged_peeked__each_item_is_told() -> None:
+def test_withdraw_purge_and_peek__report_each_item() -> None:
     async def scenario(setting: Setting) -> None:
-        stream = await made(setting)
+        stream = await create_queue(setting)
         ids = await send(stream, 1, 2, 3, 4)
         [first] = await take(stream, 1)
         _, seen = await setting.get("jobs/messages?limit=2", node=2)
@@ -173,8 +175,8 @@ def test_withdrawn_purged_peeked__each_item_is_told() -> None:
         assert 0 < seen["items"][0]["due_ms"] <= 30_000
         _, seen = await stream.one("peek", queue="jobs", limit=1, newest=True)
         assert seen["items"][0]["body_json"] == b"4"
-        _, answer = await stream.one("withdraw", queue="jobs", ids=[ids[0], ids[1], "0-999", "x"])
-        codes = [result.get("code") for result in answer["results"]]
+        _, response = await stream.one("withdraw", queue="jobs", ids=[ids[0], ids[1], "0-999", "x"])
+        codes = [result.get("code") for result in response["results"]]
         assert codes == ["leased", None, "unknown_message", "invalid"]
         assert (await setting.post("jobs/withdraw", {"id": ids[0]}))[1]["code"] == "leased"
         assert await setting.post("jobs/purge", {}) == (200, {"count": 2})
@@ -184,9 +186,9 @@ def test_withdrawn_purged_peeked__each_item_is_told() -> None:
     run_with_queue_servers(scenario)
 
 
-def test_settings__ordered_and_paused_outlast_a_put() -> None:
+def test_settings__ordered_and_paused_survive_a_put() -> None:
     async def scenario(setting: Setting) -> None:
-        stream = await made(setting, ordered=True, paused=True, dedup_window_ms=9_000)
+        stream = await create_queue(setting, ordered=True, paused=True, dedup_window_ms=9_000)
         status, queue = await stream.one("queue.put", queue="jobs", settings={"visibility_ms": 7})
         assert (status, queue["ordered"], queue["paused"]) == (200, True, True)
         assert (queue["visibility_ms"], queue["dedup_window_ms"]) == (7, 300_000)
@@ -208,24 +210,24 @@ def test_settings__ordered_and_paused_outlast_a_put() -> None:
     ("target", "status", "code"),
     [("jobs", 422, "invalid"), ("gone", 404, "unknown_queue"), ("lined", 409, "ordered_target")],
 )
-def test_dead_letter_queue__must_be_another_one_that_takes_them(
+def test_dead_letter_queue__must_be_another_queue_that_accepts_dead_letters(
     target: str, status: int, code: str
 ) -> None:
     async def scenario(setting: Setting) -> None:
-        stream = await made(setting)
+        stream = await create_queue(setting)
         await stream.one("queue.put", queue="lined", settings={"ordered": True})
-        answer = await stream.one(
+        response = await stream.one(
             "queue.change", queue="jobs", settings={"dead_letter_queue": target}
         )
-        assert (answer[0], answer[1]["code"]) == (status, code)
+        assert (response[0], response[1]["code"]) == (status, code)
 
     run_with_queue_servers(scenario)
 
 
-def test_full_queue__says_what_fills_it_and_what_makes_room() -> None:
+def test_full_queue__error_explains_what_fills_it_and_how_to_free_capacity() -> None:
     async def scenario(setting: Setting) -> None:
-        stream = await made(setting, max_length=3)
-        await kill(stream, 1, 2, 3)
+        stream = await create_queue(setting, max_length=3)
+        await dead_letter(stream, 1, 2, 3)
         await send(stream, 1, 2, 3)
         status, problem = await setting.post("jobs/messages", {"body": 4})
         assert (status, problem["code"]) == (429, "queue_full")
@@ -236,9 +238,9 @@ def test_full_queue__says_what_fills_it_and_what_makes_room() -> None:
     run_with_queue_servers(scenario)
 
 
-def test_times_and_lives__checked_with_their_field() -> None:
+def test_invalid_delays_and_ttls__errors_name_the_field() -> None:
     async def scenario(setting: Setting) -> None:
-        stream = await made(setting)
+        stream = await create_queue(setting)
         now_ms = round(time.time() * 1_000)
         for message, field in (
             ({"at_ms": now_ms + 2 * DELAY_MS_MAX}, "at_ms"),
@@ -258,9 +260,9 @@ def test_times_and_lives__checked_with_their_field() -> None:
     run_with_queue_servers(scenario)
 
 
-def test_below_the_feature_level__the_old_rules_or_a_refusal() -> None:
+def test_below_the_feature_level__uses_the_old_rules_or_refuses() -> None:
     async def scenario(setting: Setting) -> None:
-        stream = await made(setting, max_deliveries=1)
+        stream = await create_queue(setting, max_deliveries=1)
         await send(stream, 1)
         [message] = await take(stream, 1)
         assert "token" not in message

@@ -1,4 +1,4 @@
-"""The queue routes over HTTP: shapes of the contract, over fakes of consensus and links."""
+"""The queue routes over HTTP: request and response formats, on fake consensus and links."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def problems(request: web.Request, handler: Any) -> web.StreamResponse:
 
 
 def run_with_routes(scenario: Callable[[Call], Awaitable[None]]) -> None:
-    """The scenario gets `call(method, path, json, node=1)` -> (status, JSON)."""
+    """Run a scenario that gets `call(method, path, json, node=1)`, which returns (status, JSON)."""
 
     async def whole() -> None:
         world = World()
@@ -49,8 +49,8 @@ def run_with_routes(scenario: Callable[[Call], Awaitable[None]]) -> None:
             clients.append(client)
 
         async def call(method: str, path: str, json: Any = None, node: int = 1) -> tuple[int, Any]:
-            async with clients[node - 1].request(method, path, json=json) as answer:
-                return answer.status, await answer.json() if await answer.read() else None
+            async with clients[node - 1].request(method, path, json=json) as response:
+                return response.status, await response.json() if await response.read() else None
 
         try:
             await scenario(call)
@@ -62,7 +62,7 @@ def run_with_routes(scenario: Callable[[Call], Awaitable[None]]) -> None:
     run(whole())
 
 
-def test_life_of_a_queue__put_get_list_stats_delete() -> None:
+def test_queue_lifecycle__put_get_list_stats_delete() -> None:
     async def scenario(call: Call) -> None:
         status, made = await call("PUT", "/v1/queues/a%2Fb", {"visibility_ms": 5_000})
         assert (status, made["name"], made["visibility_ms"]) == (201, "a/b", 5_000)
@@ -92,16 +92,16 @@ def test_life_of_a_queue__put_get_list_stats_delete() -> None:
     run_with_routes(scenario)
 
 
-def test_single_message__201_and_the_very_bytes_come_back() -> None:
+def test_single_message__201_and_the_exact_bytes_come_back() -> None:
     async def scenario(call: Call) -> None:
         await call("PUT", "/v1/queues/q", {})
         sent = {"body": {"a": [1.0, None, "ü"]}, "headers": {"trace": "1"}, "key": "k"}
-        status, answer = await call("POST", "/v1/queues/q/messages", sent)
+        status, response = await call("POST", "/v1/queues/q/messages", sent)
         assert status == 201
         status, received = await call("POST", "/v1/queues/q/receive", {}, node=2)
         [message] = received["messages"]
         assert message == {
-            "id": answer["id"],
+            "id": response["id"],
             "receipt": message["receipt"],
             "body": sent["body"],
             "headers": {"trace": "1"},
@@ -119,12 +119,14 @@ def test_single_message__201_and_the_very_bytes_come_back() -> None:
     run_with_routes(scenario)
 
 
-def test_headers_of_a_death__sent_but_not_kept() -> None:
+def test_dead_letter_headers__accepted_but_not_stored() -> None:
     async def scenario(call: Call) -> None:
         await call("PUT", "/v1/queues/q", {})
         own = {f"own-{number}": "" for number in range(32)}
-        story = {f"dss-dead-{name}": "q" for name in ("queue", "cause", "reason", "tries")}
-        forwarded = {"body": 1, "headers": own | story}
+        dead_letter_headers = {
+            f"dss-dead-{name}": "q" for name in ("queue", "cause", "reason", "tries")
+        }
+        forwarded = {"body": 1, "headers": own | dead_letter_headers}
         assert (await call("POST", "/v1/queues/q/messages", forwarded))[0] == 201
         _, received = await call("POST", "/v1/queues/q/receive", {"wait_ms": 5_000})
         assert received["messages"][0]["headers"] == own
@@ -140,25 +142,25 @@ def test_batch_with_any_bytes__results_in_order_and_per_item_errors() -> None:
         await call("PUT", "/v1/queues/q", {})
         data = base64.b64encode(bytes(range(256))).decode()
         batch = {"messages": [{"body": None}, {"body_base64": data}, {"body": "x", "key": ""}]}
-        status, answer = await call("POST", "/v1/queues/q/messages", batch)
+        status, response = await call("POST", "/v1/queues/q/messages", batch)
         assert status == 200
-        assert [result["ok"] for result in answer["results"]] == [True] * 3
+        assert [result["ok"] for result in response["results"]] == [True] * 3
         messages: list[Any] = []
         for node in (1, 2, 3, 1, 2, 3):
             received = await call("POST", "/v1/queues/q/receive", {"max": 2}, node=node)
             messages += received[1]["messages"]
         by_id = {message["id"]: message for message in messages}
-        found = [by_id[result["id"]] for result in answer["results"]]
+        found = [by_id[result["id"]] for result in response["results"]]
         assert (found[0]["body"], found[1]["body_base64"], found[2]["body"]) == (None, data, "x")
         assert len(messages) == 3
         nack = {"receipts": [found[0]["receipt"], "nonsense"], "delay_ms": 0}
-        status, answer = await call("POST", "/v1/queues/q/nack", nack)
-        [good, bad] = answer["results"]
+        status, response = await call("POST", "/v1/queues/q/nack", nack)
+        [good, bad] = response["results"]
         assert (status, good) == (200, {"ok": True})
         assert (bad["ok"], bad["code"], bad["status"]) == (False, "invalid", 422)
         extend = {"receipts": [found[0]["receipt"], found[2]["receipt"]], "visibility_ms": 60_000}
-        status, answer = await call("POST", "/v1/queues/q/extend", extend)
-        assert [result.get("code") for result in answer["results"]] == ["stale_receipt", None]
+        status, response = await call("POST", "/v1/queues/q/extend", extend)
+        assert [result.get("code") for result in response["results"]] == ["stale_receipt", None]
         [again] = (await call("POST", "/v1/queues/q/receive", {"max": 9}))[1]["messages"] or (
             await call("POST", "/v1/queues/q/receive", {"max": 9}, node=2)
         )[1]["messages"]
@@ -197,7 +199,7 @@ def test_wrong_request__422_that_names_the_field(
     run_with_routes(scenario)
 
 
-def test_ring_and_partitions__tell_who_has_and_leads_what() -> None:
+def test_ring_and_partitions__list_replicas_and_leaders() -> None:
     async def scenario(call: Call) -> None:
         _, listed = await call("GET", "/v1/partitions", node=2)
         assert [row["partition"] for row in listed["items"]] == list(range(8))
@@ -211,7 +213,7 @@ def test_ring_and_partitions__tell_who_has_and_leads_what() -> None:
     run_with_routes(scenario)
 
 
-def test_metrics__sum_over_the_nodes_is_the_clusters() -> None:
+def test_metrics__sum_over_the_nodes_is_the_cluster_total() -> None:
     async def whole() -> None:
         world = World()
         services = await world.start()

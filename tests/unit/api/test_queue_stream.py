@@ -1,4 +1,4 @@
-"""`/v1/queues:stream` over real WebSockets: the routes' answers, and what only a stream does."""
+"""`/v1/queues:stream` over real WebSockets: responses, batching, cancellation and shutdown."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def sends(count: int, **more: Any) -> list[tuple[str, Any]]:
     return [("send", {"queue": "q", "body_json": json_body(n), **more}) for n in range(count)]
 
 
-def test_life_of_a_message__put_send_receive_extend_nack_ack_on_different_nodes() -> None:
+def test_message_lifecycle__put_send_receive_extend_nack_ack_on_different_nodes() -> None:
     async def scenario(setting: Setting) -> None:
         one, two, three = [await setting.stream(node) for node in (1, 2, 3)]
         status, made = await one.one("queue.put", queue="q", settings={"visibility_ms": 5_000})
@@ -43,7 +43,7 @@ def test_life_of_a_message__put_send_receive_extend_nack_ack_on_different_nodes(
         assert await two.one("queue.change", queue="q") == (200, made)
         headers = {"trace": "1"}
         sent = {"body_json": b' {"a":1.0} ', "headers": headers, "key": "k"}
-        status, answer = await one.one("send", queue="q", **sent)
+        status, response = await one.one("send", queue="q", **sent)
         assert status == 201
         status, received = await two.one("receive", queue="q", wait_ms=5_000)
         [message] = received["messages"]
@@ -51,7 +51,7 @@ def test_life_of_a_message__put_send_receive_extend_nack_ack_on_different_nodes(
         assert (status, message) == (
             200,
             {
-                "id": answer["id"],
+                "id": response["id"],
                 "receipt": receipt,
                 "deliveries": 1,
                 "redelivered": False,
@@ -83,7 +83,7 @@ def test_bodies__cross_between_http_and_the_stream_unchanged() -> None:
         stream = await setting.stream()
         await stream.one("queue.put", queue="q")
         every = bytes(range(256))
-        await stream.ask(
+        await stream.request_many(
             ("send", {"queue": "q", "body_bytes": every}),
             ("send", {"queue": "q", "body_json": b'{"n": 1e400}'}),
         )
@@ -104,25 +104,25 @@ def test_bodies__cross_between_http_and_the_stream_unchanged() -> None:
     run_with_queue_servers(scenario)
 
 
-def test_requests_of_one_message__one_log_entry_and_one_answer_frame() -> None:
+def test_requests_of_one_message__one_log_entry_and_one_response_frame() -> None:
     async def scenario(setting: Setting) -> None:
         stream = await setting.stream()
         await stream.one("queue.put", queue="q")
         before, stream.frames = setting.entries(), []
-        answers = await stream.ask(*sends(64))
-        assert {status for status, _ in answers} == {201}
-        assert len({body["id"] for _, body in answers}) == 64
+        responses = await stream.request_many(*sends(64))
+        assert {status for status, _ in responses} == {201}
+        assert len({body["id"] for _, body in responses}) == 64
         assert (setting.entries() - before, len(stream.frames)) == (1, 1)
         receive = ("receive", {"queue": "q", "visibility_ms": LONG_MS})
         before, stream.frames = setting.entries(), []
-        answers = await stream.ask(*[receive] * 64)
-        bodies = [body["messages"][0]["body_json"] for _, body in answers]
+        responses = await stream.request_many(*[receive] * 64)
+        bodies = [body["messages"][0]["body_json"] for _, body in responses]
         assert bodies == [json_body(n) for n in range(64)]
         assert (setting.entries() - before, len(stream.frames)) == (1, 1)
-        receipts = [body["messages"][0]["receipt"] for _, body in answers]
+        receipts = [body["messages"][0]["receipt"] for _, body in responses]
         before, stream.frames = setting.entries(), []
         acks = [("ack", {"queue": "q", "receipt": receipt}) for receipt in [*receipts, "nonsense"]]
-        *acked, bad = await stream.ask(*acks)
+        *acked, bad = await stream.request_many(*acks)
         assert acked == [(200, {})] * 64
         assert (bad[0], bad[1]["code"]) == (422, "invalid")
         assert (setting.entries() - before, len(stream.frames)) == (1, 1)
@@ -130,11 +130,11 @@ def test_requests_of_one_message__one_log_entry_and_one_answer_frame() -> None:
     run_with_queue_servers(scenario)
 
 
-def test_keys__keep_their_order_when_sent_side_by_side() -> None:
+def test_keys__keep_their_order_when_sent_concurrently() -> None:
     async def scenario(setting: Setting) -> None:
         stream = await setting.stream()
         await stream.one("queue.put", queue="q")
-        await stream.ask(*sends(50, key="same"))
+        await stream.request_many(*sends(50, key="same"))
         got: list[bytes] = []
         while len(got) < 50:
             _, received = await stream.one("receive", queue="q", max=7, wait_ms=5_000)
@@ -144,12 +144,12 @@ def test_keys__keep_their_order_when_sent_side_by_side() -> None:
     run_with_queue_servers(scenario)
 
 
-def test_batches_and_singles_together__each_is_answered_as_if_alone() -> None:
+def test_batches_and_singles_together__each_gets_its_own_response() -> None:
     async def scenario(setting: Setting) -> None:
         stream = await setting.stream()
         await stream.one("queue.put", queue="q")
         pair = [{"body_bytes": b"1"}, {"body_bytes": b"2", "key": "k"}]
-        two, none, single, unknown = await stream.ask(
+        two, none, single, unknown = await stream.request_many(
             ("send", {"queue": "q", "messages": pair}),
             ("send", {"queue": "q", "messages": []}),
             ("send", {"queue": "q", "body_bytes": b"3"}),
@@ -162,7 +162,7 @@ def test_batches_and_singles_together__each_is_answered_as_if_alone() -> None:
         assert (unknown[0], unknown[1]["code"]) == (404, "unknown_queue")
         _, received = await stream.one("receive", queue="q", max=10)
         receipts = [message["receipt"] for message in received["messages"]]
-        batch, missing = await stream.ask(
+        batch, missing = await stream.request_many(
             ("ack", {"queue": "q", "receipts": [receipts[0], "x"]}),
             ("ack", {"queue": "nope", "receipts": receipts}),
         )
@@ -172,18 +172,18 @@ def test_batches_and_singles_together__each_is_answered_as_if_alone() -> None:
     run_with_queue_servers(scenario)
 
 
-def test_several_receives__share_what_there_is_and_the_rest_waits() -> None:
+def test_several_receives__share_the_available_messages_and_the_rest_wait() -> None:
     async def scenario(setting: Setting) -> None:
         stream = await setting.stream()
         await stream.one("queue.put", queue="q")
-        await stream.ask(*sends(5))
+        await stream.request_many(*sends(5))
         receive = {"queue": "q", "max": 2, "visibility_ms": LONG_MS}
         waiting = {**receive, "wait_ms": LONG_MS}
         ids = await stream.send(
             *[("receive", receive)] * 3, ("receive", receive), ("receive", waiting)
         )
-        answers = await stream.take(ids[:4])
-        assert [len(body["messages"]) for _, body in answers] == [2, 2, 1, 0]
+        responses = await stream.take(ids[:4])
+        assert [len(body["messages"]) for _, body in responses] == [2, 2, 1, 0]
         await until(lambda: setting.services[0].polls.waiting == 1)
         assert (await stream.one("send", queue="q", body_json=b"9"))[0] == 201
         [(status, body)] = await stream.take(ids[4:])
@@ -193,7 +193,7 @@ def test_several_receives__share_what_there_is_and_the_rest_waits() -> None:
 
 
 @pytest.mark.parametrize("abrupt", [False, True])
-def test_client_that_goes__its_long_polls_end_and_nothing_is_lost(abrupt: bool) -> None:
+def test_client_disconnects__its_long_polls_end_and_nothing_is_lost(abrupt: bool) -> None:
     async def scenario(setting: Setting) -> None:
         stream = await setting.stream()
         await stream.one("queue.put", queue="q")
@@ -216,22 +216,22 @@ def test_client_that_goes__its_long_polls_end_and_nothing_is_lost(abrupt: bool) 
 
 
 @pytest.mark.parametrize("node", [1, 2])
-def test_client_that_goes_while_messages_are_taken__they_come_back_at_once(node: int) -> None:
+def test_client_disconnects_during_a_receive__its_messages_are_requeued_at_once(node: int) -> None:
     async def scenario(setting: Setting) -> None:
         service = setting.services[node - 1]
         stream = await setting.stream()
         await stream.one("queue.put", queue="q")
-        await stream.ask(*sends(3))
+        await stream.request_many(*sends(3))
         cancelled = 0
-        for turns in range(12):  # whatever the take has come to
+        for iterations in range(12):  # disconnect at every stage of the receive
             task = asyncio.ensure_future(service.receive("q", 3, LONG_MS, LONG_MS))
-            for _ in range(turns):
+            for _ in range(iterations):
                 await asyncio.sleep(0)
             if task.done():
                 break
             task.cancel()
             cancelled += 1
-            await asyncio.sleep(0.02)  # many turns: whatever was under way has come
+            await asyncio.sleep(0.02)  # let everything in flight finish
             await until(lambda: leased(setting) == 0, 1.0)
         assert cancelled > 3
         taken = await task if task.done() else await service.receive("q", 3, 5_000, LONG_MS)
@@ -278,13 +278,13 @@ def leased(setting: Setting) -> int:
         ("frobnicate", {}, 422, None),
     ],
 )
-def test_wrong_request__its_own_error_and_the_others_go_on(
+def test_invalid_request__fails_without_affecting_the_others(
     op: str, args: dict[str, Any], status: int, field: str | None
 ) -> None:
     async def scenario(setting: Setting) -> None:
         stream = await setting.stream()
         await stream.one("queue.put", queue="q")
-        wrong, right = await stream.ask((op, {"queue": "q", **args}), sends(1)[0])
+        wrong, right = await stream.request_many((op, {"queue": "q", **args}), sends(1)[0])
         assert (wrong[0], wrong[1].get("field")) == (status, field), wrong
         assert wrong[1]["code"] == ("invalid" if status == 422 else "too_large")
         assert right[0] == 201
@@ -307,9 +307,9 @@ def test_queue_nearly_full__those_that_fit_are_sent_and_the_others_refused() -> 
     async def scenario(setting: Setting) -> None:
         stream = await setting.stream()
         await stream.one("queue.put", queue="q", settings={"max_length": 5})
-        answers = await stream.ask(*sends(8))
-        assert sorted(status for status, _ in answers) == [201] * 5 + [429] * 3
-        assert {body["code"] for status, body in answers if status == 429} == {"queue_full"}
+        responses = await stream.request_many(*sends(8))
+        assert sorted(status for status, _ in responses) == [201] * 5 + [429] * 3
+        assert {body["code"] for status, body in responses if status == 429} == {"queue_full"}
         _, stats = await setting.services[0].get("q"), await setting.services[0].stats(["q"])
         assert stats["q"]["ready"] == 5
 
@@ -321,22 +321,26 @@ def test_invalid_send__its_neighbours_are_sent() -> None:
         stream = await setting.stream()
         await stream.one("queue.put", queue="q", settings={"ordered": True})
         urgent = {"queue": "q", "messages": [{"body_json": b"1", "priority": 5}]}
-        answers = await stream.ask(*sends(1), *sends(1, priority=5), ("send", urgent), *sends(1))
-        assert [status for status, _ in answers] == [201, 422, 422, 201]
-        assert answers[1][1]["field"] == "priority"
+        responses = await stream.request_many(
+            *sends(1), *sends(1, priority=5), ("send", urgent), *sends(1)
+        )
+        assert [status for status, _ in responses] == [201, 422, 422, 201]
+        assert responses[1][1]["field"] == "priority"
         assert (await setting.services[0].stats(["q"]))["q"]["sent"] == 2
 
     run_with_queue_servers(scenario)
 
 
-def test_no_quorum__every_request_is_answered_503() -> None:
+def test_no_quorum__every_request_gets_503() -> None:
     async def scenario(setting: Setting) -> None:
         stream = await setting.stream()
         await stream.one("queue.put", queue="q")
         for number in setting.world.queue_groups():
             setting.world.lead(number, None)
-        answers = await stream.ask(*sends(3), ("receive", {"queue": "q", "wait_ms": LONG_MS}))
-        assert [status for status, _ in answers] == [503] * 4
+        responses = await stream.request_many(
+            *sends(3), ("receive", {"queue": "q", "wait_ms": LONG_MS})
+        )
+        assert [status for status, _ in responses] == [503] * 4
 
     run_with_queue_servers(scenario)
 
@@ -354,7 +358,7 @@ def test_too_many_requests_in_flight__the_rest_is_429() -> None:
     run_with_queue_servers(scenario)
 
 
-def test_too_many_bytes_in_flight__429_until_they_are_answered(
+def test_too_many_bytes_in_flight__429_until_they_complete(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(stream_dispatch, "STREAM_IN_FLIGHT_BYTES_MAX", 1_000)
@@ -364,13 +368,13 @@ def test_too_many_bytes_in_flight__429_until_they_are_answered(
         await stream.one("queue.put", queue="q")
         big = ("send", {"queue": "q", "body_bytes": b"x" * 900})
         for _ in range(3):
-            answers = await stream.ask(*[big] * 4)
-            assert [status for status, _ in answers] == [201, 201, 429, 429]
+            responses = await stream.request_many(*[big] * 4)
+            assert [status for status, _ in responses] == [201, 201, 429, 429]
 
     run_with_queue_servers(scenario)
 
 
-def test_bug_in_the_service__500_and_the_stream_goes_on(
+def test_bug_in_the_service__500_and_the_stream_stays_open(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario(setting: Setting) -> None:
@@ -382,15 +386,15 @@ def test_bug_in_the_service__500_and_the_stream_goes_on(
 
         with monkeypatch.context() as patch:
             patch.setattr(setting.services[0], "send", broken)
-            answers = await stream.ask(*sends(2))
-        assert [(status, body["code"]) for status, body in answers] == [(500, "internal")] * 2
+            responses = await stream.request_many(*sends(2))
+        assert [(status, body["code"]) for status, body in responses] == [(500, "internal")] * 2
         assert "ZeroDivisionError" in str(caplog.records[-1].__dict__)
-        assert (await stream.ask(*sends(1)))[0][0] == 201
+        assert (await stream.request_many(*sends(1)))[0][0] == 201
 
     run_with_queue_servers(scenario)
 
 
-def test_node_that_stops__takes_no_more_and_closes_when_all_it_took_is_answered() -> None:
+def test_graceful_shutdown__ignores_new_requests_and_closes_after_the_last_response() -> None:
     async def scenario(setting: Setting) -> None:
         stream, other = await setting.stream(), await setting.stream(2)
         await stream.one("queue.put", queue="q")
@@ -412,7 +416,7 @@ def test_node_that_stops__takes_no_more_and_closes_when_all_it_took_is_answered(
     run_with_queue_servers(scenario)
 
 
-def test_node_that_stops_at_once__says_whether_something_it_took_is_unanswered() -> None:
+def test_immediate_shutdown__close_code_shows_whether_requests_were_in_flight() -> None:
     async def scenario(setting: Setting) -> None:
         idle, busy = await setting.stream(), await setting.stream()
         await idle.one("queue.put", queue="q")
@@ -457,7 +461,7 @@ def test_sdk_nodes_stop_one_after_another__no_send_fails_and_none_happens_twice(
     run_with_queue_servers(scenario)
 
 
-def test_tokens__asked_for_at_the_handshake() -> None:
+def test_tokens__checked_at_the_handshake() -> None:
     guard = Guard([TokenSpec("app", sha256(b"secret").hexdigest(), "client")])
 
     async def scenario(setting: Setting) -> None:
@@ -472,7 +476,7 @@ def test_tokens__asked_for_at_the_handshake() -> None:
     run_with_queue_servers(scenario, guard)
 
 
-def test_sdk__whole_life_over_the_stream_alone() -> None:
+def test_sdk__all_operations_use_only_the_stream() -> None:
     async def scenario(setting: Setting) -> None:
         async with connect(setting.urls) as client:
             jobs = client.queue("jobs")
@@ -526,16 +530,16 @@ def test_sdk_receive_that_is_cancelled__ends_at_the_node_too() -> None:
     run_with_queue_servers(scenario)
 
 
-def test_sdk_receive_cancelled_as_its_messages_come__they_go_back_and_that_was_no_try() -> None:
+def test_sdk_receive_cancelled_as_messages_arrive__they_are_released_without_an_attempt() -> None:
     async def scenario(setting: Setting) -> None:
         async with connect(setting.urls[0]) as client:
             jobs = client.queue("jobs")
             await jobs.create(visibility_ms=LONG_MS, max_deliveries=1)
             await jobs.send(1)
             cancelled = 0
-            for turns in range(200):  # whatever it has come to
+            for iterations in range(200):  # cancel at every stage of the receive
                 receiving = asyncio.ensure_future(jobs.receive(wait=20.0))
-                for _ in range(turns):
+                for _ in range(iterations):
                     await asyncio.sleep(0)
                 if not receiving.cancel():
                     break
@@ -564,7 +568,7 @@ def test_sdk_create__changes_only_what_it_names() -> None:
     run_with_queue_servers(scenario)
 
 
-def test_sdk_node_that_breaks_down_under_a_receive__another_one_is_asked() -> None:
+def test_sdk_node_fails_during_a_receive__retries_on_another_node() -> None:
     async def scenario(setting: Setting) -> None:
         async with connect(setting.urls) as client:
             jobs = client.queue("jobs")
@@ -580,7 +584,7 @@ def test_sdk_node_that_breaks_down_under_a_receive__another_one_is_asked() -> No
     run_with_queue_servers(scenario)
 
 
-def test_sdk_body_that_python_cannot_hold__comes_as_text() -> None:
+def test_sdk_body_that_python_cannot_decode__is_returned_as_text() -> None:
     async def scenario(setting: Setting) -> None:
         stream = await setting.stream()
         await stream.one("queue.put", queue="q")

@@ -1,4 +1,4 @@
-"""api/stream_dispatch.py: what is not the protocol is the client's error."""
+"""api/stream_dispatch.py: a message that violates the protocol is the client's error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""base/websocket.py: an end on a transport that only writes down; RFC 6455."""
+"""base/websocket.py: one WebSocket endpoint (RFC 6455) on a transport that records its writes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MESSAGE_BYTES_MAX = 70_000
 
 
 class Transport:
-    """Of asyncio.Transport what an end uses."""
+    """The part of asyncio.Transport that a WebSocket endpoint uses."""
 
     def __init__(self) -> None:
         self.written = bytearray()
@@ -53,13 +53,13 @@ class Transport:
         self.aborted = True
 
     def taken(self) -> bytes:
-        """What was written since the last time."""
+        """Return the bytes that were written since the previous call."""
         data, self.written = bytes(self.written), bytearray()
         return data
 
 
 class Peer:
-    """An end, its transport, and what it has received. It is a server's unless it masks."""
+    """An endpoint with its transport and received messages. It is a server unless it masks."""
 
     def __init__(self, *, masks: bool = False, **more: Any) -> None:
         self.transport = Transport()
@@ -78,8 +78,8 @@ class Peer:
             **settings,
         )
 
-    def hears(self, *frames: bytes) -> bytes:
-        """What it writes when it reads these."""
+    def feed(self, *frames: bytes) -> bytes:
+        """Feed bytes to the endpoint, and return what it writes in response."""
         self.end.feed_data(b"".join(frames))
         return self.transport.taken()
 
@@ -97,7 +97,7 @@ def scenario(test: Callable[[], Awaitable[None]]) -> Callable[[], None]:
 
 
 def part(opcode: int, payload: bytes, *, final: bool = False) -> bytes:
-    """A frame of a message in several frames, or one with its FIN bit taken away."""
+    """Build a frame with a chosen FIN bit, such as one fragment of a message."""
     whole = bytearray(frame(opcode, payload, MASK))
     if not final:
         whole[0] &= 0x7F
@@ -116,7 +116,7 @@ async def test_messages_of_every_length__pass_from_end_to_end_and_back() -> None
         client.end.send(message)
         server.end.send(message)
     from_client, from_server = client.transport.taken(), server.transport.taken()
-    assert server.hears(from_client) == client.hears(from_server) == b""
+    assert server.feed(from_client) == client.feed(from_server) == b""
     assert server.messages == client.messages == sent
     assert b"xxxxxxx" not in from_client, "masked"
 
@@ -138,7 +138,7 @@ async def test_any_cut_of_the_bytes__the_same_messages() -> None:
     for trial in range(40):
         peer = Peer()
         if trial == 0:
-            cuts = list(range(1, 400))  # byte by byte through every head
+            cuts = list(range(1, 400))  # split at every byte of every frame header
         else:
             cuts = sorted(rng.sample(range(1, len(data)), trial))
         for start, stop in zip([0, *cuts], [*cuts, len(data)], strict=True):
@@ -152,9 +152,9 @@ async def test_any_cut_of_the_bytes__the_same_messages() -> None:
     [
         ([frame(BINARY, b"not masked")], 1002),
         ([b"\xc2\x80" + MASK], 1002),  # a reserved bit
-        ([b"\x83\x80" + MASK], 1002),  # an opcode that means nothing
+        ([b"\x83\x80" + MASK], 1002),  # an undefined opcode
         ([b"\x8b\x80" + MASK], 1002),
-        ([part(PING, b"")], 1002),  # a control frame in parts
+        ([part(PING, b"")], 1002),  # a fragmented control frame
         ([b"\x89\xfe\x00\x7e" + MASK], 1002),  # a control frame of 126 bytes
         ([part(0, b"of nothing", final=True)], 1002),
         ([part(BINARY, b"a"), frame(BINARY, b"b", MASK)], 1002),
@@ -169,29 +169,29 @@ async def test_any_cut_of_the_bytes__the_same_messages() -> None:
         ([part(BINARY, b"a" * 40_000), part(0, b"b" * 40_000)], 1009),
     ],
 )
-def test_what_is_no_binary_message__closes_with_its_code_and_is_not_received(
+def test_invalid_or_text_frame__closes_with_its_code_and_is_not_delivered(
     frames: list[bytes], code: int
 ) -> None:
     @scenario
     async def run() -> None:
         peer = Peer()
-        written = peer.hears(*frames, frame(BINARY, b"behind it", MASK))
+        written = peer.feed(*frames, frame(BINARY, b"behind it", MASK))
         assert written[0] == 0x80 | CLOSE
         assert int.from_bytes(written[2:4], "big") == code
         assert peer.messages == []
         assert not peer.end.is_open
         peer.end.send(b"into the void")
-        assert peer.hears(frame(PING, b"", MASK)) == b""
+        assert peer.feed(frame(PING, b"", MASK)) == b""
 
     run()
 
 
 @scenario
-async def test_peer_closes__answered_with_its_code_and_over() -> None:
+async def test_peer_closes__its_code_is_echoed_and_the_connection_ends() -> None:
     for payload, code in ((b"\x03\xe9gone", 1001), (b"", NO_STATUS_RECEIVED), (b"\x0f\xa0", 4000)):
         peer = Peer()
         behind = frame(BINARY, b"behind it", MASK)
-        written = peer.hears(frame(CLOSE, payload, MASK), behind)
+        written = peer.feed(frame(CLOSE, payload, MASK), behind)
         assert written == frame(CLOSE, payload[:2])
         assert (await peer.end.closed, peer.messages) == (code, [])
         assert peer.transport.closed
@@ -204,9 +204,9 @@ async def test_own_close__what_comes_before_the_peers_is_dropped() -> None:
     peer.end.close(1001, "this node stops")
     peer.end.close(1012, "said once")
     assert peer.transport.taken() == frame(CLOSE, b"\x03\xe9this node stops")
-    assert peer.hears(frame(BINARY, b"late", MASK), frame(PING, b"", MASK)) == b""
+    assert peer.feed(frame(BINARY, b"late", MASK), frame(PING, b"", MASK)) == b""
     assert not peer.end.closed.done()
-    assert peer.hears(close_frame(1001)) == b""
+    assert peer.feed(close_frame(1001)) == b""
     assert (await peer.end.closed, peer.messages) == (1001, [])
 
 
@@ -234,29 +234,29 @@ async def test_silent_peer__pinged_and_then_cut_off() -> None:
 
 
 @scenario
-async def test_peer_that_answers_pings__stays() -> None:
+async def test_peer_that_responds_to_pings__stays_connected() -> None:
     peer = Peer(heartbeat_s=0.04)
     pings = 0
     for _ in range(60):
         await asyncio.sleep(0.005)
         if peer.transport.taken() == frame(PING, b""):
             pings += 1
-            peer.hears(frame(PONG, b"", MASK))
+            peer.feed(frame(PONG, b"", MASK))
     assert pings >= 2
     assert peer.end.is_open
 
 
 @scenario
-async def test_loop_that_stood_still__asks_the_peer_before_it_gives_it_up() -> None:
+async def test_event_loop_stalls__pings_the_peer_before_dropping_it() -> None:
     peer = Peer(heartbeat_s=0.2)
-    for _ in range(2):  # the second time with a ping of before, which was answered
-        time.sleep(0.35)  # noqa: ASYNC251 - what is tested
+    for _ in range(2):  # the second time, an earlier ping has already got its pong
+        time.sleep(0.35)  # noqa: ASYNC251  # blocking the event loop is the scenario
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         assert not peer.transport.aborted
         assert peer.transport.taken() == frame(PING, b"")
-        peer.hears(frame(PONG, b"", MASK))
-    assert await peer.end.closed == ABNORMAL_CLOSURE  # now it says nothing
+        peer.feed(frame(PONG, b"", MASK))
+    assert await peer.end.closed == ABNORMAL_CLOSURE  # the peer no longer responds
     assert peer.transport.taken() == frame(PING, b"")
 
 
@@ -264,7 +264,7 @@ async def test_loop_that_stood_still__asks_the_peer_before_it_gives_it_up() -> N
 async def test_peer_that_does_not_read__cut_off() -> None:
     for provoke in (
         lambda peer: peer.end.send(b"answer"),
-        lambda peer: peer.hears(frame(PING, b"", MASK)),
+        lambda peer: peer.feed(frame(PING, b"", MASK)),
     ):
         peer = Peer(unread_bytes_max=1_000)
         peer.transport.unsent = 1_001
@@ -277,7 +277,7 @@ async def test_peer_that_does_not_read__cut_off() -> None:
 @scenario
 async def test_lost_connection__over_and_nothing_is_written_any_more() -> None:
     peer = Peer()
-    peer.hears(b"\x82\xff")  # in the middle of a frame
+    peer.feed(b"\x82\xff")  # in the middle of a frame
     peer.end.feed_eof()
     assert await peer.end.closed == ABNORMAL_CLOSURE
     peer.end.send(b"late")
@@ -286,7 +286,7 @@ async def test_lost_connection__over_and_nothing_is_written_any_more() -> None:
     assert peer.transport.taken() == b""
 
 
-def test_masks__in_c_and_by_table_alike() -> None:
+def test_masking__c_and_table_implementations_agree() -> None:
     for size in range(20):
         ours = bytearray(range(100, 100 + size))
         theirs = bytearray(ours)

@@ -1,4 +1,4 @@
-"""Claims as clients see them: one loads, the others get its value."""
+"""Load leases as clients see them: one client loads a value, and the others receive it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raw_stream import RawStream
 HOUR_MS = 3_600_000
 
 
-def test_one_loads__the_others_get_its_value(tmp_path: Path) -> None:
+def test_one_client_loads__the_others_get_its_value(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         status, first = await one.one("claim", key="k")
         assert (status, first["value"], first["version"]) == (200, None, 0)
@@ -32,7 +32,7 @@ def test_one_loads__the_others_get_its_value(tmp_path: Path) -> None:
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_any_other_write_ends_a_claim__what_was_loaded_before_it_is_not_stored(
+def test_any_other_write_ends_a_load_lease__the_loaded_value_is_not_stored(
     tmp_path: Path,
 ) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
@@ -51,7 +51,7 @@ def test_any_other_write_ends_a_claim__what_was_loaded_before_it_is_not_stored(
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_given_back_or_its_client_gone__the_next_one_loads(tmp_path: Path) -> None:
+def test_lease_released_or_client_disconnected__the_next_waiter_loads(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         args = {"key": "k", "load_ms": 600_000, "wait_ms": 30_000}
         _, first = await one.one("claim", **args)
@@ -74,22 +74,22 @@ def test_given_back_or_its_client_gone__the_next_one_loads(tmp_path: Path) -> No
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_value_about_to_end__one_loads_it_and_nobody_waits(tmp_path: Path) -> None:
+def test_value_about_to_expire__one_client_reloads_and_none_waits(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         await one.one("set", key="k", value=b"old", ttl_ms=HOUR_MS)
         assert (await two.one("claim", key="k", stale_ms=1_000))[1]["claim"] == ""
         args = {"key": "k", "stale_ms": 2 * HOUR_MS}
-        answers = [body for _, body in await one.ask(*[("claim", args)] * 3)]
-        answers += [body for _, body in await two.ask(*[("claim", args)] * 3)]
-        assert [found["value"] for found in answers] == [b"old"] * 6
-        [claim] = [found["claim"] for found in answers if found["claim"]]
+        responses = [body for _, body in await one.request_many(*[("claim", args)] * 3)]
+        responses += [body for _, body in await two.request_many(*[("claim", args)] * 3)]
+        assert [found["value"] for found in responses] == [b"old"] * 6
+        [claim] = [found["claim"] for found in responses if found["claim"]]
         assert (await two.one("set", key="k", value=b"new", claim=claim))[0] == 200
         assert (await one.one("get", key="k"))[1]["value"] == b"new"
 
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_loaded_before_a_forget__forgotten_though_written_after_it(tmp_path: Path) -> None:
+def test_tag_invalidated_during_a_load__the_loaded_value_is_invalidated_too(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         _, first = await one.one("claim", key="k", tags=["t", "u"])
         await two.one("forget", tags=["t"])
@@ -105,7 +105,7 @@ def test_loaded_before_a_forget__forgotten_though_written_after_it(tmp_path: Pat
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_forgotten_while_many_ask__one_loads(tmp_path: Path) -> None:
+def test_invalidated_value_with_many_readers__one_client_loads(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         await one.one("set", key="k", value=b"old", tags=["t"])
         await two.one("get", key="k")

@@ -1,4 +1,4 @@
-"""Cache nodes whose CACHE_PEERS differ: only those with one and the same list serve."""
+"""Cache nodes with different CACHE_PEERS: only nodes that have the same list serve together."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dss.core.mesi.messages import PUT
 
 
 class Growing(Cluster):
-    """Three nodes, of which the first two do not list the third until `listed` has them."""
+    """A cluster of three nodes, of which the first two do not list the third at first."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(3, f"sqlite://{folder}/memory.db")
@@ -31,14 +31,14 @@ def problem(node: Node) -> str:
 
 async def read_with_retries(node: Node, key: str) -> CacheResult:
     """Retry on 503, which a node returns while another one takes over its keys."""
-    answer = await node.service.read(key)
-    while answer.status == 503:
+    response = await node.service.read(key)
+    while response.status == 503:
         await asyncio.sleep(0.05)
-        answer = await node.service.read(key)
-    return answer
+        response = await node.service.read(key)
+    return response
 
 
-def test_third_node__serves_when_the_last_one_lists_it_and_nobody_reads_an_old_value(
+def test_third_node__serves_once_all_nodes_list_it_and_no_read_is_stale(
     tmp_path: Path,
 ) -> None:
     async def main() -> None:
@@ -60,7 +60,7 @@ def test_third_node__serves_when_the_last_one_lists_it_and_nobody_reads_an_old_v
             await made.start(name)
             if name == "cache-1":
                 await until(lambda: "on cache-2" in problem(made.nodes["cache-1"]))
-                # The last one with the old list takes the keys of the others over.
+                # The last node with the old list takes over the other nodes' keys.
                 for key in keys:
                     assert (await read_with_retries(two, key)).value == b"old"
         await made.ready()
@@ -74,7 +74,7 @@ def test_third_node__serves_when_the_last_one_lists_it_and_nobody_reads_an_old_v
     asyncio.run(main())
 
 
-def test_node_that_began_unseen__waits_when_it_meets_an_older_one_with_another_list(
+def test_node_started_while_unreachable__stops_serving_when_it_sees_an_older_list(
     tmp_path: Path,
 ) -> None:
     async def main() -> None:
@@ -98,7 +98,7 @@ def test_node_that_began_unseen__waits_when_it_meets_an_older_one_with_another_l
     asyncio.run(main())
 
 
-def test_other_list_while_all_run__nobody_reads_an_old_value_and_no_write_is_lost(
+def test_list_changes_under_load__no_stale_read_and_no_lost_write(
     tmp_path: Path,
 ) -> None:
     async def main() -> None:
@@ -112,7 +112,7 @@ def test_other_list_while_all_run__nobody_reads_an_old_value_and_no_write_is_los
         over = False
 
         async def work(key: str) -> None:
-            """Write at one node after the other; all reads have that value, or a newer one."""
+            """Write through each node in turn. Every read must return that value or a newer one."""
             number = 0
             last = time.monotonic()
             while not over:
@@ -167,7 +167,7 @@ def test_other_list_while_all_run__nobody_reads_an_old_value_and_no_write_is_los
     asyncio.run(main())
 
 
-def test_list_names_a_node_that_is_late__all_keys_are_served_until_it_comes(tmp_path) -> None:
+def test_new_node_connects_late__all_keys_are_served_in_the_meantime(tmp_path) -> None:
     async def main() -> None:
         made = Growing(tmp_path)
         for name in ("cache-1", "cache-2"):

@@ -1,4 +1,4 @@
-"""Many keys at once: listed by prefix, deleted by name or by prefix; over the stream and HTTP."""
+"""Listing keys by prefix, and deleting them by name or prefix, over the stream and HTTP."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from dss.base import limits
 
 
 async def put(stream: RawStream, *keys: str, **more: Any) -> None:
-    answers = await stream.ask(*[("set", {"key": key, "value": b"1", **more}) for key in keys])
-    assert {status for status, _ in answers} == {201}
+    responses = await stream.request_many(
+        *[("set", {"key": key, "value": b"1", **more}) for key in keys]
+    )
+    assert {status for status, _ in responses} == {201}
 
 
 async def pages(stream: RawStream, op: str, **args: Any) -> list[dict[str, Any]]:
@@ -28,7 +30,7 @@ async def pages(stream: RawStream, op: str, **args: Any) -> list[dict[str, Any]]
         after = page["next"]
 
 
-def test_keys__page_by_page_as_every_node_and_http_see_them(tmp_path: Path) -> None:
+def test_keys__every_node_and_http_list_the_same_pages(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         wanted = [f"price/ü {n}" for n in range(7)]
         await put(one, *wanted, "prices", "x")
@@ -54,17 +56,16 @@ def test_keys__page_by_page_as_every_node_and_http_see_them(tmp_path: Path) -> N
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_delete_many__each_key_s_own_answer(tmp_path: Path) -> None:
+def test_delete_many__returns_a_result_per_key(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         await put(one, "a", "b", "c")
         await two.one("get", key="b")
-        status, answer = await one.one("delete_many", keys=["a", "none", "b"])
+        status, response = await one.one("delete_many", keys=["a", "none", "b"])
         assert status == 200
-        assert [result["ok"] for result in answer["results"]] == [True, False, True]
-        assert answer["results"][1]["code"] == "not_found"
-        assert [status for status, _ in await two.ask(*[("get", {"key": k}) for k in "abc"])] == [
-            404, 404, 200,
-        ]  # fmt: skip
+        assert [result["ok"] for result in response["results"]] == [True, False, True]
+        assert response["results"][1]["code"] == "not_found"
+        reads = await two.request_many(*[("get", {"key": key}) for key in "abc"])
+        assert [status for status, _ in reads] == [404, 404, 200]
         url = f"{setting.urls[1]}/v1/cache:delete"
         async with setting.http.post(url, json={"keys": ["c", "a"]}) as got:
             results = (await got.json())["results"]
@@ -73,7 +74,7 @@ def test_delete_many__each_key_s_own_answer(tmp_path: Path) -> None:
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_delete_prefix__all_of_them_and_no_other(tmp_path: Path) -> None:
+def test_delete_prefix__deletes_all_matching_keys_and_no_others(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         await put(one, *(f"many/{n}" for n in range(1_100)))
         await put(one, "other", "many")
@@ -85,31 +86,31 @@ def test_delete_prefix__all_of_them_and_no_other(tmp_path: Path) -> None:
         assert (await two.one("keys", prefix="many/"))[1] == {"keys": [], "next": None}
         url = f"{setting.urls[1]}/v1/cache:delete-prefix"
         async with setting.http.post(url, json={}) as got:
-            assert got.status == 422, "all is said by an empty prefix, not by none"
+            assert got.status == 422, "deleting everything needs an explicit empty prefix"
         async with setting.http.post(url, json={"prefix": ""}) as got:
             assert await got.json() == {"deleted": 2, "next": None}
 
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_delete_prefix__ends_the_claims_of_its_keys_at_every_home(
+def test_delete_prefix__ends_the_load_leases_of_its_keys_at_every_home(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         keys = [*(f"row/{n}" for n in range(20)), "other"]
-        claims = await one.ask(*[("claim", {"key": key}) for key in keys])
+        claims = await one.request_many(*[("claim", {"key": key}) for key in keys])
         monkeypatch.setattr(limits, "BATCH_ITEMS_MAX", 3)
         assert await pages(two, "delete_prefix", prefix="row/") == [{"deleted": 0, "next": None}]
         writes = [
             ("set", {"key": key, "value": b"old", "claim": body["claim"]})
             for key, (_, body) in zip(keys, claims, strict=True)
         ]
-        assert [status for status, _ in await one.ask(*writes)] == [412] * 20 + [201]
+        assert [status for status, _ in await one.request_many(*writes)] == [412] * 20 + [201]
 
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_incr_without_create__a_missing_or_forgotten_counter_is_404(tmp_path: Path) -> None:
+def test_incr_without_create__a_missing_or_invalidated_counter_is_404(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         await put(one, "n", tags=["t"])
         assert (await two.one("incr", key="n", create=False))[1]["value"] == 2

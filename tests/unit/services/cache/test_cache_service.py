@@ -27,9 +27,9 @@ async def get(service: CacheService, key: str) -> bytes | None:
     line = service.lookup(key)
     if line is not None:
         return line.value
-    answer = await service.read(key)
-    assert answer.status in (200, 404), answer
-    return answer.value if answer.status == 200 else None
+    response = await service.read(key)
+    assert response.status in (200, 404), response
+    return response.value if response.status == 200 else None
 
 
 async def states(made: Cluster, key: str) -> list[str]:
@@ -37,7 +37,7 @@ async def states(made: Cluster, key: str) -> list[str]:
 
 
 @pytest.mark.parametrize("home", ["cache-1", "cache-2"])
-def test_read_read_write_read__states_e_s_m_i_as_the_primer_says(tmp_path: Path, home: str) -> None:
+def test_read_read_write_read__goes_through_states_e_s_m_i(tmp_path: Path, home: str) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             one, two = (node.service for node in made.nodes.values())
@@ -88,12 +88,12 @@ def test_concurrent_increments_on_both_nodes__none_lost(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             services = [node.service for node in made.nodes.values()]
-            answers = await asyncio.gather(
+            responses = await asyncio.gather(
                 *(services[n % 2].write("n", INCR, delta=1) for n in range(60))
             )
-            assert [a for a in answers if a.status >= 300] == []
-            assert sorted(int(a.value) for a in answers) == list(range(1, 61))
-            assert len({a.version for a in answers}) == 60
+            assert [a for a in responses if a.status >= 300] == []
+            assert sorted(int(a.value) for a in responses) == list(range(1, 61))
+            assert len({a.version for a in responses}) == 60
 
     asyncio.run(main())
 
@@ -120,7 +120,7 @@ def test_conditions__checked_at_the_home(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_ttl__never_served_after_its_end(tmp_path: Path) -> None:
+def test_ttl__value_is_never_served_after_it_expires(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             one, two = (node.service for node in made.nodes.values())
@@ -141,7 +141,7 @@ def test_ttl__never_served_after_its_end(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_main_memory_fails_while_a_home_stops__its_stand_in_serves_as_soon_as_it_is_back(
+def test_backing_store_fails_during_handover__failover_home_serves_once_it_recovers(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -175,7 +175,7 @@ def test_sharer_dies__write_waits_at_most_its_lease(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_home_of_an_older_release_dies__its_keys_answer_503_at_once_and_return_with_it(
+def test_home_of_an_older_release_dies__its_keys_fail_with_503_until_it_is_back(
     tmp_path: Path,
 ) -> None:
     async def main() -> None:
@@ -189,8 +189,8 @@ def test_home_of_an_older_release_dies__its_keys_answer_503_at_once_and_return_w
             version = (await put(two, key, b"v")).version
             await made.stop("cache-1")
             await until(lambda: not made.nodes["cache-2"].links.links()["cache-1"]["up"])
-            for answer in (await two.write(key, PUT, b"w"), await two.write(key, DELETE)):
-                assert (answer.status, answer.code) == (503, "home_unavailable")
+            for response in (await two.write(key, PUT, b"w"), await two.write(key, DELETE)):
+                assert (response.status, response.code) == (503, "home_unavailable")
             assert (await put(two, own, b"x")).status == 201
             await until(lambda: two.lookup(key) is None)
             assert (await two.read(key)).status == 503
@@ -204,7 +204,7 @@ def test_home_of_an_older_release_dies__its_keys_answer_503_at_once_and_return_w
     asyncio.run(main())
 
 
-def test_stops_before_main_memory_was_reached__claims_no_more(tmp_path: Path) -> None:
+def test_stop_before_the_backing_store_is_reachable__stops_acquiring_slots(tmp_path: Path) -> None:
     async def main() -> None:
         made = Cluster(1, f"redis://127.0.0.1:{free_port()}/0")
         node = await made.start("cache-1")
@@ -220,7 +220,7 @@ def test_stops_before_main_memory_was_reached__claims_no_more(tmp_path: Path) ->
     asyncio.run(main())
 
 
-def test_many_values_in_little_room__evicted_and_still_right(tmp_path: Path) -> None:
+def test_values_exceed_the_capacity__are_evicted_and_still_read_correctly(tmp_path: Path) -> None:
     async def main() -> None:
         made = Cluster(2, f"sqlite://{tmp_path}/memory.db", capacity_mib=1)
         for name in made.configs:
@@ -228,7 +228,8 @@ def test_many_values_in_little_room__evicted_and_still_right(tmp_path: Path) -> 
         await made.ready()
         one, two = (node.service for node in made.nodes.values())
         value = b"x" * 100_000
-        for n in range(40):  # one by one: an answer that takes a lease leaves no copy
+        # sequentially, because a response that is slower than a lease leaves no copy
+        for n in range(40):
             await put(one, f"k{n}", value + b"%d" % n)
         assert one.stats().evictions >= 25
         assert one.stats().bytes <= one.capacity_bytes
@@ -241,19 +242,19 @@ def test_many_values_in_little_room__evicted_and_still_right(tmp_path: Path) -> 
     asyncio.run(main())
 
 
-def test_waiting_reads_of_a_missing_key__share_one_question(tmp_path: Path) -> None:
+def test_concurrent_reads_of_a_missing_key__share_one_request(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             two = made.nodes["cache-2"].service
             key = made.key_at("cache-1")
-            answers = await asyncio.gather(*(two.read(key) for _ in range(200)))
-            assert {a.status for a in answers} == {404}
+            responses = await asyncio.gather(*(two.read(key) for _ in range(200)))
+            assert {a.status for a in responses} == {404}
             assert two.core.directory.entry_count == 0
 
     asyncio.run(main())
 
 
-def test_touch__another_end_and_the_same_value_on_all_nodes(tmp_path: Path) -> None:
+def test_touch__sets_a_new_ttl_and_keeps_the_value_on_all_nodes(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             one, two = (node.service for node in made.nodes.values())
@@ -265,23 +266,23 @@ def test_touch__another_end_and_the_same_value_on_all_nodes(tmp_path: Path) -> N
                 touched = await two.write(key, TOUCH, ttl_ms=3_600_000)
                 assert (touched.status, touched.version > put_.version) == (200, True)
                 for service in (one, two):
-                    answer = await service.read(key)
-                    assert (answer.value, answer.content_type) == (b"v", "text/plain")
-                    assert answer.version == touched.version
-                    assert 60_000 < answer.ttl_left_ms <= 3_600_000
+                    response = await service.read(key)
+                    assert (response.value, response.content_type) == (b"v", "text/plain")
+                    assert response.version == touched.version
+                    assert 60_000 < response.ttl_left_ms <= 3_600_000
                 assert (await one.write(key, TOUCH)).status == 200
                 assert (await two.read(key)).ttl_left_ms == 0
                 await one.write(key, PUT, b"", "text/plain")
                 await two.write(key, TOUCH, ttl_ms=60_000)
                 line = two.lookup(key)
-                if line is not None:  # its lease may have ended
+                if line is not None:  # its lease may have expired
                     assert (line.value, line.content_type) == (b"", "text/plain")
                     assert 0 < two.ttl_left_ms(line) <= 60_000
 
     asyncio.run(main())
 
 
-def test_counter_that_keeps_its_end__only_the_first_one_sets_it(tmp_path: Path) -> None:
+def test_counter_that_keeps_its_expiry__only_the_first_increment_sets_it(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             one, two = (node.service for node in made.nodes.values())
@@ -297,7 +298,7 @@ def test_counter_that_keeps_its_end__only_the_first_one_sets_it(tmp_path: Path) 
     asyncio.run(main())
 
 
-def test_home_of_an_older_release__says_what_it_does_not_know_and_does_nothing(
+def test_home_of_an_older_release__unsupported_writes_are_rejected_with_a_reason(
     tmp_path: Path,
 ) -> None:
     async def main() -> None:
@@ -311,12 +312,12 @@ def test_home_of_an_older_release__says_what_it_does_not_know_and_does_nothing(
             assert (old.supports_tags_and_leases, two.supports_tags_and_leases) == (False, False)
             key = made.key_at("cache-1")
             await put(two, key, b"1")
-            for answer in (
+            for response in (
                 await two.write(key, TOUCH, ttl_ms=60_000),
                 await two.write(key, INCR, delta=1, keep_end=True),
             ):
-                assert (answer.status, answer.code) == (409, "feature_level")
-                assert "upgrade all nodes first" in answer.message
+                assert (response.status, response.code) == (409, "feature_level")
+                assert "upgrade all nodes first" in response.message
             fill = await two.write(key, PUT, b"2", claim=7)
             assert (fill.status, fill.code) == (412, "claim_ended")
             assert await get(two, key) == b"1"
@@ -325,7 +326,7 @@ def test_home_of_an_older_release__says_what_it_does_not_know_and_does_nothing(
     asyncio.run(main())
 
 
-def test_cache_has_stopped_after_a_defect__keeps_nothing_of_what_peers_send(tmp_path: Path) -> None:
+def test_cache_stopped_after_an_internal_error__discards_peer_messages(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:
             one = made.nodes["cache-1"].service

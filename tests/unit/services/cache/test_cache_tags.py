@@ -1,4 +1,4 @@
-"""Tags: what was forgotten is gone for everybody and every operation, and never comes back."""
+"""Tags: an invalidated value is missing on every node, for every operation, permanently."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from dss.services.cache.tags import KEY_PREFIX
 
 
 async def statuses(stream: RawStream, *keys: str) -> list[int]:
-    return [status for status, _ in await stream.ask(*[("get", {"key": key}) for key in keys])]
+    return [
+        status for status, _ in await stream.request_many(*[("get", {"key": key}) for key in keys])
+    ]
 
 
 def test_forget__all_values_of_the_tag_on_every_node_and_no_others(tmp_path: Path) -> None:
@@ -39,14 +41,14 @@ def test_forget__all_values_of_the_tag_on_every_node_and_no_others(tmp_path: Pat
             _, listed = await stream.one("keys")
             assert sorted(listed["keys"]) == ["b", "d"], "neither forgotten keys nor tags"
         await two.one("set", key="a", value=b"2", tags=["shop/1"])
-        assert await statuses(one, "a") == [200], "the tag goes on"
+        assert await statuses(one, "a") == [200], "the tag is still usable"
         await two.one("forget", tags=["ü, ;="])
         assert await statuses(one, "a") == [200], "it has another tag now"
 
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_forgotten_value__counts_as_missing_for_every_operation(tmp_path: Path) -> None:
+def test_invalidated_value__counts_as_missing_for_every_operation(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         async def forgotten(key: str) -> int:
             _, made = await one.one("set", key=key, value=b"5", tags=["t"])
@@ -84,18 +86,20 @@ def test_counter_with_tags__keeps_them(tmp_path: Path) -> None:
         assert (await one.one("touch", key="n"))[0] == 200
         await one.one("forget", tags=["t"])
         counted = await asyncio.gather(*(stream.one("incr", key="n") for stream in [one, two]))
-        assert sorted(body["value"] for _, body in counted) == [1, 2], "begun anew, once"
+        assert sorted(body["value"] for _, body in counted) == [1, 2], (
+            "the counter was reset exactly once"
+        )
 
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_many_count_at_once_after_a_forget__none_is_lost(tmp_path: Path) -> None:
+def test_concurrent_increments_after_an_invalidation__none_is_lost(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         for _ in range(5):
             await one.one("set", key="n", value=b"100", tags=["t"])
             await one.one("forget", tags=["t"])
             incr = ("incr", {"key": "n"})
-            await asyncio.gather(one.ask(*[incr] * 10), two.ask(*[incr] * 10))
+            await asyncio.gather(one.request_many(*[incr] * 10), two.request_many(*[incr] * 10))
             assert (await one.one("get", key="n"))[1]["value"] == b"20"
             await one.one("delete", key="n")
 
@@ -124,7 +128,7 @@ def test_node_of_an_older_release__no_tags_until_it_is_upgraded(tmp_path: Path) 
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_home_of_a_tag_that_is_gone__the_value_is_refused_and_the_tag_named(tmp_path: Path) -> None:
+def test_home_of_a_tag_is_down__the_read_fails_and_names_the_tag(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         made = setting.made
         ring = made.ring

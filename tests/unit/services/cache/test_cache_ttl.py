@@ -1,4 +1,4 @@
-"""How long a value has left: told by reads, given anew by `touch` and `incr`."""
+"""TTLs: reads report the remaining time, and `touch` and `incr` set a new TTL."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from raw_stream import RawStream
 HOUR_MS = 3_600_000
 
 
-def test_time_left__told_by_every_kind_of_read(tmp_path: Path) -> None:
+def test_remaining_ttl__is_reported_by_every_kind_of_read(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         await one.one("set", key="k", value=b"1", ttl_ms=HOUR_MS)
         await one.one("set", key="tagged", value=b"1", ttl_ms=HOUR_MS, tags=["t"])
         await one.one("set", key="stays", value=b"1")
-        for stream in (one, two, two):  # the last one is a copy
+        for stream in (one, two, two):  # the last read is a local hit
             for key in ("k", "tagged"):
                 _, found = await stream.one("get", key=key)
                 assert HOUR_MS / 2 < found["ttl_ms"] <= HOUR_MS
@@ -29,7 +29,7 @@ def test_time_left__told_by_every_kind_of_read(tmp_path: Path) -> None:
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_touch__another_end_and_the_same_value(tmp_path: Path) -> None:
+def test_touch__sets_a_new_ttl_and_keeps_the_value(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         assert (await one.one("touch", key="k", ttl_ms=HOUR_MS))[0] == 404
         _, made = await one.one("set", key="k", value=b"\xff", content_type="x/y", ttl_ms=HOUR_MS)
@@ -52,7 +52,7 @@ def test_touch__another_end_and_the_same_value(tmp_path: Path) -> None:
     run_with_cache_streams(tmp_path, scenario)
 
 
-def test_counter_with_ttl_from_created__ends_with_its_first_window(tmp_path: Path) -> None:
+def test_counter_with_ttl_from_created__expires_with_its_first_window(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         window = {"key": "n", "ttl_from": "created"}
         assert (await one.one("incr", **window, ttl_ms=HOUR_MS))[1]["value"] == 1

@@ -85,7 +85,7 @@ def test_cancelled_on_the_stream__the_node_leases_nothing_more(other: bool) -> N
         receive = ("receive", {"queue": "q", "wait_ms": LONG_MS})
         ids = await stream.send(*[receive] * (2 if other else 1))
         # Cancel immediately, possibly before the node has started the receives.
-        [cancelled] = await stream.ask(("cancel", {"request": ids[0]}))
+        [cancelled] = await stream.request_many(("cancel", {"request": ids[0]}))
         assert cancelled == (200, {})
         assert await stream.take(ids[:1]) == [(200, {"messages": []})]
         assert await stream.one("cancel", request=ids[0]) == (200, {}), "nothing left to do"
@@ -106,9 +106,9 @@ def test_cancelled_in_the_same_stream_message__the_response_is_empty() -> None:
         await setting.services[0].send("q", [Message(b"1")])
         stream = await setting.stream()
         receive = ("receive", {"queue": "q", "wait_ms": LONG_MS})
-        responses = await stream.ask(receive, ("cancel", {"request": 1}))
+        responses = await stream.request_many(receive, ("cancel", {"request": 1}))
         assert responses == [(200, {"messages": []}), (200, {})]
-        responses = await stream.ask(receive, receive, ("cancel", {"request": 3}))
+        responses = await stream.request_many(receive, receive, ("cancel", {"request": 3}))
         assert [len(body.get("messages", ())) for _, body in responses] == [0, 1, 0]
 
     run_with_queue_servers(scenario)
