@@ -132,7 +132,7 @@ def test_body_stalls__408(monkeypatch: pytest.MonkeyPatch) -> None:
         answer = await say(port, post(100, b"Connection: close\r\n"), b"x")
         assert answer.startswith(b"HTTP/1.1 408 ")
         assert b'"code":"body_timeout"' in answer
-        assert b"1 bytes of the body came" in answer
+        assert b"the body timed out after 1 bytes" in answer
 
     run_with_node(scenario)
 

@@ -380,7 +380,7 @@ def test_node_rejoins__its_pending_takeover_is_not_retried(
         memory: Any = SimpleNamespace(acquire_slots=lambda *_: claim)
         events: list[fx.Event] = []
         work = BackingStoreDriver(memory, Ring(["a", "b"]), "b", "b1", 1, events.append, lambda: 0)
-        work.carry_out(fx.TakeOverSlots("a", "a1"), 0)
+        work.execute(fx.TakeOverSlots("a", "a1"), 0)
         claim.set_exception(MemoryUnavailable("it is away"))
         await asyncio.sleep(0)
         work.retire()
