@@ -621,7 +621,7 @@ class Model:
                 assert isinstance(effect, Operation), effect
                 effects.append((ledger.stamp(SLOT, getattr(effect, "version", 0)), effect))
         core.check_invariants()
-        if self.scenario.takeover_enabled and core.directory.withdrawn:
+        if self.scenario.takeover_enabled and core.directory.withdrawal_reason:
             effects.append(Rejoin())
         return self.freezer.freeze(process), tuple(effects)
 

@@ -20,7 +20,7 @@ from dss.api.cache_schemas import DEFAULT_CONTENT_TYPE, check_put, check_tags, c
 from dss.api.problem import ErrorReply
 from dss.base import limits
 from dss.base.errors import Invalid, TooLarge
-from dss.core.mesi.effects import Answer
+from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import ANY_VERSION
 from dss.services.cache import load_leases, operations, prefixes, tags
 from dss.services.cache.errors import require_success
@@ -49,18 +49,18 @@ class Operation(msgspec.Struct, frozen=True):
 # --- validating and starting --------------------------------------------------------------
 
 
-def _set(service: CacheService, args: schemas.SetArgs) -> Awaitable[Answer]:
+def _set(service: CacheService, args: schemas.SetArgs) -> Awaitable[CacheResult]:
     check_put(args)
     if_match, if_none_match = _versions(args.if_match), _versions(args.if_none_match)
     return operations.put(service, args, if_match, if_none_match, args.claim)
 
 
-def _delete(service: CacheService, args: schemas.DeleteArgs) -> Awaitable[Answer]:
+def _delete(service: CacheService, args: schemas.DeleteArgs) -> Awaitable[CacheResult]:
     if_match, if_none_match = _versions(args.if_match), _versions(args.if_none_match)
     return operations.delete(service, check_key(args.key), if_match, if_none_match)
 
 
-def _increment(service: CacheService, args: schemas.Increment) -> Awaitable[Answer]:
+def _increment(service: CacheService, args: schemas.Increment) -> Awaitable[CacheResult]:
     check_key(args.key)
     check_ttl(args.ttl_ms)
     keep_expiry = args.ttl_from == "created"
@@ -79,13 +79,13 @@ def _increment(service: CacheService, args: schemas.Increment) -> Awaitable[Answ
     )
 
 
-def _touch(service: CacheService, args: schemas.Touch) -> Awaitable[Answer]:
+def _touch(service: CacheService, args: schemas.Touch) -> Awaitable[CacheResult]:
     check_key(args.key)
     check_ttl(args.ttl_ms)
     return operations.touch(service, args.key, args.ttl_ms)
 
 
-def _claim(service: CacheService, args: schemas.ClaimValue) -> Awaitable[tuple[Answer, str]]:
+def _claim(service: CacheService, args: schemas.ClaimValue) -> Awaitable[tuple[CacheResult, str]]:
     check_key(args.key)
     check_tags(args.tags)
     return load_leases.get_or_acquire(
@@ -98,7 +98,7 @@ def _claim(service: CacheService, args: schemas.ClaimValue) -> Awaitable[tuple[A
     )
 
 
-def _claim_back(service: CacheService, args: schemas.ClaimBackArgs) -> Awaitable[Answer]:
+def _claim_back(service: CacheService, args: schemas.ClaimBackArgs) -> Awaitable[CacheResult]:
     return load_leases.release(service, check_key(args.key), args.claim, failed=args.failed)
 
 
@@ -112,17 +112,17 @@ def start_reads(service: CacheService, args: schemas.GetMany) -> list[operations
     return [operations.start_read(service, key) for key in _checked_keys(args)]
 
 
-def _get_many(service: CacheService, args: schemas.GetMany) -> Awaitable[list[Answer]]:
+def _get_many(service: CacheService, args: schemas.GetMany) -> Awaitable[list[CacheResult]]:
     return operations.finish_reads(service, start_reads(service, args))
 
 
-def _set_many(service: CacheService, args: schemas.SetManyArgs) -> Awaitable[list[Answer]]:
+def _set_many(service: CacheService, args: schemas.SetManyArgs) -> Awaitable[list[CacheResult]]:
     for item in args.items:
         check_put(item)
     return operations.put_many(service, args.items)
 
 
-def _delete_many(service: CacheService, args: schemas.GetMany) -> Awaitable[list[Answer]]:
+def _delete_many(service: CacheService, args: schemas.GetMany) -> Awaitable[list[CacheResult]]:
     return operations.delete_many(service, _checked_keys(args))
 
 
@@ -166,24 +166,24 @@ def _matches(condition: str | list[int], version: int) -> bool:
     return isinstance(condition, str) or version in condition
 
 
-def _render_set(args: object, result: Answer) -> Response:
+def _render_set(args: object, result: CacheResult) -> Response:
     return require_success(result).status, schemas.Version(result.version)
 
 
-def _render_touch(args: object, result: Answer) -> Response:
+def _render_touch(args: object, result: CacheResult) -> Response:
     return 200, schemas.Version(require_success(result).version)
 
 
-def _render_counter(args: object, result: Answer) -> Response:
+def _render_counter(args: object, result: CacheResult) -> Response:
     return 200, schemas.Counted(int(require_success(result).value), result.version)
 
 
-def _render_no_content(args: object, result: Answer) -> Response:
+def _render_no_content(args: object, result: CacheResult) -> Response:
     require_success(result)
     return 204, None
 
 
-def _render_claim(args: object, outcome: tuple[Answer, str]) -> Response:
+def _render_claim(args: object, outcome: tuple[CacheResult, str]) -> Response:
     result, token = outcome
     if result.status == 404:
         return 200, schemas.ClaimedValue(None, 0, "", None, token)
@@ -192,7 +192,7 @@ def _render_claim(args: object, outcome: tuple[Answer, str]) -> Response:
     return 200, schemas.ClaimedValue(result.value, result.version, content_type, ttl_ms, token)
 
 
-def render_values(args: schemas.GetMany, results: Sequence[Answer]) -> Response:
+def render_values(args: schemas.GetMany, results: Sequence[CacheResult]) -> Response:
     """Build the response to a `get_many`. Raise TooLarge if the values do not fit one response."""
     limit = limits.STREAM_MESSAGE_BYTES_MAX
     if sum(len(result.value) for result in results) > limit:
@@ -207,17 +207,17 @@ def render_values(args: schemas.GetMany, results: Sequence[Answer]) -> Response:
     return 200, schemas.Results(items)
 
 
-def _render_set_many(args: schemas.SetManyArgs, results: Sequence[Answer]) -> Response:
+def _render_set_many(args: schemas.SetManyArgs, results: Sequence[CacheResult]) -> Response:
     pairs = zip(args.items, results, strict=True)
     return 200, schemas.Results([_batch_item(item.key, result) for item, result in pairs])
 
 
-def _render_delete_many(args: schemas.GetMany, results: Sequence[Answer]) -> Response:
+def _render_delete_many(args: schemas.GetMany, results: Sequence[CacheResult]) -> Response:
     pairs = zip(args.keys, results, strict=True)
     return 200, schemas.Results([_batch_item(key, result) for key, result in pairs])
 
 
-def _batch_item(key: str, result: Answer) -> dict[str, Any]:
+def _batch_item(key: str, result: CacheResult) -> dict[str, Any]:
     if result.status >= 400:
         return {"ok": False, "key": key, "code": result.code, "message": result.message}
     return {"ok": True, "key": key, "version": result.version}

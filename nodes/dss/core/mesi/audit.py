@@ -70,7 +70,7 @@ class Audit:
     def on_copies(self, peer: str, message: AuditRequest) -> None:
         """Reply to `peer` with the sampled copies that this home's directory does not list."""
         own = self._own
-        if message.home_boot != own.boot or own.withdrawn:
+        if message.home_boot != own.boot or own.withdrawal_reason:
             return
         unknown = tuple(copy for copy in message.copies if not own.knows_copy(peer, *copy))
         if unknown:

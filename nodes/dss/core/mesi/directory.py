@@ -157,11 +157,8 @@ class Directory:
         self.me = me
         self.boot = boot
         self.epoch = epoch
-        self.withdrawn = ""
-        """The reason that this directory has stopped serving, or "" if it has not.
-
-        The format is "summary: cause". The cache service logs the part after the first ": ".
-        """
+        self.withdrawal_reason = ""
+        """The reason that this directory has stopped serving, or "" if it has not."""
         self.uncached = False
         self.left = False
         """True once a graceful shutdown has started. It is never reset."""
@@ -201,8 +198,8 @@ class Directory:
 
     def unavailable_reason(self, now_ms: int) -> str:
         """Return a readable reason why this home cannot serve requests, or "" if it can."""
-        if self.withdrawn:
-            return self.withdrawn
+        if self.withdrawal_reason:
+            return f"withdrawn as the home of its keys: {self.withdrawal_reason}"
         if now_ms < self.serving_from_ms:
             left = self.serving_from_ms - now_ms
             return f"waiting {left} ms for the copies granted before the restart to expire"
@@ -286,9 +283,9 @@ class Directory:
 
     def withdraw(self, reason: str, now_ms: int) -> None:
         """Stop serving permanently, because another process is or will be these keys' home."""
-        if not self.withdrawn:
-            self.withdrawn = f"withdrawn as the home of its keys: {reason}"
-            self.trace.append(f"{now_ms}: {self.withdrawn}")
+        if not self.withdrawal_reason:
+            self.withdrawal_reason = reason or "no reason given"
+            self.trace.append(f"{now_ms}: withdrawn: {reason}")
             self.load_leases.close()
 
     def on_copies_dropped(self, peer: str) -> None:
@@ -318,7 +315,7 @@ class Directory:
         if message.epoch != self.epoch or message.home_boot != self.boot:
             return
         if kind is Renew:
-            if self.withdrawn:
+            if self.withdrawal_reason:
                 return
             request = 0  # id 0 extends no lease, but shows that this home is alive
             if not self.uncached:
@@ -734,7 +731,7 @@ class Directory:
         self, entry: Entry, txn: Txn, state: State, record: Record | None, now_ms: int
     ) -> None:
         if (
-            self.withdrawn
+            self.withdrawal_reason
             or self.uncached
             or txn.peer in self._leaving
             or txn.id < self._first_trusted_txn
@@ -832,7 +829,7 @@ class Directory:
     ) -> None:
         """Refuse a request with 503, and ask for a retry if some node will soon serve the key."""
         soon = not self._owns(message.key)
-        if not self.withdrawn:
+        if not self.withdrawal_reason:
             # Just after a start, the peers' Hello messages may still cut the lease wait short.
             soon = soon or now_ms < self._started_ms + limits.CACHE_HAND_OVER_MS
             soon = soon or abs(now_ms - self.serving_from_ms) < limits.CACHE_HAND_OVER_MS

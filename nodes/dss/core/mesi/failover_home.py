@@ -48,7 +48,7 @@ class FailoverHome(Directory):
     def begin(self, home_boot: str, acquired: SlotsAcquired) -> None:
         """Start serving the slots that this node has taken over in the backing store."""
         if acquired.sequences:
-            self.withdrawn = ""
+            self.withdrawal_reason = ""
         # Leases from an earlier failover are void: another node may have written since.
         self.load_leases.revoke_all()
         self.load_leases.closed = False
@@ -65,7 +65,7 @@ class FailoverHome(Directory):
     def suspend(self) -> None:
         """Stop accepting new requests, and also refuse those that are already queued."""
         self.end()
-        self.withdrawn = "waiting for the copies granted by the failed home to expire"
+        self.withdrawal_reason = "waiting for the copies granted by the failed home to expire"
 
     def check_invariants(self) -> None:
         super().check_invariants()

@@ -187,7 +187,7 @@ class Handover:
                 event.peer,
                 FailoverStarted(self._own.epoch, home, self.failover_homes[home].home_boot),
             )
-        if self._announced and self.stage is Stage.SERVING and not self._own.withdrawn:
+        if self._announced and self.stage is Stage.SERVING and not self._own.withdrawal_reason:
             self._send(event.peer, Serving(self._own.epoch, self._own.boot))
         if Stage.SERVING < self.stage < Stage.DONE:
             self._send(event.peer, Leaving(self._own.epoch, self._own.boot))

@@ -229,7 +229,7 @@ class CacheNode:
                 self.directory if self._handover_idle else self.handover.directory_of(event.key)
             )
             directory.on_memory(event, now_ms)
-            if self.directory.withdrawn:
+            if self.directory.withdrawal_reason:
                 self.agent.expire_own_copies()
         elif kind is ReadOrLoad:
             self.loads.on_read_or_load(event, now_ms)

@@ -147,12 +147,12 @@ class OwnershipLease:
 
     def _send_heartbeat(self, now_ms: int) -> None:
         own = self._own
-        if own.has_slots and not (own.withdrawn or own.left):
+        if own.has_slots and not (own.withdrawal_reason or own.left):
             slot, version = own.next_heartbeat()
             self._out.append(Heartbeat(slot, version, now_ms))
 
     def _recompute(self, now_ms: int) -> None:
-        if self._own.withdrawn:
+        if self._own.withdrawal_reason:
             return
         since_ms = self._heartbeat_ms
         if self._heartbeat_ms >= self._ended_ms:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from dss.base.errors import DssError, NotFound, RemoteError
-from dss.core.mesi.effects import Answer
+from dss.core.mesi.effects import CacheResult
 
 
-def to_error(result: Answer) -> DssError:
+def to_error(result: CacheResult) -> DssError:
     """Return the exception for a failed result. A 412 includes the key's current version."""
     if result.status == 404:
         return NotFound(result.message)
@@ -20,7 +20,7 @@ def to_error(result: Answer) -> DssError:
     return RemoteError(result.status, body)
 
 
-def require_success(result: Answer) -> Answer:
+def require_success(result: CacheResult) -> CacheResult:
     """Return `result` if the operation succeeded, and raise its error otherwise."""
     if result.status >= 400:
         raise to_error(result)

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 import msgspec
 
 from dss.base.errors import Invalid
-from dss.core.mesi.effects import Answer
+from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import DELETE
 from dss.services.cache import tags
 from dss.services.cache.errors import to_error
@@ -32,7 +32,7 @@ async def get_or_acquire(
     wait_ms: int,
     stale_ms: int = 0,
     tag_names: Sequence[str] = (),
-) -> tuple[Answer, str]:
+) -> tuple[CacheResult, str]:
     """Read a value, or acquire the lease to load it.
 
     Args:
@@ -77,7 +77,7 @@ async def get_or_acquire(
 
 def release(
     service: CacheService, key: str, token: str, *, failed: bool = False
-) -> asyncio.Future[Answer]:
+) -> asyncio.Future[CacheResult]:
     """Release a lease without storing a value, so that the next waiting client gets the lease.
 
     Args:

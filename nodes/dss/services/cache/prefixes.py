@@ -55,7 +55,7 @@ async def delete_prefix(service: CacheService, prefix: str, after: str) -> Delet
 
 
 async def _delete_loading_keys(service: CacheService, prefix: str) -> int:
-    """Delete the keys that are being loaded; CACHE_LOAD_LEASES_MAX bounds their number at each home."""
+    """Delete the keys that are being loaded. CACHE_LOAD_LEASES_MAX bounds them per home."""
     deleted, after = 0, ""
     while True:
         page = await service.loading_keys(prefix, after)

@@ -264,10 +264,10 @@ class CacheProcess:
         If another node took them over because this node was silent, restart the core, which
         acquires them again. If a process with the same node id has them, only log an error.
         """
-        why = self.core.directory.withdrawn.partition(": ")[2]
+        reason = self.core.directory.withdrawal_reason
         owner = await self._store_driver.owner()
         if owner == self.node_id or self._level < CACHE_HAND_OVER_LEVEL:
-            log.error("this home withdraws: %s; restart this node if it is the right one", why)
+            log.error("this home withdraws: %s; restart this node if it is the right one", reason)
             return
         log.warning(
             "this node was silent and lost its keys (now served by %s): restarting the cache",
@@ -432,7 +432,7 @@ class CacheProcess:
             return
         self._set_timer(now_ms)
         serving = self.core.handover.stage is Stage.SERVING
-        if self.core.directory.withdrawn and serving and self._restart_task is None:
+        if self.core.directory.withdrawal_reason and serving and self._restart_task is None:
             self._restart_task = self._loop.create_task(
                 self._recover_from_failover(), name="cache-come-back"
             )

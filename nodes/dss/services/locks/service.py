@@ -272,8 +272,7 @@ def _reject_overloaded(sink: Sink, triples: Sequence[tuple[int, str, msgspec.Raw
     if not triples:
         return
     body = Overloaded(
-        f"more than {STREAM_IN_FLIGHT_MAX} requests are in flight on this stream: "
-        "wait for responses",
+        f"more than {STREAM_IN_FLIGHT_MAX} requests in flight on this stream: wait for responses",
         retry_after_ms=100,
     ).body()
     for request_id, _, _ in triples:

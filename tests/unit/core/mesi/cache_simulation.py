@@ -47,7 +47,9 @@ def judge(world: World) -> None:
     for node in world.nodes.values():
         assert not node.pending_ops, "an operation never ended"
         assert not node.callbacks, "a loader never got a result"
-        assert node.core is None or not node.core.directory.withdrawn, "a home has withdrawn"
+        assert node.core is None or not node.core.directory.withdrawal_reason, (
+            "a home has withdrawn"
+        )
 
 
 def settle(world: World) -> None:

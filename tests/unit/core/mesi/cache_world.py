@@ -334,7 +334,7 @@ class SimNode:
         clock = self.clock()
         for effect in self.core.step(events, clock):
             self.execute(effect)
-        if world.takeover_enabled and self.core.directory.withdrawn:
+        if world.takeover_enabled and self.core.directory.withdrawal_reason:
             self.crash()
             self.start()
             return

@@ -239,7 +239,7 @@ def test_home_is_back__its_failover_home_finishes_open_requests_and_ends() -> No
         successor.step([fx.MemoryFailed("k", read.txn, False, "another owner", True)], 5_004)
     )
     assert (peer, refusal.status, refusal.should_retry) == ("c", 503, True)
-    assert not successor.directory.withdrawn
+    assert not successor.directory.withdrawal_reason
     assert successor.handover.failover_homes == {}
 
 

@@ -70,7 +70,7 @@ def test_peer_does_not_confirm__a_heartbeat_renews_the_ownership_lease() -> None
     assert write(home, 3_021)
     home.step([fx.HeartbeatResult(3_100, lost=True)], 3_100)
     assert home.agent.lookup("k", 3_101) is None
-    assert home.directory.withdrawn
+    assert home.directory.withdrawal_reason
 
 
 def test_ownership_lease_has_expired__only_a_heartbeat_restores_it() -> None:
