@@ -48,7 +48,7 @@ def judge(world: World) -> None:
         assert not node.pending_ops, "an operation never ended"
         assert not node.callbacks, "a loader never got a result"
         assert node.core is None or not node.core.directory.withdrawal_reason, (
-            "a home has withdrawn"
+            "a home withdrew"
         )
 
 
