@@ -1,5 +1,5 @@
-# Everything a person types. CI (.ci/run) calls the same targets.
-# Needs nothing but make and Python 3.11 or newer; the rest is installed into .venv.
+# Entry points for users and developers. CI (.ci/run) runs the same targets.
+# Requires only make and Python 3.11 or newer; everything else is installed into .venv.
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -19,29 +19,30 @@ OWN_TARGET := sim or fuzz or faults or compose or kube or lowest
 help:
 	@echo "make up            start a cluster on this machine: 3 lock, 3 queue, 2 cache nodes"
 	@echo "                   (other counts: make up ARGS='--lock 5 --data-dir .dss-5')"
-	@echo "make install       the dss command and Locust, in $(BIN)"
+	@echo "make install       install the dss command and Locust into $(BIN)"
 	@echo "make test          the tests to run after every change; needs only Python"
-	@echo "                   (a part, in one process: make test ARGS=tests/unit/core JOBS=0)"
+	@echo "                   (a subset, in one process: make test ARGS=tests/unit/core JOBS=0)"
 	@echo "make test-slow     the tests marked slow: more seeds, restarts, backups, split votes"
 	@echo "make test-lowest   a cluster, the SDK and the CLI with the oldest dependencies allowed"
 	@echo "make test-all      test, test-slow, test-lowest, sim, faults and fuzz"
-	@echo "make lint          ruff, mypy, layers, generated files up to date"
-	@echo "make generate      write the generated files (compose, .env.example, Prometheus)"
-	@echo "make sim           many simulated seeds       make bench   speed, beside etcd"
-	@echo "make bench-locks   the locks beside etcd and PySyncObj, and whether they reach their goals"
-	@echo "make bench-queues  the queues beside NATS, RabbitMQ and Redis, likewise"
-	@echo "make bench-cache   the cache beside redis-py, memcached and cachebox, likewise"
-	@echo "make sim-long      2,000 seeds each of the queues and of the cache"
-	@echo "make zoo           find every planted bug anew (the simulator's own test)"
-	@echo "make fuzz          20,000 requests from the nodes' own OpenAPI documents"
-	@echo "make faults        real nodes under network, process and disk faults"
-	@echo "make e2e-compose   the Docker Compose stack, for real"
-	@echo "make e2e-kube      the operator and its clusters on the Kubernetes of your KUBECONFIG"
-	@echo "make e2e-kube-full the same and the longer ones; the operator killed at every API call"
+	@echo "make lint          ruff, mypy, import contracts, and a check for stale generated files"
+	@echo "make generate      regenerate the Compose files, manifests, Helm chart and reference pages"
+	@echo "make sim           run the deterministic simulation with many seeds"
+	@echo "make bench         benchmark DSS against etcd"
+	@echo "make bench-locks   benchmark the locks against etcd and PySyncObj"
+	@echo "make bench-queues  benchmark the queues against NATS, RabbitMQ and Redis"
+	@echo "make bench-cache   benchmark the cache against redis-py, memcached and cachebox"
+	@echo "make sim-long      simulate the queues and the cache with 2,000 seeds each"
+	@echo "make zoo           check that the simulator finds every deliberately injected bug"
+	@echo "make fuzz          send 20,000 requests generated from the OpenAPI documents"
+	@echo "make faults        test real nodes under network, process and disk faults"
+	@echo "make e2e-compose   end-to-end tests of the Docker Compose stack"
+	@echo "make e2e-kube      end-to-end tests of the operator, on the cluster in your KUBECONFIG"
+	@echo "make e2e-kube-full e2e-kube plus the long tests, which kill the operator at every API call"
 	@echo "make clean         remove the cluster's data (.dss) and caches"
 
-# exec: Ctrl-C and SIGTERM reach dss up itself; it takes the terminal's foreground while it runs,
-# so that make does not report an interrupt of its own.
+# With exec, Ctrl-C and SIGTERM go directly to dss up. It becomes the terminal's foreground process
+# group while it runs, so make does not report the interrupt as an error.
 up: $(VENV)/.installed
 	@exec $(BIN)/dss up $(ARGS)
 
@@ -58,7 +59,8 @@ test-slow: $(VENV)/.installed-dev
 test-lowest: $(VENV)/.installed-dev
 	$(PYTEST) -m lowest -s tests/processes/test_lowest_versions.py $(ARGS)
 
-# The suites run one after another, because the fault tests measure time. A failure stops none.
+# The suites run one after another, because the fault tests measure time. All of them run,
+# even if one fails.
 test-all:
 	$(MAKE) -j1 --keep-going test test-slow test-lowest sim faults fuzz ARGS=
 
@@ -86,7 +88,7 @@ sim: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation.cache
 	$(PYTEST) -m sim tests
 
-# 2,000 seeds each of the queues and of the cache; ARGS='--ledger FILE' keeps the queues' ones.
+# ARGS='--ledger FILE' records the results of the queue seeds in FILE.
 sim-long: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation --workload queues --seeds 2000 --seconds 20 --jobs 2 $(ARGS)
 	CACHE_SEEDS=2000 $(PYTEST) tests/unit/core/mesi/test_cache_all_faults.py
@@ -97,22 +99,22 @@ zoo: $(VENV)/.installed-dev
 bench: $(VENV)/.installed-bench
 	$(BIN)/python -m bench $(ARGS)
 
-# The locks alone, beside etcd and PySyncObj; about six minutes (ARGS=--quick: one).
+# Takes about six minutes, or one with ARGS=--quick.
 bench-locks: $(VENV)/.installed-bench
 	$(BIN)/python -m bench.locks $(ARGS)
 
-# The queues beside NATS, RabbitMQ and Redis; about five minutes (ARGS='--rounds 1': two).
+# Takes about five minutes, or two with ARGS='--rounds 1'.
 bench-queues: $(VENV)/.installed-bench
 	$(BIN)/python -m bench.queues $(ARGS)
 
-# The cache beside redis-py and memcached; about two minutes.
+# Takes about two minutes.
 bench-cache: $(VENV)/.installed-bench
 	$(BIN)/python -m bench.caches $(ARGS)
 
 e2e-compose: $(VENV)/.installed-dev
 	$(PYTEST) -m compose -s tests/compose $(ARGS)
 
-# KUBECONFIG and the E2E_* variables: docs/testing.md.
+# docs/testing.md describes KUBECONFIG and the E2E_* variables.
 e2e-kube: $(VENV)/.installed-dev $(VENV)/.installed-kube
 	$(PYTEST) -m "kube or helm" -s tests/kube tests/unit/operator $(ARGS)
 
@@ -128,8 +130,8 @@ clean:
 
 # --- installation -------------------------------------------------------------------------------
 
-# tools/install.py returns at once when all is there, and mends what a run that was cut off has left.
-# The first Python that is new enough runs it; that of $(VENV) is one, where there is no other.
+# tools/install.py does nothing if everything is installed, and repairs an interrupted installation.
+# It runs with the first Python that is new enough, falling back to the one in $(VENV).
 define INSTALL
 @py=; for candidate in $(PYTHON) python3.14 python3.13 python3.12 python3.11 $(BIN)/python; do \
   if "$$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; \
@@ -151,12 +153,12 @@ $(VENV)/.installed-dev:
 	$(INSTALL) load dev
 $(VENV)/.installed-bench:
 	$(INSTALL) load dev bench
-# What is not on PATH comes from conda-forge, where there is micromamba.
+# If kubectl or helm is not on PATH, install it from conda-forge with micromamba.
 $(VENV)/.installed-kube:
 	@for each in kubectl:kubernetes-client $(if $(HELM),helm:kubernetes-helm); do \
 	  name=$${each%:*} place=$(abspath $(VENV))/conda-$${each%:*}; \
 	  command -v $$name >/dev/null || [ -x $(BIN)/$$name ] || { \
 	    micromamba create -y -q -p "$$place" -c conda-forge "$${each#*:}" && \
 	    ln -sf "$$place/bin/$$name" $(BIN)/$$name; } || { \
-	    echo "make e2e-kube needs $$name: https://kubernetes.io/docs/tasks/tools has kubectl, https://helm.sh has helm (make e2e-kube HELM= leaves the chart out)" >&2; exit 1; }; \
+	    echo "make e2e-kube needs $$name: https://kubernetes.io/docs/tasks/tools has kubectl, https://helm.sh has helm (make e2e-kube HELM= skips the chart's tests)" >&2; exit 1; }; \
 	done

@@ -1,4 +1,4 @@
-"""The DSSBackup resource: its definition, and from its `spec` to the model."""
+"""The DSSBackup CustomResourceDefinition, and the parser for a DSSBackup's `spec`."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ PLURAL: Final = "dssbackups"
 
 
 def render_backup_crd() -> dict[str, Any]:
-    """The CustomResourceDefinition."""
+    """Return the CustomResourceDefinition of DSSBackup."""
     spec = schema_of(BackupSpec(), BACKUP_RULES, {}, leave_out=frozenset())
     spec["required"] = ["cluster", "to"]
     for name in spec["required"]:
         del spec["properties"][name]["default"]
     spec["properties"]["cluster"]["minLength"] = 1
     head = {
-        "description": "Backups of a DSSCluster: one, or by a schedule.",
+        "description": "A one-off or scheduled backup of a DSSCluster.",
         "required": ["spec"],
         "x-kubernetes-validations": BACKUP_ROOT_RULES,
     }
@@ -33,10 +33,10 @@ def render_backup_crd() -> dict[str, Any]:
 
 
 def backup_of_resource(obj: dict[str, Any]) -> BackupSpec:
-    """What a DSSBackup object asks for. Empty fields of a newer CRD are passed over.
+    """Parse the `spec` of a DSSBackup object, ignoring empty fields that a newer CRD added.
 
     Raises:
-        ConfigProblem: naming the field that is not understood.
+        ConfigProblem: a field is unknown or invalid; the message names the field.
     """
     try:
         return msgspec.convert(
@@ -54,22 +54,34 @@ def _status() -> Schema:
         return {"type": "integer", "format": "int64", "description": description}
 
     conditions = status_schema()["properties"]["conditions"]
-    looked_at = count("The generation of the spec that was looked at.")
-    conditions["items"]["properties"] |= {"type": text("Ready."), "observedGeneration": looked_at}
-    ended = {"at": text("When it ended.") | {"format": "date-time"}, "job": text("Its Job.")}
-    success = ended | {
-        "path": text("Its folder: what spec.restoreFrom.path of a DSSCluster takes."),
-        "bytes": count("Its size."),
+    looked_at = count("The spec generation that the operator last observed.")
+    conditions["items"]["properties"] |= {
+        "type": text("The condition type: Ready."),
+        "observedGeneration": looked_at,
     }
-    previous = {"path": success["path"], "messages": count("The number of messages in it.")}
+    ended = {
+        "at": text("When the backup ended.") | {"format": "date-time"},
+        "job": text("The Job that ran the backup."),
+    }
+    success = ended | {
+        "path": text("The backup's folder, for use as spec.restoreFrom.path of a DSSCluster."),
+        "bytes": count("The backup's size in bytes."),
+    }
+    previous = {
+        "path": success["path"],
+        "messages": count("The number of queue messages in the backup."),
+    }
     return {
         "type": "object",
-        "description": "What the operator sees; written by it alone.",
+        "description": "The observed state. Only the operator writes it.",
         "properties": {
             "observedGeneration": looked_at,
             "conditions": conditions,
             "lastSuccessfulBackup": {"type": "object", "properties": success},
-            "lastFailure": {"type": "object", "properties": ended | {"message": text("Why.")}},
+            "lastFailure": {
+                "type": "object",
+                "properties": ended | {"message": text("The cause of the failure.")},
+            },
             "previousClusters": {
                 "type": "array",
                 "description": "The last backup of each previous cluster with this name, newest "

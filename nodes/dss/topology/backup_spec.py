@@ -1,4 +1,4 @@
-"""The `spec` of a DSSBackup, and the place of backups, which `spec.restoreFrom` names, too."""
+"""The `spec` of a DSSBackup, and the backup location that `spec.restoreFrom` also uses."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ _CRON_FIELD: Final = r"[-0-9A-Za-z*?,/]+"
 
 
 class S3Spec(Part, frozen=True, kw_only=True):
-    """A bucket of S3, or of a server that speaks its protocol."""
+    """A bucket on Amazon S3 or an S3-compatible server."""
 
-    bucket: Annotated[Name, Meta(description="The bucket; it must exist.")] = ""
+    bucket: Annotated[Name, Meta(description="The name of an existing bucket.")] = ""
     endpoint: Annotated[
         str,
         Meta(
             max_length=512,
             pattern=r"^(https?://[^@/?#$ ]+/?)?$",
-            description="The server; empty: Amazon's.",
+            description="The S3 server's URL. Empty means Amazon S3.",
             extra={"message": "a URL like https://s3.example.com, without a password or a path"},
         ),
     ] = ""
@@ -31,51 +31,63 @@ class S3Spec(Part, frozen=True, kw_only=True):
     ] = ""
     ca_secret_name: Annotated[
         Name,
-        Meta(description="A Secret whose ca.crt verifies the server; empty: public authorities."),
+        Meta(description="A Secret whose ca.crt verifies the server. Empty means public CAs."),
     ] = ""
 
 
 class Place(Part, frozen=True, kw_only=True):
-    """A folder on a volume claim or in a bucket."""
+    """A backup location: a folder on a PersistentVolumeClaim or in an S3 bucket."""
 
-    claim_name: Annotated[Name, Meta(description="A volume claim of the same namespace.")] = ""
+    claim_name: Annotated[
+        Name, Meta(description="A PersistentVolumeClaim in the same namespace.")
+    ] = ""
     s3: S3Spec = S3Spec()
     path: Annotated[
         str,
         Meta(
             max_length=512,
             pattern=rf"^({_FOLDER}(/{_FOLDER})*)?$",
-            description="The folder on the claim or in the bucket.",
-            extra={"message": "folders like team/dss, without '/' at either end"},
+            description="The folder on the volume or in the bucket.",
+            extra={"message": "a path like team/dss, without a leading or trailing '/'"},
         ),
     ] = ""
 
 
 class BackupSpec(Part, frozen=True, kw_only=True):
-    """Which cluster is backed up, where to, and when."""
+    """The cluster to back up, the destination and the schedule."""
 
-    cluster: Annotated[Name, Meta(description="The DSSCluster, of the same namespace.")] = ""
+    cluster: Annotated[
+        Name, Meta(description="The DSSCluster to back up, in the same namespace.")
+    ] = ""
     to: Place = Place()
     schedule: Annotated[
         str,
         Meta(
             max_length=128,
             pattern=rf"^(@(hourly|daily|weekly|monthly)|{_CRON_FIELD}( +{_CRON_FIELD}){{4}})?$",
-            description="As of a CronJob; empty: once, now.",
+            description="The schedule in cron format. Empty means one backup, immediately.",
             extra={"message": "five fields like '0 3 * * *', @hourly, @daily, @weekly or @monthly"},
         ),
     ] = ""
     time_zone: Annotated[
-        str, Meta(min_length=1, max_length=64, description="Of the schedule, like Europe/Oslo.")
+        str,
+        Meta(
+            min_length=1, max_length=64, description="The schedule's time zone, like Europe/Oslo."
+        ),
     ] = "Etc/UTC"
-    suspend: Annotated[bool, Meta(description="Begin no further backup.")] = False
+    suspend: Annotated[bool, Meta(description="Do not start new backups.")] = False
     keep: Annotated[
-        int, Meta(ge=0, le=10_000, description="So many of the newest backups stay; 0: all.")
+        int, Meta(ge=0, le=10_000, description="The number of backups to retain. 0 retains all.")
     ] = 7
     max_age_hours: Annotated[
-        int, Meta(ge=1, le=8_784, description="A schedule without a backup for so long is overdue.")
+        int,
+        Meta(
+            ge=1,
+            le=8_784,
+            description="Report the schedule as overdue after this many hours without a backup.",
+        ),
     ] = 26
     timeout_seconds: Annotated[
-        int, Meta(ge=10, le=86_400, description="A backup that takes longer has failed.")
+        int, Meta(ge=10, le=86_400, description="A backup fails if it takes longer than this.")
     ] = 3_600
     resources: ResourcesSpec = ResourcesSpec()

@@ -1,10 +1,10 @@
-"""Kubernetes objects as templates of Helm.
+"""Convert Kubernetes objects into Helm templates.
 
-Where Helm has to fill something in, the tree of an object holds one of these:
+An object marks the places that Helm must fill in with these placeholders:
 
-    name: $.Values.x      `name` with the value; nothing where the value is empty
-    $more: $.Values.x     the value's own entries, beside those of the mapping around
-    $x                    (as a value or as an entry of a list) a block of lines, given by name
+    name: $.Values.x      sets `name` to the value, or omits the key if the value is empty
+    $more: $.Values.x     merges the value's entries into the enclosing mapping
+    $x                    as a value or list item, is replaced by the text block named `x`
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dss.topology.kube.names import Object
 
 
 def template(*documents: Object, **blocks: str) -> str:
-    """The documents, with each line that holds `$x` replaced by the block `x`."""
+    """Render documents as a Helm template, replacing each `$x` line with `blocks["x"]`."""
     text = "---\n".join(dump(document) for document in documents)
     for name, block in blocks.items():
         line = re.search(rf"^( *)(?:- |\S+: )\${name}\n", text, re.MULTILINE)
@@ -41,21 +41,22 @@ def _value(line: re.Match[str]) -> str:
 
 
 def when(condition: str, text: str, otherwise: str = "") -> str:
+    """Wrap `text` in a Helm `if` block, with an optional `else` branch."""
     if otherwise:
         otherwise = f"{{{{- else }}}}\n{otherwise}"
     return f"{{{{- if {condition} }}}}\n{text}{otherwise}{{{{- end }}}}\n"
 
 
 def dump(document: object) -> str:
-    """As YAML."""
-    # Through JSON: PyYAML writes an alias where one object stands twice.
+    """Serialize a document as YAML, preserving the order of keys."""
+    # Round-trip through JSON, because PyYAML emits aliases for objects that occur twice.
     plain = json.loads(json.dumps(document))
     text: str = yaml.dump(plain, Dumper=_Dumper, sort_keys=False, width=4096, allow_unicode=True)
     return text
 
 
 class _Dumper(yaml.SafeDumper):
-    """Text of several lines stays readable."""
+    """A YAML dumper that writes multi-line strings as literal blocks."""
 
 
 def _text(dumper: yaml.SafeDumper, text: str) -> Any:

@@ -1,6 +1,7 @@
-"""From the environment to a NodeConfig, or to every problem at once.
+"""Load and validate a node's configuration from environment variables.
 
-Callers exit with 78 and print `report(problems)`. Secrets are never part of a message.
+Validation collects all problems instead of stopping at the first. Callers print `report(problems)`
+and exit with code 78. Messages never contain secrets.
 """
 
 from __future__ import annotations
@@ -21,18 +22,18 @@ from dss.topology.tokens import parse_tokens
 from dss.topology.variables import BY_NAME, PEER_LISTS, VARIABLES, BadValue, Variable
 
 WATCHED_FILES: Final = ("AUTH_TOKENS", *PEER_LISTS, "CLUSTER_SECRET", "MEMORY_URL")
-"""Variables whose file is looked at again while the node runs."""
+"""The variables whose `*_FILE` a running node watches for changes."""
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """One bad setting.
+    """A validation error in one setting.
 
     Attributes:
-        variable: its name, or the name of the file that could not be read.
+        variable: the variable's name, or the name of the file that could not be parsed.
         message: what is wrong and what was expected.
-        line, column: where in the value, from 1; 0: the value as a whole.
-        origin: the file that the value came from, like `.env line 12`.
-        example: a good setting, `NAME=value`.
+        line, column: the 1-based position within the value, or 0 for the whole value.
+        origin: where the value came from, such as `.env line 12`.
+        example: a valid setting, as `NAME=value`.
     """
 
     variable: str
@@ -51,15 +52,15 @@ class Problem(msgspec.Struct, frozen=True):
 
 
 def report(problems: list[Problem]) -> str:
-    """One line for each problem, in the order of docs/configuration.md."""
+    """Format problems for display, one per line."""
     return "\n".join(str(problem) for problem in problems)
 
 
 def load_node_config(environ: Mapping[str, str]) -> NodeConfig:
-    """The validated configuration of one node.
+    """Return the validated configuration of one node.
 
     Raises:
-        ConfigProblem: its message holds one line for each problem.
+        ConfigProblem: the settings are invalid; the message has one line per problem.
     """
     settings = Settings(environ, ("node", "cluster"))
     settings.check_node()
@@ -72,10 +73,10 @@ def load_node_config(environ: Mapping[str, str]) -> NodeConfig:
 
 
 def parse_watched(name: str, path: str, text: str) -> Any:
-    """The value of a watched variable out of its file's new content.
+    """Parse the new content of a watched variable's file and return the value.
 
     Raises:
-        ConfigProblem: one line for each problem, as at the start.
+        ConfigProblem: the content is invalid; the message has one line per problem.
     """
     settings = Settings({}, ())
     settings.origins[name] = f"file {path}"
@@ -89,18 +90,18 @@ def parse_watched(name: str, path: str, text: str) -> Any:
 
 
 def check(environ: Mapping[str, str]) -> list[Problem]:
-    """Every problem of one node's environment; empty when the node can start with it."""
+    """Return all problems in a node's environment. An empty list means the node can start."""
     settings = Settings(environ, ("node", "cluster"))
     settings.check_node()
     return settings.sorted_problems()
 
 
 class Settings:
-    """The values of some scopes' variables, and what is wrong with them.
+    """Parses the variables of the given scopes, and collects their values and problems.
 
     Args:
-        origins: variable -> where its value comes from, for messages.
-        reported: variables whose problem is known already: nothing more is said of them.
+        origins: where each variable's value came from, for use in messages.
+        reported: variables to skip, because the caller has already reported a problem for them.
     """
 
     def __init__(
@@ -131,7 +132,7 @@ class Settings:
             Problem(name, message, line, column, self.origins.get(name, ""), example)
         )
 
-    # --- one variable ---
+    # --- loading a single variable ---
 
     def _load(self, variable: Variable) -> None:
         text = self._text(variable)
@@ -150,7 +151,7 @@ class Settings:
         self.parse(variable, text)
 
     def parse(self, variable: Variable, text: str) -> None:
-        """Keep the value that `text` gives, or the problems with it."""
+        """Parse `text` and record either the variable's value or its problems."""
         if variable.parse is None:
             read = parse_tokens if variable.name == "AUTH_TOKENS" else parse_peers
             items, faults = read(text)
@@ -165,7 +166,10 @@ class Settings:
             self.add(variable.name, str(fault))
 
     def _text(self, variable: Variable) -> str | None:
-        """The value's text, '' when there is none; None after a problem."""
+        """Return the variable's text from the environment or from its `*_FILE`.
+
+        Return '' if the variable is unset, and None after recording a problem.
+        """
         name, file_name = variable.name, f"{variable.name}_FILE"
         text = self.environ.get(name, "")
         text = text.rstrip() if text.strip() else ""
@@ -203,21 +207,21 @@ class Settings:
             self.add(name, f"{file_name}: {path} cannot be read: {reason}")
         return None
 
-    # --- rules between variables ---
+    # --- cross-variable checks ---
 
     def check_new_cluster(self) -> None:
-        """What must hold for a cluster that begins with these settings."""
+        """Check the cluster-wide settings, plus the rules that apply only at bootstrap."""
         self.check_cluster()
         locks = self.peers("RAFT_PEERS")
         if locks and len(locks) % 2 == 0:
             self.add(
                 "RAFT_PEERS",
-                f"expected an odd number of lock nodes, found {len(locks)}: an even one tolerates "
-                "no more failures than one node less",
+                f"expected an odd number of lock nodes, found {len(locks)}: an even number adds "
+                "no fault tolerance",
             )
 
     def check_cluster(self) -> None:
-        """What must hold among variables that all nodes share."""
+        """Check that the settings shared by all nodes are consistent with each other."""
         if self.peers("RAFT_PEERS") == ():
             self.add("RAFT_PEERS", "is an empty list: expected at least one lock node")
         self._check_collisions()
@@ -231,7 +235,7 @@ class Settings:
             )
 
     def check_node(self) -> None:
-        """What must hold for one node besides."""
+        """Check the cluster-wide settings and this node's own settings."""
         self.check_cluster()
         self._check_identity()
         role = self.values.get("NODE_ROLE")
@@ -256,11 +260,11 @@ class Settings:
         if not self.values.get("ALLOW_TEST_MODE"):
             self.add(
                 "TEST_MODE",
-                f"is {mode}, which breaks elections on purpose: expected ALLOW_TEST_MODE=1 beside "
-                "it in a test, and no TEST_MODE anywhere else",
+                f"is {mode}, which breaks elections on purpose: unset it, or set "
+                "ALLOW_TEST_MODE=1 if this is a test",
             )
         elif role not in (None, "lock"):
-            self.add("TEST_MODE", f"is set on a {role} node: expected it on lock nodes alone")
+            self.add("TEST_MODE", f"is set on a {role} node: expected it only on lock nodes")
 
     def peers(self, name: str) -> tuple[NodeSpec, ...] | None:
         peers: tuple[NodeSpec, ...] | None = self.values.get(name)
@@ -290,7 +294,7 @@ class Settings:
             )
 
     def _check_collisions(self) -> None:
-        """No id and no address stands in two places."""
+        """Check that node ids and addresses are unique across all peer lists."""
         ids: dict[str, str] = {}
         addresses: dict[tuple[str, int], str] = {}
         for name in PEER_LISTS:
@@ -317,7 +321,7 @@ class Settings:
             self.add(
                 "ELECTION_MAX_MS",
                 f"expected at least 1.5 times ELECTION_MIN_MS, {-(-3 * low // 2)}, found {high}: "
-                "too small a span splits votes",
+                "a narrow range causes split votes",
             )
 
 

@@ -1,4 +1,4 @@
-"""The DSSCluster resource: its definition, and from its `spec` to the model."""
+"""The DSSCluster CustomResourceDefinition, and the parser for a DSSCluster's `spec`."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ PLURAL: Final = "dssclusters"
 
 
 def default_spec() -> dict[str, Any]:
-    """`spec` with every field at its default."""
+    """Return a DSSCluster `spec` with every field set to its default."""
     spec: dict[str, Any] = msgspec.to_builtins(KUBE_DEFAULTS)
     del spec["name"]
     return spec
 
 
 def render_crd() -> dict[str, Any]:
-    """The CustomResourceDefinition."""
+    """Return the CustomResourceDefinition of DSSCluster."""
     given = {"pod.affinity": affinity_schema()}
     spec = schema_of(KUBE_DEFAULTS, RULES, given, leave_out=frozenset({"name"}))
-    spec["description"] = "What the cluster should be. Every field has a default."
+    spec["description"] = "The desired state of the cluster. Every field has a default."
     spec["default"] = default_spec()
     head = {
         "description": "A cluster of lock, queue and cache nodes.",
@@ -51,7 +51,11 @@ def render_crd() -> dict[str, Any]:
 def definition(
     kind: str, head: Schema, spec: Schema, status: Schema, columns: list[Schema]
 ) -> dict[str, Any]:
-    """A CustomResourceDefinition of this group; `head` is about the object as a whole."""
+    """Build a CustomResourceDefinition in the `dss.io` group.
+
+    Args:
+        head: schema keywords for the object as a whole, such as its description and rules.
+    """
     properties = {
         "apiVersion": {"type": "string"},
         "kind": {"type": "string"},
@@ -81,12 +85,13 @@ def definition(
 
 
 def cluster_of_resource(obj: dict[str, Any]) -> DSSCluster:
-    """The cluster that a DSSCluster object asks for; what it leaves out has the CRD's defaults.
+    """Parse a DSSCluster object into the model, using the CRD's defaults for omitted fields.
 
-    A newer CRD gives every object its new fields: empty ones ask for nothing and are passed over.
+    A newer CRD adds its new fields to every object. Unknown fields are therefore ignored if they
+    are empty, so that an older operator keeps working.
 
     Raises:
-        ConfigProblem: naming each field that the API server should not have let through.
+        ConfigProblem: a field is unknown or invalid; the message names the field.
     """
     given = obj.get("spec") or {}
     if "name" in given:
@@ -100,9 +105,10 @@ def cluster_of_resource(obj: dict[str, Any]) -> DSSCluster:
 
 
 def with_defaults(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
+    """Recursively merge `over` into the defaults in `base`, dropping empty unknown fields."""
     result = copy.copy(base)
     for key, value in over.items():
-        # A map with keys of the user's choice is empty by default, a part of the model never.
+        # An empty default is a map with user-chosen keys, in which no key counts as unknown.
         unknown = bool(base) and key not in base
         if value is None or (unknown and _says_nothing(value)):
             continue

@@ -1,6 +1,7 @@
-"""The schema of a pod's affinity, so that the API server refuses what it would silently drop later.
+"""The OpenAPI schema of `spec.pod.affinity`, following `Affinity` in the core/v1 API.
 
-Without defaults: what a person leaves out must stay out. Source: the core/v1 API, `Affinity`.
+With a schema, the API server rejects invalid fields that it would otherwise silently drop from the
+pods. The schema has no defaults, because omitted fields must stay omitted.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Any, Final
 Schema = dict[str, Any]
 
 TERMS_MAX: Final = 16
-"""Of each list: more rules on where a pod may go than anybody can foresee the effect of."""
+"""The maximum length of each list in the affinity schema; far more than a real rule needs."""
 
 
 def _object(*required: str, **properties: Schema) -> Schema:
@@ -38,7 +39,7 @@ def _requirement(*operators: str) -> Schema:
 
 
 def affinity_schema() -> Schema:
-    """The fields `nodeAffinity`, `podAffinity` and `podAntiAffinity`, as a pod has them."""
+    """Return the schema of a pod's `nodeAffinity`, `podAffinity` and `podAntiAffinity`."""
     weight = {"type": "integer", "format": "int32", "minimum": 1, "maximum": 100}
     on_nodes = _requirement("In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt")
     node_term = _object(matchExpressions=_list(on_nodes), matchFields=_list(on_nodes))

@@ -1,6 +1,7 @@
-"""Rules between fields, and what cannot change later, in CEL: the API server itself refuses.
+"""CEL validation rules for the CRDs: constraints between fields, and immutable fields.
 
-Each message says what was expected and why, or what to do instead.
+The API server enforces these rules. Each message states what was expected and why, or what to do
+instead.
 """
 
 from __future__ import annotations
@@ -10,8 +11,10 @@ from typing import Final
 from dss.topology.crd_schema import Rules, Schema
 
 VOLUME_BYTES_MIN: Final = "128Mi"
-"""A node preallocates log segments of 16 MiB and keeps two snapshots beside them."""
+"""The smallest volume. A node preallocates 16 MiB log segments and also keeps two snapshots."""
 NAME_PATTERN: Final = "^[a-z]([-a-z0-9]{0,38}[a-z0-9])?$"
+"""A cluster's name has at most 40 characters, because a StatefulSet's revision label adds 11
+characters to the StatefulSet's name and may not exceed 63."""
 _KEY: Final = "^([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$"
 _RESOURCE: Final = (
     "k in ['cpu', 'memory', 'ephemeral-storage'] || k.startsWith('hugepages-') || k.contains('/')"
@@ -24,7 +27,7 @@ def _rule(rule: str, message: str, field: str = "") -> Schema:
 
 
 def _fixed(path: str, why: str, field: str = "") -> Schema:
-    """A transition rule: `field` (or the value itself) stays as it was made."""
+    """Return a transition rule that makes `field` (or the value itself) immutable."""
     new, old = (f"self.{field}", f"oldSelf.{field}") if field else ("self", "oldSelf")
     message = f"spec.{path} cannot change: {why}; put the old value back"
     found: Schema = {"rule": f"{new} == {old}", "message": message}
@@ -39,8 +42,11 @@ _SERVED: Final = (
 
 
 def _kept(path: str, why: str) -> Schema:
-    """`spec.path` stays as it is from the cluster's first service on. Until then it may be wrong:
-    a class that does not exist, a size that no machine has."""
+    """Return a rule that makes `spec.<path>` immutable once the cluster has first been ready.
+
+    Until then the user must be able to fix a value that prevents startup, such as a StorageClass
+    that does not exist.
+    """
     return {
         "rule": f"self.spec.{path} == oldSelf.spec.{path} || !({_SERVED})",
         "message": f"spec.{path} cannot change: {why}; put the old value back",
@@ -50,7 +56,10 @@ def _kept(path: str, why: str) -> Schema:
 
 
 def _grows(path: str) -> Schema:
-    """A size may be lowered only while the StorageClass refuses it or a volume lacks it."""
+    """Return a rule that forbids lowering a volume size once the cluster has first been ready.
+
+    The exception is an expansion that was refused or has not finished: the user may revert it.
+    """
     refused = "oldSelf.status.conditions.exists(c, c.reason in ['ApplyRefused', 'Growing'])"
     smaller = f"quantity(self.spec.{path}).isLessThan(quantity(oldSelf.spec.{path}))"
     return _kept(path, "") | {
@@ -102,8 +111,8 @@ ROOT_RULES: Final = [
     _kept("redis.maxmemoryMiB", "")
     | {
         "rule": f"self.spec.redis.maxmemoryMiB >= oldSelf.spec.redis.maxmemoryMiB || !({_SERVED})",
-        "message": "spec.redis.maxmemoryMiB cannot shrink: Redis loads all that it has when it "
-        "starts; put the old value back",
+        "message": "spec.redis.maxmemoryMiB cannot shrink: Redis loads its whole data set at "
+        "startup; put the old value back",
     },
     *(
         _grows(f"{part}.storage.size")
@@ -116,15 +125,14 @@ RULES: Final[Rules] = {
         _rule(
             "self.remediation.windowSeconds * 1000 >= 10 * self.lock.electionTimeoutMs.max",
             "spec.remediation.windowSeconds: expected ten times lock.electionTimeoutMs.max or "
-            "more, so that a slow election is not taken for a stuck one",
+            "more, so that a slow election is not mistaken for a stuck one",
             "remediation.windowSeconds",
         ),
     ],
     "lock": [
         _rule(
             "self.replicas % 2 == 1",
-            "spec.lock.replicas: expected an odd number: an even one tolerates no more failures "
-            "than one node less",
+            "spec.lock.replicas: expected an odd number: an even number adds no fault tolerance",
             "replicas",
         ),
         _rule(
@@ -135,20 +143,21 @@ RULES: Final[Rules] = {
         ),
         _rule(
             "2 * self.electionTimeoutMs.max >= 3 * self.electionTimeoutMs.min",
-            "spec.lock.electionTimeoutMs.max: expected at least 1.5 times min: too small a span "
-            "splits votes",
+            "spec.lock.electionTimeoutMs.max: expected at least 1.5 times min: a narrow range "
+            "causes split votes",
             "electionTimeoutMs.max",
         ),
     ],
     "queue": [
         _rule(
             "self.replicationFactor <= self.replicas",
-            "spec.queue.replicationFactor: expected at most queue.replicas: each copy needs a node "
-            "of its own",
+            "spec.queue.replicationFactor: expected at most queue.replicas: each replica of a "
+            "partition needs its own node",
             "replicationFactor",
         ),
         _fixed(
-            "queue.replicationFactor", "copies of partitions are not moved yet", "replicationFactor"
+            "queue.replicationFactor", "changing the number of replicas of a partition is not "
+            "supported", "replicationFactor"
         ),
         _fixed("queue.partitions", "messages would land in other partitions", "partitions"),
     ],
@@ -158,15 +167,15 @@ RULES: Final[Rules] = {
             "quantity(string(self.resources.limits['memory']))"
             ".asApproximateFloat() > double(self.capacityMiB) * 1048576.0",
             "spec.cache.resources.limits: expected more memory than capacityMiB: a full cache "
-            "would be killed",
+            "would be OOM-killed",
         )
     ],
     "redis": [
         _rule(
             "(self.enabled ? 1 : 0) + (self.externalUrl != '' ? 1 : 0) + "
             "(self.secretRef.name != '' ? 1 : 0) == 1",
-            "spec.redis: expected exactly one of enabled: true, externalUrl and secretRef.name: "
-            "a cache has one main memory (set enabled: false to use your own)",
+            "spec.redis: expected exactly one of enabled: true, externalUrl and secretRef.name: a "
+            "cache has one backing store (set enabled: false to use your own Redis)",
         ),
         _fixed("redis.enabled", "the cached data would be left behind", "enabled"),
     ],
@@ -175,15 +184,15 @@ RULES: Final[Rules] = {
             "self == '' || self.matches("
             "'^rediss?(://[^@/?#]+|[+]sentinel://[^@/?#]+/[^@/?#]+)(/[0-9]{1,5})?$')",
             "spec.redis.externalUrl: expected redis://host[:port][/db], the same with rediss:// "
-            "(TLS), or redis+sentinel://host,host2/NAME[/db], without a password: put a URL with "
-            "one into a Secret and name it in secretRef",
+            "(TLS), or redis+sentinel://host,host2/NAME[/db], without a password: put a URL that "
+            "has a password into a Secret and set secretRef",
         )
     ],
     "monitoring": [
         _rule(
             "!self.grafana.enabled || self.prometheus.enabled",
-            "spec.monitoring.grafana.enabled: expected false without prometheus.enabled: it shows "
-            "what Prometheus has",
+            "spec.monitoring.grafana.enabled: expected false without prometheus.enabled: "
+            "Prometheus is Grafana's data source",
             "grafana.enabled",
         )
     ],
@@ -203,8 +212,8 @@ RULES: Final[Rules] = {
     "tls": [
         _rule(
             "!self.enabled",
-            "spec.tls.enabled: expected false: this version has no certificates yet; nodes prove "
-            "the cluster's secret to each other",
+            "spec.tls.enabled: expected false: this version does not support TLS; nodes "
+            "authenticate each other with the cluster secret",
             "enabled",
         )
     ],
@@ -244,8 +253,8 @@ RULES: Final[Rules] = {
         ),
         _rule(
             "self.all(k, !k.startsWith('app.kubernetes.io/') && !k.startsWith('dss.io/'))",
-            "spec.pod.labels: labels of app.kubernetes.io/ and dss.io/ are the operator's own: "
-            "choose another name",
+            "spec.pod.labels: the prefixes app.kubernetes.io/ and dss.io/ are reserved for the "
+            "operator: choose another name",
         ),
     ],
     "pod.annotations": [
@@ -255,8 +264,8 @@ RULES: Final[Rules] = {
         ),
         _rule(
             "self.all(k, !k.startsWith('dss.io/'))",
-            "spec.pod.annotations: annotations of dss.io/ are the operator's own: choose another "
-            "name",
+            "spec.pod.annotations: the prefix dss.io/ is reserved for the operator: choose "
+            "another name",
         ),
     ],
     **{
@@ -290,7 +299,7 @@ BACKUP_RULES: Final[Rules] = {
     "schedule": [
         _rule(
             "(self == '') == (oldSelf == '')",
-            "spec.schedule cannot be added or removed: make another DSSBackup, or set suspend",
+            "spec.schedule cannot be added or removed: create another DSSBackup, or set suspend",
         )
     ],
     "resources": _resources("resources"),

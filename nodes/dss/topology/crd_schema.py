@@ -1,7 +1,7 @@
-"""From msgspec structs to a structural OpenAPI schema: types, ranges, descriptions, full defaults.
+"""Derive a CRD's structural OpenAPI schema from msgspec structs.
 
-A pattern whose field has a `message` becomes a CEL rule, for the API server quotes a pattern as
-it is and a person cannot act on that.
+The schema includes types, ranges, descriptions and defaults at every level. A pattern that has a
+`message` becomes a CEL rule, because the API server would otherwise show users the raw regex.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ from msgspec.inspect import (
 
 Schema = dict[str, Any]
 Rules = dict[str, list[Schema]]
-"""Path below `spec` ("" for itself, `lock.storage`) -> its CEL rules."""
+"""CEL rules by field path below `spec`, such as `lock.storage`. The path "" is `spec` itself."""
 
 
 def schema_of(
     default: msgspec.Struct, rules: Rules, given: dict[str, Schema], *, leave_out: frozenset[str]
 ) -> Schema:
-    """The schema of `default`'s type, with its values as the defaults at every level.
+    """Return the schema of the struct's type, using the struct's values as the defaults.
 
     Args:
-        rules: all must find their place, else KeyError.
-        given: path -> the schema of a field that the model holds as a plain map.
-        leave_out: top-level fields that the resource does not have.
+        rules: the CEL rules to attach. A path that matches no field raises KeyError.
+        given: ready-made schemas, by path, for fields that the model stores as plain dicts.
+        leave_out: top-level fields of the model that the resource does not have.
     """
     walk = _Walk(dict(rules), given, leave_out)
     kind = type_info(type(default))
@@ -95,7 +95,7 @@ class _Walk:
         return schema
 
     def typed(self, kind: Type, value: Any, path: str) -> Schema:
-        """The schema of one type, without its default."""
+        """Return the schema of one type, without its default."""
         if isinstance(kind, StructType):
             nested = value if isinstance(value, kind.cls) else None
             return self.struct(kind, nested, path)
@@ -136,7 +136,7 @@ def _expected(path: str, extra: dict[str, Any]) -> str:
 
 
 def _plain(kind: Type) -> Schema:
-    """The schema of a type without what lies below it."""
+    """Return the schema of a type, without the schemas of its items or values."""
     if isinstance(kind, BoolType):
         return {"type": "boolean"}
     if isinstance(kind, IntType):

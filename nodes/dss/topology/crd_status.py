@@ -1,4 +1,4 @@
-"""What the operator reports: the schema of `status` and the columns of `kubectl get dss`."""
+"""The schema of a DSSCluster's `status`, and the columns of `kubectl get dss`."""
 
 from __future__ import annotations
 
@@ -26,13 +26,16 @@ def _condition() -> Schema:
         "type": "object",
         "required": ["type", "status", "reason", "message", "lastTransitionTime"],
         "properties": {
-            "type": _text(f"One of {', '.join(CONDITIONS)}; with spec.restoreFrom also Restored."),
-            "status": _text("Whether it holds.") | {"enum": ["True", "False", "Unknown"]},
-            "reason": _text("A word for programs."),
-            "message": _text("A sentence for people."),
+            "type": _text(
+                f"The condition type: {', '.join(CONDITIONS)}, or Restored with spec.restoreFrom."
+            ),
+            "status": _text("Whether the condition is true.")
+            | {"enum": ["True", "False", "Unknown"]},
+            "reason": _text("A machine-readable reason."),
+            "message": _text("A human-readable explanation."),
             "lastTransitionTime": _time("When the status changed."),
             "observedGeneration": _count(
-                "Of the spec that was looked at; of Ready, of the one that was last carried out."
+                "The spec generation last observed. For Ready, the one last fully applied."
             ),
         },
     }
@@ -44,17 +47,19 @@ def _member() -> Schema:
         "required": ["id"],
         "properties": {
             "id": _text("The node's id, like lock-1."),
-            "pod": _text("Its pod."),
-            "role": _text("leader, follower, candidate, …; empty when it does not answer."),
-            "healthy": {"type": "boolean", "description": "Its pod is ready."},
+            "pod": _text("The node's pod."),
+            "role": _text("The Raft role, such as leader. Empty if the node does not respond."),
+            "healthy": {"type": "boolean", "description": "The node's pod is ready."},
             "caughtUp": {
                 "type": "boolean",
-                "description": "It has applied what its leader had committed.",
+                "description": "The node has applied its leader's committed entries.",
             },
-            "message": _text("Why it is not healthy."),
-            "image": _text("What its pod runs."),
-            "version": _text("Its release; missing while it does not answer."),
-            "featureLevel": _count("The newest that it supports, within spec.featureLevelMax."),
+            "message": _text("Why the node is unhealthy."),
+            "image": _text("The pod's image."),
+            "version": _text("The DSS version. Absent if the node does not respond."),
+            "featureLevel": _count(
+                "The node's highest feature level, capped by spec.featureLevelMax."
+            ),
         },
     }
 
@@ -64,9 +69,9 @@ def _role(name: str) -> Schema:
         "type": "object",
         "description": f"The {name} nodes.",
         "properties": {
-            "ready": _text("Ready of wanted, like 3/3."),
-            "replicas": _count("How many there should be."),
-            "readyReplicas": _count("How many are ready."),
+            "ready": _text("Ready and desired nodes, like 3/3."),
+            "replicas": _count("The desired number of nodes."),
+            "readyReplicas": _count("The number of ready nodes."),
             "members": {
                 "type": "array",
                 "x-kubernetes-list-type": "map",
@@ -76,7 +81,7 @@ def _role(name: str) -> Schema:
         },
     }
     if name == "queue":
-        missing = "Partitions with fewer live copies than they should have."
+        missing = "Partitions with fewer live replicas than the replication factor."
         schema["properties"] |= {
             "underReplicated": _count(missing),
             "partitions": _count("The partition count of the data on the volumes."),
@@ -88,24 +93,25 @@ def _role(name: str) -> Schema:
 
 def _remediation() -> Schema:
     row = {
-        "at": _time("When it was decided."),
+        "at": _time("When the action was chosen."),
         "groupId": _count("The Raft group."),
         "action": _text("backoff, restart or alert."),
-        "member": _text("Whom it was done to."),
-        "term": _count("The term in which it was decided."),
-        "outcome": _text("done, dry-run, or why it could not be carried out."),
+        "member": _text("The target node."),
+        "term": _count("The Raft term at that time."),
+        "outcome": _text("done, dry-run, or why the action failed."),
         "recoveredAt": _time("When the group had a leader again."),
     }
     counters = ("attempts", "backoffs", "restarts", "alerts", "recoveries")
     return {
         "type": "object",
-        "description": "What was done about stuck elections; an operator that restarts reads it.",
-        # Counters that a later operator adds must not be lost on an older definition.
+        "description": "The actions taken on stuck elections. The operator resumes from them "
+        "after a restart.",
+        # Preserve counters that a newer operator writes while an older CRD is installed.
         "x-kubernetes-preserve-unknown-fields": True,
         "properties": {
-            **{name: _count("Since the cluster was made.") for name in counters},
-            "lastActionAt": _time("When it last acted."),
-            "cooldownUntil": _time("It does not act again before."),
+            **{name: _count("The total since the cluster was created.") for name in counters},
+            "lastActionAt": _time("When the operator last acted."),
+            "cooldownUntil": _time("The earliest time of the next action."),
             "history": {
                 "type": "array",
                 "maxItems": 10,
@@ -123,29 +129,32 @@ def _remediation() -> Schema:
 def status_schema() -> Schema:
     return {
         "type": "object",
-        "description": "What the operator sees; written by it alone.",
+        "description": "The observed state. Only the operator writes it.",
         "properties": {
             "observedGeneration": _count(
-                "The generation of the spec that was last carried out: every object and every pod "
-                "follows it."
+                "The latest spec generation that is applied to all objects and pods."
             ),
             "conditions": {
                 "type": "array",
-                "maxItems": 16,  # rules of the spec look through them
+                "maxItems": 16,  # bounds the cost of CEL rules that scan the conditions
                 "x-kubernetes-list-type": "map",
                 "x-kubernetes-list-map-keys": ["type"],
                 "items": _condition(),
             },
-            "leader": _text("The lock nodes' leader."),
-            "term": _count("Its term."),
-            "featureLevel": _count("Of the data: no image that supports less can be put back."),
+            "leader": _text("The Raft leader of the lock nodes."),
+            "term": _count("The leader's Raft term."),
+            "featureLevel": _count(
+                "The data's feature level. Images that support less cannot run."
+            ),
             "lock": _role("lock"),
             "queue": _role("queue"),
             "cache": _role("cache"),
-            "operator": _text("The Lease of the operator that keeps it; others leave it alone."),
+            "operator": _text(
+                "The Lease of the managing operator. Other operators ignore the cluster."
+            ),
             "endpoints": {
                 "type": "object",
-                "description": "Where clients find each service.",
+                "description": "The client URL of each service.",
                 "additionalProperties": {"type": "string"},
             },
             "remediation": _remediation(),

@@ -1,12 +1,13 @@
-"""A compose `.env` file, read as Compose reads it, with line numbers.
+"""Parse a `.env` file as Docker Compose does, and track line numbers.
 
-`NAME=value` or `NAME: value`, an optional `export`, comments, values bare or in single quotes
-(literal) or double quotes (escapes); quoted values may span lines; a name alone has the shell's
-value. A comment after a bare value begins with a space and `#`: with a tab it is part of the value.
-References (references.py) are resolved outside single quotes; the shell's variables win.
+A line is `NAME=value` or `NAME: value`, optionally preceded by `export`. A name without a value
+takes the shell's value. Values are unquoted, single-quoted (literal) or double-quoted (with
+escapes), and quoted values may span lines. After an unquoted value, a comment must start with a
+space and `#`; with a tab, it becomes part of the value. Variable references (references.py) are
+expanded outside single quotes, and the shell's variables take precedence.
 
-Stricter than Compose in one thing: text after a closing quote is a fault, not another name. Source:
-compose-go, `dotenv/parser.go`.
+This parser is stricter in one respect: text after a closing quote is an error, whereas Compose
+reads it as another name. The rules follow compose-go's `dotenv/parser.go`.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _ESCAPES: Final = {
 
 
 class EnvFault(msgspec.Struct, frozen=True):
-    """A line that is no setting; `variable` is its name, if it has one."""
+    """A line that could not be parsed. `variable` is the name it assigns to, if any."""
 
     line: int
     message: str
@@ -47,13 +48,13 @@ class EnvFault(msgspec.Struct, frozen=True):
 
 
 class EnvFile(msgspec.Struct, frozen=True):
-    """The settings of one file.
+    """A parsed `.env` file.
 
     Attributes:
-        name: as it stands in messages.
-        values: name -> value, the last assignment wins.
-        lines: name -> the line where that assignment starts, from 1.
-        faults: lines that could not be read.
+        name: the file name to show in messages.
+        values: each variable's value; the last assignment wins.
+        lines: the 1-based line on which each variable's last assignment starts.
+        faults: the lines that could not be parsed.
     """
 
     name: str
@@ -63,7 +64,12 @@ class EnvFile(msgspec.Struct, frozen=True):
 
 
 def read_env_file(path: str | Path, environ: Mapping[str, str] | None = None) -> EnvFile:
-    """Read the file at `path`. OSError when it cannot be read; ValueError when it is no text."""
+    """Read and parse the `.env` file at `path`.
+
+    Raises:
+        OSError: the file cannot be read.
+        ValueError: the file is too large, or its encoding or line endings are unsupported.
+    """
     with open(path, "rb") as file:
         data = file.read(ENV_FILE_BYTES_MAX + 1)
     if len(data) > ENV_FILE_BYTES_MAX:
@@ -74,12 +80,12 @@ def read_env_file(path: str | Path, environ: Mapping[str, str] | None = None) ->
             f"or: iconv -f UTF-16 -t UTF-8 {path} > {path}.new"
         )
     if b"\r" in data and b"\n" not in data:
-        raise ValueError("its lines end with CR alone, so Compose sees one line: save it anew")
+        raise ValueError("its lines end with CR alone, so Compose sees one line: convert to LF")
     return parse_env(data.decode("utf-8-sig", "replace"), str(path), environ)
 
 
 def parse_env(text: str, name: str = ".env", environ: Mapping[str, str] | None = None) -> EnvFile:
-    """Parse the text of a `.env` file; `environ` is the shell's, for names that it refers to."""
+    """Parse the text of a `.env` file. `environ` supplies the shell's variables."""
     shell = environ or {}
     values: dict[str, str] = {}
     lines: dict[str, int] = {}
@@ -92,7 +98,7 @@ def parse_env(text: str, name: str = ".env", environ: Mapping[str, str] | None =
             return EnvFile(name, values, lines, tuple(faults))
         at = _end(_LINE, text, start)
         match = _NAME.match(text, start)
-        assert match is not None  # any text begins with what may be no name
+        assert match is not None  # the pattern also matches the empty string
         variable = match[1].rstrip()
         if not _GOOD_NAME.fullmatch(variable):
             message = f"expected NAME=value, found {_shown(text[start:at])}"
@@ -111,7 +117,7 @@ def parse_env(text: str, name: str = ".env", environ: Mapping[str, str] | None =
 
 
 class _BadValue(Exception):
-    """What is wrong with a value, and where it ends."""
+    """An invalid value. `end` is the offset at which parsing can resume."""
 
     def __init__(self, message: str, end: int = 0) -> None:
         super().__init__(message)
@@ -119,7 +125,7 @@ class _BadValue(Exception):
 
 
 def _value(text: str, at: int, find: Callable[[str], str | None]) -> tuple[str, int]:
-    """The value that starts at `at`, and where it ends."""
+    """Parse the value that starts at offset `at`. Return the value and its end offset."""
     quote = text[at : at + 1]
     if quote in _QUOTED:
         match = _QUOTED[quote].match(text, at)
@@ -127,7 +133,7 @@ def _value(text: str, at: int, find: Callable[[str], str | None]) -> tuple[str, 
             raise _BadValue(f"the value has no closing {quote}", len(text))
         end = match.end()
         if _end(_NOTHING_MORE, text, end) != _end(_LINE, text, end):
-            hint = ". JSON stands between single quotes, or between none" if quote == '"' else ""
+            hint = ". Put JSON in single quotes, or leave it unquoted" if quote == '"' else ""
             message = f"expected nothing after the closing {quote}{hint}"
             raise _BadValue(message, _end(_LINE, text, end))
         value = match[1].replace(f"\\{quote}", quote) if quote == "'" else _unescape(match[1])
@@ -142,24 +148,24 @@ def _value(text: str, at: int, find: Callable[[str], str | None]) -> tuple[str, 
     except BadReference as bad:
         raise _BadValue(str(bad), end) from None
     except RecursionError:
-        raise _BadValue("references stand too deep in each other", end) from None
+        raise _BadValue("references are nested too deeply", end) from None
     if unset:
         raise _BadValue(
-            f"${unset[0]} is not set, so Compose puts nothing in its place: a dollar sign itself "
-            "is $$, or stands between single quotes",
+            f"${unset[0]} is not set, so Compose replaces it with nothing: for a literal dollar "
+            "sign, write $$ or use single quotes",
             end,
         )
     return value, end
 
 
 def _end(pattern: re.Pattern[str], text: str, at: int) -> int:
-    """Where that which the pattern passes over ends."""
+    """Return the offset just after a match of `pattern` at `at`, or `at` if there is none."""
     match = pattern.match(text, at)
     return match.end() if match is not None else at
 
 
 def _shown(row: str) -> str:
-    """The start of a bad line up to anything that could be a secret."""
+    """Quote the start of an invalid line, stopping before anything that could be a secret."""
     word = re.match(r"[A-Za-z0-9_ .-]{1,40}", row)
     return f'"{word.group().rstrip()}"' if word else f'"{ascii(row[0])[1:-1]}"'
 

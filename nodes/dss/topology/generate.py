@@ -1,7 +1,8 @@
-"""`python -m dss.topology.generate [--check] [--root DIR]`: write, or check, every generated file.
+"""The command `python -m tools.generate [--check] [--root DIR]`.
 
-Exit codes: 0 done or nothing stale; 1 something is stale (`--check`), each file on a line;
-2 wrong usage.
+Writes every generated file that is out of date. With `--check`, lists those files instead.
+
+Exit codes: 0 on success, 1 if `--check` found a stale file, 2 for a usage error.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from dss.topology.render_prometheus import (
 
 
 def generated_files(cluster: DSSCluster) -> dict[str, str]:
-    """Path in the repository -> text, for every generated file."""
+    """Return the text of every generated file, keyed by its path in the repository."""
     return (
         {
             ".env.example": render_env(cluster),
@@ -50,7 +51,7 @@ def generated_files(cluster: DSSCluster) -> dict[str, str]:
 
 
 def stale_files(root: Path, files: dict[str, str]) -> list[str]:
-    """The paths whose file is missing or differs."""
+    """Return the paths in `files` that are missing under `root` or have different content."""
     stale = []
     for path, text in files.items():
         file = root / path

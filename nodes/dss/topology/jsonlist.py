@@ -1,7 +1,7 @@
-"""Strict JSON arrays of flat objects, with the line and column of every fault.
+"""A strict parser for JSON arrays of flat objects that reports the position of every error.
 
-The standard decoder knows the place of a syntax error, not that of a wrong field; this reader walks
-the two fixed levels (array, object) itself and leaves strings and numbers to the standard decoder.
+The standard decoder reports the position of a syntax error, but not of an invalid field. This
+parser handles the array and its objects itself, and uses the standard decoder only for scalars.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ _DECODER: Final = json.JSONDecoder()
 _TYPE_NAMES: Final = {"[": "an array", "{": "an object", '"': "a string"}
 
 Fields = dict[str, tuple[Any, int]]
-"""One object: field name -> (value, its place in the text)."""
+"""A parsed object: maps each field name to its value and the value's offset in the text."""
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """What is wrong at one place of a value; line and column count from 1."""
+    """A parse or validation error, with its 1-based line and column."""
 
     line: int
     column: int
@@ -29,22 +29,22 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 class Stop(Exception):
-    """The text cannot be read any further."""
+    """Raised internally when a syntax error makes further parsing impossible."""
 
 
 def show(value: object) -> str:
-    """`value` as it may be printed: short, ASCII, on one line."""
+    """Format a value for an error message: as JSON, on one line, truncated to 60 characters."""
     text = json.dumps(value)
     return text if len(text) <= 60 else text[:57] + "…"
 
 
 class ListReader:
-    """Reads one list; a subclass says what its objects are.
+    """Base class that parses one JSON array. Subclasses validate and collect its objects.
 
     Attributes:
-        fields: the names that every object must have, and no others.
-        noun: what one object is, like `node`.
-        secret: no value of the text is ever shown.
+        fields: the exact set of field names that every object must have.
+        noun: what to call one object in messages, such as `node`.
+        secret: if True, messages never quote values from the text.
     """
 
     fields: ClassVar[tuple[str, ...]]
@@ -57,15 +57,15 @@ class ListReader:
         self.faults: list[Fault] = []
 
     def check(self, name: str, value: Any, at: int) -> None:
-        """Report what is wrong with one field."""
+        """Validate one field, whose value is at offset `at`, and record any errors."""
         raise NotImplementedError
 
     def accept(self, fields: Fields) -> None:
-        """Take one object whose fields are right; report what is wrong with it as a whole."""
+        """Collect an object whose fields are valid, and record errors such as duplicates."""
         raise NotImplementedError
 
     def read(self, *, chars_max: int) -> bool:
-        """Read it all; False: it breaks off before its end."""
+        """Parse the whole text. Return False if it is too long or has a syntax error."""
         if len(self.text) > chars_max:
             self.fault(0, f"expected at most {chars_max} characters, found {len(self.text)}")
             return False
@@ -76,6 +76,7 @@ class ListReader:
         return True
 
     def fault(self, at: int, message: str) -> None:
+        """Record an error at offset `at`."""
         before = self.text[:at]
         line = before.count("\n") + 1
         self.faults.append(Fault(line, at - (before.rfind("\n") + 1) + 1, message))
@@ -85,13 +86,13 @@ class ListReader:
         return Stop()
 
     def _peek(self) -> str:
-        """The next character that is not white space; '' at the end."""
+        """Skip whitespace and return the next character, or '' at the end of the text."""
         while self.at < len(self.text) and self.text[self.at] in _SPACE:
             self.at += 1
         return self.text[self.at : self.at + 1]
 
     def _found(self) -> str:
-        """What stands here, for a message."""
+        """Describe the token at the current position, for an error message."""
         mark = self._peek()
         if mark in _TYPE_NAMES:
             return _TYPE_NAMES[mark]
@@ -144,7 +145,7 @@ class ListReader:
             self.accept(fields)
 
     def _object(self) -> Fields:
-        """The fields of the object at hand."""
+        """Parse the object at the current position and return its fields."""
         self.at += 1
         fields: Fields = {}
         if self._peek() == "}":
@@ -167,7 +168,7 @@ class ListReader:
             value_at = self.at
             value = self._scalar(f"a value for {shown}")
             if name in fields:
-                self.fault(name_at, f"the field {shown} stands twice in the object")
+                self.fault(name_at, f"the field {shown} appears twice in the object")
             elif name not in self.fields:
                 self.fault(name_at, f"unknown field {shown}: expected {', '.join(self.fields)}")
             else:
@@ -202,6 +203,6 @@ class ListReader:
             else:
                 message = f"expected {what}, found {self._found()}"
             raise self._stop(error.pos, message) from None
-        except ValueError:  # more digits than Python converts
+        except ValueError:  # the number exceeds Python's limit on digits
             raise self._stop(self.at, f"expected {what}, found a number that is too long") from None
         return value

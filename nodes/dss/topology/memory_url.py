@@ -1,11 +1,11 @@
-"""Where the cache's main memory is: what a MEMORY_URL says, taken apart.
+"""Parse MEMORY_URL, the address of the cache's backing store.
 
     sqlite:///path[?max_mib=N]
     redis://[[user]:password@]host[:port][/db]
     redis+sentinel://[[user]:password@]host[:port],host[:port],…/NAME[/db]
 
-`rediss` instead of `redis` stands for TLS. Such a URL may end with `?` and the options of redis-py
-in TLS_OPTIONS. What must not live here: connections.
+The scheme `rediss` instead of `redis` enables TLS. A TLS URL may have a query string with the
+redis-py options in TLS_OPTIONS.
 """
 
 from __future__ import annotations
@@ -35,21 +35,23 @@ _TLS_WORDS: Final = {
 
 
 class SqlitePlace(msgspec.Struct, frozen=True):
+    """The location of a SQLite backing store."""
+
     path: str
     max_mib: int = 0
-    """Beyond this it evicts; 0: it has no bound."""
+    """The size above which the store evicts values; 0 means unlimited."""
 
 
 class RedisPlace(msgspec.Struct, frozen=True):
-    """One Redis."""
+    """The location of a Redis backing store."""
 
     hosts: tuple[tuple[str, int], ...]
-    """Its name and port; or those of the Sentinels that know where it is."""
+    """The (host, port) of the Redis server, or of each Sentinel."""
     service: str
-    """What the Sentinels call it; empty: there are none."""
+    """The master name to look up in Sentinel; empty if Sentinel is not used."""
     database: int
     tls: dict[str, str] | None
-    """Options of TLS; None: without TLS."""
+    """The TLS options, or None for a plain connection."""
 
 
 class Credentials(msgspec.Struct, frozen=True):
@@ -58,10 +60,11 @@ class Credentials(msgspec.Struct, frozen=True):
 
 
 def parse_memory_url(text: str) -> tuple[SqlitePlace | RedisPlace, Credentials]:
-    """Where it is, and what one needs to get in.
+    """Return the backing store's location and credentials.
 
     Raises:
-        ValueError: what was found instead of a good URL; never with its password.
+        ValueError: the URL is invalid. The message completes the phrase "found ...", and never
+            contains the password.
     """
     scheme = text.split(":", 1)[0]
     try:
@@ -87,7 +90,7 @@ def parse_memory_url(text: str) -> tuple[SqlitePlace | RedisPlace, Credentials]:
         service, _, rest = path.removeprefix("/").partition("/")
         path = f"/{rest}"
         if not service:
-            raise ValueError("a Sentinel URL without the NAME that the Sentinels know")
+            raise ValueError("a Sentinel URL without the NAME of the master")
     elif len(servers) > 1:
         raise ValueError("a redis URL with several hosts: that is for redis+sentinel://")
     if path not in ("", "/") and not re.fullmatch(r"/[0-9]{1,5}", path):
@@ -108,7 +111,7 @@ def _max_mib(query: str) -> int:
     found = re.fullmatch(r"max_mib=([0-9]{1,9})", query)
     if not found or not MEMORY_MIB_MIN <= int(found[1]) <= MEMORY_MIB_MAX:
         raise ValueError(
-            f"a max_mib that is no whole number from {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX}"
+            f"a max_mib that is not an integer from {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX}"
         )
     return int(found[1])
 
@@ -126,5 +129,5 @@ def _tls_options(query: str) -> dict[str, str]:
         if name not in TLS_OPTIONS or (words and value not in words) or not value:
             expected = " or ".join(words) if words else "a path"
             known = f"{name}: {expected}" if name in TLS_OPTIONS else ", ".join(TLS_OPTIONS)
-            raise ValueError(f"another option than {known}")
+            raise ValueError(f"an option other than {known}")
     return options

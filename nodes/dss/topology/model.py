@@ -1,7 +1,7 @@
-"""The one `DSSCluster` model: counts, images, timing, ports; every rendering comes from it.
+"""The `DSSCluster` model, from which local, Compose and Kubernetes deployments are rendered.
 
-Field names on the wire are the custom resource's (`dss.io/v1alpha1`): its schema is rendered from
-these structs (crd.py), ranges and descriptions included.
+The encoded field names are those of the custom resource (`dss.io/v1alpha1`). crd.py derives the
+CRD's schema from these structs, including their ranges and descriptions.
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ __all__ = [
 
 ROLES: Final = ("lock", "queue", "cache")
 HTTP_PORT: Final = 8_000
-"""Of every node in its own container."""
+"""The HTTP port of a node that runs in a container."""
 PEER_PORT: Final = 9_000
 BASE_PORT: Final = 8_000
-"""Locally and published by compose: lock-i at base+i, queue-i at base+10+i, cache-i at +20+i."""
+"""The base for ports on the host: node i of a role uses BASE_PORT + the role's offset + i."""
 ROLE_PORT_OFFSET: Final = {"lock": 0, "queue": 10, "cache": 20}
 PEER_PORT_OFFSET: Final = 1_000
-"""A local peer port lies this far above the HTTP port."""
+"""A local node's peer port is its HTTP port plus this offset."""
 PROMETHEUS_PORT: Final = 9_090
 GRAFANA_PORT: Final = 3_000
 REDIS_PORT: Final = 6_379
@@ -62,19 +62,23 @@ SUPPORT_SERVICES: Final = ("redis", "prometheus", "grafana")
 
 
 class DSSCluster(Part, frozen=True, kw_only=True):
-    """One cluster. `validate` says what is wrong with it; the renderers expect nothing wrong."""
+    """The description of a cluster. Check it with `validate` before rendering it."""
 
     name: str = "dss"
     image: Annotated[
-        Image, Meta(min_length=1, description="Of every node; a change is an upgrade.")
+        Image,
+        Meta(
+            min_length=1,
+            description="The image of all nodes. Changing it starts a rolling upgrade.",
+        ),
     ] = f"dss-node:{__version__}"
     feature_level_max: Annotated[
         int,
         Meta(
             ge=0,
             le=1_000,
-            description="Holds the data's feature level back, so that the image before can be put "
-            "back. 0: the newest that the image has.",
+            description="Caps the data's feature level, so that you can roll back to the previous "
+            "image. 0 means no cap.",
         ),
     ] = 0
     lock: LockSpec = LockSpec()
@@ -89,16 +93,18 @@ class DSSCluster(Part, frozen=True, kw_only=True):
     healing: HealingSpec = HealingSpec()
     network: NetworkSpec = NetworkSpec()
     pod: PodSpec = PodSpec()
-    paused: Annotated[bool, Meta(description="Touch nothing, only report.")] = False
+    paused: Annotated[bool, Meta(description="Stop reconciling, and only update the status.")] = (
+        False
+    )
     reclaim: Annotated[
         Literal["Retain", "Delete"],
         Meta(
-            description="What becomes of the volumes when the cluster is deleted. With Delete, the "
-            "volumes of one StatefulSet also go when it alone is deleted by hand or switched off."
+            description="Whether the PVCs are deleted with the cluster. Delete also applies when "
+            "a single StatefulSet is deleted or disabled."
         ),
     ] = "Retain"
     restore_from: Annotated[
-        Place, Meta(description="The backup that a new cluster begins with. Cannot change later.")
+        Place, Meta(description="The backup to initialize a new cluster from. Immutable.")
     ] = msgspec.field(default=Place(), name="restoreFrom")
 
     def replicas(self, role: str) -> int:
@@ -109,13 +115,13 @@ class DSSCluster(Part, frozen=True, kw_only=True):
         }[role]
 
     def members(self) -> tuple[Member, ...]:
-        """All nodes in the order lock, queue, cache; ordinals from 1."""
+        """Return all nodes in the order lock, queue, cache. Ordinals start at 1."""
         return tuple(
             Member(role, ordinal) for role in ROLES for ordinal in range(1, self.replicas(role) + 1)
         )
 
     def names(self) -> tuple[str, ...]:
-        """All services of the compose file: the nodes, then redis, prometheus, grafana."""
+        """Return the names of all Compose services: the nodes, Redis, Prometheus and Grafana."""
         return tuple(member.id for member in self.members()) + SUPPORT_SERVICES
 
 
@@ -130,7 +136,7 @@ class Member(msgspec.Struct, frozen=True):
         return f"{self.role}-{self.ordinal}"
 
     def http_port(self, base_port: int = BASE_PORT) -> int:
-        """Its HTTP port on the machine that the cluster runs on."""
+        """Return the node's HTTP port on the host, under `dss up` or Compose."""
         return base_port + ROLE_PORT_OFFSET[self.role] + self.ordinal
 
     def peer_port(self, base_port: int = BASE_PORT) -> int:
@@ -141,11 +147,14 @@ KUBE_DEFAULTS: Final = DSSCluster(
     lock=LockSpec(heartbeat_ms=100, election_timeout_ms=ElectionTimeout(1_000, 2_000)),
     cache=CacheSpec(capacity_mib=256),
 )
-"""What an empty `spec` means on Kubernetes: slower networks and disks than one machine's."""
+"""The defaults on Kubernetes, with longer Raft timeouts for slower networks and disks."""
 
 
 def cluster_of(lock: int = 3, queue: int = 3, cache: int = 2) -> DSSCluster:
-    """The default cluster with other counts; fewer than three queue nodes keep single copies."""
+    """Return the default cluster with the given node counts.
+
+    With fewer than three queue nodes, the replication factor is 1.
+    """
     return ensure_valid(
         DSSCluster(
             lock=LockSpec(replicas=lock),
@@ -156,7 +165,7 @@ def cluster_of(lock: int = 3, queue: int = 3, cache: int = 2) -> DSSCluster:
 
 
 def validate(cluster: DSSCluster) -> list[str]:
-    """Every fault of the model: the field, what was expected, what was found."""
+    """Return one message per invalid field, with the expected and the actual value."""
     faults = []
 
     def expect(good: bool, field: str, expected: str, found: object) -> None:
@@ -193,7 +202,7 @@ def validate(cluster: DSSCluster) -> list[str]:
 
 
 def _validate_services(cluster: DSSCluster) -> list[str]:
-    """The faults between parts that only Kubernetes reads; the CRD's rules say the same."""
+    """Validate the fields that only apply on Kubernetes. The CRD's rules check the same."""
     faults = []
     redis, monitoring, ingress = cluster.redis, cluster.monitoring, cluster.ingress
     sources = [redis.enabled, bool(redis.external_url), bool(redis.secret_ref.name)]
@@ -209,7 +218,7 @@ def _validate_services(cluster: DSSCluster) -> list[str]:
     if ingress.enabled and not ingress.host:
         faults.append("ingress.host: expected a host name with ingress.enabled, found none")
     if cluster.tls.enabled:
-        faults.append("tls.enabled: expected false: certificates are not built yet")
+        faults.append("tls.enabled: expected false: this version does not support TLS")
     window, longest = cluster.remediation.window_seconds, cluster.lock.election_timeout_ms.max
     if window * 1_000 < 10 * longest:
         faults.append(
@@ -220,7 +229,7 @@ def _validate_services(cluster: DSSCluster) -> list[str]:
 
 
 def ensure_valid(cluster: DSSCluster) -> DSSCluster:
-    """`cluster` itself. Raises ConfigProblem with one line for each fault."""
+    """Return `cluster` if it is valid. Otherwise raise ConfigProblem, one line per error."""
     faults = validate(cluster)
     if faults:
         raise ConfigProblem("\n".join(f"{fault}." for fault in faults))
@@ -228,7 +237,7 @@ def ensure_valid(cluster: DSSCluster) -> DSSCluster:
 
 
 def cluster_environment(cluster: DSSCluster) -> dict[str, str]:
-    """What every node of the cluster is told besides the peer lists and secrets."""
+    """Return the environment variables that all nodes share, except peer lists and secrets."""
     return {
         "CLUSTER_ID": cluster.name,
         "HEARTBEAT_MS": str(cluster.lock.heartbeat_ms),

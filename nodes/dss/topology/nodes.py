@@ -1,4 +1,4 @@
-"""The configuration of one node process, after validation. Parsing lives in `config.py`."""
+"""The validated configuration of one node process. `config.py` parses it."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from dss.base.levels import FEATURE_LEVEL
 
 
 class NodeSpec(msgspec.Struct, frozen=True):
-    """One entry of a peer list: how others reach a node.
+    """A node's id and address, as given in a peer list.
 
-    `host` is what others dial; `port` serves HTTP, `peer_port` the peer transport.
+    Other nodes connect to `host`. `port` serves HTTP, and `peer_port` the traffic between nodes.
     """
 
     id: str
@@ -20,21 +20,21 @@ class NodeSpec(msgspec.Struct, frozen=True):
 
 
 class TokenSpec(msgspec.Struct, frozen=True):
-    """A bearer token: `sha256` is the hex digest of its UTF-8 bytes."""
+    """An accepted bearer token, identified by the hex SHA-256 digest of its UTF-8 bytes."""
 
     name: str
-    """For people and logs: whom it was given to."""
+    """A label that identifies the token's holder in logs."""
     sha256: str
     role: str
-    """`admin` may do everything; `client` everything but the administrator's routes."""
+    """`admin` may call every route; `client` may call all except the admin routes."""
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything `dss node` needs. Units stand last in the name."""
+    """All settings of `dss node`. docs/configuration.md describes each one."""
 
     node_id: str
     role: str
-    """`lock`, `queue` or `cache`."""
+    """The node's role: `lock`, `queue` or `cache`."""
     data_dir: str
     bind_host: str = "127.0.0.1"
     raft_peers: tuple[NodeSpec, ...] = ()
@@ -46,12 +46,12 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     cluster_id: str = "local"
     cluster_secret: str = msgspec.field(default="")
     cluster_secret_file: str = ""
-    """Where it came from, when it came from a file; looked at again while the node runs."""
+    """The file that contains the cluster secret, if any. The node watches it for changes."""
     auth_tokens: tuple[TokenSpec, ...] = ()
-    """Who may use /v1; empty: everybody."""
+    """The tokens that may call /v1. If empty, authentication is disabled."""
     auth_tokens_file: str = ""
     allowed_hosts: str = ""
-    """Comma-separated: further names under which clients without a token may ask for it."""
+    """Additional Host header values to accept when authentication is off, comma-separated."""
     memory_url: str = ""
     memory_url_file: str = ""
     partitions: int = 32
@@ -60,21 +60,21 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     election_min_ms: int = 300
     election_max_ms: int = 900
     queue_memory_mib: int = 0
-    """0: not set."""
+    """The memory budget of a queue node; 0 derives it from the container or machine."""
     cache_capacity_mib: int = 64
     cache_lease_ms: int = 1_000
     snapshot_every_entries: int = 50_000
     feature_level_max: int = FEATURE_LEVEL
-    """What this node supports of its release's feature levels."""
+    """The highest feature level that this node advertises."""
     log_level: str = "info"
     log_format: str = "text"
-    """`text` or `json`."""
+    """The log format: `text` or `json`."""
     test_mode: str = ""
-    """How this lock node breaks elections, on purpose; empty: not at all."""
+    """The election fault that this lock node injects in tests; empty for none."""
     allow_test_mode: bool = False
 
     def __repr__(self) -> str:
-        """Without the secret and without MEMORY_URL, which may hold a password."""
+        """Omit the cluster secret, and MEMORY_URL because it may contain a password."""
         return f"NodeConfig(node_id={self.node_id!r}, role={self.role!r}, {self.data_dir!r})"
 
     @property
@@ -84,11 +84,11 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def me(self) -> NodeSpec:
-        """This node's own entry (validation has made sure that there is exactly one)."""
+        """This node's own entry in the peer lists. Validation guarantees exactly one."""
         return next(peer for peer in self.peers if peer.id == self.node_id)
 
     def role_of(self, node_id: str) -> str | None:
-        """`lock`, `queue`, `cache`, or None for an id that is in no list."""
+        """Return the role of a node, or None if its id is in no peer list."""
         for role, peers in (
             ("lock", self.raft_peers),
             ("queue", self.queue_nodes),

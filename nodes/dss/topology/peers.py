@@ -1,4 +1,4 @@
-"""Peer lists: strict JSON arrays of `{id, host, port, peer_port}`, with the place of each fault."""
+"""Parse peer lists, which are JSON arrays of `{id, host, port, peer_port}`."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from dss.topology.jsonlist import Fault, Fields, ListReader, show
 from dss.topology.nodes import NodeSpec
 
 ID_PATTERN: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
-"""A DNS label: a node's id is also its container's, its pod's and its metrics' name."""
+"""A node id must be a DNS label, because it also names the node's container and pod."""
 ID_EXPECTED: Final = "1 to 63 characters of a-z, 0-9 and '-', like lock-1"
 _HOST_PATTERN: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._:-]{0,251}[A-Za-z0-9])?|::1?")
 
 
 def parse_peers(text: str) -> tuple[tuple[NodeSpec, ...], list[Fault]]:
-    """Read one peer list; every fault with its place.
+    """Parse and validate one peer list.
 
     Returns:
-        The nodes whose entries are right, and all faults (after a syntax error: the first only,
-        with those found before it).
+        The nodes whose fields are valid, and the errors with their positions. Parsing stops at the
+        first syntax error, and then no nodes are returned.
     """
     reader = _PeerReader(text)
     if not reader.read(chars_max=PEER_LIST_CHARS_MAX):
@@ -44,13 +44,13 @@ class _PeerReader(ListReader):
         node = NodeSpec(**{name: fields[name][0] for name in self.fields})
         if node.id in self._ids:
             self.fault(
-                fields["id"][1], f'the id "{node.id}" stands twice (nodes {self._ids[node.id]} and '
-                f"{len(self.nodes) + 1} of the list)"
+                fields["id"][1], f'the id "{node.id}" appears twice (nodes {self._ids[node.id]} '
+                f"and {len(self.nodes) + 1} of the list)"
             )  # fmt: skip
         elif node.port == node.peer_port:
             self.fault(
                 fields["peer_port"][1], f'"peer_port" is {node.port}, the same as "port": '
-                "expected another one"
+                "expected a different port"
             )  # fmt: skip
         self._ids.setdefault(node.id, len(self.nodes) + 1)
         self.nodes.append(node)

@@ -1,14 +1,14 @@
-"""`$X` and `${X…}` in a value of an `.env` file, replaced as Compose replaces them.
+"""Expand `$X` and `${X…}` in `.env` values as Docker Compose does.
 
-| written | X has a value | X is empty | X is not set |
+| syntax | X has a value | X is empty | X is unset |
 |---|---|---|---|
-| `$X`, `${X}` | it | nothing | nothing, and Compose warns |
-| `${X:-word}`, `${X-word}` | it | word, nothing | word |
-| `${X:+word}`, `${X+word}` | word | nothing, word | nothing |
-| `${X:?word}`, `${X?word}` | it | refused, nothing | refused |
+| `$X`, `${X}` | the value | empty | empty, and Compose warns |
+| `${X:-word}`, `${X-word}` | the value | word, empty | word |
+| `${X:+word}`, `${X+word}` | word | empty, word | empty |
+| `${X:?word}`, `${X?word}` | the value | error, empty | error |
 
-`$$` is a dollar sign; a `$` before anything else is one, too. A word may hold references. Source:
-compose-go, `template/template.go`.
+`$$` is a literal dollar sign, as is a `$` that starts no reference. `word` may contain references
+itself. The rules follow compose-go's `template/template.go`.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ _REFERENCE: Final = re.compile(rf"\$(?:(\$)|({_NAME})|\{{({_NAME})(:?[-+?]|\}})|
 
 
 class BadReference(Exception):
-    """A `$…` that Compose would refuse."""
+    """A variable reference that Compose would reject."""
 
 
 def substitute(text: str, find: Callable[[str], str | None], unset: list[str]) -> str:
-    """`text` with its references replaced.
+    """Return `text` with its variable references expanded.
 
     Args:
-        find: the value of a name; None when it is not set.
-        unset: gets the names that were asked for, are not set and have no `-word`.
+        find: returns a variable's value, or None if the variable is unset.
+        unset: receives the names of referenced variables that are unset and have no default.
     """
     parts: list[str] = []
     at = 0
@@ -47,7 +47,7 @@ def substitute(text: str, find: Callable[[str], str | None], unset: list[str]) -
                 unset.append(name)
             parts.append(value or "")
         elif operator is None:
-            raise BadReference("expected ${NAME} after '${'; a dollar sign itself is $$")
+            raise BadReference("expected ${NAME} after '${'; a literal dollar sign is $$")
         else:
             end = _closing(text, match.start())
             parts.append(_chosen(find(braced), braced, operator, text[at:end], find, unset))
@@ -63,10 +63,10 @@ def _chosen(
     find: Callable[[str], str | None],
     unset: list[str],
 ) -> str:
-    """What `${name<operator>word}` stands for."""
+    """Return the expansion of `${name<operator>word}`."""
     given = bool(value) if operator[0] == ":" else value is not None
     unset_there: list[str] = []
-    word = substitute(word, find, unset_there)  # a fault in it counts even if it is not needed
+    word = substitute(word, find, unset_there)  # an error in `word` counts even if it is unused
     if operator[-1] == "?" and not given:
         raise BadReference(f"{name} is not set: {word}")
     if operator[-1] == "?" or given != (operator[-1] == "+"):
@@ -76,12 +76,12 @@ def _chosen(
 
 
 def _closing(text: str, start: int) -> int:
-    """Where the braces that `${` at `start` opens are closed: on the same line."""
+    """Return the offset of the `}` that closes the `${` at `start`, on the same line."""
     end = text.find("\n", start)
     line = text[start : end if end >= 0 else len(text)]
     last = line.rfind("}")
     if last < 0:
-        raise BadReference("expected '}' after '${NAME'; a dollar sign itself is $$")
+        raise BadReference("expected '}' after '${NAME'; a literal dollar sign is $$")
     depth = at = 0
     while at < last:
         if line[at] == "}":
@@ -90,6 +90,6 @@ def _closing(text: str, start: int) -> int:
                 return start + at
         elif line[at] == "{":
             depth += 1
-            at += 1  # Compose passes over what follows
+            at += 1  # Compose skips the character after an opening brace
         at += 1
     return start + last

@@ -1,6 +1,7 @@
-"""charts/dss-operator: the objects of manifests/, with the chart's values let into them.
+"""Render the Helm chart in charts/dss-operator.
 
-The objects are taken from the manifests as they are, so the two cannot drift apart.
+The templates are the objects in manifests/ with Helm values substituted, so the chart and the
+manifests cannot drift apart.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ _CHART: Final = {
 
 
 def chart_files() -> dict[str, str]:
-    """Path in the repository -> text. NOTES.txt and README.md are written by hand."""
+    """Return the chart's files by repository path. NOTES.txt and README.md are not generated."""
     values = values_of_chart()
     templates = {
         "crd.yaml": _crd(),
@@ -72,7 +73,7 @@ def chart_files() -> dict[str, str]:
 
 
 def values_of_chart() -> tuple[Value, ...]:
-    """With the defaults of the manifests."""
+    """Return the chart's values, with defaults taken from the manifests."""
     pod = _manifest("operator.yaml")[0]["spec"]["template"]["spec"]
     (container,) = pod["containers"]
     plain = {each["name"]: each.get("value") for each in container["env"]}
@@ -83,7 +84,7 @@ _manifest_files: Final = functools.cache(manifest_files)
 
 
 def _manifest(name: str) -> list[Object]:
-    """Its objects, in the release's namespace."""
+    """Load the objects of one manifest file and move them into the release's namespace."""
     found = list(yaml.safe_load_all(_manifest_files()[f"manifests/{name}"]))
     for each in found:
         for place in (each["metadata"], *each.get("subjects", ())):
@@ -117,12 +118,15 @@ _WATCH: Final = """\
   value: '{{ join "," .Values.watchNamespaces }}'
   {{- end }}
 """
-"""Its own namespace alone: as manifests/namespaced says it, so that an install of that can be taken
-over (a variable with both `value` and `valueFrom` is refused)."""
+"""The template for WATCH_NAMESPACE.
+
+An operator that watches only its own namespace uses `valueFrom`, like manifests/namespaced. Helm
+can then adopt such an install; the API server rejects a variable with `value` and `valueFrom`.
+"""
 
 
 def _operator() -> str:
-    """The Deployment, as the values want it, and its Service."""
+    """Return the template of the operator's Deployment and Service."""
     deployment, service = _manifest("operator.yaml")
     pod = deployment["spec"]["template"]
     pod["metadata"]["labels"]["$more"] = "$.Values.podLabels"
@@ -153,17 +157,17 @@ for _ in range(60):
     try:
         text = urllib.request.urlopen(url, timeout=5).read()
         if b"\\ndss_operator_lease_held 1.0" in text:
-            sys.exit(print("the operator is at work"))
-        found = "the operator answers, but another one holds its Lease"
+            sys.exit(print("the operator is active"))
+        found = "the operator responds, but another instance holds the Lease"
     except OSError as error:
-        found = f"the operator does not answer: {{error}}"
+        found = f"the operator does not respond: {{error}}"
     time.sleep(1)
 sys.exit(found)
 """
 
 
 def _test() -> str:
-    """`helm test`: a pod like the operator's asks the operator whether it is at work."""
+    """Return the template of the `helm test` pod, which checks that the operator is active."""
     pod = _manifest("operator.yaml")[0]["spec"]["template"]["spec"]
     (container,) = pod["containers"]
     kept = {name: container[name] for name in ("name", "resources", "securityContext")}
@@ -185,9 +189,10 @@ def _test() -> str:
 
 
 def _rbac() -> str:
-    """A ClusterRole, or a Role in each watched namespace; the Lease's Role where the operator is.
+    """Return the RBAC template: a ClusterRole, or one Role per watched namespace.
 
-    Where it watches its own namespace, one Role has both, as in manifests/namespaced.
+    The operator's own namespace also gets a Role for the Lease. If that namespace is watched too,
+    one Role has both sets of rules, as in manifests/namespaced.
     """
     account, cluster_role, cluster_binding, role, binding = _manifest("rbac.yaml")
     watched = '{{- include "dss-operator.rules" . }}\n'
@@ -224,7 +229,7 @@ namespaceSelector:
 
 
 def _monitoring() -> str:
-    """For a Prometheus Operator and a Grafana that are there already."""
+    """Return the template of the objects for an existing Prometheus Operator and Grafana."""
     nodes = {
         "selector": {"matchLabels": {"app.kubernetes.io/name": "dss"}},
         "namespaceSelector": "$namespaces",

@@ -1,6 +1,6 @@
-"""docker/docker-compose.yml: the cluster as containers, with Redis, Prometheus and Grafana.
+"""Render docker/docker-compose.yml: the nodes, Redis, Prometheus and Grafana.
 
-Written as text, not dumped, so that the eight nodes share one anchor and a person can read it.
+The file is built from text templates, so that it can use YAML anchors and comments.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ x-node: &node
   user: "10001:10001"
   tmpfs: ["/tmp:size=16m,mode=1777"]
   networks: [front, internal]
-  # Not on-failure: after a reboot of the machine it starts nothing. A node that refuses its
-  # settings says so in one line at each try and exits with 78; Docker tries ever more rarely.
+  # on-failure would not restart the nodes after a reboot. A node with invalid settings logs the
+  # problem and exits with 78, and Docker restarts it with exponential backoff.
   restart: unless-stopped
   stop_grace_period: 15s
   mem_limit: 512m
@@ -67,7 +67,7 @@ _MEMBER: Final = """\
 """
 
 _BUILD: Final = """
-    # The other nodes run the image that is built here.
+    # The other nodes use the image built here.
     build:
       context: ..
       dockerfile: docker/node.Dockerfile"""
@@ -77,7 +77,7 @@ _SUPPORT: Final = """\
     <<: *hardened
     image: {redis}
     user: "999:999"
-    # The password goes through a file: a process's arguments are visible to all.
+    # Pass the password in a file, because other processes can read command-line arguments.
     command:
       - sh
       - -ec
@@ -164,7 +164,7 @@ _SUPPORT: Final = """\
 
 _NETWORKS: Final = """
 networks:
-  # Published ports go through `front`; peers, Redis and scrapes through `internal`.
+  # Published ports use `front`. Peer traffic, Redis and scraping use `internal`.
   front: {}
   internal:
     internal: true
@@ -174,7 +174,7 @@ volumes:
 
 
 def render_compose(cluster: DSSCluster) -> str:
-    """The whole file. Raises ConfigProblem when the model is not valid."""
+    """Return the text of the Compose file. Raise ConfigProblem if the model is invalid."""
     ensure_valid(cluster)
     members = cluster.members()
     names = [variable.name for variable in VARIABLES if variable.scope == "cluster"]

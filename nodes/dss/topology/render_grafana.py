@@ -1,4 +1,8 @@
-"""The Grafana dashboard: is it good, who leads, how much, how fast."""
+"""Render the Grafana dashboard: health, leadership, throughput and latency.
+
+The operator writes the dashboard into a ConfigMap. Any change to it, including a title or
+description, restarts Grafana in every cluster at the next operator upgrade.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ _WIDTH: Final = 24
 
 
 class Panel(msgspec.Struct, frozen=True, kw_only=True):
-    """One panel; `queries` are (PromQL, legend)."""
+    """One dashboard panel. Each item of `queries` is a (PromQL, legend) pair."""
 
     title: str
     description: str
@@ -284,11 +288,11 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
 
 
 def render_dashboard(*, shared: bool = False) -> str:
-    """dss.json. JSON has no comments: its description says that it is generated.
+    """Return the dashboard as JSON.
 
     Args:
-        shared: for a Grafana that is not the cluster's own: one chooses the Prometheus and the
-            cluster.
+        shared: add selectors for the data source, namespace and cluster, for a Grafana that serves
+            many clusters.
     """
     panels: list[dict[str, Any]] = []
     top = 0
@@ -333,7 +337,7 @@ def render_dashboard(*, shared: bool = False) -> str:
 
 
 def _of_chosen_cluster(panel: dict[str, Any]) -> None:
-    """Asks the chosen Prometheus, and for the chosen cluster's series alone."""
+    """Rewrite a panel's queries to use the selected data source, namespace and cluster."""
 
     def chosen(metric: re.Match[str]) -> str:
         labels = 'namespace="$namespace",cluster="$cluster"'
@@ -347,7 +351,7 @@ def _of_chosen_cluster(panel: dict[str, Any]) -> None:
 
 
 _SERIES: Final = r"\b((?:dss|process)_\w+|up)\b(?:\{([^}]*)\})?"
-"""A metric's name and its labels, in the queries above."""
+"""Matches a metric name and its label selector in the dashboard's queries."""
 _CHOSEN_DATASOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
 
 

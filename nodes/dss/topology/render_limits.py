@@ -1,6 +1,6 @@
-"""docs/limits.md: the bounds a user can run into, with values and reasons out of base/limits.py.
+"""Render docs/limits.md, which lists the limits that users can reach.
 
-A bound's reason is the text below it there.
+The values and the notes come from the constants in base/limits.py and their docstrings.
 """
 
 from __future__ import annotations
@@ -131,7 +131,7 @@ _GROUPS: Final = {
 
 
 def reasons() -> dict[str, str]:
-    """Constant -> the string below it, on one line; those that have none are left out."""
+    """Return the docstring of each documented constant in base/limits.py, on one line."""
     body = ast.parse(inspect.getsource(limits)).body
     found: dict[str, str] = {}
     for statement, after in itertools.pairwise(body):
@@ -161,7 +161,7 @@ def _shown(name: str) -> str:
 
 
 def render_limits_page() -> str:
-    """docs/limits.md. Raises KeyError for a listed limit that gives no reason."""
+    """Return the text of docs/limits.md. Raise KeyError if a note's docstring is missing."""
     why = reasons()
     parts = [_HEAD]
     for title, rows in _GROUPS.items():

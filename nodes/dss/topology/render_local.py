@@ -1,4 +1,4 @@
-"""The cluster as processes of this machine: one environment and one URL for each node."""
+"""Render a cluster as local processes, with an environment and a URL for each node."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from dss.topology.variables import PEER_LISTS
 
 HOST = "127.0.0.1"
 _PORT_SPAN = PEER_PORT_OFFSET + max(ROLE_PORT_OFFSET.values()) + 9
-"""From the base port to the highest port a cluster can use."""
+"""The distance from the base port to the highest port that a cluster can use."""
 
 
 class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
-    """One process to start: `dss node` with `env`."""
+    """A local node: the environment to run `dss node` with, and the node's address."""
 
     id: str
     role: str
@@ -48,11 +48,13 @@ def render_local(
     memory_url: str = "",
     memory_mib: int = 0,
 ) -> tuple[LocalNode, ...]:
-    """All nodes in the order lock, queue, cache. Without `memory_url`, main memory is one SQLite
-    file in `data_dir`, which evicts beyond `memory_mib` unless that is 0.
+    """Return all nodes of a local cluster, in the order lock, queue, cache.
+
+    Without `memory_url`, the backing store is a SQLite file in `data_dir`. It evicts values above
+    `memory_mib`, unless that is 0.
 
     Raises:
-        ConfigProblem: the model or the base port cannot work.
+        ConfigProblem: the model or the base port is invalid.
     """
     ensure_valid(cluster)
     if not 1 <= base_port <= 65_535 - _PORT_SPAN:

@@ -1,4 +1,4 @@
-"""manifests/: what `kubectl apply -k manifests` installs, and samples of DSSClusters."""
+"""Render manifests/: the operator's installation manifests and the sample resources."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Object = dict[str, Any]
 
 
 def manifest_files() -> dict[str, str]:
-    """Path in the repository -> text."""
+    """Return the text of every manifest file, keyed by its path in the repository."""
     base = [
         "crd.yaml",
         "backup-crd.yaml",
@@ -62,20 +62,19 @@ _INSTALL_NOTE: Final = """\
 # kubectl apply -k manifests/namespaced  one for the clusters of a single namespace
 """
 _NAMESPACED_NOTE: Final = """\
-# The operator watches the namespace that it runs in and has no right outside of it. The one
-# setting is `namespace` below. The namespace must exist, and so must the CRD, which belongs to the
-# whole Kubernetes: an administrator applies it once, kubectl apply -f manifests/crd.yaml
-# (and backup-crd.yaml, for DSSBackups).
+# The operator watches only its own namespace and has no permissions outside it. Set `namespace`
+# below to an existing namespace. The CRDs are cluster-scoped, so an administrator must apply them
+# first: kubectl apply -f manifests/crd.yaml (and backup-crd.yaml, for DSSBackups).
 """
 _KEEP_NOTE: Final = """\
-# `kubectl delete -k manifests` removes the operator and leaves the clusters: the CRD stays. This
-# holds once; the operator makes another such policy, which holds however often it is repeated.
+# This policy blocks deletion of the CRDs, so `kubectl delete -k manifests` keeps the clusters. That
+# command also deletes this policy, so the operator creates a second one that survives it.
 """
 _RBAC_NOTE: Final = """\
-# The least that the operator needs: nodes/dss/topology/kube/rbac.py says why for each line.
+# The operator's minimal permissions. nodes/dss/topology/kube/rbac.py gives the reason for each.
 """
 _OPERATOR_NOTE: Final = """\
-# WATCH_NAMESPACE: empty means all namespaces. manifests/namespaced sets it, with a Role.
+# An empty WATCH_NAMESPACE means all namespaces. For a single namespace, use manifests/namespaced.
 """
 _MINIMAL_NOTE: Final = """\
 # 3 lock, 3 queue, 2 cache nodes, Redis, Prometheus and Grafana:
@@ -83,15 +82,15 @@ _MINIMAL_NOTE: Final = """\
 #   kubectl wait --for=condition=Ready dss/demo --timeout=5m
 """
 _BACKUP_NOTE: Final = """\
-# The cluster `demo` is backed up to a claim every night: docs/kubernetes-backup.md
+# Back up the cluster `demo` to a PVC every night. See docs/kubernetes-backup.md.
 """
 _FULL_NOTE: Final = """\
-# Every field, at its default but for the ingress: docs/kubernetes.md says what each one means.
+# Every field at its default, except for the ingress. docs/dsscluster.md describes the fields.
 """
 
 
 def _file(note: str, *documents: Object) -> str:
-    # Through JSON: PyYAML writes an alias where one object stands twice.
+    # Round-trip through JSON, because PyYAML emits aliases for objects that occur twice.
     plain = [json.loads(json.dumps(document)) for document in documents]
     text: str = yaml.safe_dump_all(plain, sort_keys=False, width=98, allow_unicode=True)
     return HEADER + note + text
@@ -121,7 +120,7 @@ def _rbac() -> list[Object]:
 
 
 def _roles(kind: str, scopes: tuple[str, ...]) -> list[Object]:
-    """A role with the rules of some scopes, and who has it."""
+    """Return a Role or ClusterRole with the rules of `scopes`, and its binding."""
     role = _head(_ROLES, kind, NAME, rules=[r for scope in scopes for r in rbac.rules(scope)])
     binding = _head(
         _ROLES, f"{kind}Binding", NAME,
@@ -135,8 +134,11 @@ _EVERYWHERE: Final = {"value": ""}
 
 
 NODE_LOST_S: Final = 30
-"""Until the operator leaves a lost node: Kubernetes' 300 s are long for who heals others, and the
-Lease keeps the old one from writing if it should still run."""
+"""How long the operator's pod stays on an unreachable machine before it is evicted.
+
+The Kubernetes default of 300 s would delay the recovery of the clusters. If the old pod is still
+running, the Lease prevents it from writing.
+"""
 
 
 def _deployment(watch: Object) -> Object:
@@ -151,7 +153,7 @@ def _deployment(watch: Object) -> Object:
         "env": [
             {"name": "WATCH_NAMESPACE", **watch},
             {"name": "POD_NAMESPACE", "valueFrom": own("metadata.namespace")},
-            # kopf needs an identity, and the user has no entry in /etc/passwd.
+            # kopf needs an identity, and the container's user has no entry in /etc/passwd.
             {"name": "POD_ID", "valueFrom": own("metadata.name")},
             {"name": "POD_IP", "valueFrom": own("status.podIP")},
             {"name": "LOG_FORMAT", "value": "json"},
@@ -190,7 +192,7 @@ def _deployment(watch: Object) -> Object:
     }
     spec = {
         "replicas": 1,
-        # A second one would only wait for the Lease of the first.
+        # With a rolling update, the new pod would only wait for the old pod's Lease.
         "strategy": {"type": "Recreate"},
         "selector": {"matchLabels": dict(OPERATOR_LABELS)},
         "template": {"metadata": {"labels": _labels()}, "spec": pod},
@@ -207,7 +209,7 @@ def _service() -> Object:
 
 
 def _images() -> list[Object]:
-    """Where a registry of one's own is named, as `newName`."""
+    """Return the kustomization's `images` list, where users set `newName` for their registry."""
     name, _, tag = OPERATOR_IMAGE.partition(":")
     return [{"name": name, "newTag": tag}]
 
@@ -217,7 +219,7 @@ def _kustomization(**fields: Any) -> Object:
 
 
 def _namespaced() -> list[Object]:
-    """The same without rights outside of the namespace that it runs in and watches."""
+    """Return the objects of an operator that has permissions only in its own namespace."""
     account = _head("v1", "ServiceAccount", NAME, automountServiceAccountToken=False)
     roles = _roles("Role", ("watched", "own"))
     watch = {"valueFrom": {"fieldRef": {"fieldPath": "metadata.namespace"}}}

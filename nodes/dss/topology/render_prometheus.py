@@ -1,4 +1,9 @@
-"""Prometheus: what to scrape, when to alert, and docs/alerts.md with a paragraph for each alert."""
+"""Render the Prometheus scrape configuration and alert rules, and Grafana's provisioning.
+
+The operator writes these files into ConfigMaps. Any change to their text, including an alert's
+summary or description, restarts Prometheus or Grafana in every cluster at the next operator
+upgrade.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +24,11 @@ RUNBOOK: Final = "docs/alerts.md"
 def render_prometheus(
     cluster: DSSCluster, *, jobs: list[dict[str, Any]] | None = None, name: str = ""
 ) -> str:
-    """prometheus.yml: one job for each role; without `jobs` those of the compose stack.
+    """Return the text of prometheus.yml.
 
     Args:
-        name: what the label `cluster` says; the cluster's own name by default.
+        jobs: the scrape jobs. The default is one job per role for the Compose stack.
+        name: the value of the `cluster` label. The default is the cluster's name.
     """
     ensure_valid(cluster)
     config: dict[str, Any] = {
@@ -50,12 +56,12 @@ def _job(cluster: DSSCluster, role: str) -> dict[str, Any]:
 
 
 def dns_jobs(services: dict[str, str]) -> list[dict[str, Any]]:
-    """Jobs that find a role's nodes by the SRV records of its Service.
+    """Return scrape jobs that discover each role's nodes through DNS SRV records.
 
-    SRV, not A: their targets are the pods' names, so that `node` says lock-1 and no address.
+    Unlike A records, SRV records contain pod names, so the `node` label can be a node id.
 
     Args:
-        services: role -> the name to look up.
+        services: the DNS name to look up for each role.
     """
     return [
         {
@@ -74,7 +80,7 @@ def dns_jobs(services: dict[str, str]) -> list[dict[str, Any]]:
 
 
 def operator_job(address: str, namespace: str, cluster: str) -> dict[str, Any]:
-    """What the operator at `address` says about one cluster; it knows all of them."""
+    """Return a job that scrapes the operator and keeps only the series of one cluster."""
     names = "election_stuck|cluster_ready|remediation_decisions_total"
     return {
         "job_name": "operator",
@@ -90,7 +96,7 @@ def operator_job(address: str, namespace: str, cluster: str) -> dict[str, Any]:
 
 
 class Alert(msgspec.Struct, frozen=True, kw_only=True):
-    """One alert: when it fires, what it means and what to do."""
+    """An alert rule, with its runbook text: what the alert means and what to do."""
 
     name: str
     expr: str
@@ -100,10 +106,12 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     meaning: str
     action: str
     operator: bool = False
-    """Out of the operator's metrics: there is none in compose."""
+    """True if the alert uses the operator's metrics, which the Compose stack does not have."""
     shared: str = ""
-    """`expr` for a Prometheus that sees many clusters, where to tell them apart takes more than
-    their labels."""
+    """The expression for a Prometheus that monitors many clusters.
+
+    Needed only if adding `namespace` and `cluster` to the `by` clauses of `expr` is not enough.
+    """
     only_shared: bool = False
 
 
@@ -121,22 +129,22 @@ ALERTS: Final = (
         severity="warning",
         summary="{{ $labels.node }} does not answer",
         meaning="Prometheus cannot scrape the node: it is stopped, unreachable or overloaded.",
-        action="Look at its log. Nothing is lost while a quorum of its role is up; a lock or "
-        "queue node catches up by itself when it is back with its data.",
+        action="Check the node's log. No data is lost while a quorum of its role is up. A lock or "
+        "queue node catches up automatically when it restarts with its data.",
     ),
     Alert(
         name="DssLockQuorumLost",
         expr='(sum(up{job="dss-lock"}) or vector(0)) < QUORUM',
-        # Who has no address (a pod that waits for a machine) is no target, so nothing tells of it
-        # but the operator.
+        # An unscheduled pod has no address and is not a scrape target, so take the expected number
+        # of lock nodes from the operator.
         shared=f"({_LOCKS_UP} or {_LOCKS} * 0) <= "
         f'({_LOCKS} or count by (namespace, cluster) (up{{job="dss-lock"}})) / 2',
         hold="10s",
         severity="critical",
         summary="fewer than QUORUM lock nodes answer",
         meaning="Without a quorum no lock is granted and no metadata changes: writes get 503.",
-        action="Start the missing lock nodes with the data they had. Never start one with an "
-        "empty disk in the place of a lost one without removing the lost member first.",
+        action="Start the missing lock nodes with their data. If a node's disk is lost, start the "
+        "node with an empty one; once a quorum is back, run `dss members replace lock-2`.",
     ),
     Alert(
         name="DssNoLeader",
@@ -146,8 +154,8 @@ ALERTS: Final = (
         summary="Raft group {{ $labels.group }} has no leader",
         meaning="No member of the group won an election for 15 s: its requests get 503. Group "
         "0 is metadata, 1 is locks, 16 and up are queue partitions.",
-        action="Check that a quorum of the group's nodes is up and that they reach each other "
-        "on the peer port (`GET /v1/raft/status` shows links and terms).",
+        action="Check that a quorum of the group's nodes is up and that they can reach each other "
+        "on the peer port. `GET /v1/raft/status` shows connections and terms.",
     ),
     Alert(
         name="DssElectionsOften",
@@ -157,8 +165,8 @@ ALERTS: Final = (
         summary="the term of Raft group {{ $labels.group }} changes again and again",
         meaning="Leaders do not last: nodes restart, the network is slow, or fsync and the "
         "event loop are slower than the election timeout.",
-        action="Look at fsync time and loop lag; if they are high and cannot be lowered, raise "
-        "ELECTION_MIN_MS and ELECTION_MAX_MS on all nodes.",
+        action="Check fsync latency and event loop lag. If they are high and cannot be reduced, "
+        "raise ELECTION_MIN_MS and ELECTION_MAX_MS on all nodes.",
     ),
     Alert(
         name="DssFsyncSlow",
@@ -169,7 +177,8 @@ ALERTS: Final = (
         summary="fsync on {{ $labels.node }} takes over 100 ms",
         meaning="Every acknowledged write waits for an fsync on a quorum: the disk is too slow "
         "or shared with something heavy.",
-        action="Give DATA_DIR a disk of its own, or find who writes on it.",
+        action="Move DATA_DIR to a dedicated disk, or find the other process that writes to the "
+        "disk.",
     ),
     Alert(
         name="DssLoopLag",
@@ -180,7 +189,7 @@ ALERTS: Final = (
         summary="the event loop of {{ $labels.node }} is late by over 250 ms",
         meaning="The process gets too little CPU or something blocks its loop; heartbeats "
         "suffer next.",
-        action="Look at the machine's CPU and at the node's garbage collection pauses.",
+        action="Check the machine's CPU usage and the node's garbage collection pauses.",
     ),
     Alert(
         name="DssServerErrors",
@@ -190,7 +199,7 @@ ALERTS: Final = (
         severity="warning",
         summary="{{ $labels.node }} answers with 500 or 504",
         meaning="500 is a defect or damaged data; 504 is a write whose outcome is unknown.",
-        action="Look at the node's log for the request's problem document.",
+        action="Find the failed request's error in the node's log.",
     ),
     Alert(
         name="DssDeadLetters",
@@ -199,8 +208,8 @@ ALERTS: Final = (
         severity="warning",
         summary="queue {{ $labels.queue }} has dead letters",
         meaning="Messages were delivered as often as the queue allows and never acknowledged.",
-        action="Find in the consumer's log why it fails on them. They stay in the queue, apart "
-        "from the others; `GET /v1/queues/{queue}` counts them.",
+        action="Inspect the messages with `dss queue peek --dead NAME`, and check the consumer's "
+        "log. After fixing the cause, requeue them with `dss queue redrive NAME`.",
     ),
     Alert(
         name="DssQueueNodeFilling",
@@ -227,15 +236,15 @@ ALERTS: Final = (
         name="DssPartitionsShort",
         expr="sum(dss_queue_partitions_short) > 0",
         shared="sum by (namespace, cluster) (dss_queue_partitions_short) > 0",
-        # Longer than nodes are away that restart one after another.
+        # Long enough not to fire during a rolling restart.
         hold="15m",
         severity="warning",
         summary="queue partitions have had a copy less than they should for long",
         meaning="A queue node is away, lost its disk, or is being filled. The partitions serve "
         "while a majority of their copies is there, and have less in reserve.",
-        action="`dss status` says which node lacks copies. Start it with its data; if its disk is "
-        "lost, start it with an empty one, then `dss members replace queue-2`. While partitions "
-        "move there, the number falls by itself.",
+        action="`dss status` shows which node is missing replicas. Start that node with its data. "
+        "If its disk is lost, start it with an empty one and run `dss members replace queue-2`. "
+        "While partitions are moving to a node, the count falls without intervention.",
     ),
     Alert(
         name="DssDiskReplaced",
@@ -245,8 +254,8 @@ ALERTS: Final = (
         summary="{{ $labels.node }} refuses a member that came back with another disk",
         meaning="A node runs under a known id with an empty or foreign DATA_DIR. It must not "
         "vote, so the group runs with one member less.",
-        action="Give the node its old DATA_DIR back. If that is lost, let the node in again with "
-        "the new one: `dss members replace lock-2`.",
+        action="Restore the node's previous DATA_DIR. If that is lost, replace the member with "
+        "`dss members replace lock-2`.",
     ),
     Alert(
         name="DssElectionStuck",
@@ -257,13 +266,13 @@ ALERTS: Final = (
         summary="an election of the lock nodes is stuck",
         meaning="Candidates stand against each other and nobody wins; the operator is at work, or "
         "may not act (`spec.remediation.mode`).",
-        action="`kubectl describe dss`: the condition ElectionStuck and the Events say what was "
-        "seen and done.",
+        action="Run `kubectl describe dss`. The ElectionStuck condition and the Events show what "
+        "the operator detected and did.",
         operator=True,
     ),
     Alert(
         name="DssRemediationGaveUp",
-        # Not increase(): a counter that is born at 1 has not increased.
+        # increase() would miss a counter whose first sample is already 1.
         expr='sum(dss_operator_remediation_decisions_total{action="alert"}) - '
         '(sum(dss_operator_remediation_decisions_total{action="alert"} offset 10m) or vector(0)) '
         "> 0",
@@ -273,8 +282,8 @@ ALERTS: Final = (
         summary="the operator cannot end a stuck election",
         meaning="Every rung of the ladder was tried, or the hourly cap is reached: nothing more "
         "is done about it.",
-        action="Look at the lock nodes' logs, and at the clocks, disks and CPU of their machines. "
-        "Restart one candidate at a time, never the one whose log is ahead of all others.",
+        action="Check the lock nodes' logs, and the clocks, disks and CPU of their machines. "
+        "Restart one candidate at a time, but never the one with the most up-to-date log.",
         operator=True,
     ),
     Alert(
@@ -282,10 +291,10 @@ ALERTS: Final = (
         expr="dss_operator_cluster_ready == 0",
         hold="2m",
         severity="critical",
-        summary="the cluster does not serve",
-        meaning="The operator finds locks, queues or the cache without enough ready nodes, or a "
-        "new cluster that does not come up.",
-        action="`kubectl describe dss`: the condition Ready says what is missing.",
+        summary="the cluster is not ready",
+        meaning="The lock, queue or cache service has too few ready nodes, or a new cluster has "
+        "not started.",
+        action="Run `kubectl describe dss`. The Ready condition shows what is missing.",
         operator=True,
         only_shared=True,
     ),
@@ -295,18 +304,18 @@ ALERTS: Final = (
         hold="5m",
         severity="warning",
         summary="the DSSBackup {{ $labels.backup }} has no recent backup",
-        meaning="Its schedule has made no backup for longer than `spec.maxAgeHours`.",
-        action="`kubectl describe dssbackup`: the condition Ready and `lastFailure` say why. "
-        "Raise `maxAgeHours` where the schedule has longer pauses.",
+        meaning="The schedule has had no successful backup for longer than `spec.maxAgeHours`.",
+        action="Run `kubectl describe dssbackup`. The Ready condition and `lastFailure` show the "
+        "cause. Raise `maxAgeHours` if the schedule's interval is longer than that.",
         operator=True,
         only_shared=True,
     ),
 )
-"""QUORUM stands for the lock nodes' quorum."""
+"""All alerts. `alerts()` replaces the placeholder QUORUM with the lock nodes' quorum size."""
 
 
 def alerts(cluster: DSSCluster, *, operator: bool = False) -> tuple[Alert, ...]:
-    """All alerts of a cluster with these counts; with an operator also those about it."""
+    """Return the alerts for one cluster. `operator` adds those that use operator metrics."""
     quorum = str(cluster.lock.replicas // 2 + 1)
     return tuple(
         msgspec.structs.replace(
@@ -320,7 +329,7 @@ def alerts(cluster: DSSCluster, *, operator: bool = False) -> tuple[Alert, ...]:
 
 
 def shared_alerts() -> tuple[Alert, ...]:
-    """All alerts for a Prometheus that sees many clusters, whatever their counts."""
+    """Return the alerts for a Prometheus that monitors many clusters of any size."""
     return tuple(
         msgspec.structs.replace(
             alert,
@@ -333,12 +342,12 @@ def shared_alerts() -> tuple[Alert, ...]:
 
 
 def render_rules(cluster: DSSCluster, *, operator: bool = False) -> str:
-    """rules.yml: the alerts."""
+    """Return the text of rules.yml, the alert rules for one cluster."""
     return HEADER + _dump(rule_groups(alerts(cluster, operator=operator)))
 
 
 def rule_groups(chosen: tuple[Alert, ...]) -> dict[str, Any]:
-    """What both a file of rules and a PrometheusRule hold."""
+    """Return the alerts as rule groups, for a rules file or the spec of a PrometheusRule."""
     rules = [
         {
             "alert": alert.name,
@@ -357,7 +366,7 @@ def rule_groups(chosen: tuple[Alert, ...]) -> dict[str, Any]:
 
 
 def render_alerts_page(cluster: DSSCluster) -> str:
-    """docs/alerts.md: the runbook of each alert."""
+    """Return the text of docs/alerts.md."""
     parts = [
         "<!-- Generated by `make generate` from nodes/dss/topology/render_prometheus.py: "
         "do not edit. -->\n# Alerts\n\nPrometheus shows them at http://127.0.0.1:9090/alerts.\n"
@@ -377,7 +386,7 @@ def render_alerts_page(cluster: DSSCluster) -> str:
 
 
 def render_datasource(url: str = "http://prometheus:9090") -> str:
-    """Grafana's provisioning of its one datasource."""
+    """Return the Grafana provisioning file for the Prometheus data source."""
     return HEADER + _dump(
         {
             "apiVersion": 1,
@@ -398,7 +407,7 @@ def render_datasource(url: str = "http://prometheus:9090") -> str:
 
 
 def render_dashboard_provider() -> str:
-    """Grafana's provisioning of the folder of dashboards."""
+    """Return the Grafana provisioning file that loads the dashboards from a directory."""
     return HEADER + _dump(
         {
             "apiVersion": 1,
@@ -417,13 +426,13 @@ def render_dashboard_provider() -> str:
 
 
 def _dump(document: dict[str, Any]) -> str:
-    # Through JSON: PyYAML writes an alias where one object stands twice.
+    # Round-trip through JSON, because PyYAML emits aliases for objects that occur twice.
     return _json_to_yaml(json.dumps(document))
 
 
 @lru_cache(maxsize=64)
 def _json_to_yaml(document: str) -> str:
-    """Convert with a cache: PyYAML is slow, and most clusters of an operator share their rules."""
+    """Convert JSON to YAML. Cached, because PyYAML is slow and most clusters share rules."""
     text: str = yaml.safe_dump(
         json.loads(document), sort_keys=False, width=4096, allow_unicode=True
     )

@@ -1,7 +1,10 @@
-"""The parts of a DSSCluster's `spec`: fields, defaults, ranges and what each one means.
+"""The sections of a DSSCluster's `spec`: fields, defaults, ranges and descriptions.
 
-The ranges and descriptions become the CRD's schema (crd.py). Fields are only added, always with a
-default.
+crd.py turns these structs into the CRD's schema, so users read the descriptions and the first
+paragraph of each docstring in `kubectl explain`. Fields may only be added, always with a default.
+
+In `Meta(extra=...)`, `message` describes the expected format. The API server shows it when a value
+does not match the pattern.
 """
 
 from __future__ import annotations
@@ -19,11 +22,11 @@ GRAFANA_IMAGE: Final = "grafana/grafana:12.4.15"
 
 REDIS_MIB: Final = 256
 REDIS_MIB_MIN: Final = 32
-"""Redis counts its own buffers, too, and a batch of writes lies in them."""
+"""The smallest `maxmemory`. Redis counts its own buffers, which must fit a batch of writes."""
 RedisPolicy = Literal["noeviction", "volatile-lru", "allkeys-lru"]
 
 QUANTITY: Final = r"^[1-9][0-9]{0,5}(Mi|Gi|Ti)$"
-"""A volume's size as people write it; smaller units hold no log."""
+"""The pattern of a volume size. Units below Mi are too small for a Raft log."""
 _ANY_QUANTITY: Final = r"^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$"
 _DNS_LABEL: Final = r"[a-z0-9]([-a-z0-9]*[a-z0-9])?"
 _DNS_NAME: Final = rf"^({_DNS_LABEL}(\.{_DNS_LABEL})*)?$"
@@ -39,7 +42,7 @@ Image = Annotated[
     Meta(
         max_length=512,
         pattern=_IMAGE,
-        extra={"message": "an image like registry.example/dss-node:0.1.0"},
+        extra={"message": "an image reference like registry.example/name:tag"},
     ),
 ]
 Name = Annotated[
@@ -65,7 +68,7 @@ Size = Annotated[
     Meta(
         max_length=10,
         pattern=QUANTITY,
-        description="The volume of each member; at least 128Mi. It may grow later.",
+        description="The size of each pod's volume, at least 128Mi. It can only grow.",
         extra={"message": "a whole number with Mi, Gi or Ti, like 512Mi, 1Gi or 2Ti"},
     ),
 ]
@@ -83,39 +86,53 @@ LabelValue = Annotated[
     ),
 ]  # fmt: skip
 Labels = Annotated[dict[str, LabelValue], Meta(max_length=32)]
-"""In `extra`, `message` is what the API server says of a value that does not match the pattern."""
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename="camel"):
-    """What every part of the model shares."""
+    """The base of all spec sections: immutable, camelCase when encoded, no unknown fields."""
 
 
 class StorageSpec(Part, frozen=True, kw_only=True):
-    """A volume of each member."""
+    """The persistent volume of each pod."""
 
     size: Size = "1Gi"
 
 
 class ResourcesSpec(Part, frozen=True, kw_only=True):
-    """As in a container: empty means the operator's defaults."""
+    """Container resources. Empty requests or limits use the operator's defaults."""
 
-    requests: Annotated[Amounts, Meta(description="What the scheduler sets aside.")] = {}
-    limits: Annotated[Amounts, Meta(description="What a container may use at most.")] = {}
+    requests: Annotated[Amounts, Meta(description="The container's resource requests.")] = {}
+    limits: Annotated[
+        Amounts,
+        Meta(description="The container's resource limits. No request may exceed its limit."),
+    ] = {}
 
 
 class ElectionTimeout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The random span after which a follower without a leader asks for votes, in ms."""
+    """The range of the randomized Raft election timeout, in ms."""
 
-    min: Annotated[int, Meta(ge=50, le=60_000, description="More than twice heartbeatMs.")] = 300
-    max: Annotated[int, Meta(ge=75, le=120_000, description="At least 1.5 times min.")] = 900
+    min: Annotated[
+        int,
+        Meta(
+            ge=50,
+            le=60_000,
+            description="The shortest election timeout; more than twice heartbeatMs.",
+        ),
+    ] = 300
+    max: Annotated[
+        int,
+        Meta(
+            ge=75, le=120_000, description="The longest election timeout; at least 1.5 times min."
+        ),
+    ] = 900
 
 
 class LockSpec(Part, frozen=True, kw_only=True):
     """The lock nodes: one Raft group for locks and sessions, one for the cluster's metadata."""
 
-    replicas: Annotated[Replicas, Meta(description="Voters; an odd number.")] = 3
+    replicas: Annotated[Replicas, Meta(description="The number of lock nodes. Must be odd.")] = 3
     heartbeat_ms: Annotated[
-        int, Meta(ge=10, le=10_000, description="How often a leader says that it lives.")
+        int, Meta(ge=10, le=10_000, description="The Raft heartbeat interval.")
     ] = 50
     election_timeout_ms: ElectionTimeout = ElectionTimeout()
     storage: StorageSpec = StorageSpec()
@@ -123,185 +140,229 @@ class LockSpec(Part, frozen=True, kw_only=True):
 
 
 class QueueSpec(Part, frozen=True, kw_only=True):
-    """The queue nodes: each partition is a Raft group on replicationFactor of them."""
+    """The queue nodes. Each partition is a Raft group on replicationFactor nodes."""
 
-    replicas: Annotated[Replicas, Meta(description="Queue nodes.")] = 3
+    replicas: Annotated[Replicas, Meta(description="The number of queue nodes.")] = 3
     replication_factor: Annotated[
-        Literal[1, 3, 5], Meta(description="Copies of each partition. Cannot change later.")
+        Literal[1, 3, 5],
+        Meta(
+            description="The number of replicas of each partition, at most "
+            "queue.replicas. Immutable."
+        ),
     ] = 3
     partitions: Annotated[
-        int, Meta(ge=1, le=PARTITIONS_MAX, description="Raft groups. Cannot change later.")
+        int,
+        Meta(
+            ge=1,
+            le=PARTITIONS_MAX,
+            description="The number of partitions, each a Raft group. Immutable.",
+        ),
     ] = 32
     storage: StorageSpec = StorageSpec(size="2Gi")
     resources: ResourcesSpec = ResourcesSpec()
 
 
 class CacheSpec(Part, frozen=True, kw_only=True):
-    """The cache nodes: coherent copies of what main memory (Redis) holds."""
+    """The cache nodes, which hold coherent copies of the values in the backing store (Redis)."""
 
-    replicas: Annotated[Replicas, Meta(description="Cache nodes.")] = 2
+    replicas: Annotated[Replicas, Meta(description="The number of cache nodes.")] = 2
     capacity_mib: Annotated[
-        int, Meta(ge=1, le=65_536, description="What one node keeps before it evicts, in MiB.")
+        int,
+        Meta(
+            ge=1,
+            le=65_536,
+            description="The cache size of each node, in MiB. Must be below the memory limit.",
+        ),
     ] = msgspec.field(default=64, name="capacityMiB")
     lease_ms: Annotated[
-        int, Meta(ge=100, le=60_000, description="How long a copy serves without asking again.")
+        int,
+        Meta(
+            ge=100,
+            le=60_000,
+            description="How long a node may serve a cached copy before renewing its lease.",
+        ),
     ] = 1_000
-    policy: Annotated[Literal["sieve"], Meta(description="Which line goes when full.")] = "sieve"
+    policy: Annotated[Literal["sieve"], Meta(description="The eviction policy.")] = "sieve"
     write: Annotated[
-        Literal["through"], Meta(description="A write is acknowledged when Redis has it.")
+        Literal["through"],
+        Meta(description="The write policy. A write is acknowledged once Redis has stored it."),
     ] = "through"
     storage: StorageSpec = StorageSpec(size="256Mi")
     resources: ResourcesSpec = ResourcesSpec()
 
 
 class SecretKey(Part, frozen=True, kw_only=True):
-    """A value in a Secret of the same namespace; an empty name means none."""
+    """A key of a Secret in the same namespace. An empty name means no Secret."""
 
-    name: Annotated[Name, Meta(description="The Secret.")] = ""
+    name: Annotated[Name, Meta(description="The Secret's name.")] = ""
     key: Annotated[
         str,
         Meta(
             max_length=253,
             pattern=r"^[-._a-zA-Z0-9]+$",
-            description="The key in it.",
+            description="The key within the Secret.",
             extra={"message": "a Secret's key: letters, digits, '-', '_' and '.'"},
         ),
     ] = "url"
 
 
 class RedisSpec(Part, frozen=True, kw_only=True):
-    """The cache's main memory: one that the operator runs, or one of yours."""
+    """The cache's backing store: a Redis that the operator manages, or an external one."""
 
-    enabled: Annotated[bool, Meta(description="Run a Redis for this cluster.")] = True
-    image: Annotated[Image, Meta(description="Empty: the operator's default.")] = REDIS_IMAGE
+    enabled: Annotated[
+        bool,
+        Meta(
+            description="Run a Redis for this cluster. If false, set either "
+            "externalUrl or secretRef."
+        ),
+    ] = True
+    image: Annotated[Image, Meta(description="The Redis image. Empty means the default.")] = (
+        REDIS_IMAGE
+    )
     storage: StorageSpec = StorageSpec()
     resources: ResourcesSpec = ResourcesSpec()
     external_url: Annotated[
         Annotated[str, Meta(max_length=1_024)],
         Meta(
-            description="redis://host[:port][/db] of your own; rediss:// with TLS; or "
-            "redis+sentinel://host,host2/NAME[/db]. One with a password or options belongs in "
-            "secretRef."
+            description="An external Redis: redis://host[:port][/db], rediss:// for TLS, or "
+            "redis+sentinel://host,host2/NAME[/db]. Use secretRef for a URL with a password or "
+            "options."
         ),
     ] = ""
     secret_ref: Annotated[
-        SecretKey, Meta(description="Where the whole URL of your own Redis lies, password too.")
+        SecretKey,
+        Meta(
+            description="The Secret key that holds an external Redis URL, including its password."
+        ),
     ] = SecretKey()
     maxmemory_mib: Annotated[
         int,
         Meta(
             ge=REDIS_MIB_MIN,
             le=MEMORY_MIB_MAX,
-            description="What the operator's Redis may hold, in MiB, but at most a quarter of "
-            "storage.size. Cannot shrink later.",
+            description="The managed Redis's maxmemory, in MiB, capped at a quarter of "
+            "storage.size. It can only grow.",
         ),
     ] = msgspec.field(default=REDIS_MIB, name="maxmemoryMiB")
     maxmemory_policy: Annotated[
         RedisPolicy,
-        Meta(description="What it gives up when full: nothing, values with a TTL, or any values."),
+        Meta(
+            description="What Redis evicts when full: nothing (noeviction), values with a TTL "
+            "(volatile-lru) or any value."
+        ),
     ] = "noeviction"
 
 
 class PrometheusSpec(Part, frozen=True, kw_only=True):
-    """A Prometheus that scrapes this cluster's nodes, with the alert rules."""
+    """A Prometheus server that scrapes this cluster's nodes and evaluates the alert rules."""
 
-    enabled: Annotated[bool, Meta(description="Run it.")] = True
-    image: Annotated[Image, Meta(description="Empty: the operator's default.")] = PROMETHEUS_IMAGE
+    enabled: Annotated[bool, Meta(description="Run Prometheus.")] = True
+    image: Annotated[Image, Meta(description="The Prometheus image. Empty means the default.")] = (
+        PROMETHEUS_IMAGE
+    )
     storage: StorageSpec = StorageSpec(size="2Gi")
     resources: ResourcesSpec = ResourcesSpec()
 
 
 class GrafanaSpec(Part, frozen=True, kw_only=True):
-    """A Grafana with the dashboards, fed by the Prometheus above."""
+    """A Grafana server with the DSS dashboard, which queries this cluster's Prometheus."""
 
-    enabled: Annotated[bool, Meta(description="Run it; needs prometheus.enabled.")] = True
-    image: Annotated[Image, Meta(description="Empty: the operator's default.")] = GRAFANA_IMAGE
+    enabled: Annotated[bool, Meta(description="Run Grafana. Requires prometheus.enabled.")] = True
+    image: Annotated[Image, Meta(description="The Grafana image. Empty means the default.")] = (
+        GRAFANA_IMAGE
+    )
     resources: ResourcesSpec = ResourcesSpec()
 
 
 class MonitoringSpec(Part, frozen=True, kw_only=True):
-    """What watches the cluster."""
+    """Monitoring of the cluster with Prometheus and Grafana."""
 
     prometheus: PrometheusSpec = PrometheusSpec()
     grafana: GrafanaSpec = GrafanaSpec()
     service_monitor: Annotated[
-        bool, Meta(description="Make a ServiceMonitor for a Prometheus Operator of yours.")
+        bool, Meta(description="Create a ServiceMonitor for your Prometheus Operator.")
     ] = False
 
 
 class IngressTlsSpec(Part, frozen=True, kw_only=True):
-    """The certificate that the ingress controller shows to clients."""
+    """The TLS certificate that the ingress controller presents to clients."""
 
     secret_name: Annotated[
-        Name, Meta(description="A Secret of type kubernetes.io/tls; empty: plain HTTP.")
+        Name, Meta(description="A Secret of type kubernetes.io/tls. Empty means plain HTTP.")
     ] = ""
 
 
 class IngressSpec(Part, frozen=True, kw_only=True):
-    """The client routes of all three services under one host."""
+    """An Ingress that exposes the lock, queue and cache APIs under one host name."""
 
-    enabled: Annotated[bool, Meta(description="Make an Ingress; needs a host.")] = False
+    enabled: Annotated[bool, Meta(description="Create an Ingress. Requires a host.")] = False
     host: Annotated[Name, Meta(description="The host name that clients use.")] = ""
     class_name: Annotated[
-        Name, Meta(description="The IngressClass; empty: the cluster's default.")
+        Name, Meta(description="The IngressClass. Empty means the default class.")
     ] = ""
     controller: Annotated[
         Literal["contour", "nginx", "traefik", "none"],
-        Meta(description="Whose annotations keep long polls and WebSockets open."),
+        Meta(description="Selects the annotations that keep long polls and WebSockets open."),
     ] = "contour"
     annotations: Annotated[
-        dict[str, Text], Meta(max_length=64, description="More annotations; they win.")
+        dict[str, Text],
+        Meta(
+            max_length=64,
+            description="Additional annotations, which override the controller's preset.",
+        ),
     ] = {}
     tls: IngressTlsSpec = IngressTlsSpec()
 
 
 class TokenSecret(Part, frozen=True, kw_only=True):
-    """A Secret of yours in the same namespace: each of its values is a token."""
+    """A Secret in the same namespace. Each of its values is a bearer token."""
 
     name: Annotated[Name, Meta(min_length=1, description="A Secret whose values are tokens.")]
-    role: Annotated[Literal["client", "admin"], Meta(description="What they may do.")] = "client"
+    role: Annotated[Literal["client", "admin"], Meta(description="The role of these tokens.")] = (
+        "client"
+    )
 
 
 class AuthSpec(Part, frozen=True, kw_only=True):
-    """Bearer tokens on every /v1 route."""
+    """Bearer token authentication for all /v1 routes."""
 
     enabled: Annotated[
-        bool, Meta(description="Ask for tokens; they lie in the Secret <name>-tokens.")
+        bool,
+        Meta(description="Require bearer tokens. They are generated in the Secret <name>-tokens."),
     ] = True
     allowed_hosts: Annotated[
         list[HostName],
         Meta(
             max_length=32,
-            description="Only without tokens: further host names under which clients reach the "
-            "nodes, such as a proxy's; '*' for any. The ingress' host, the Services' names, "
-            "addresses and names of one word are always good; any other could be a web page's "
-            "that wants to get in.",
+            description="Additional Host headers to accept when auth is disabled, or '*' for any. "
+            "The ingress host, Service names, IP addresses and single-label names are always "
+            "accepted. Others are rejected to prevent DNS rebinding.",
         ),
     ] = []
     token_secrets: Annotated[
-        list[TokenSecret], Meta(max_length=16, description="Tokens of your own.")
+        list[TokenSecret], Meta(max_length=16, description="Secrets with additional tokens.")
     ] = []
     overlap_seconds: Annotated[
         int,
         Meta(
             ge=0,
             le=604_800,
-            description="How long a token of tokenSecrets stays valid when it was replaced or "
-            "taken out.",
+            description="How long a token from tokenSecrets stays valid after it is replaced or "
+            "removed.",
         ),
     ] = 600
 
 
 class NetworkSpec(Part, frozen=True, kw_only=True):
-    """The addresses of the nodes."""
+    """The network settings of the nodes."""
 
     ipv6: Annotated[
-        bool, Meta(description="Listen on IPv6 as well: for IPv6 and dual-stack clusters.")
+        bool, Meta(description="Also listen on IPv6, for IPv6 and dual-stack clusters.")
     ] = False
 
 
 class HealingSpec(Part, frozen=True, kw_only=True):
-    """What the operator does about a pod whose machine is lost."""
+    """How the operator recovers a pod whose volume is on a lost machine."""
 
     after_seconds: Annotated[
         int,
@@ -309,48 +370,67 @@ class HealingSpec(Part, frozen=True, kw_only=True):
             ge=0,
             le=604_800,
             description="How long a machine must be deleted or out of service before the operator "
-            "replaces the volumes on it. 0: never.",
+            "replaces its volumes. 0 means never.",
         ),
     ] = 1_800
     # The default is empty, because an older operator ignores only unknown fields that are empty.
     redis_volume: Annotated[
         Literal["", "Keep", "Replace"],
-        Meta(description="Replace: also replace Redis' volume, which empties the cache."),
+        Meta(
+            description="With Replace, the Redis volume is replaced too, which empties the cache."
+        ),
     ] = ""
 
 
 class TlsSpec(Part, frozen=True, kw_only=True):
-    """Certificates between nodes and towards clients: not built yet."""
+    """TLS between nodes and for clients. Not supported yet."""
 
     enabled: Annotated[bool, Meta(description="Must be false in this version.")] = False
 
 
 class RemediationSpec(Part, frozen=True, kw_only=True):
-    """What the operator does about an election that no one can win."""
+    """How the operator resolves a stuck Raft election."""
 
     mode: Annotated[
         Literal["Enforce", "DryRun", "Off"],
-        Meta(description="Act, only say what it would do, or do not even look."),
+        Meta(
+            description="Enforce acts on stuck elections, DryRun only reports, and Off disables "
+            "detection."
+        ),
     ] = "Enforce"
     window_seconds: Annotated[
-        int, Meta(ge=10, le=3_600, description="How long an election must be seen to be stuck.")
+        int,
+        Meta(
+            ge=10,
+            le=3_600,
+            description="How long an election must be stuck before the "
+            "operator acts; at least ten times lock.electionTimeoutMs.max.",
+        ),
     ] = 30
     cooldown_seconds: Annotated[
-        int, Meta(ge=10, le=86_400, description="Rest after an action; doubles each time.")
+        int,
+        Meta(
+            ge=10, le=86_400, description="The wait after an action. It doubles with each action."
+        ),
     ] = 300
     max_per_hour: Annotated[
-        int, Meta(ge=0, le=6, description="Actions in an hour before it only alerts.")
+        int,
+        Meta(
+            ge=0,
+            le=6,
+            description="The maximum actions per hour. Beyond it, the operator only alerts.",
+        ),
     ] = 3
 
 
 class LocalReference(Part, frozen=True, kw_only=True):
-    """An object of the same namespace."""
+    """A reference to an object in the same namespace."""
 
-    name: Annotated[Name, Meta(min_length=1, description="Of a Secret with the registry's login.")]
+    name: Annotated[Name, Meta(min_length=1, description="A Secret with registry credentials.")]
 
 
 class Toleration(Part, frozen=True, kw_only=True):
-    """As in a pod."""
+    """A standard Kubernetes toleration."""
 
     key: Annotated[
         str,
@@ -367,27 +447,36 @@ class Toleration(Part, frozen=True, kw_only=True):
 
 
 class PodSpec(Part, frozen=True, kw_only=True):
-    """What goes into every pod of the cluster."""
+    """Settings that apply to every pod of the cluster."""
 
     image_pull_policy: Literal["Always", "IfNotPresent", "Never"] = "IfNotPresent"
     image_pull_secrets: Annotated[list[LocalReference], Meta(max_length=16)] = []
     node_selector: Labels = {}
     tolerations: Annotated[list[Toleration], Meta(max_length=32)] = []
-    affinity: Annotated[dict[str, Any], Meta(description="As in a pod.")] = {}
+    affinity: Annotated[dict[str, Any], Meta(description="The affinity of all pods.")] = {}
     priority_class_name: Name = ""
     cpu_limit: Annotated[
         str,
         Meta(
             max_length=12,
             pattern=r"^([1-9][0-9]*m?)?$",
-            description="Of every container that has none, for a ResourceQuota on limits.cpu.",
-            extra={"message": "whole cores or thousandths, like 2 or 1500m"},
+            description="The CPU limit for containers that have none, for a ResourceQuota on "
+            "limits.cpu.",
+            extra={"message": "cores or millicores, like 2 or 1500m"},
         ),
     ] = ""
     storage_class_name: Annotated[
-        Name, Meta(description="Of every volume; empty: the default. Cannot change later.")
+        Name,
+        Meta(
+            description="The StorageClass of all volumes. Empty means the default class. "
+            "Immutable once the cluster has been ready."
+        ),
     ] = ""
-    labels: Annotated[Labels, Meta(description="More labels of the pods.")] = {}
+    labels: Annotated[
+        Labels,
+        Meta(description="Additional pod labels, except under app.kubernetes.io/ and dss.io/."),
+    ] = {}
     annotations: Annotated[
-        dict[str, Text], Meta(max_length=64, description="More annotations of the pods.")
+        dict[str, Text],
+        Meta(max_length=64, description="Additional pod annotations, except under dss.io/."),
     ] = {}

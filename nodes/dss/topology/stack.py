@@ -1,7 +1,7 @@
-"""The compose stack's `.env`: what its containers would refuse, and what is better changed.
+"""Validate the `.env` file of the Docker Compose stack.
 
-Compose hands the settings on to the nodes, and the shell's variables win over the file's: so they
-do here.
+Compose passes these settings to the containers. As in Compose, the shell's variables take
+precedence over the file's.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from dss.topology.variables import BY_NAME, EXAMPLE_SECRETS, PEER_LISTS, VARIABL
 
 _SCOPES: Final = ("cluster", "stack")
 _HANDED_ON: Final = tuple(variable.name for variable in VARIABLES if variable.scope in _SCOPES)
-"""Compose hands on no X_FILE, so such a name is unknown here, like any other."""
+"""The variables that Compose passes to the containers. `*_FILE` variants are not among them."""
 
 
 def check_env_file(env: EnvFile, environ: Mapping[str, str] | None = None) -> list[Problem]:
-    """Every problem of a compose `.env` beside the shell's `environ`, and typos."""
+    """Return all problems in a `.env` file overlaid with `environ`, including likely typos."""
     unread = [
         Problem(env.name, fault.message, origin=f"{env.name} line {fault.line}")
         for fault in env.faults
@@ -33,7 +33,7 @@ def check_env_file(env: EnvFile, environ: Mapping[str, str] | None = None) -> li
     unread += [
         Problem(
             name,
-            "a tab stands before '#', so Compose takes the comment as a part of the value: "
+            "a tab precedes '#', so Compose treats the comment as part of the value: "
             "expected a space there",
             origin=_origin(env, name, shell),
         )
@@ -45,18 +45,18 @@ def check_env_file(env: EnvFile, environ: Mapping[str, str] | None = None) -> li
     _check_containers(settings, DSSCluster())
     _check_redis(settings)
     if "CLUSTER_SECRET" not in settings.failed and not settings.values["CLUSTER_SECRET"]:
-        settings.add("CLUSTER_SECRET", "is not set: containers listen for other machines")
+        settings.add("CLUSTER_SECRET", "is not set: it is required in containers")
     return unread + settings.sorted_problems() + list(_typos(env))
 
 
 def env_file_warnings(env: EnvFile, environ: Mapping[str, str] | None = None) -> list[Problem]:
-    """What works and is still worth a look: known secrets, lines that do not count."""
+    """Return warnings about unchanged example secrets and lines that the shell overrides."""
     shell = environ or {}
     values = _settings(env, shell).values
     known = [
         Problem(
             name,
-            "is still the example, which anybody can read",
+            "is still the example, which is publicly known",
             origin=_origin(env, name, shell),
             example=f"{name}={BY_NAME[name].example}",
         )
@@ -64,7 +64,7 @@ def env_file_warnings(env: EnvFile, environ: Mapping[str, str] | None = None) ->
         if values.get(name) == example
     ]
     return known + [
-        Problem(name, "is set in this shell, which Compose prefers", origin=_line(env, name))
+        Problem(name, "is set in this shell, which overrides the file", origin=_line(env, name))
         for name in _HANDED_ON
         if name in env.lines and shell.get(name, env.values[name]) != env.values[name]
     ]
@@ -100,7 +100,7 @@ def _typos(env: EnvFile) -> Iterator[Problem]:
 
 
 def _check_containers(settings: Settings, cluster: DSSCluster) -> None:
-    """What must hold for the services of docker/docker-compose.yml."""
+    """Check that the peer lists match the services in docker/docker-compose.yml."""
     for name, role in PEER_LISTS.items():
         peers = settings.peers(name)
         if peers is None or name in settings.failed:
@@ -125,5 +125,5 @@ def _check_redis(settings: Settings) -> None:
         settings.add(
             "REDIS_CONTAINER_MIB",
             f"expected at least twice REDIS_MAXMEMORY_MIB, {2 * holds}, found {limit}: Redis would "
-            "be killed while it rewrites its file",
+            "be killed while it rewrites its append-only file",
         )

@@ -1,7 +1,7 @@
-"""Bearer tokens as nodes know them: a strict JSON array of `{name, sha256, role}`.
+"""Parse AUTH_TOKENS, a JSON array of `{name, sha256, role}`.
 
-Nodes never see a token itself, only its SHA-256: tokens are random and long, so a slow hash would
-add nothing.
+Nodes are configured with each token's SHA-256, never with the token itself. Tokens are long and
+random, so a slow password hash would add no security.
 """
 
 from __future__ import annotations
@@ -21,11 +21,13 @@ _SHA256: Final = re.compile(r"[0-9a-f]{64}")
 
 
 def parse_tokens(text: str) -> tuple[tuple[TokenSpec, ...], list[Fault]]:
-    """Read the list; every fault with its place, never with a value that could be a token."""
+    """Return the parsed tokens and any errors. Errors never quote a possible token."""
     reader = _TokenReader(text)
     if reader.read(chars_max=SETTING_FILE_BYTES_MAX):
         if not reader.tokens and not reader.faults:
-            reader.fault(0, "the list is empty, so nobody could enter: expected at least one token")
+            reader.fault(
+                0, "the list is empty, so no client could log in: expected at least one token"
+            )
         if len(reader.tokens) > AUTH_TOKENS_MAX:
             reader.fault(
                 0, f"expected at most {AUTH_TOKENS_MAX} tokens, found {len(reader.tokens)}"
@@ -46,7 +48,7 @@ class _TokenReader(ListReader):
         token = TokenSpec(**{name: fields[name][0] for name in self.fields})
         for other in self.tokens:
             if other.name == token.name:
-                self.fault(fields["name"][1], f'the name "{token.name}" stands twice')
+                self.fault(fields["name"][1], f'the name "{token.name}" appears twice')
             elif other.sha256 == token.sha256:
                 self.fault(
                     fields["sha256"][1], f'"{other.name}" and "{token.name}" have the same token'
@@ -59,7 +61,7 @@ class _TokenReader(ListReader):
         elif name == "name" and not _NAME.fullmatch(value):
             self.fault(at, '"name" must be 1 to 64 characters of a-z, A-Z, 0-9 and . _ -')
         elif name == "sha256" and not _SHA256.fullmatch(value):
-            # Never shown: it may be the token itself, put in the wrong place.
+            # Do not quote the value: the user may have entered the token instead of its hash.
             self.fault(
                 at,
                 '"sha256" must be the 64 hex digits (lower case) of the token\'s SHA-256, '

@@ -85,7 +85,7 @@ def test_what_kustomize_installed__taken_over_upgraded_rolled_back_and_removed(
     release.upgrade({"image": IMAGE, "settings": {"LOG_LEVEL": "DEBUG"}}, newer_chart(tmp_path))
     assert environment(operator)["LOG_LEVEL"] == "DEBUG"
     assert short_names() == ["dss", "dssc"], "the CRD is upgraded, too"
-    assert "the operator is at work" in release.test()
+    assert "the operator is active" in release.test()
     say("upgraded and tested")
 
     release.rollback()

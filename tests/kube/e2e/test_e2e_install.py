@@ -104,7 +104,7 @@ def test_uninstalled_again_and_again__clusters_stay_until_their_end_is_meant(
     with suite_audit.left_out() if suite_audit else nullcontext():
         for _ in range(3):
             done = kubectl.run("delete", "-k", operator.folder(), timeout_s=300)
-            assert "kept: with this definition every DSSCluster" in done.stderr
+            assert "would delete every DSSCluster" in done.stderr
             wait_until("the operator is gone", lambda: kubectl.find("namespace", SYSTEM) is None)
             assert uids() == made
             assert kubectl.find("crd", BACKUP_CRD)

@@ -1,4 +1,4 @@
-"""Configuration: every bad value gives one line with variable, place, expectation, example."""
+"""Each invalid setting yields one line with the variable, position, expectation and example."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ BAD_PEERS = [
     ),
     (
         '[{"id": "lock-1", "id": "lock-2", "host": "h", "port": 1, "peer_port": 2}]',
-        'RAFT_PEERS line 1, column 19: the field "id" stands twice in the object.',
+        'RAFT_PEERS line 1, column 19: the field "id" appears twice in the object.',
     ),
     (
         one(port="8000"),
@@ -138,7 +138,7 @@ BAD_PEERS = [
     (
         one(peer_port=8000),
         'RAFT_PEERS line 1, column 59: "peer_port" is 8000, the same as "port": '
-        "expected another one.",
+        "expected a different port.",
     ),
     (
         one(id=7),
@@ -156,7 +156,7 @@ BAD_PEERS = [
     ),
     (
         f"[{ONE}, {ONE}]",
-        'RAFT_PEERS line 1, column 74: the id "lock-1" stands twice (nodes 1 and 2 of the list).',
+        'RAFT_PEERS line 1, column 74: the id "lock-1" appears twice (nodes 1 and 2 of the list).',
     ),
     (
         json.dumps(peers("lock", 11)),
@@ -178,7 +178,7 @@ BAD_PEERS = [
 
 
 @pytest.mark.parametrize(("value", "line"), BAD_PEERS, ids=range(len(BAD_PEERS)))
-def test_bad_raft_peers__one_line_with_place_expectation_and_example(
+def test_bad_raft_peers__one_line_with_position_expectation_and_example(
     value: str | None, line: str
 ) -> None:
     assert report(check(good(RAFT_PEERS=value))) == f"{line} {RAFT_EXAMPLE}"
@@ -239,7 +239,7 @@ BAD_VALUES = [
     ({"HEARTBEAT_MS": "150"}, "ELECTION_MIN_MS: expected more than twice HEARTBEAT_MS, 300, found "
      "300: one late heartbeat must not start an election. Example: ELECTION_MIN_MS=300"),
     ({"ELECTION_MAX_MS": "449"}, "ELECTION_MAX_MS: expected at least 1.5 times ELECTION_MIN_MS, "
-     "450, found 449: too small a span splits votes. Example: ELECTION_MAX_MS=900"),
+     "450, found 449: a narrow range causes split votes. Example: ELECTION_MAX_MS=900"),
     ({"PARTITIONS": "0"}, "PARTITIONS: expected 1 to 256, found 0. Example: PARTITIONS=32"),
     ({"REPLICATION_FACTOR": "2"}, "REPLICATION_FACTOR: expected an odd number from 1 to 5, found "
      "2. Example: REPLICATION_FACTOR=3"),
@@ -257,8 +257,8 @@ BAD_VALUES = [
      '"TRACE". Example: LOG_LEVEL=info'),
     ({"LOG_FORMAT": "xml"}, 'LOG_FORMAT: expected one of text, json, found "xml". '
      "Example: LOG_FORMAT=json"),
-    ({"AUTH_TOKENS": "[]"}, "AUTH_TOKENS line 1, column 1: the list is empty, so nobody could "
-     "enter: expected at least one token. " + TOKENS_EXAMPLE),
+    ({"AUTH_TOKENS": "[]"}, "AUTH_TOKENS line 1, column 1: the list is empty, so no client could "
+     "log in: expected at least one token. " + TOKENS_EXAMPLE),
     ({"ALLOWED_HOSTS": "a.example, http://b.example"}, "ALLOWED_HOSTS: expected host names without "
      'a port, separated by commas, or *, found "http://b.example". '
      "Example: ALLOWED_HOSTS=dss.example.com"),
@@ -269,10 +269,10 @@ BAD_VALUES = [
     ({"TEST_MODE": "on", "ALLOW_TEST_MODE": "1"}, "TEST_MODE: expected one of split-vote, "
      'split-vote-no-backoff, found "on". Example: TEST_MODE=split-vote'),
     ({"TEST_MODE": "split-vote"}, "TEST_MODE is split-vote, which breaks elections on purpose: "
-     "expected ALLOW_TEST_MODE=1 beside it in a test, and no TEST_MODE anywhere else. "
+     "unset it, or set ALLOW_TEST_MODE=1 if this is a test. "
      "Example: TEST_MODE=split-vote"),
     ({"TEST_MODE": "split-vote", "ALLOW_TEST_MODE": "1", "NODE_ID": "queue-1",
-      "NODE_ROLE": "queue"}, "TEST_MODE is set on a queue node: expected it on lock nodes alone. "
+      "NODE_ROLE": "queue"}, "TEST_MODE is set on a queue node: expected it only on lock nodes. "
      "Example: TEST_MODE=split-vote"),
     ({"QUEUE_NODES": None}, "QUEUE_NODES is not set: expected a JSON array of 0 to 9 "
      '{id, host, port, peer_port}. Example: QUEUE_NODES=[{"id": "queue-1", "host": "queue-1", '
@@ -308,7 +308,7 @@ def test_several_bad_values__all_reported_at_once_in_table_order() -> None:
     assert names == ["NODE_ID", "RAFT_PEERS", "PARTITIONS", "LOG_LEVEL"]
 
 
-def test_several_faults_in_one_list__each_with_its_place() -> None:
+def test_several_errors_in_one_list__each_with_its_position() -> None:
     value = '[{"id": "lock-1", "host": 1, "port": 0, "peer_port": 9000},\n {"id": ""}]'
     places = [(p.line, p.column) for p in check(good(RAFT_PEERS=value))]
     assert places == [(1, 27), (1, 38), (2, 2), (2, 9)]
@@ -385,6 +385,6 @@ def test_secrets__never_printed() -> None:
     ("written", "level"),
     [("INFO", "info"), ("Warn", "warning"), ("warning", "warning"), ("DEBUG", "debug")],
 )
-def test_words__in_any_case(written: str, level: str) -> None:
+def test_keyword_values__are_case_insensitive(written: str, level: str) -> None:
     config = load_node_config(good(LOG_LEVEL=written, LOG_FORMAT="JSON"))
     assert (config.log_level, config.log_format) == (level, "json")

@@ -1,4 +1,4 @@
-"""The CRD's schema and the way back from a resource to the model (no API server here)."""
+"""The CRD's schema, and parsing a resource into the model, without an API server."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_defaults__at_every_level_the_whole_literal() -> None:
             assert schema["default"][name] == each["default"], f"{path}.{name}"
 
 
-def test_every_field__says_what_it_is_or_is_a_pods_own() -> None:
+def test_every_field__has_a_description_or_is_a_standard_pod_field() -> None:
     for path, schema in below(SPEC):
         if "[]" not in path and not path.startswith("spec.pod."):
             assert schema.get("description", "").endswith("."), path
@@ -82,7 +82,7 @@ def test_rules__each_has_a_message_that_names_the_field() -> None:
     assert seen > 40
 
 
-def test_a_rule_for_no_field__is_a_mistake() -> None:
+def test_rule_for_an_unknown_field__raises() -> None:
     with pytest.raises(KeyError, match=r"lock\.nothing"):
         schema_of(KUBE_DEFAULTS, {"lock.nothing": []}, {}, leave_out=frozenset())
 
@@ -120,7 +120,7 @@ def test_resource__fields_and_parts_of_them_override_the_defaults() -> None:
     assert cluster.cache.capacity_mib == 512
 
 
-def test_empty_fields_that_a_newer_definition_added__passed_over_and_users_keys_kept() -> None:
+def test_empty_fields_of_a_newer_crd__ignored_and_user_keys_kept() -> None:
     newer = {"hosts": [], "text": "", "limit": None, "part": {"deep": {"list": []}}}
     cluster = cluster_of_resource(
         resource(**newer, auth={"enabled": False} | newer, pod={"labels": {"team": ""}} | newer)

@@ -27,7 +27,7 @@ FAULTS = [
     ("what is this", 1, 'expected NAME=value, found "what is this"'),
     ("\n=1", 2, 'expected NAME=value, found "="'),
     ("A='open\nB=1", 1, "A: the value has no closing '"),
-    ("A=${B", 1, "A: expected ${NAME} after '${'; a dollar sign itself is $$"),
+    ("A=${B", 1, "A: expected ${NAME} after '${'; a literal dollar sign is $$"),
     ("A=${NONE:?give one}", 1, "A: NONE is not set: give one"),
     ("A='x' y", 1, "A: expected nothing after the closing '"),
     (
@@ -35,11 +35,11 @@ FAULTS = [
         "quotes, or between none",
     ),
     (
-        "A=abc$def", 1, "A: $def is not set, so Compose puts nothing in its place: a dollar sign "
-        "itself is $$, or stands between single quotes",
+        "A=abc$def", 1, "A: $def is not set, so Compose replaces it with nothing: for a literal "
+        "dollar sign, write $$ or use single quotes",
     ),
-    ("A=${B:-x", 1, "A: expected '}' after '${NAME'; a dollar sign itself is $$"),
-    ("A=" + "${B:-" * 2_000 + "}" * 2_000, 1, "A: references stand too deep in each other"),
+    ("A=${B:-x", 1, "A: expected '}' after '${NAME'; a literal dollar sign is $$"),
+    ("A=" + "${B:-" * 2_000 + "}" * 2_000, 1, "A: references are nested too deeply"),
 ]  # fmt: skip
 
 
@@ -72,7 +72,7 @@ def test_utf_16__named_as_the_cause(encoding: str, tmp_path: Path) -> None:
         read_env_file(path)
 
 
-def test_old_line_ends__named_as_the_cause(tmp_path: Path) -> None:
+def test_cr_line_endings__named_as_the_cause(tmp_path: Path) -> None:
     path = tmp_path / ".env"
     path.write_bytes(b"# settings\rA=1\r")
     with pytest.raises(ValueError, match="lines end with CR alone"):

@@ -28,7 +28,7 @@ def check(port: int) -> subprocess.CompletedProcess[str]:
         (b"\xff", 1, "/readyz: \ufffd\n"),
     ],
 )
-def test_answer__decides_health_and_says_why(answer: bytes, code: int, said: str) -> None:
+def test_response__decides_health_and_gives_the_reason(answer: bytes, code: int, said: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def serve() -> None:
@@ -44,7 +44,7 @@ def test_answer__decides_health_and_says_why(answer: bytes, code: int, said: str
     assert (result.returncode, result.stderr) == (code, said)
 
 
-def test_nobody_listens__unhealthy_with_the_reason() -> None:
+def test_connection_refused__unhealthy_with_the_reason() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     result = check(port)

@@ -85,6 +85,6 @@ def test_local_rendering__every_environment_loads_as_its_node(tmp_path: Path) ->
     assert load_node_config(nodes[-1].env).memory_url == f"sqlite:///{tmp_path}/memory.db"
 
 
-def test_base_port_without_room_above__refused(tmp_path: Path) -> None:
+def test_base_port_too_high__refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigProblem, match="base port: expected 1 to 64506, found 65000"):
         render_local(DSSCluster(), tmp_path, base_port=65_000)

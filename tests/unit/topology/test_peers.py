@@ -31,7 +31,7 @@ def is_json(text: str) -> bool:
     return True
 
 
-def test_damaged_list__never_accepted_unless_it_is_json_and_every_fault_has_a_place() -> None:
+def test_damaged_list__accepted_only_if_json_and_every_error_has_a_position() -> None:
     rng = random.Random(3)
     refused = 0
     for _ in range(5_000):

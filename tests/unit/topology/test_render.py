@@ -1,4 +1,4 @@
-"""Generated files: clean, valid, and the same cluster in each of them."""
+"""The generated files are up to date, valid and consistent with each other."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def compose(cluster: DSSCluster = CLUSTER) -> dict[str, Any]:
 
 
 def interpolated(value: str, env: dict[str, str]) -> str:
-    """`${X-}`, `${X:-default}` and `${X:?…}` as Compose resolves them."""
+    """Expand `${X-}`, `${X:-default}` and `${X:?…}` as Compose does."""
     return re.sub(
         r"\$\{(\w+)(?::?[-?]([^}]*))?\}", lambda m: env.get(m[1], "") or m[2] or "", value
     )
@@ -68,7 +68,7 @@ def test_generate__writes_then_check_is_clean_then_finds_a_change(
     assert capsys.readouterr().err == ".env.example: stale. Run: make generate\n"
 
 
-def test_every_generated_file__says_so() -> None:
+def test_every_generated_file__has_a_generated_notice() -> None:
     for path, text in FILES.items():
         assert "enerated by `make generate`" in text[:700], path
 
@@ -160,7 +160,7 @@ def test_compose_start_order__never_raft_on_raft_always_healthy() -> None:
     assert services["redis"]["networks"] == ["internal"]
 
 
-def test_compose_published_ports__those_of_the_contract() -> None:
+def test_compose_published_ports__match_the_documented_ports() -> None:
     services = compose()["services"]
     published = {name: s["ports"][0].split(":")[1] for name, s in services.items() if "ports" in s}
     expected = {m.id: str(m.http_port()) for m in CLUSTER.members()}
@@ -203,7 +203,7 @@ def test_alerts__each_has_a_rule_and_a_runbook() -> None:
         assert heading == f"## {rule['alert']}"
 
 
-def test_alerts__ask_for_metrics_that_there_are() -> None:
+def test_alerts__query_only_metrics_that_exist() -> None:
     files = [*(ROOT / "nodes/dss").rglob("*.py"), *(ROOT / "operator").rglob("*.py")]
     code = "".join(file.read_text() for file in files if not file.name.startswith("render_"))
     asked = {name for alert in ALERTS for name in re.findall(r"dss_[a-z_]+", alert.expr)}

@@ -1,4 +1,4 @@
-"""`dss config check --env-file`: the compose stack's `.env` beside the shell's variables."""
+"""`dss config check --env-file`: the Compose `.env` file, overlaid with the shell's variables."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_broken_env_file__every_problem_with_its_line() -> None:
         '.env: expected NAME=value, found "just words" (.env line 7).',
         "RAFT_PEERS line 1, column 3: expected a field name in double quotes, found the end "
         f"(.env line 2). {RAFT_EXAMPLE}",
-        "CLUSTER_SECRET is not set: containers listen for other machines. "
+        "CLUSTER_SECRET is not set: it is required in containers. "
         "Example: CLUSTER_SECRET=the output of: openssl rand -hex 32",
         "REDIS_PASSWORD: expected 8 to 128 characters of a-z, A-Z, 0-9 and . _ ~ - (it becomes "
         "part of a URL), found 5 characters (.env line 6). "
@@ -75,17 +75,17 @@ def test_even_number_of_lock_nodes__refused_for_a_new_cluster() -> None:
     assert any("expected an odd number of lock nodes, found 4" in problem for problem in found)
 
 
-def test_tab_before_a_comment__said_to_be_the_cause() -> None:
+def test_tab_before_a_comment__reported_as_the_cause() -> None:
     for line in ("PARTITIONS=32\t# parts", "GRAFANA_ADMIN_PASSWORD=abcdefgh\t#ijkl"):
         [found] = problems(changed(line))
         name = line.partition("=")[0]
-        assert found.startswith(f"{name}: a tab stands before '#', so Compose takes the comment as")
+        assert found.startswith(f"{name}: a tab precedes '#', so Compose treats the comment as")
         assert "(.env line " in found
 
 
-def test_dollar_in_a_password__said_once() -> None:
+def test_dollar_in_a_password__reported_once() -> None:
     [found] = problems(changed("REDIS_PASSWORD=abcdefgh$ijklmnop"))
-    assert "REDIS_PASSWORD: $ijklmnop is not set, so Compose puts nothing in its place" in found
+    assert "REDIS_PASSWORD: $ijklmnop is not set, so Compose replaces it with nothing" in found
     assert problems(changed("GRAFANA_ADMIN_PASSWORD='abcdefgh$ijklmnop'")) == []
 
 
@@ -104,11 +104,11 @@ def test_example_secrets__warned_of_and_no_problem() -> None:
     assert [line.split()[0] for line in known] == [
         "CLUSTER_SECRET", "REDIS_PASSWORD", "GRAFANA_ADMIN_PASSWORD",
     ]  # fmt: skip
-    assert all("is still the example, which anybody can read (.env line " in one for one in known)
+    assert all("is still the example, which is publicly known (.env line " in one for one in known)
     own = dict.fromkeys(("CLUSTER_SECRET", "REDIS_PASSWORD"), "a-secret-of-our-own")
     lines = [str(found) for found in env_file_warnings(env, own)]
     assert len(lines) == 3
-    assert "CLUSTER_SECRET is set in this shell, which Compose prefers (.env line " in lines[1]
+    assert "CLUSTER_SECRET is set in this shell, which overrides the file (.env line " in lines[1]
 
 
 def test_larger_redis__needs_a_larger_container() -> None:

@@ -1,4 +1,4 @@
-"""The list of tokens: strict, every fault with its place, no token in any message."""
+"""AUTH_TOKENS is parsed strictly; errors have positions and never contain a token."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def test_good_list__all_tokens_in_order() -> None:
 
 BAD = [
     ("{}", 1, 1, "expected a JSON array of tokens, starting with '[', found an object"),
-    ("[]", 1, 1, "the list is empty, so nobody could enter: expected at least one token"),
+    ("[]", 1, 1, "the list is empty, so no client could log in: expected at least one token"),
     (json.dumps([entry(role="root")]), 1, None, '"role" must be admin or client'),
     (json.dumps([entry(name="")]), 1, None, '"name" must be 1 to 64 characters'),
     (json.dumps([entry(sha256=7)]), 1, None, '"sha256" must be a string'),
     (json.dumps([entry(sha256=DIGEST.upper())]), 1, None, '"sha256" must be the 64 hex digits'),
     (json.dumps([{"name": "a", "sha256": DIGEST}]), 1, 2, 'the object lacks "role"'),
     (json.dumps([entry(token="x")]), 1, None, 'unknown field "token": expected name, sha256, role'),
-    (json.dumps([entry(), entry(sha256="0" * 64)]), 1, None, 'the name "ops" stands twice'),
+    (json.dumps([entry(), entry(sha256="0" * 64)]), 1, None, 'the name "ops" appears twice'),
     (json.dumps([entry(), entry(name="b")]), 1, None, '"ops" and "b" have the same token'),
     ('[\n  {"name": "a" "role": 1}]', 2, 16, "expected ',' or '}' after the value of \"name\""),
     ('[\n {"name": hunter2}]', 2, 11, 'expected a value for "name", found something else'),
@@ -46,7 +46,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("text", "line", "column", "message"), BAD, ids=range(len(BAD)))
-def test_bad_list__one_fault_with_its_place(
+def test_bad_list__one_error_with_its_position(
     text: str, line: int, column: int | None, message: str
 ) -> None:
     _, [fault] = parse_tokens(text)
@@ -83,7 +83,7 @@ def test_from_a_file__taken_with_its_path_and_read_again(tmp_path: Path) -> None
         parse_watched("AUTH_TOKENS", str(path), " \n")
 
 
-def test_without_tokens__nobody_is_asked() -> None:
+def test_without_tokens__authentication_is_off() -> None:
     config = load_node_config(good())
     assert (config.auth_tokens, config.auth_tokens_file, config.cluster_secret_file) == (
         ((), "", "")

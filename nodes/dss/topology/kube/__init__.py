@@ -1,7 +1,8 @@
-"""A DSSCluster as Kubernetes objects.
+"""Render a DSSCluster as Kubernetes objects.
 
-What must not live here: the API server, randomness, any decision about what is there already
-(dss_operator).
+Rendering is deterministic and never contacts the API server. Comparing the result with the live
+objects is the job of `dss_operator`. A change to a pod template, or to a ConfigMap whose checksum
+is in one, restarts those pods in every cluster at the next operator upgrade.
 """
 
 from __future__ import annotations
@@ -50,16 +51,19 @@ MANAGED_KINDS: Final = (
     ("apps/v1", "StatefulSet", "statefulsets"),
     ("networking.k8s.io/v1", "Ingress", "ingresses"),
 )
-"""(apiVersion, kind, plural) of what may be owned, in apply order; Secrets go by their names."""
+"""The (apiVersion, kind, plural) of each kind that a cluster owns, in apply order.
+
+Secrets are not listed here, because the operator reads them by name.
+"""
 OPTIONAL_KINDS: Final = (("monitoring.coreos.com/v1", "ServiceMonitor", "servicemonitors"),)
-"""Likewise, but a cluster may not know the type: a 404 for the list means none."""
+"""Owned kinds whose CRD may not be installed. A 404 on listing them means there are none."""
 
 
 def render_objects(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
-    """Everything but Secrets, in the order in which to apply it.
+    """Return all of a cluster's objects except its Secrets, in apply order.
 
     Raises:
-        ConfigProblem: the model is not valid.
+        ConfigProblem: the model is invalid.
     """
     ensure_valid(cluster)
     monitoring = cluster.monitoring

@@ -1,7 +1,7 @@
-"""A DSSBackup as a Job or a CronJob, which runs `dss backup` of the nodes' image.
+"""Render a DSSBackup as a Job or CronJob that runs `dss backup` in the node image.
 
-They belong to the DSSBackup and do not carry the cluster's label: their pods are no members.
-What must not live here: when one is made, and what its end means (dss_operator.backup).
+The DSSBackup owns these objects. They do not have the cluster's label, so that their pods are not
+mistaken for members. `dss_operator.backup` creates them and interprets their results.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from dss.topology.model import HTTP_PORT, DSSCluster
 
 BACKUP_LABEL: Final = "dss.io/backup"
 MADE_FROM: Final = "dss.io/made-from"
-"""On a Job: `uid/generation` of its DSSBackup."""
+"""The Job annotation that records the `uid/generation` of the Job's DSSBackup."""
 FOLDER: Final = "dss.io/folder"
-"""On a Job: where it writes to. The DSSBackup may name another place by the time it ends."""
+"""The Job annotation that records the destination folder, which the spec may later change."""
 CLAIM_PATH: Final = "/backup"
 _CA_PATH: Final = "/etc/dss/s3"
 RETRIES_MAX: Final = 2
-"""Kubernetes waits 10 s, then 20 s: longer than an election or a node's restart."""
+"""The Job's `backoffLimit`. Retries after 10 s and 20 s outlast an election or a node restart."""
 JOB_KEPT_S: Final = 86_400
-"""For its log. Not for ever: a pod that has ended still keeps its claim from being deleted."""
+"""How long a finished Job is kept for its log. Its pod blocks deletion of the PVC meanwhile."""
 
 _AS_THE_NODES: Final = (
     "serviceAccountName", "automountServiceAccountToken", "enableServiceLinks", "securityContext",
@@ -36,7 +36,7 @@ _AS_THE_NODES: Final = (
 
 
 class Backup(msgspec.Struct, frozen=True, kw_only=True):
-    """A DSSBackup object."""
+    """The identity and spec of a DSSBackup object."""
 
     name: str
     namespace: str
@@ -46,7 +46,7 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def folder(self) -> str:
-        """Each has its own, so that its retention removes nothing of another one."""
+        """The destination folder. It is unique per DSSBackup, so retention affects no other."""
         return "/".join(filter(None, (self.spec.to.path, self.namespace, self.name)))
 
     @property
@@ -59,14 +59,17 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def backup_job(backup: Backup, cluster: DSSCluster) -> Object:
-    """Of a single backup. One name for each generation: it cannot be made twice."""
+    """Return the Job for a one-off backup.
+
+    The Job's name includes the DSSBackup's generation, so it cannot be created twice.
+    """
     job = _job(backup, cluster)
     head = _head(backup, "Job", f"{backup.name}-backup-{backup.generation}")
     return head | {"metadata": head["metadata"] | job["metadata"], "spec": job["spec"]}
 
 
 def backup_cron_job(backup: Backup, cluster: DSSCluster) -> Object:
-    """Of a schedule: Kubernetes keeps to it while the operator is away."""
+    """Return the CronJob for scheduled backups, which run even while the operator is down."""
     spec = {
         "schedule": backup.spec.schedule,
         "timeZone": backup.spec.time_zone,
@@ -80,12 +83,15 @@ def backup_cron_job(backup: Backup, cluster: DSSCluster) -> Object:
 
 
 def location(place: Place, path: str) -> str:
-    """A folder of the place, as `dss backup` and `dss restore` take it in a pod."""
+    """Return the path or S3 URL of a backup folder, for `dss backup` or `dss restore` in a pod."""
     return f"{CLAIM_PATH}/{path}" if place.claim_name else f"s3://{place.s3.bucket}/{path}"
 
 
 def s3_environment(s3: S3Spec, *, optional: bool = False) -> list[Object]:
-    """Nothing without a bucket. With `optional` the pod starts without the Secret, too."""
+    """Return the environment variables for S3 access, or none if no bucket is set.
+
+    With `optional`, the pod starts even if the credentials Secret is missing.
+    """
     if not s3.bucket:
         return []
     plain = {"AWS_ENDPOINT_URL": s3.endpoint, "AWS_REGION": s3.region}
@@ -151,7 +157,8 @@ def _pod(backup: Backup, cluster: DSSCluster) -> Object:
     ref = ClusterRef(name=cluster.name, namespace=backup.namespace, uid="")
     nodes = node_stateful_set(cluster, ref, "lock")["spec"]["template"]["spec"]
     pod = {field: nodes[field] for field in _AS_THE_NODES if field in nodes}
-    # Not what keeps members apart: with one on each machine, no machine would be left.
+    # Copy only the node affinity. With a member on every machine, the members' pod anti-affinity
+    # would make this pod unschedulable.
     if machines := cluster.pod.affinity.get("nodeAffinity"):
         pod["affinity"] = {"nodeAffinity": machines}
     container = _container(backup, cluster)

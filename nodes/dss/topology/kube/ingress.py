@@ -1,7 +1,7 @@
-"""The Ingress: one host, the client routes of all three services, and the controllers' presets.
+"""Render the Ingress that exposes the lock, queue and cache APIs under one host name.
 
-`/v1/locks` as a prefix does not match `/v1/locks:stream`, so every `:` route has a path of its own.
-What must not live here: admin routes of single nodes (/v1/raft/…): they stay inside.
+The prefix `/v1/locks` does not match `/v1/locks:stream`, so each route with a colon needs its own
+path. Per-node admin routes (/v1/raft/…) are deliberately not exposed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ PREFIXES: Final = {
     "/v1/queues": "queue",
     "/v1/cache": "cache",
 }
-"""Path -> role."""
+"""Maps each path prefix to the role that serves it."""
 COLON_ROUTES: Final = {
     "/v1/locks:acquire": "lock",
     "/v1/locks:events": "lock",
@@ -37,10 +37,13 @@ COLON_ROUTES: Final = {
     "/v1/cache:touch": "cache",
     "/v1/cache:value": "cache",
 }
-"""The `:` routes of dss.api, which this layer may not import; a test compares the two."""
+"""Maps each route with a colon to its role. This layer cannot import the routes from dss.api, so a
+test checks that the two lists agree.
+"""
 STREAMS: Final = tuple(path for path in COLON_ROUTES if path.endswith(":stream"))
 
-# A long poll waits 30 s and a stream for hours; the controllers' defaults cut both at 15 or 60 s.
+# Annotations per ingress controller. Long polls last 30 s and streams last hours, but the
+# controllers time out after 15 or 60 s by default.
 _PRESETS: Final[dict[str, dict[str, str]]] = {
     "contour": {
         "projectcontour.io/response-timeout": "infinity",
@@ -51,10 +54,10 @@ _PRESETS: Final[dict[str, dict[str, str]]] = {
         "nginx.ingress.kubernetes.io/proxy-send-timeout": "3600",
         "nginx.ingress.kubernetes.io/proxy-body-size": "2m",
         "nginx.ingress.kubernetes.io/proxy-buffering": "off",
-        # A write whose outcome is unknown is not sent again to another node.
+        # Never retry on another node: the first attempt of a write may have succeeded.
         "nginx.ingress.kubernetes.io/proxy-next-upstream": "off",
     },
-    # Traefik passes WebSockets and sets no response time-out on routes.
+    # Traefik proxies WebSockets and has no response timeout by default.
     "traefik": {},
     "none": {},
 }
@@ -62,7 +65,7 @@ _PRESETS: Final[dict[str, dict[str, str]]] = {
 
 def ingress(cluster: DSSCluster, ref: ClusterRef) -> Object:
     given = cluster.ingress
-    # ingress-nginx refuses a ':' in Exact paths (strict-validate-path-type).
+    # ingress-nginx rejects a ':' in Exact paths (strict-validate-path-type).
     colon_type = "ImplementationSpecific" if given.controller == "nginx" else "Exact"
     paths = [_path(ref, path, colon_type, role) for path, role in COLON_ROUTES.items()]
     paths += [_path(ref, path, "Prefix", role) for path, role in PREFIXES.items()]

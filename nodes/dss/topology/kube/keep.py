@@ -1,10 +1,8 @@
-"""What refuses to delete the definition of DSSCluster: with it every cluster would go.
+"""Admission policies that block deletion of the CRDs, which would delete every cluster.
 
-`kubectl delete -k manifests` deletes all that `kubectl apply -k manifests` has made, the policy
-among the manifests included: that one holds once. So the operator makes another one, which no
-manifest names, and which outlives every uninstallation.
-
-What must not live here: who writes it (render_manifests.py, dss_operator.crd_protection).
+The manifests include one such policy. `kubectl delete -k manifests` deletes that policy too, so it
+only protects against the first attempt. The operator therefore creates a second policy, which is in
+no manifest and survives uninstallation.
 """
 
 from __future__ import annotations
@@ -18,33 +16,33 @@ from dss.topology.kube.policies import OPERATOR_LABELS
 
 CRD: Final = f"{PLURAL}.{GROUP}"
 BACKUP_CRD: Final = f"{backup_crd.PLURAL}.{GROUP}"
-"""Kept, too: the clusters that stay go on being backed up."""
+"""The DSSBackup CRD is protected too, so that the remaining clusters are still backed up."""
 KEPT_ONCE: Final = f"keep-{CRD}.once"
-"""Of the manifests."""
+"""The name of the policy in the manifests."""
 KEPT: Final = f"keep-{CRD}"
-"""Of the operator."""
+"""The name of the policy that the operator creates."""
 _API: Final = "admissionregistration.k8s.io/v1"
 POLICY_KINDS: Final = (
     (_API, "ValidatingAdmissionPolicy", "validatingadmissionpolicies"),
     (_API, "ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings"),
 )
-"""(apiVersion, kind, plural)."""
+"""The (apiVersion, kind, plural) of the policy and of its binding."""
 LIFT: Final = (
     f"kubectl delete {','.join(plural for *_, plural in POLICY_KINDS)} "
     f"-l app.kubernetes.io/name={OPERATOR_LABELS['app.kubernetes.io/name']}"
 )
-"""The command that takes both away."""
+"""The command that removes both policies and their bindings."""
 
 
 def keep_objects(name: str) -> list[Object]:
-    """The policy and its binding."""
+    """Return a policy that denies deletion of the CRDs, and its binding."""
     rule = {
         "apiGroups": ["apiextensions.k8s.io"], "apiVersions": ["*"], "operations": ["DELETE"],
         "resources": ["customresourcedefinitions"], "resourceNames": [CRD, BACKUP_CRD],
     }  # fmt: skip
     message = (
-        "kept: with this definition every DSSCluster or DSSBackup of every namespace would be "
-        f"deleted, and all its pods. To delete them all the same, first: {LIFT}"
+        "deleting this CRD would delete every DSSCluster or DSSBackup in all namespaces, with "
+        f"their pods. To delete it anyway, first run: {LIFT}"
     )
     policy = {
         "failurePolicy": "Fail",

@@ -1,6 +1,7 @@
-"""Prometheus and Grafana of one cluster: the same scrape settings, rules and dashboards as compose.
+"""Render a cluster's Prometheus, Grafana and ServiceMonitor.
 
-What must not live here: what an alert or a panel says (render_prometheus.py, render_grafana.py).
+The alert rules and the dashboard are shared with the Compose stack; render_prometheus.py and
+render_grafana.py define them.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from dss.topology.spec import GRAFANA_IMAGE, PROMETHEUS_IMAGE
 PROMETHEUS_UID: Final = 65_534
 GRAFANA_UID: Final = 472
 OPERATOR_METRICS: Final = "dss-operator-metrics"
-"""The Service of manifests/operator.yaml."""
+"""The name of the operator's metrics Service in manifests/operator.yaml."""
 OPERATOR_METRICS_PORT: Final = 8_080
 GRAFANA_SECRET_PATH: Final = "/etc/dss/grafana"  # noqa: S105 - a path
 
@@ -82,7 +83,7 @@ def web_service(ref: ClusterRef, component: str, port: int) -> Object:
 
 
 def prometheus_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object) -> Object:
-    """It finds the nodes by DNS and has no token for the API server."""
+    """Return the Prometheus StatefulSet. It discovers nodes by DNS, so it needs no API token."""
     spec = cluster.monitoring.prometheus
     name = resource_name(ref, "prometheus")
     workload = Workload(
@@ -118,7 +119,7 @@ def prometheus_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object
 
 
 def grafana_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object) -> Object:
-    """Everything in it comes from files, so it has no volume to lose."""
+    """Return the Grafana StatefulSet. Grafana is provisioned from files and needs no PVC."""
     spec = cluster.monitoring.grafana
     name = resource_name(ref, "grafana")
     environment = {
@@ -171,7 +172,7 @@ def grafana_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object) -
 
 
 def service_monitor(ref: ClusterRef) -> Object:
-    """For somebody else's Prometheus Operator; its resource type may be missing in a cluster."""
+    """Return a ServiceMonitor for the user's Prometheus Operator, whose CRD may be missing."""
     labels = selector(ref, "lock")
     del labels["app.kubernetes.io/component"]
     spec = {"selector": {"matchLabels": labels}, "endpoints": [nodes_endpoint()]}
@@ -180,10 +181,10 @@ def service_monitor(ref: ClusterRef) -> Object:
 
 
 def nodes_endpoint() -> Object:
-    """Every node of the selected clusters once, with the labels that rules and dashboards ask for.
+    """Return a ServiceMonitor endpoint that scrapes each node once and sets its labels.
 
-    Each role has two Services with its nodes behind them. The headless one has those that are not
-    ready, too, which `up` must tell of.
+    Each role has two Services. Only the headless one is scraped, because it also lists the nodes
+    that are not ready, and the `up` metric must cover those.
     """
     roles = "|".join(ROLES)
     service, pod = "__meta_kubernetes_service_name", "__meta_kubernetes_pod_name"
@@ -202,7 +203,7 @@ def nodes_endpoint() -> Object:
 
 
 def operator_endpoint() -> Object:
-    """The operator, whose own series say which cluster they are about."""
+    """Return a ServiceMonitor endpoint for the operator that keeps its series' cluster labels."""
     return {
         "port": "metrics",
         "path": "/metrics",
@@ -223,6 +224,9 @@ def _label(name: str, source: str, regex: str, value: str) -> Object:
 
 
 def checksum(config_map: Object) -> str:
-    """Prometheus and Grafana read their files at the start alone: new ones need a restart."""
+    """Return a digest of a ConfigMap's data, for the pod template.
+
+    Prometheus and Grafana read their files only at startup, so a change must restart the pod.
+    """
     text = "\0".join(f"{key}\0{value}" for key, value in sorted(config_map["data"].items()))
     return hashlib.sha256(text.encode()).hexdigest()[:16]

@@ -1,7 +1,4 @@
-"""Names, labels and the head of every object that belongs to one cluster.
-
-What must not live here: any particular object.
-"""
+"""Names, labels and common metadata of the objects that belong to a cluster."""
 
 from __future__ import annotations
 
@@ -17,24 +14,23 @@ KIND: Final = "DSSCluster"
 MANAGER: Final = "dss-operator"
 CLUSTER_LABEL: Final = "dss.io/cluster"
 INSTANCE_LABEL: Final = "app.kubernetes.io/instance"
-"""By it Argo CD knows what it has made: an object with its application's name."""
+"""Argo CD treats an object as its own if this label matches its application's name."""
 CLAIMED: Final = "dss.io/claimed"
-"""On a claim: the class and size that it was asked for with. What the API server adds to a claim
-would not tell whether that has changed."""
+"""The PVC annotation that records the requested size and StorageClass.
 
-NAME_CHARS_MAX: Final = 40
-"""Of a cluster's name: StatefulSets add a revision label of 11 characters to theirs, at most 63."""
+The API server fills in defaults, so the PVC's spec does not show what was requested.
+"""
 
 
 class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
-    """The DSSCluster object that the objects are rendered for.
+    """The identity and runtime state of the DSSCluster object being rendered.
 
     Attributes:
-        operator_namespace: where the operator runs; its pods may reach the nodes.
-        served: it has been ready, now or before.
-        test_mode: the value of the annotation `dss.io/test-mode` where the operator allows it.
-        restarted_at: the value of `dss.io/restartedAt`: a change rolls every pod.
-        unavailable: role -> how many of its pods may be away at once; one where it is not named.
+        operator_namespace: the operator's namespace, whose operator pods may reach the nodes.
+        served: True if the cluster has ever been ready.
+        test_mode: the `dss.io/test-mode` annotation, if the operator allows test modes.
+        restarted_at: the `dss.io/restartedAt` annotation. Changing it restarts every pod.
+        unavailable: the `maxUnavailable` of each role's PodDisruptionBudget; 1 by default.
     """
 
     name: str
@@ -48,7 +44,7 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def cluster_id(self) -> str:
-        """What nodes prove to each other: kept volumes fit a cluster that is made again."""
+        """The nodes' CLUSTER_ID. It omits the uid, so a recreated cluster can reuse its PVCs."""
         return f"{self.namespace}/{self.name}"
 
 
@@ -61,12 +57,12 @@ def headless_name(ref: ClusterRef, role: str) -> str:
 
 
 def peer_host(ref: ClusterRef, role: str, ordinal: int) -> str:
-    """What other pods dial: resolved again at every dial, for a pod's address changes."""
+    """Return a node's stable DNS name. Peers resolve it on every connect, as pod IPs change."""
     return f"{ref.name}-{role}-{ordinal}.{headless_name(ref, role)}.{ref.namespace}.svc"
 
 
 def selector(ref: ClusterRef, component: str) -> dict[str, str]:
-    """The labels that find one component's pods; they can never change."""
+    """Return the labels that select one component's pods. These labels must never change."""
     return {
         "app.kubernetes.io/name": "dss",
         INSTANCE_LABEL: ref.name,
@@ -75,15 +71,22 @@ def selector(ref: ClusterRef, component: str) -> dict[str, str]:
 
 
 def set_selector(ref: ClusterRef, component: str) -> dict[str, str]:
-    """How a StatefulSet finds its pods. Its controller writes these labels on the claims, too."""
+    """Return a StatefulSet's pod selector.
+
+    Kubernetes copies these labels to the PVCs, so the instance label is omitted, for the same
+    reason as in the PVC template's labels.
+    """
     found = selector(ref, component) | {CLUSTER_LABEL: ref.name}
     del found[INSTANCE_LABEL]
     return found
 
 
 def claim_labels(ref: ClusterRef, component: str) -> dict[str, str]:
-    """Claims have no owner where they outlive the cluster, so nothing on them may say that they
-    are part of an application: Argo CD would delete what its repository does not list."""
+    """Return the labels of a component's PVCs.
+
+    Retained PVCs have no owner. With the instance label, Argo CD would treat them as its own and
+    prune them, because they are not in its repository.
+    """
     found = labels(ref, component)
     del found[INSTANCE_LABEL]
     return found
@@ -97,10 +100,11 @@ def labels(ref: ClusterRef, component: str) -> dict[str, str]:
 
 
 def owner_reference(ref: ClusterRef) -> Object:
-    """Deletion of the cluster removes the object.
+    """Return an owner reference, so that deleting the cluster also deletes the object.
 
-    It does not block: nothing waits for the objects one by one, and blocking would ask for a
-    right on the finalizers of every DSSCluster where that admission plugin is on.
+    `blockOwnerDeletion` is off. Nothing needs it, and under the
+    OwnerReferencesPermissionEnforcement admission plugin it would require permission to update
+    every DSSCluster's finalizers.
     """
     return {
         "apiVersion": API_VERSION,
@@ -115,7 +119,7 @@ def owner_reference(ref: ClusterRef) -> Object:
 def manifest(
     ref: ClusterRef, api_version: str, kind: str, name: str, component: str, **body: Any
 ) -> Object:
-    """An object of the cluster with its head; `body` is the rest (`spec`, `data`, …)."""
+    """Return a cluster-owned object with standard metadata. `body` adds `spec`, `data` etc."""
     return {
         "apiVersion": api_version,
         "kind": kind,

@@ -1,7 +1,4 @@
-"""The lock, queue and cache nodes: peer lists, Services, StatefulSets.
-
-What must not live here: what a setting means (variables.py), how a pod is secured (pods.py).
-"""
+"""Render the lock, queue and cache nodes: peer lists, Services and StatefulSets."""
 
 from __future__ import annotations
 
@@ -37,9 +34,9 @@ from dss.topology.model import (
 from dss.topology.variables import PEER_LISTS
 
 NODE_UID: Final = 10_001
-"""The image's user; volumes keep their owner from one image to the next."""
+"""The user id in the node image. It must stay the same, because it owns the existing volumes."""
 GRACE_SECONDS: Final = 30
-"""A node hands its leaderships over and ends within 15 s; twice that before it is killed."""
+"""The termination grace period: twice the 15 s that a node's graceful shutdown may take."""
 PEERS_PATH: Final = "/etc/dss/peers"
 SECRET_PATH: Final = "/etc/dss/cluster"  # noqa: S105 - a path
 AUTH_PATH: Final = "/etc/dss/auth"
@@ -48,7 +45,7 @@ POD_INDEX_LABEL: Final = "apps.kubernetes.io/pod-index"
 
 
 def peers_config_map(cluster: DSSCluster, ref: ClusterRef) -> Object:
-    """The peer lists, mounted as a directory: they are bootstrap, so no change rolls a pod."""
+    """Return the ConfigMap of peer lists. Pods mount it, so a change restarts none of them."""
     data = {
         name: json.dumps(
             [
@@ -69,7 +66,7 @@ def peers_config_map(cluster: DSSCluster, ref: ClusterRef) -> Object:
 
 
 def node_services(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
-    """For each role a headless Service (names of pods) and one for clients (ready nodes)."""
+    """Return two Services per role: a headless one for pod DNS names, and one for clients."""
     found = []
     families = {"ipFamilyPolicy": "PreferDualStack"} if cluster.network.ipv6 else {}
     for role in ROLES:
@@ -77,7 +74,7 @@ def node_services(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
         peer = {"name": "peer", "port": PEER_PORT, "targetPort": "peer", "protocol": "TCP"}
         headless = {
             "clusterIP": "None",
-            # Nodes find each other before they are ready: getting ready needs the others.
+            # Nodes must reach each other before they are ready, because readiness needs a quorum.
             "publishNotReadyAddresses": True,
             "selector": selector(ref, role),
             "ports": [http, peer],
@@ -117,11 +114,11 @@ def node_stateful_set(cluster: DSSCluster, ref: ClusterRef, role: str) -> Object
                 {"name": "peer", "containerPort": PEER_PORT, "protocol": "TCP"},
             ],
             "resources": resources(part.resources, *_default_resources(cluster, role)),
-            # A log of gigabytes is read before the node listens: ten minutes.
+            # Allow ten minutes: a node may read gigabytes of log before it starts listening.
             "startupProbe": http_probe("/healthz", "http", period=2, failures=300),
             "livenessProbe": http_probe("/healthz", "http", period=10, failures=6),
             "readinessProbe": http_probe("/readyz", "http", period=3, failures=3),
-            # Endpoints and the ingress forget the pod before it stops listening.
+            # Keep serving until the endpoints and the ingress have removed the pod.
             "lifecycle": {"preStop": {"sleep": {"seconds": 3}}},
             "volumeMounts": mounts,
         },
@@ -134,13 +131,13 @@ def node_stateful_set(cluster: DSSCluster, ref: ClusterRef, role: str) -> Object
 
 
 def node_environment(cluster: DSSCluster, ref: ClusterRef, role: str) -> list[Object]:
-    """The environment of a role's nodes; secrets and peer lists are files."""
+    """Return the environment of a role's pods. Secrets and peer lists are passed as files."""
     index = {"fieldRef": {"apiVersion": "v1", "fieldPath": f"metadata.labels['{POD_INDEX_LABEL}']"}}
     plain = {
         "NODE_ID": f"{role}-$(POD_INDEX)",
         "NODE_ROLE": role,
         "DATA_DIR": "/data",
-        # The pod's own addresses are not known before.
+        # Listen on all addresses, because the pod's IP is not known in advance.
         "BIND_HOST": "*" if cluster.network.ipv6 else "0.0.0.0",  # noqa: S104
     }
     plain |= {f"{name}_FILE": f"{PEERS_PATH}/{name}" for name in PEER_LISTS}
@@ -165,7 +162,7 @@ def node_environment(cluster: DSSCluster, ref: ClusterRef, role: str) -> list[Ob
 
 
 def memory_secret(cluster: DSSCluster, ref: ClusterRef) -> tuple[str, str] | None:
-    """(Secret, key) of main memory's URL; None where it is plain, without a password."""
+    """Return the (Secret, key) that holds the backing store's URL, or None for `externalUrl`."""
     if cluster.redis.secret_ref.name:
         return cluster.redis.secret_ref.name, cluster.redis.secret_ref.key
     if cluster.redis.external_url:
@@ -174,13 +171,13 @@ def memory_secret(cluster: DSSCluster, ref: ClusterRef) -> tuple[str, str] | Non
 
 
 def memory_url(ref: ClusterRef, password: str) -> str:
-    """Where the cluster's own Redis is."""
+    """Return the URL of the Redis that the operator manages for this cluster."""
     host = f"{resource_name(ref, 'redis')}.{ref.namespace}.svc"
     return f"redis://:{password}@{host}:{REDIS_PORT}/0"
 
 
 def _default_resources(cluster: DSSCluster, role: str) -> tuple[Object, Object]:
-    """(requests, limits); those of a cache node are explained in docs/cache.md."""
+    """Return a role's default (requests, limits). docs/cache.md explains the cache's limit."""
     limit_mib = 512
     if role == "cache":
         limit_mib = 256 + cluster.cache.capacity_mib * 3 // 2
@@ -188,8 +185,10 @@ def _default_resources(cluster: DSSCluster, role: str) -> tuple[Object, Object]:
 
 
 def disruption_budget(ref: ClusterRef, role: str) -> Object:
-    """Drains and evictions take one node of a role at a time; one that is not ready may go always,
-    or its machine could not be drained."""
+    """Return a role's PodDisruptionBudget, which by default allows one eviction at a time.
+
+    An unready pod can always be evicted; otherwise it would block the drain of its machine.
+    """
     spec = {
         "maxUnavailable": ref.unavailable.get(role, 1),
         "unhealthyPodEvictionPolicy": "AlwaysAllow",
@@ -200,7 +199,7 @@ def disruption_budget(ref: ClusterRef, role: str) -> Object:
 
 
 def service_account(ref: ClusterRef) -> Object:
-    """No pod of a cluster talks to the API server."""
+    """Return the pods' ServiceAccount. It mounts no token, as no pod calls the API server."""
     name = resource_name(ref, "nodes")
     return manifest(
         ref, "v1", "ServiceAccount", name, "cluster", automountServiceAccountToken=False

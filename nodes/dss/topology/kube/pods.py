@@ -1,6 +1,6 @@
-"""What every pod of a cluster has in common: security, placement, probes, volumes, StatefulSets.
+"""Building blocks for all pods: security contexts, scheduling, probes, volumes, StatefulSets.
 
-All hold the restricted Pod Security standard. What must not live here: a particular service.
+All pods meet the `restricted` Pod Security Standard.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ from dss.topology.spec import ResourcesSpec
 RESTARTED_AT: Final = "dss.io/restartedAt"
 CONFIG_CHECKSUM: Final = "dss.io/config-checksum"
 SECRET_MODE: Final = 0o440
-"""Readable for the pod's own group alone."""
+"""The file mode of mounted Secrets: readable only by the owner and the pod's group."""
 Amounts = Mapping[str, str | int]
-"""Resource -> quantity."""
+"""Maps resource names, such as `cpu`, to quantities."""
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
-    """One StatefulSet: what differs between the services.
+    """The parts of a StatefulSet that differ between components.
 
     Attributes:
-        service: the Service that gives the pods their names.
-        storage_size: of the volume `data`; empty: it dies with the pod.
-        config: text whose change needs a restart of the pods.
+        service: the governing Service, which gives the pods their DNS names.
+        storage_size: the size of the `data` PVC. If empty, `data` is an emptyDir.
+        config: a checksum of the configuration. Changing it restarts the pods.
     """
 
     component: str
@@ -61,7 +61,7 @@ def security_context(uid: int, gid: int) -> Object:
         "runAsUser": uid,
         "runAsGroup": gid,
         "fsGroup": gid,
-        # A volume with many files is not walked again at every start.
+        # Do not change the ownership of every file on the volume at each start.
         "fsGroupChangePolicy": "OnRootMismatch",
         "seccompProfile": {"type": "RuntimeDefault"},
     }
@@ -76,10 +76,10 @@ def container_security() -> Object:
 
 
 def resources(given: ResourcesSpec, requests: Amounts, limits: Amounts) -> Object:
-    """The given ones; a part that is empty has the defaults, as far as they fit the other part: no
-    pod can ask for more than its limit.
+    """Return a container's resources, using the default `requests` or `limits` where unset.
 
-    No default limit on CPU: being throttled delays heartbeats and so starts elections.
+    The defaults are adjusted so that no request exceeds its limit. There is no default CPU limit,
+    because throttling delays heartbeats and causes elections.
     """
     requests = {k: min(v, given.limits.get(k, v), key=value_of) for k, v in requests.items()}
     limits = {k: max(v, given.requests.get(k, v), key=value_of) for k, v in limits.items()}
@@ -91,7 +91,7 @@ def resources(given: ResourcesSpec, requests: Amounts, limits: Amounts) -> Objec
 
 
 def with_cpu_limit(cluster: DSSCluster, given: Object) -> Object:
-    """A container's resources with `spec.pod.cpuLimit`, unless they have a limit of their own."""
+    """Return a container's resources with `spec.pod.cpuLimit` added, if they lack a CPU limit."""
     if not cluster.pod.cpu_limit:
         return given
     limit = max(cluster.pod.cpu_limit, given["requests"].get("cpu", 0), key=value_of)
@@ -117,7 +117,7 @@ def exec_probe(command: list[str], *, period: int, failures: int, timeout: int =
 
 
 def secret_volume(name: str, secret: str, key: str) -> Object:
-    """One key of a Secret as a directory: a change reaches the file without a restart."""
+    """Return a volume with one key of a Secret. The file is updated without a pod restart."""
     return {
         "name": name,
         "secret": {
@@ -140,14 +140,14 @@ def mount(name: str, path: str, *, read_only: bool = True) -> Object:
 
 
 def stateful_set(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Object:
-    """The StatefulSet of one service. Ordinals start at 1, so that pod names match node ids."""
+    """Return a component's StatefulSet. Ordinals start at 1, so pod names match node ids."""
     spec: Object = {
         "serviceName": workload.service,
         "replicas": workload.replicas,
         "ordinals": {"start": 1},
-        # Members need each other to get ready: none may wait for the one before it.
+        # Start all pods at once: a member cannot become ready without a quorum.
         "podManagementPolicy": "Parallel",
-        # The operator restarts pods: one member at a time, and none for a changed label.
+        # The operator does rolling restarts itself, and skips them for label changes.
         "updateStrategy": {"type": "OnDelete"},
         "selector": {"matchLabels": set_selector(ref, workload.component)},
         "template": {
@@ -207,7 +207,7 @@ def _pod_spec(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Objec
             {
                 "maxSkew": 1,
                 "topologyKey": key,
-                # Members on one machine are better than none.
+                # Prefer members that share a machine to members that stay Pending.
                 "whenUnsatisfiable": "ScheduleAnyway",
                 "labelSelector": {"matchLabels": selector(ref, workload.component)},
             }
@@ -217,7 +217,7 @@ def _pod_spec(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Objec
 
 
 def _placement(cluster: DSSCluster) -> Object:
-    """What `spec.pod` says; nothing for what is empty, as the API server has it."""
+    """Return the pod fields set in `spec.pod`. Omit empty ones, as the API server does."""
     pod = cluster.pod
     tolerations = [
         {key: value for key, value in msgspec.to_builtins(each).items() if value not in ("", None)}

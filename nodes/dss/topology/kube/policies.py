@@ -1,6 +1,7 @@
-"""Who may reach whom. Egress stays open but Redis': where DNS and a foreign Redis are is not known.
+"""Render a cluster's NetworkPolicies.
 
-What must not live here: who may do what once connected (tokens, the cluster's secret).
+Egress is restricted only for Redis. Other pods need DNS and possibly an external Redis, whose
+addresses are unknown.
 """
 
 from __future__ import annotations
@@ -42,9 +43,10 @@ def _any_node(ref: ClusterRef) -> Object:
 
 
 def _nodes(cluster: DSSCluster, ref: ClusterRef) -> Object:
-    """Peers among themselves; HTTP from every pod, and from anywhere with an ingress.
+    """Return the nodes' policy: the peer port is open to nodes, and HTTP to all pods.
 
-    Ingress controllers often use their machine's network, which no selector of pods matches.
+    With an Ingress, HTTP is open to any source. Ingress controllers often use the host network,
+    which no pod selector matches.
     """
     http: Object = {"ports": _port(HTTP_PORT)}
     rules = [{"ports": _port(PEER_PORT), "from": [{"podSelector": _any_node(ref)}]}]
@@ -66,7 +68,7 @@ def _nodes(cluster: DSSCluster, ref: ClusterRef) -> Object:
 
 
 def _redis(ref: ClusterRef) -> Object:
-    """Only cache nodes speak to it, and it speaks to nobody."""
+    """Return the Redis policy: ingress from cache nodes only, and no egress."""
     source = {"podSelector": {"matchLabels": selector(ref, "cache")}}
     spec = {
         "podSelector": {"matchLabels": selector(ref, "redis")},
@@ -78,6 +80,7 @@ def _redis(ref: ClusterRef) -> Object:
 
 
 def for_nodes_alone(ref: ClusterRef, component: str, port: int) -> Object:
+    """Return a policy that opens a component's port to the cluster's nodes only."""
     spec = {
         "podSelector": {"matchLabels": selector(ref, component)},
         "policyTypes": ["Ingress"],
@@ -88,7 +91,7 @@ def for_nodes_alone(ref: ClusterRef, component: str, port: int) -> Object:
 
 
 def _web(ref: ClusterRef, component: str, port: int) -> Object:
-    """Pods of the namespace; people come through `kubectl port-forward`."""
+    """Return a policy that opens a port to the namespace. Users use `kubectl port-forward`."""
     spec = {
         "podSelector": {"matchLabels": selector(ref, component)},
         "policyTypes": ["Ingress"],

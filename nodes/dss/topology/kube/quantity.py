@@ -1,7 +1,7 @@
-"""Quantities (`1Gi`, `500m`) as the API server writes them back.
+"""Parse Kubernetes quantities (`1Gi`, `500m`) and convert them to canonical form.
 
-What is sent in another form comes back changed, and would look like drift for ever.
-What must not live here: which quantities are allowed (spec.py).
+The API server stores quantities in canonical form. A quantity sent in any other form would look
+like drift in every reconcile.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ _FORM: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?)([a-zA-Z]*)")
 
 
 def canonical(quantity: str | int) -> str:
-    """The largest suffix of the same family without a fraction: 1024Mi is 1Gi, 1000m is 1.
+    """Return the canonical form of a quantity: 1024Mi becomes 1Gi, and 1000m becomes 1.
 
     Raises:
-        ValueError: no quantity of the CRD's pattern.
+        ValueError: the quantity is malformed.
     """
     value = value_of(quantity)
     if str(quantity).endswith("i") and value >= 1024:
@@ -29,21 +29,21 @@ def canonical(quantity: str | int) -> str:
 
 
 def value_of(quantity: str | int) -> Fraction:
-    """In bytes, cores or pieces: to compare amounts of one resource.
+    """Return the numeric value of a quantity in its base unit, such as bytes or cores.
 
     Raises:
-        ValueError: no quantity of the CRD's pattern.
+        ValueError: the quantity is malformed.
     """
     match = _FORM.fullmatch(str(quantity))
     if match is None:
-        raise ValueError(f"no quantity: {quantity!r}")
+        raise ValueError(f"invalid quantity: {quantity!r}")
     suffix = match[2]
     if suffix in _BINARY[1:]:
         unit = Fraction(1024) ** _BINARY.index(suffix)
     elif suffix in _DECIMAL:
         unit = Fraction(1000) ** _DECIMAL[suffix]
     else:
-        raise ValueError(f"no quantity: {quantity!r}")
+        raise ValueError(f"invalid quantity: {quantity!r}")
     return Fraction(match[1]) * unit
 
 

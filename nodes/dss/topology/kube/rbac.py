@@ -1,7 +1,7 @@
-"""What the operator may do, one row for each verb that it uses, with the reason.
+"""The operator's RBAC permissions, each with the reason that it is needed.
 
-`tests/kube` takes the rows from here: each verb given is used, each verb left out not needed.
-What must not live here: who may edit a DSSCluster (a cluster's own business).
+Tests check this table against the operator's API calls: every granted verb is used, and no other
+verb is needed.
 """
 
 from __future__ import annotations
@@ -15,8 +15,11 @@ from dss.topology.kube.names import Object
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """Verbs on one resource. `scope`: `watched` namespaces, the operator's `own`, or `everywhere`:
-    what belongs to no namespace, for an operator that watches all."""
+    """Permission to use some verbs on one resource.
+
+    `scope` is `watched` (the watched namespaces), `own` (the operator's namespace) or `everywhere`
+    (cluster-scoped resources, granted only to an operator that watches all namespaces).
+    """
 
     group: str
     resource: str
@@ -24,58 +27,58 @@ class Grant(msgspec.Struct, frozen=True):
     why: str
     scope: str = "watched"
     optional: bool = False
-    """Only used where a cluster asks for it (a feature that is off by default)."""
+    """True if only a feature that is off by default uses the permission."""
     names: tuple[str, ...] = ()
-    """Of these objects alone."""
+    """If not empty, the permission is limited to the objects with these names."""
 
 
 _KEPT: Final = ("list", "create", "patch")
-"""Of kinds that a cluster always wants: the garbage collector removes them with it."""
+"""The verbs for kinds that every cluster has. Only the garbage collector deletes those."""
 _OWNED: Final = (*_KEPT, "delete")
-"""Of kinds that a change of the spec may make superfluous."""
+"""The verbs for kinds that the operator deletes when the spec no longer needs them."""
 
 GRANTS: Final = (
-    Grant("dss.io", "dssclusters", ("get", "list", "watch"), "what is wanted"),
-    Grant("dss.io", "dssclusters/status", ("patch",), "what it says about a cluster"),
-    Grant("dss.io", "dssbackups", ("list",), "which backups are wanted"),
-    Grant("dss.io", "dssbackups/status", ("patch",), "what became of them"),
-    Grant("batch", "jobs", ("list", "create", "delete"), "a backup; one that waits in vain"),
-    Grant("batch", "cronjobs", ("get", "create", "patch"), "backups by a schedule"),
+    Grant("dss.io", "dssclusters", ("get", "list", "watch"), "read the desired state"),
+    Grant("dss.io", "dssclusters/status", ("patch",), "report a cluster's status"),
+    Grant("dss.io", "dssbackups", ("list",), "read the requested backups"),
+    Grant("dss.io", "dssbackups/status", ("patch",), "report backup results"),
+    Grant("batch", "jobs", ("list", "create", "delete"), "run backups; delete stuck ones"),
+    Grant("batch", "cronjobs", ("get", "create", "patch"), "run scheduled backups"),
     Grant("", "serviceaccounts", _KEPT, "the pods' identity"),
     Grant("", "configmaps", _OWNED, "peer lists, Prometheus' and Grafana's files"),
-    Grant("", "services", _OWNED, "names of pods, addresses for clients"),
-    Grant("policy", "poddisruptionbudgets", _KEPT, "one node of a role at a time"),
-    Grant("networking.k8s.io", "networkpolicies", _OWNED, "who may reach whom"),
-    Grant("networking.k8s.io", "ingresses", _OWNED, "the client routes"),
+    Grant("", "services", _OWNED, "pod DNS names and client endpoints"),
+    Grant("policy", "poddisruptionbudgets", _KEPT, "limit evictions per role"),
+    Grant("networking.k8s.io", "networkpolicies", _OWNED, "restrict network access"),
+    Grant("networking.k8s.io", "ingresses", _OWNED, "expose the client API"),
     Grant("apps", "statefulsets", (*_OWNED, "watch"), "the nodes, Redis, Prometheus, Grafana"),
-    Grant("apps", "controllerrevisions", ("get",), "what a pod was made from"),
-    Grant("", "secrets", ("get", "create", "patch", "delete"), "by fixed names, never listed"),
+    Grant("apps", "controllerrevisions", ("get",), "read a pod's original template"),
+    Grant("", "secrets", ("get", "create", "patch", "delete"), "credentials, read by name"),
     Grant(
         "", "pods", ("get", "list", "create", "patch", "delete"),
-        "health; changed labels; restarts of those that do not serve; trials of a new image",
+        "check health; update labels; restart unready pods; run trial pods for new images",
     ),
     Grant("", "pods/eviction", ("create",), "restarts within the disruption budgets"),
     Grant(
         "", "persistentvolumeclaims", ("list", "patch", "delete"),
-        "what pods wait for; larger volumes; a label of Argo CD's; those of lost machines, and "
-        "those that never had a volume and ask for what is wanted no longer",
+        "explain Pending pods; expand volumes; remove Argo CD's label; delete PVCs on lost "
+        "machines and unbound PVCs with an outdated spec",
     ),
-    Grant("", "events", ("create", "list"), "transitions; why a pod cannot be made or started"),
+    Grant("", "events", ("create", "list"), "report changes; diagnose pods that fail to start"),
     Grant(
         "monitoring.coreos.com", "servicemonitors", _OWNED,
         "spec.monitoring.serviceMonitor", optional=True,
     ),
-    Grant("coordination.k8s.io", "leases", ("get",), "whether another operator is at work"),
+    Grant("coordination.k8s.io", "leases", ("get",), "detect another active operator"),
     Grant(
         "coordination.k8s.io", "leases", ("get", "create", "update"),
-        "one operator at a time", scope="own",
+        "leader election", scope="own",
     ),
-    Grant("", "persistentvolumes", ("get",), "which machine holds a volume", scope="everywhere"),
-    Grant("", "nodes", ("list",), "whether that machine is gone", scope="everywhere"),
+    Grant("", "persistentvolumes", ("get",), "find a volume's machine", scope="everywhere"),
+    Grant("", "nodes", ("list",), "detect lost machines", scope="everywhere"),
     *(
         Grant(
             version.partition("/")[0], plural, ("create", "patch"),
-            "the definition of DSSCluster is not deleted by mistake",
+            "protect the CRDs from accidental deletion",
             scope="everywhere", names=(KEPT,),
         )
         for version, _, plural in POLICY_KINDS
@@ -84,7 +87,7 @@ GRANTS: Final = (
 
 
 def rules(scope: str) -> list[Object]:
-    """The rules of the Role (or ClusterRole) for one scope."""
+    """Return the Role or ClusterRole rules for one scope."""
     return [
         {"apiGroups": [grant.group], "resources": [grant.resource], "verbs": list(grant.verbs)}
         | ({"resourceNames": list(grant.names)} if grant.names else {})

@@ -1,6 +1,6 @@
-"""The cache's main memory: one Redis that keeps what it has acknowledged, unless it may evict.
+"""Render the operator-managed Redis that serves as the cache's backing store.
 
-What must not live here: a Redis of somebody else (spec.redis.externalUrl, secretRef).
+Redis persists every write before acknowledging it, and evicts only if `maxmemoryPolicy` allows.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from dss.topology.spec import REDIS_IMAGE, REDIS_MIB, RedisSpec
 REDIS_UID: Final = 999
 PASSWORD_PATH: Final = "/etc/dss/redis"  # noqa: S105 - a path
 
-# The password goes through a file: a process's arguments are visible to all.
+# Pass the password in a file, because other processes can read command-line arguments.
 _START: Final = f"""\
 umask 077
 printf 'requirepass %s\\n' "$(cat {PASSWORD_PATH}/password)" > /tmp/auth.conf
@@ -31,21 +31,24 @@ exec redis-server /tmp/auth.conf --dir /data --bind '* -::*' --appendonly yes \\
   --appendfsync always --maxmemory MAXMEMORYmb --maxmemory-policy POLICY --save ''
 """
 VOLUME_PARTS: Final = 4
-"""Redis ends when its volume is full. The append-only file grows to twice its data before it is
-rewritten, and then the old and the new one lie side by side."""
+"""The volume must be this many times larger than `maxmemory`, because Redis exits on a full disk.
+
+The append-only file grows to twice the data size before a rewrite, and during the rewrite the old
+and the new file both exist.
+"""
 _MIB: Final = {"Mi": 1, "Gi": 1024, "Ti": 1024**2}
 _GIVEN: Final = re.compile(r"--maxmemory (\d+)mb")
 _PING: Final = f'REDISCLI_AUTH="$(cat {PASSWORD_PATH}/password)" redis-cli ping | grep -q PONG'
 
 
 def maxmemory_mib(redis: RedisSpec) -> int:
-    """What Redis may hold, so that its volume (like 512Mi) never gets full."""
+    """Return the effective `maxmemory` in MiB, capped so that the volume cannot fill up."""
     volume = redis.storage.size
     return min(redis.maxmemory_mib, int(volume[:-2]) * _MIB[volume[-2:]] // VOLUME_PARTS)
 
 
 def given_maxmemory(pod: Object) -> int:
-    """What the Redis of a pod's spec may hold, in MiB; 0: there is none in it."""
+    """Return the Redis `maxmemory` in a pod spec, in MiB, or 0 if the pod runs no Redis."""
     for container in pod["containers"]:
         found = _GIVEN.search(" ".join(container.get("command") or []))
         if found:
@@ -54,7 +57,7 @@ def given_maxmemory(pod: Object) -> int:
 
 
 def give_maxmemory(pod: Object, mib: int) -> None:
-    """The same in a spec that was rendered."""
+    """Set the Redis `maxmemory` in a rendered pod spec, in place."""
     for container in pod["containers"]:
         command = container.get("command") or []
         command[:] = [_GIVEN.sub(f"--maxmemory {mib}mb", part) for part in command]
@@ -71,7 +74,7 @@ def redis_service(ref: ClusterRef) -> Object:
 
 
 def redis_stateful_set(cluster: DSSCluster, ref: ClusterRef) -> Object:
-    """As in compose: append-only file, fsync before every answer."""
+    """Return the Redis StatefulSet, with an append-only file and an fsync on every write."""
     ping = ["sh", "-c", _PING]
     mib = maxmemory_mib(cluster.redis)
     start = _START.replace("MAXMEMORY", str(mib)).replace("POLICY", cluster.redis.maxmemory_policy)
@@ -88,7 +91,7 @@ def redis_stateful_set(cluster: DSSCluster, ref: ClusterRef) -> Object:
             "resources": resources(
                 cluster.redis.resources,
                 {"cpu": "50m", "memory": "64Mi"},
-                # Twice maxmemory: a rewrite of the append-only file copies pages.
+                # Twice maxmemory, because rewriting the append-only file copies memory pages.
                 {"memory": f"{2 * max(mib, REDIS_MIB)}Mi"},
             ),
             "startupProbe": exec_probe(ping, period=2, failures=300),

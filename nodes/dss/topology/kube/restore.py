@@ -1,11 +1,13 @@
-"""`spec.restoreFrom`: an init container fills the volume of each lock and queue node, once.
+"""Render `spec.restoreFrom`: an init container restores each lock and queue node's volume.
 
-The pods' template is the same during the restore and ever after, so its end restarts nothing. A
-ConfigMap says when the cluster has served: it is founded only once all nodes have the backup. From
-then on the init container ends at once, and an empty disk is filled by the other members.
+The pod template is the same during and after the restore, so finishing it restarts nothing. A
+ConfigMap records whether the cluster has been ready, which happens only after every node has the
+backup. From then on the init container exits immediately, and a member with an empty volume gets
+its data from the other members.
 
-No node mounts the backup's claim: most claims are one machine's at a time, and would draw all
-members there. One pod mounts it and hands the backup to the others, until the cluster has served.
+The nodes do not mount the backup's PVC, because most PVCs attach to one machine and would force all
+members onto it. Instead, one pod mounts the PVC and serves the backup over HTTP until the cluster
+is ready.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from dss.topology.kube.policies import for_nodes_alone
 from dss.topology.model import HTTP_PORT, DSSCluster
 
 RESTORE: Final = "restore"
-"""The name of the init container, and the component of all that is made for a restore."""
+"""The name of the init container, and the component label of the restore's objects."""
 RESTORED_ROLES: Final = ("lock", "queue")
 
 _SCRATCH_PATH: Final = "/restore"
@@ -32,10 +34,11 @@ _AS_THE_NODE: Final = ("image", "imagePullPolicy", "securityContext", "resources
 
 
 def with_restore(objects: list[Object], cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
-    """A cluster's objects with those of its restore; as they are where it asks for none."""
+    """Return `objects` extended for `spec.restoreFrom`, or unchanged if that is not set."""
     if not cluster.restore_from.path:
         return objects
-    # No pod starts without it: none can take a missing one for "nothing to restore".
+    # Pods cannot start without this ConfigMap, so its absence is never read as "nothing to
+    # restore".
     data = {"state": "done" if ref.served else "pending"}
     found = [manifest(ref, "v1", "ConfigMap", resource_name(ref, RESTORE), RESTORE, data=data)]
     sets = {("StatefulSet", resource_name(ref, role)) for role in RESTORED_ROLES}
@@ -46,7 +49,7 @@ def with_restore(objects: list[Object], cluster: DSSCluster, ref: ClusterRef) ->
 
 
 def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef) -> Object:
-    """A copy of the StatefulSet of lock or queue nodes."""
+    """Return a copy of a lock or queue StatefulSet with the restore init container added."""
     nodes = copy.deepcopy(nodes)
     pod, place = nodes["spec"]["template"]["spec"], cluster.restore_from
     node, name = pod["containers"][0], resource_name(ref, RESTORE)
@@ -75,7 +78,7 @@ def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef) ->
 
 
 def _courier(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
-    """The pod that mounts the backup's claim, and the way to it; nothing for a bucket."""
+    """Return the objects that serve the backup from its PVC. An S3 backup needs none."""
     place = cluster.restore_from
     if not place.claim_name:
         return []

@@ -1,6 +1,6 @@
-"""The Secrets of a cluster: what is there is kept, what is missing is made.
+"""Render a cluster's Secrets, keeping existing values and generating missing ones.
 
-What must not live here: randomness (the caller brings `new_secret`), reading Secrets.
+The caller supplies the existing values and the source of randomness.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from dss.topology.model import DSSCluster
 from dss.topology.nodes import TokenSpec
 
 TOKENS: Final = {"admin": "admin", "client": "client", "operator": "admin"}
-"""The token's name -> its role."""
+"""Maps the name of each generated token to its role."""
 _KINDS: Final = ("cluster", "tokens", "auth", "redis", "grafana")
 
 Existing = Mapping[str, Mapping[str, str]]
-"""Secret's name -> key -> value, decoded."""
+"""The decoded values of existing Secrets, by Secret name and key."""
 
 
 def secret_names(cluster_name: str) -> tuple[str, ...]:
-    """Every Secret that a cluster may own: they are read by name, never listed."""
+    """Return the names of all Secrets a cluster may own. The operator cannot list Secrets."""
     return tuple(f"{cluster_name}-{kind}" for kind in _KINDS)
 
 
@@ -38,12 +38,12 @@ def render_secrets(
     new_secret: Callable[[], str],
     further: Sequence[TokenSpec] = (),
 ) -> list[Object]:
-    """All Secrets that the cluster wants.
+    """Return all Secrets that the cluster needs.
 
     Args:
-        existing: values to keep, an empty one counts as missing.
-        new_secret: 32 or more random characters of a-z A-Z 0-9 - _ at each call.
-        further: tokens that nodes accept beside the cluster's own.
+        existing: the values to keep. An empty value counts as missing.
+        new_secret: returns 32 or more random characters from a-z A-Z 0-9 - _ on each call.
+        further: tokens that the nodes accept in addition to the generated ones.
     """
 
     def kept(kind: str, key: str, default: str = "") -> str:
@@ -68,9 +68,9 @@ def render_secrets(
 
 
 def tokens_file(tokens: Mapping[str, str], further: Sequence[TokenSpec] = ()) -> str:
-    """AUTH_TOKENS_FILE's content: hashes alone, so a node's volume gives no token away."""
+    """Return the content of AUTH_TOKENS_FILE. It has only hashes, so nodes cannot leak tokens."""
     own = [TokenSpec(name, sha256_of(tokens[name]), role) for name, role in TOKENS.items()]
-    taken = {token.sha256 for token in own}  # nodes refuse a list in which one stands twice
+    taken = {token.sha256 for token in own}  # nodes reject a list with duplicate tokens
     return json.dumps(msgspec.to_builtins(own + [t for t in further if t.sha256 not in taken]))
 
 

@@ -1,4 +1,7 @@
-"""A pod that runs the nodes' image for a moment and leaves its release as its last words."""
+"""Render a short-lived pod that reports a node image's version and feature level.
+
+The pod writes both to its termination message, which the operator reads before an upgrade.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +16,17 @@ from dss.topology.model import DSSCluster
 
 TRIAL: Final = "trial"
 TRIED: Final = "dss.io/tried"
-"""A digest of the pod's spec: with another image or pull secret it is another trial."""
+"""The annotation with a digest of the pod's spec. A new image or pull secret needs a new trial."""
 PROGRAM: Final = """\
 import json, pathlib, sys, dss, dss.base.levels as levels
 said = {"version": dss.__version__, "level": levels.FEATURE_LEVEL}
 pathlib.Path(sys.argv[1]).write_text(json.dumps(said))
 """
-"""Every release has these two names."""
+"""The trial pod's program. It uses only names that exist in every release."""
 
 
 def trial_pod(cluster: DSSCluster, ref: ClusterRef) -> Object:
-    """Placed, secured and sized as a lock node, so that it is admitted where those are."""
+    """Return the trial pod, with a lock node's settings so that it passes the same admission."""
     node = node_stateful_set(cluster, ref, "lock")["spec"]["template"]["spec"]
     taken = ("image", "imagePullPolicy", "securityContext", "resources")
     container = {key: node["containers"][0][key] for key in taken}
@@ -31,7 +34,7 @@ def trial_pod(cluster: DSSCluster, ref: ClusterRef) -> Object:
     left_out = ("volumes", "initContainers", "topologySpreadConstraints", "affinity")
     spec = {key: value for key, value in node.items() if key not in left_out}
     spec |= {"containers": [container], "restartPolicy": "Never"}
-    if machines := cluster.pod.affinity.get("nodeAffinity"):  # it need not keep away from members
+    if machines := cluster.pod.affinity.get("nodeAffinity"):  # pod anti-affinity is not needed
         spec["affinity"] = {"nodeAffinity": machines}
     pod = manifest(ref, "v1", "Pod", resource_name(ref, TRIAL), TRIAL, spec=spec)
     digest = hashlib.sha256(msgspec.json.encode(spec, order="sorted")).hexdigest()[:16]

@@ -1,6 +1,6 @@
-"""One cluster, two renderings: Kubernetes and compose agree service by service.
+"""The Kubernetes and Compose renderings of a cluster agree, service by service.
 
-Image, ports, environment and probes are compared; each difference that is meant stands here.
+The tests compare images, ports, environments and probes, and list each intended difference.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ SERVICES: dict[str, Any] = yaml.safe_load(WITH_DEFAULTS)["services"]
 NAMES = list(SERVICES)
 
 NOT_IN_PODS = {"SNAPSHOT_EVERY_ENTRIES", "FEATURE_LEVEL_MAX", "LOG_LEVEL", "QUEUE_MEMORY_MIB"}
-"""Compose hands on what `.env` may set; a pod has the node's own defaults."""
+"""Variables that Compose passes on from `.env`, while pods use the node's defaults."""
 KUBE_ONLY = {"ALLOW_TEST_MODE", "TEST_MODE", "AUTH_TOKENS", "ALLOWED_HOSTS"}
 
 
@@ -79,7 +79,7 @@ def test_image_and_user__the_same(service: str) -> None:
 
 
 @pytest.mark.parametrize("service", NAMES)
-def test_memory__the_same_limit_but_for_a_larger_cache(service: str) -> None:
+def test_memory__same_limit_except_for_the_larger_cache(service: str) -> None:
     limit = container(service)["resources"]["limits"]["memory"]
     assert SERVICES[service]["mem_limit"] in ("512m", "${QUEUE_MEMORY_MIB:-512}m")
     assert limit == ("640Mi" if component(service) == "cache" else "512Mi")
@@ -134,11 +134,11 @@ def test_peer_lists__the_same_ids_and_ports(name: str, role: str) -> None:
 
 
 @pytest.mark.parametrize("service", NAMES)
-def test_probes__ask_the_same_as_compose_does(service: str) -> None:
+def test_probes__match_the_compose_healthchecks(service: str) -> None:
     test = " ".join(SERVICES[service]["healthcheck"]["test"])
     ready = container(service)["readinessProbe"]
     if component(service) in ROLES:
-        # healthcheck.py asks /readyz at the port that it is given.
+        # healthcheck.py requests /readyz on the given port.
         assert test.endswith("/opt/dss/healthcheck.py 8000")
         assert ready["httpGet"] == {"path": "/readyz", "port": "http"}
         assert container(service)["livenessProbe"]["httpGet"]["path"] == "/healthz"
@@ -169,6 +169,6 @@ def test_prometheus_and_grafana__the_same_arguments_and_settings() -> None:
     assert all(in_pod[name] == in_compose[name] for name in set(in_compose) - secret)
 
 
-def test_healthcheck_script__asks_readyz() -> None:
+def test_healthcheck_script__requests_readyz() -> None:
     text = (Path(__file__).parents[4] / "docker/healthcheck.py").read_text()
     assert "/readyz" in text

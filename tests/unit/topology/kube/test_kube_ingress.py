@@ -1,4 +1,4 @@
-"""The Ingress: every client route reaches its role; presets; one's own annotations."""
+"""The Ingress: routing to each role, controller presets and user annotations."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def ingress(**given: Any) -> dict[str, Any]:
 
 
 def served() -> dict[str, str]:
-    """Every route of the nodes that belongs to one role -> that role."""
+    """Map each route that only one role serves to that role."""
     return {route.path: role for role, table in TABLES.items() for route in table(Mock())}
 
 
@@ -76,7 +76,7 @@ def test_other_controllers__have_no_foreign_annotations(controller: str, prefix:
     assert colon_types == {"ImplementationSpecific" if controller == "nginx" else "Exact"}
 
 
-def test_ones_own_annotations__win() -> None:
+def test_user_annotations__override_the_presets() -> None:
     own = {"projectcontour.io/response-timeout": "90s", "example.com/a": "b"}
     annotations = ingress(annotations=own)["metadata"]["annotations"]
     assert annotations.items() >= own.items()

@@ -1,4 +1,4 @@
-"""manifests/: complete, least rights, no test mode, restricted."""
+"""The manifests are complete, least-privilege, restricted and free of test modes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def by_kind(path: str) -> dict[str, dict[str, Any]]:
     return found
 
 
-def test_kustomizations__list_files_that_are_there() -> None:
+def test_kustomizations__list_only_existing_files() -> None:
     for path in ("manifests/kustomization.yaml", "manifests/namespaced/kustomization.yaml"):
         (kustomization,) = documents(path)
         for name in kustomization["resources"]:
@@ -55,7 +55,7 @@ def test_test_mode__is_in_no_manifest() -> None:
             assert "test-mode" not in text, path
 
 
-def test_namespaced__watches_its_own_namespace_with_a_role_alone() -> None:
+def test_namespaced__watches_its_own_namespace_with_only_a_role() -> None:
     found = by_kind("manifests/namespaced/operator.yaml")
     assert set(found) == {"ServiceAccount", "Role", "RoleBinding", "Deployment", "Service"}
     env = found["Deployment"]["spec"]["template"]["spec"]["containers"][0]["env"]
@@ -69,7 +69,7 @@ def test_namespace__enforces_the_restricted_standard() -> None:
     assert labels["pod-security.kubernetes.io/enforce"] == "restricted"
 
 
-def test_rights__no_wildcard_no_list_of_secrets_no_claim_made_or_resized() -> None:
+def test_rbac__no_wildcards_no_listing_of_secrets_no_creation_of_pvcs() -> None:
     for grant in GRANTS:
         assert "*" not in (grant.group, grant.resource, *grant.verbs)
         assert grant.why
@@ -81,8 +81,8 @@ def test_rights__no_wildcard_no_list_of_secrets_no_claim_made_or_resized() -> No
     assert len({(grant.group, grant.resource, grant.scope) for grant in GRANTS}) == len(GRANTS)
 
 
-def test_crd__is_kept_by_a_policy_that_stands_after_it_in_the_installation() -> None:
-    """What is deleted first must be refused while the policy is there."""
+def test_crd__is_protected_by_a_policy_listed_after_it() -> None:
+    """kubectl deletes in the listed order, so the policy still exists when the CRD is deleted."""
     (kustomization,) = documents("manifests/kustomization.yaml")
     assert kustomization["resources"][0] == "crd.yaml"
     assert kustomization["resources"][-1] == "keep.yaml"
@@ -99,20 +99,20 @@ def test_crd__is_kept_by_a_policy_that_stands_after_it_in_the_installation() -> 
 
 
 def _names() -> list[str]:
-    """Of all that `kubectl apply -k manifests` makes."""
+    """Return the names of all objects that `kubectl apply -k manifests` creates."""
     (kustomization,) = documents("manifests/kustomization.yaml")
     files = [f"manifests/{name}" for name in kustomization["resources"]]
     return [each["metadata"]["name"] for file in files for each in documents(file)]
 
 
-def test_rights_on_the_whole_cluster__only_read_or_are_on_two_objects_by_name() -> None:
+def test_cluster_scoped_rbac__is_read_only_or_limited_to_two_named_objects() -> None:
     named = [rule for rule in rules("everywhere") if "resourceNames" in rule]
     assert [rule["resourceNames"] for rule in named] == [[KEPT], [KEPT]]
     others = [(*r["resources"], *r["verbs"]) for r in rules("everywhere") if r not in named]
     assert others == [("persistentvolumes", "get"), ("nodes", "list")]
 
 
-def test_rights__every_managed_kind_can_be_listed_and_applied() -> None:
+def test_rbac__every_managed_kind_can_be_listed_and_applied() -> None:
     granted = {(grant.group, grant.resource): set(grant.verbs) for grant in GRANTS}
     for version, _, plural in MANAGED_KINDS + OPTIONAL_KINDS:
         group = version.rpartition("/")[0]

@@ -1,4 +1,4 @@
-"""What a Prometheus Operator makes of the ServiceMonitors: each node once, with its labels."""
+"""The ServiceMonitors make Prometheus scrape each node once, with the right labels."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dss.topology.render_prometheus import ALERTS, dns_jobs, shared_alerts
 
 Object = dict[str, Any]
 NAMES = ("demo", "a", "lock", "demo-lock", "my-queue-nodes")
-"""The last four are there to be mixed up with the names of Services and pods."""
+"""Cluster names. The last four resemble the names of Services and pods, to test the regexes."""
 
 
 def cluster_and_objects(name: str) -> tuple[DSSCluster, ClusterRef, list[Object]]:
@@ -28,8 +28,7 @@ def cluster_and_objects(name: str) -> tuple[DSSCluster, ClusterRef, list[Object]
 
 
 def discovered(objects: list[Object], wanted: Object, port: str) -> Iterator[dict[str, str]]:
-    """The targets of the Services that a selector finds, with the labels that Kubernetes' service
-    discovery and the Prometheus Operator give them."""
+    """Return the targets of the selected Services, labelled as by Kubernetes service discovery."""
     for service in (each for each in objects if each["kind"] == "Service"):
         name = service["metadata"]["name"]
         if not wanted.items() <= service["metadata"]["labels"].items():
@@ -52,7 +51,7 @@ def discovered(objects: list[Object], wanted: Object, port: str) -> Iterator[dic
 
 
 def relabelled(target: dict[str, str], rules: Sequence[Object]) -> dict[str, str] | None:
-    """Prometheus' relabelling, as far as the project uses it; None: dropped."""
+    """Apply the subset of Prometheus relabeling that DSS uses. Return None if dropped."""
     found = dict(target)
     for rule in rules:
         names = rule.get("sourceLabels", rule.get("source_labels", []))
@@ -68,7 +67,9 @@ def relabelled(target: dict[str, str], rules: Sequence[Object]) -> dict[str, str
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_service_monitor__each_node_once_with_the_labels_of_the_own_prometheus(name: str) -> None:
+def test_service_monitor__scrapes_each_node_once_with_the_bundled_prometheus_labels(
+    name: str,
+) -> None:
     cluster, ref, objects = cluster_and_objects(name)
     (monitor,) = [each for each in objects if each["kind"] == "ServiceMonitor"]
     (endpoint,) = monitor["spec"]["endpoints"]
@@ -92,20 +93,20 @@ def test_service_monitor__each_node_once_with_the_labels_of_the_own_prometheus(n
     )
 
 
-def test_charts_monitor__labels_the_nodes_as_the_clusters_own_does() -> None:
+def test_chart_service_monitor__labels_nodes_like_the_per_cluster_one() -> None:
     *_, objects = cluster_and_objects("demo")
     (monitor,) = [each for each in objects if each["kind"] == "ServiceMonitor"]
     assert monitor["spec"]["endpoints"] == [nodes_endpoint()]
 
 
-def test_operators_series__keep_their_own_cluster_and_are_no_node() -> None:
+def test_operator_series__keep_their_cluster_label_and_have_no_node_label() -> None:
     endpoint = operator_endpoint()
     assert endpoint["honorLabels"] is True
     labels = relabelled({"job": "dss-operator-metrics"}, endpoint["relabelings"])
     assert labels == {"job": "operator"}, 'up{job=~"dss-.*"} are the nodes'
 
 
-def test_shared_alerts__tell_clusters_apart() -> None:
+def test_shared_alerts__distinguish_clusters() -> None:
     assert [alert.name for alert in shared_alerts()] == [alert.name for alert in ALERTS]
     for alert in shared_alerts():
         assert "QUORUM" not in alert.expr + alert.summary

@@ -1,4 +1,4 @@
-"""The Kubernetes objects of a cluster: heads, pods, Services, policies, what settings change."""
+"""A cluster's Kubernetes objects: metadata, pods, Services, policies, effects of settings."""
 
 from __future__ import annotations
 
@@ -155,7 +155,7 @@ def test_every_pod__restricted_bounded_and_without_a_token(workload: Object) -> 
 
 
 def _as_the_kubelet(objects: dict[tuple[str, str], Object], role: str, root: Path) -> list[Object]:
-    """The environment of each pod of a role, its files below `root`."""
+    """Return the environment of each pod of a role, with its mounted files under `root`."""
     peers = objects["ConfigMap", "demo-peers"]["data"]
     files = {f"/etc/dss/peers/{name}": text for name, text in peers.items()}
     files["/etc/dss/cluster/cluster-secret"] = "s" * 32
@@ -196,7 +196,7 @@ def test_every_node__loads_its_environment_as_the_member_it_is(role: str, tmp_pa
         assert config.cache_capacity_mib == 256
 
 
-def test_no_secret__stands_in_an_environment() -> None:
+def test_environment__contains_no_secret() -> None:
     for workload in stateful_sets():
         for container in workload["spec"]["template"]["spec"]["containers"]:
             for each in container.get("env", []):
@@ -205,7 +205,7 @@ def test_no_secret__stands_in_an_environment() -> None:
                 assert variable is None or not variable.secret, each["name"]
 
 
-def test_test_mode__goes_to_the_lock_nodes_alone() -> None:
+def test_test_mode__is_set_only_on_lock_nodes() -> None:
     ref = ClusterRef(name="demo", namespace="team", uid="u", test_mode="split-vote")
     objects = rendered(ref=ref)
     assert env_of(objects, "lock")["TEST_MODE"] == "split-vote"
@@ -243,7 +243,7 @@ def test_election_timeout__rolls_the_nodes() -> None:
 
 
 @pytest.mark.parametrize(("reclaim", "policy"), [("Retain", "Retain"), ("Delete", "Delete")])
-def test_reclaim__says_what_becomes_of_the_volumes(reclaim: str, policy: str) -> None:
+def test_reclaim__sets_the_pvc_retention_policy(reclaim: str, policy: str) -> None:
     for workload in stateful_sets({"reclaim": reclaim}):
         spec = workload["spec"]
         if "volumeClaimTemplates" in spec:
@@ -264,7 +264,7 @@ def test_reclaim__says_what_becomes_of_the_volumes(reclaim: str, policy: str) ->
     }  # fmt: skip
 
 
-def test_a_redis_of_ones_own__none_is_made() -> None:
+def test_external_redis__no_redis_is_rendered() -> None:
     plain = rendered({"redis": {"enabled": False, "externalUrl": "redis://r.example:6379/1"}})
     assert not [key for key in plain if key[1] == "demo-redis"]
     assert env_of(plain, "cache")["MEMORY_URL"] == "redis://r.example:6379/1"
@@ -298,14 +298,14 @@ def test_without_auth_and_monitoring__nothing_of_them_is_left() -> None:
         ({"auth": {"allowedHosts": ["a.example", "*"]}}, "a.example,*"),
     ],
 )
-def test_without_auth__further_host_names_are_good(spec: Object, hosts: str | None) -> None:
+def test_without_auth__additional_host_names_are_allowed(spec: Object, hosts: str | None) -> None:
     off = spec | {"auth": {"enabled": False} | spec.get("auth", {})}
     for role in ROLES:
         assert env_of(rendered(off), role).get("ALLOWED_HOSTS") == hosts
         assert "ALLOWED_HOSTS" not in env_of(rendered(spec), role), "tokens keep web pages out"
 
 
-def test_what_spec_pod_says__is_in_every_pod() -> None:
+def test_spec_pod__applies_to_every_pod() -> None:
     given = {
         "imagePullPolicy": "Always",
         "imagePullSecrets": [{"name": "registry"}],
@@ -353,7 +353,7 @@ def test_resources__given_ones_win_and_the_cache_grows_with_its_capacity() -> No
         ({"limits": {"cpu": "0.02", "memory": "8Gi"}}, "requests", {"cpu": "20m"}),
     ],
 )
-def test_default_resources__give_way_to_a_given_request_or_limit(
+def test_default_resources__adjust_to_a_given_request_or_limit(
     role: str, given: Object, part: str, expected: Object
 ) -> None:
     def resources(of_role: Object) -> Object:
@@ -396,7 +396,7 @@ def test_policies__with_an_ingress_http_is_open_to_machines() -> None:
     assert {"ports": [{"protocol": "TCP", "port": 8_000}]} in rules
 
 
-def test_services__headless_publishes_who_is_not_ready_clients_get_who_is() -> None:
+def test_services__only_the_headless_one_publishes_unready_pods() -> None:
     objects = rendered()
     for role in ROLES:
         headless = objects["Service", f"demo-{role}-nodes"]["spec"]
@@ -438,7 +438,7 @@ def test_prometheus__finds_nodes_by_the_names_of_their_pods() -> None:
         assert match[1] == f"{role}-2"
 
 
-def test_prometheus__asks_the_operator_about_this_cluster_alone() -> None:
+def test_prometheus__keeps_only_this_clusters_operator_series() -> None:
     config, alerts = prometheus_config(REF)
     (job,) = [job for job in config["scrape_configs"] if job["job_name"] == "operator"]
     assert job["static_configs"] == [{"targets": ["dss-operator-metrics.dss-system.svc:8080"]}]

@@ -1,4 +1,4 @@
-"""Quantities come back from the API server as they were sent."""
+"""Quantities are rendered in the API server's canonical form."""
 
 from __future__ import annotations
 
@@ -23,6 +23,6 @@ def test_quantity__in_the_api_servers_form(given: str | int, kept: str) -> None:
 
 
 @pytest.mark.parametrize("bad", ["", "lots", "1 Gi", "1Xi", "-1"])
-def test_no_quantity__refused(bad: str) -> None:
-    with pytest.raises(ValueError, match="no quantity"):
+def test_malformed_quantity__refused(bad: str) -> None:
+    with pytest.raises(ValueError, match="invalid quantity"):
         canonical(bad)

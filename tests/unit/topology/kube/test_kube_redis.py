@@ -1,4 +1,4 @@
-"""The operator's own Redis."""
+"""The operator-managed Redis."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dss.topology.spec import RedisSpec, StorageSpec
     ("volume", "maxmemory"),
     [("128Mi", "32mb"), ("1000Mi", "250mb"), ("1Gi", "256mb"), ("1Ti", "256mb")],
 )
-def test_volume__has_room_for_four_times_what_redis_may_hold(volume: str, maxmemory: str) -> None:
+def test_volume__is_at_least_four_times_maxmemory(volume: str, maxmemory: str) -> None:
     cluster = DSSCluster(redis=RedisSpec(storage=StorageSpec(size=volume)))
     made = redis_stateful_set(cluster, ClusterRef(name="demo", namespace="team", uid="1"))
     (container,) = made["spec"]["template"]["spec"]["containers"]
@@ -25,7 +25,7 @@ def test_volume__has_room_for_four_times_what_redis_may_hold(volume: str, maxmem
     ("wanted", "volume", "holds", "limit"),
     [(64, "1Gi", 64, "512Mi"), (1000, "1Gi", 256, "512Mi"), (1000, "4Gi", 1000, "2000Mi")],
 )
-def test_size_and_policy__the_container_has_room(
+def test_size_and_policy__the_container_has_enough_memory(
     wanted: int, volume: str, holds: int, limit: str
 ) -> None:
     redis = RedisSpec(

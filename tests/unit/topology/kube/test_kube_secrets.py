@@ -1,4 +1,4 @@
-"""Secrets of a cluster: kept, made, derived; never more than is wanted."""
+"""A cluster's Secrets: existing values are kept, and only needed ones are generated."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def secrets(
     return found
 
 
-def test_first_time__all_made_and_all_different() -> None:
+def test_first_time__all_generated_and_all_different() -> None:
     found = secrets()
     assert tuple(found) == secret_names("demo")
     made = [
@@ -53,7 +53,7 @@ def test_second_time__every_value_is_kept() -> None:
     assert secrets(existing=first) == first
 
 
-def test_one_key_lost__only_that_one_is_made_anew() -> None:
+def test_one_key_lost__only_that_one_is_regenerated() -> None:
     first = secrets()
     damaged = {name: dict(values) for name, values in first.items()}
     del damaged["demo-tokens"]["client"]
@@ -70,7 +70,7 @@ def test_unknown_keys__are_not_kept() -> None:
     assert secrets(existing=existing)["demo-cluster"] == {"cluster-secret": "s" * 32}
 
 
-def test_what_nodes_mount__holds_hashes_of_the_tokens_and_no_token() -> None:
+def test_mounted_tokens_file__holds_only_hashes() -> None:
     found = secrets()
     tokens, text = found["demo-tokens"], found["demo-auth"]["tokens.json"]
     assert json.loads(text) == [
@@ -80,7 +80,7 @@ def test_what_nodes_mount__holds_hashes_of_the_tokens_and_no_token() -> None:
     assert not [value for value in tokens.values() if value in text]
 
 
-def test_tampered_hashes__are_put_back() -> None:
+def test_tampered_hashes__are_restored() -> None:
     first = secrets()
     tampered = first | {"demo-auth": {"tokens.json": "[]"}}
     assert secrets(existing=tampered) == first
@@ -94,7 +94,7 @@ def test_redis_url__carries_the_password() -> None:
     }
 
 
-def test_what_is_switched_off__has_no_secret() -> None:
+def test_disabled_component__has_no_secret() -> None:
     spec = {
         "auth": {"enabled": False},
         "redis": {"enabled": False, "externalUrl": "redis://r"},
