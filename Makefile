@@ -76,10 +76,10 @@ lint: $(VENV)/.installed-dev
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
-	$(BIN)/python -m dss.topology.generate --check
+	$(BIN)/python -m tools.generate --check
 
 generate: $(VENV)/.installed
-	$(BIN)/python -m dss.topology.generate
+	$(BIN)/python -m tools.generate
 
 sim: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation --seeds 200 --seconds 60 --jobs 2 $(ARGS)
@@ -126,7 +126,7 @@ clean:
 	if [ -n "$$pid" ] && kill -0 "$$pid" 2>/dev/null; then \
 	  echo "a dss up (pid $$pid) runs on .dss: stop it first" >&2; exit 1; fi
 	rm -rf .dss build dist .mypy_cache .ruff_cache .pytest_cache .import_linter_cache
-	find nodes operator simulation tests bench loadtest -name __pycache__ -type d -prune -exec rm -rf {} +
+	find nodes operator simulation tests bench loadtest tools -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # --- installation -------------------------------------------------------------------------------
 

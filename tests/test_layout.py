@@ -10,7 +10,11 @@ from pathlib import Path
 TESTS = Path(__file__).parent
 ROOT = TESTS.parent
 HELPERS = TESTS / "helpers"
-OUTSIDE_DSS = {"operator": ROOT / "operator/dss_operator", "docs": ROOT / "docs"}
+OUTSIDE_DSS = {
+    "operator": ROOT / "operator/dss_operator",
+    "docs": ROOT / "docs",
+    "generate": ROOT / "tools/generate",
+}
 
 
 @cache

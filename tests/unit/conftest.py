@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from controlled_clock import controlled_clock
 
-REAL_CLOCK = ("local", "observe", "storage", "topology")
+REAL_CLOCK = ("local", "observe", "storage", "topology", "generate")
 """Packages whose tests measure real time or wait for child processes."""
 
 

@@ -13,12 +13,12 @@ import yaml
 from helm_cli import HelmFailed, helm, helm_command, notes, templates
 
 from dss.base.errors import ConfigProblem
-from dss.topology.chart_values import SETTINGS, render_table
 from dss.topology.kube import rbac
-from dss.topology.render_chart import CHART, values_of_chart
 from dss.topology.render_grafana import render_dashboard
 from dss.topology.render_prometheus import rule_groups, shared_alerts
 from dss_operator.settings import load_settings
+from tools.generate.chart_values import SETTINGS, render_table
+from tools.generate.render_chart import CHART, values_of_chart
 
 pytestmark = [
     pytest.mark.helm,

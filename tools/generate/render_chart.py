@@ -13,14 +13,6 @@ import yaml
 
 from dss import __version__
 from dss.topology.backup_crd import render_backup_crd
-from dss.topology.chart_text import dump, template, when
-from dss.topology.chart_values import (
-    SETTINGS,
-    Value,
-    chart_values,
-    render_schema,
-    render_values,
-)
 from dss.topology.crd import render_crd
 from dss.topology.kube import rbac
 from dss.topology.kube.monitoring import (
@@ -31,10 +23,17 @@ from dss.topology.kube.monitoring import (
 )
 from dss.topology.kube.names import Object
 from dss.topology.kube.policies import OPERATOR_LABELS
-from dss.topology.render_compose import HEADER
 from dss.topology.render_grafana import render_dashboard
-from dss.topology.render_manifests import manifest_files
-from dss.topology.render_prometheus import rule_groups, shared_alerts
+from dss.topology.render_prometheus import HEADER, rule_groups, shared_alerts
+from tools.generate.chart_text import dump, template, when
+from tools.generate.chart_values import (
+    SETTINGS,
+    Value,
+    chart_values,
+    render_schema,
+    render_values,
+)
+from tools.generate.render_manifests import manifest_files
 
 CHART: Final = "charts/dss-operator"
 _NOTE: Final = f"{{{{- /* {HEADER[2:-1]} */ -}}}}\n"

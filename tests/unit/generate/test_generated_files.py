@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import re
 import shutil
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -15,14 +17,14 @@ import yaml
 
 from dss.topology.config import load_node_config
 from dss.topology.envfile import parse_env
-from dss.topology.generate import generated_files, main, stale_files
 from dss.topology.model import DSSCluster, cluster_of
-from dss.topology.render_env import render_configuration_page, render_env
-from dss.topology.render_limits import render_limits_page
 from dss.topology.render_local import render_local
 from dss.topology.render_prometheus import ALERTS, alerts
 from dss.topology.stack import check_env_file
 from dss.topology.variables import VARIABLES
+from tools.generate.main import generated_files, main, stale_files
+from tools.generate.render_env import render_configuration_page, render_env
+from tools.generate.render_limits import reasons, render_limits_page
 
 ROOT = Path(__file__).parents[3]
 CLUSTER = DSSCluster()
@@ -75,12 +77,12 @@ def test_every_generated_file__has_a_generated_notice() -> None:
 
 def test_generated_files__same_text_in_another_process() -> None:
     program = (
-        "import json; from dss.topology.generate import *;"
+        "import json; from tools.generate.main import *;"
         "print(json.dumps(generated_files(DSSCluster())))"
     )
     answer = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, check=True, text=True,
-        env={"PYTHONHASHSEED": "7"},
+        env={"PYTHONHASHSEED": "7"}, cwd=ROOT,
     )  # fmt: skip
     assert json.loads(answer.stdout) == FILES
 
@@ -222,16 +224,26 @@ def test_prometheus_files__promtool_accepts_them(tmp_path: Path) -> None:
     assert answer.returncode == 0, answer.stderr
 
 
-def test_limits_page__each_row_has_its_value_and_reason_out_of_limits_py() -> None:
+def test_limits_page__has_values_with_units_and_notes_from_limits_py() -> None:
     page = render_limits_page()
-    assert (
-        "| a lock's, queue's or cache key's name | 256 bytes | A lock name, queue name or cache "
-        "key is long enough for a path, yet short enough for a node to hold millions in memory. |\n"
-    ) in page
-    assert "| `wait_ms` | 30 s |" in page
-    rows = [line for line in page.splitlines() if line.startswith("| ") and "| what |" not in line]
+    assert f"| `wait_ms` | 30 s | {reasons()['WAIT_MS_MAX']} |\n" in page
+    for value in ("256 bytes", "2 GiB", "128 characters", "1,000 items", "24 h", "366 days"):
+        assert f" | {value} | " in page
+    assert not re.findall(r"\b[A-Z]+_[A-Z_]+\b", page), "users cannot look up internal constants"
+    rows = [line for line in page.splitlines() if line.startswith("| ")]
     for row in rows:
-        what, limit, why = row.strip("| ").split(" | ")
-        assert what, row
-        assert limit[0].isdigit(), row
-        assert why.endswith("."), row
+        subject, limit, note = (cell.strip() for cell in row.strip("|").split("|"))
+        if subject != "subject":
+            assert subject, row
+            assert limit[0].isdigit(), row
+            assert not note or note.endswith("."), row
+
+
+def test_wheel__packages_do_not_include_the_generators() -> None:
+    config = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    search_paths = config["tool"]["setuptools"]["packages"]["find"]["where"]
+    for function in (main, render_env, render_limits_page):
+        source = Path(inspect.getfile(function)).resolve()
+        assert not any(source.is_relative_to((ROOT / path).resolve()) for path in search_paths)
+    packaged = {file.name for path in search_paths for file in (ROOT / path).rglob("render_*.py")}
+    assert packaged == {"render_grafana.py", "render_local.py", "render_prometheus.py"}

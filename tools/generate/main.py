@@ -13,20 +13,20 @@ from pathlib import Path
 
 from dss.base.errors import EXIT_FAILED, EXIT_USAGE
 from dss.topology.model import DSSCluster
-from dss.topology.render_chart import chart_files
-from dss.topology.render_compose import render_compose
-from dss.topology.render_env import render_configuration_page, render_env
-from dss.topology.render_fields import render_fields_page
 from dss.topology.render_grafana import render_dashboard
-from dss.topology.render_limits import render_limits_page
-from dss.topology.render_manifests import manifest_files
 from dss.topology.render_prometheus import (
-    render_alerts_page,
     render_dashboard_provider,
     render_datasource,
     render_prometheus,
     render_rules,
 )
+from tools.generate.render_alerts import render_alerts_page
+from tools.generate.render_chart import chart_files
+from tools.generate.render_compose import render_compose
+from tools.generate.render_env import render_configuration_page, render_env
+from tools.generate.render_fields import render_fields_page
+from tools.generate.render_limits import render_limits_page
+from tools.generate.render_manifests import manifest_files
 
 
 def generated_files(cluster: DSSCluster) -> dict[str, str]:
@@ -61,8 +61,8 @@ def stale_files(root: Path, files: dict[str, str]) -> list[str]:
 
 
 def main(argv: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="python -m dss.topology.generate")
-    parser.add_argument("--check", action="store_true", help="write nothing; 1 if a file is stale")
+    parser = argparse.ArgumentParser(prog="python -m tools.generate")
+    parser.add_argument("--check", action="store_true", help="only exit with 1 if a file is stale")
     parser.add_argument("--root", type=Path, default=Path(), help="the repository (default: .)")
     options = parser.parse_args(argv)
     if not (options.root / "pyproject.toml").is_file():
@@ -80,7 +80,3 @@ def main(argv: list[str] | None = None) -> int:
         file.write_text(files[path], encoding="utf-8")
         print(f"wrote {path}")
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -7,7 +7,7 @@ import textwrap
 
 from dss.topology.envfile import parse_env
 from dss.topology.model import HTTP_PORT, PEER_PORT, DSSCluster, cluster_environment
-from dss.topology.render_compose import HEADER
+from dss.topology.render_prometheus import HEADER
 from dss.topology.stack import check_env_file
 from dss.topology.variables import (
     EXAMPLE_SECRETS,

@@ -12,7 +12,7 @@ from dss.topology.kube import MANAGED_KINDS, OPTIONAL_KINDS
 from dss.topology.kube.keep import KEPT, keep_objects
 from dss.topology.kube.rbac import GRANTS, rules
 from dss.topology.model import validate
-from dss.topology.render_manifests import manifest_files
+from tools.generate.render_manifests import manifest_files
 
 FILES = manifest_files()
 

@@ -14,7 +14,7 @@ from dss.topology.kube import pods, rbac
 from dss.topology.kube.keep import KEPT_ONCE, keep_objects
 from dss.topology.kube.monitoring import OPERATOR_METRICS, OPERATOR_METRICS_PORT
 from dss.topology.kube.policies import OPERATOR_LABELS
-from dss.topology.render_compose import HEADER
+from dss.topology.render_prometheus import HEADER
 
 NAMESPACE: Final = "dss-system"
 NAME: Final = "dss-operator"

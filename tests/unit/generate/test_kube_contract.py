@@ -15,9 +15,9 @@ import yaml
 
 from dss.topology.kube import ClusterRef, render_objects
 from dss.topology.model import KUBE_DEFAULTS, ROLES, cluster_environment
-from dss.topology.render_compose import render_compose
-from dss.topology.render_env import container_peers
 from dss.topology.variables import PEER_LISTS, VARIABLES
+from tools.generate.render_compose import render_compose
+from tools.generate.render_env import container_peers
 
 REF = ClusterRef(name="demo", namespace="team", uid="u-1")
 OBJECTS = {
@@ -170,5 +170,5 @@ def test_prometheus_and_grafana__the_same_arguments_and_settings() -> None:
 
 
 def test_healthcheck_script__requests_readyz() -> None:
-    text = (Path(__file__).parents[4] / "docker/healthcheck.py").read_text()
+    text = (Path(__file__).parents[3] / "docker/healthcheck.py").read_text()
     assert "/readyz" in text

@@ -1,0 +1,7 @@
+"""The entry point of `python -m tools.generate`."""
+
+import sys
+
+from tools.generate.main import main
+
+sys.exit(main())
