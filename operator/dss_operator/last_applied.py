@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.topology.kube.redis import give_maxmemory, given_maxmemory
+from dss.topology.kube.redis import get_maxmemory, set_maxmemory
 from dss.topology.model import ROLES, DSSCluster
 from dss_operator.compare import differences, format_differences
 from dss_operator.pvcs import is_bound, is_expanded, pvcs_of, size_of
@@ -105,8 +105,8 @@ def with_preserved_fields(
     last_applied = None if forming else last_applied_of(observed, name)
     # Never lower maxmemory, because Redis may be full. Raise it once the volume has expanded.
     if last_applied and last_applied.maxmemory_mib:
-        allowed_mib = given_maxmemory(pod) if is_expanded(observed, obj) else 0
-        give_maxmemory(pod, max(last_applied.maxmemory_mib, allowed_mib))
+        allowed_mib = get_maxmemory(pod) if is_expanded(observed, obj) else 0
+        set_maxmemory(pod, max(last_applied.maxmemory_mib, allowed_mib))
     live = observed.owned.get(("StatefulSet", name))
     if live is not None:
         _keep_selector(obj, live)
@@ -128,7 +128,7 @@ def last_applied_from_set(obj: Object) -> LastApplied:
         in_transit=int(in_transit) if in_transit.isdecimal() else 0,
         replicas=int(obj["spec"].get("replicas", 1)),
         images=images,
-        maxmemory_mib=given_maxmemory(obj["spec"]["template"]["spec"]),
+        maxmemory_mib=get_maxmemory(obj["spec"]["template"]["spec"]),
     )
 
 

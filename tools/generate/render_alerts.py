@@ -19,7 +19,8 @@ def render_alerts_page(cluster: DSSCluster) -> str:
             where = " Only in the Helm chart's rules."
         summary = alert.summary.replace("{{ $labels.", "<").replace(" }}", ">")
         parts.append(
-            f"\n## {alert.name}\n\n*{alert.severity}, after {alert.hold}:* {summary}.{where}\n\n"
+            f"\n## {alert.name}\n\n*{alert.severity}, after {alert.pending_for}:* "
+            f"{summary}.{where}\n\n"
             f"**Meaning.** {alert.meaning}\n\n**Action.** {alert.action}\n\n"
             f"```\n{alert.expr}\n```\n"
         )

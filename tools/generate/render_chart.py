@@ -149,7 +149,7 @@ def _placement() -> Object:
     return {name: f"$.Values.{name}" for name in names}
 
 
-_ASK: Final = f"""\
+_TEST_PROGRAM: Final = f"""\
 import sys, time, urllib.request
 url = "http://{OPERATOR_METRICS}:{OPERATOR_METRICS_PORT}/metrics"
 for _ in range(60):
@@ -173,7 +173,7 @@ def _test() -> str:
     spec = {name: pod[name] for name in ("enableServiceLinks", "securityContext")} | {
         "automountServiceAccountToken": False,
         "restartPolicy": "Never",
-        "containers": [kept | _image() | {"command": ["python", "-c", _ASK]}],
+        "containers": [kept | _image() | {"command": ["python", "-c", _TEST_PROGRAM]}],
     }
     metadata = {
         "name": "dss-operator-test",

@@ -11,48 +11,48 @@ from dss.topology.crd import render_crd
 
 Schema = dict[str, Any]
 
-_AT_ONCE: Final = "live"
-_ROLLS: Final = "restart"
-_MOVES: Final = "[restart](kubernetes-changes.md#moving-a-member)"
-_SCALES: Final = "[scale](kubernetes-changes.md#scale)"
-_UPGRADES: Final = "[upgrade](kubernetes-changes.md#upgrade)"
-_GROWS: Final = "[expand](kubernetes-changes.md#larger-volumes)"
-_REFUSED: Final = "immutable"
-_KEPT: Final = "immutable once ready"
+_LIVE: Final = "live"
+_RESTART: Final = "restart"
+_RESCHEDULE: Final = "[restart](kubernetes-changes.md#moving-a-member)"
+_SCALE: Final = "[scale](kubernetes-changes.md#scale)"
+_UPGRADE: Final = "[upgrade](kubernetes-changes.md#upgrade)"
+_EXPAND: Final = "[expand](kubernetes-changes.md#larger-volumes)"
+_IMMUTABLE: Final = "immutable"
+_IMMUTABLE_ONCE_READY: Final = "immutable once ready"
 _RECREATED: Final = "live; volumes are kept"
 
-LATER: Final = {
-    "image": _UPGRADES,
-    "featureLevelMax": _UPGRADES,
-    "lock": _ROLLS,
-    "lock.replicas": _SCALES,
-    "queue": _ROLLS,
-    "queue.replicas": _SCALES,
-    "cache": _ROLLS,
-    "cache.replicas": _SCALES,
-    "cache.policy": _REFUSED,
-    "cache.write": _REFUSED,
-    "redis": _ROLLS,
-    "monitoring": _ROLLS,
+CHANGE_EFFECTS: Final = {
+    "image": _UPGRADE,
+    "featureLevelMax": _UPGRADE,
+    "lock": _RESTART,
+    "lock.replicas": _SCALE,
+    "queue": _RESTART,
+    "queue.replicas": _SCALE,
+    "cache": _RESTART,
+    "cache.replicas": _SCALE,
+    "cache.policy": _IMMUTABLE,
+    "cache.write": _IMMUTABLE,
+    "redis": _RESTART,
+    "monitoring": _RESTART,
     "monitoring.prometheus.enabled": _RECREATED,
     "monitoring.grafana.enabled": _RECREATED,
-    "monitoring.serviceMonitor": _AT_ONCE,
-    "ingress": _AT_ONCE,
-    "auth": _ROLLS,
-    "auth.tokenSecrets[]": _AT_ONCE,
-    "auth.overlapSeconds": _AT_ONCE,
-    "healing": _AT_ONCE,
-    "network": _ROLLS,
-    "tls": _REFUSED,
-    "remediation": _AT_ONCE,
-    "pod": _ROLLS,
-    "pod.nodeSelector": _MOVES,
-    "pod.affinity": _MOVES,
-    "pod.labels": _AT_ONCE,
-    "pod.annotations": _AT_ONCE,
-    "paused": _AT_ONCE,
-    "reclaim": _AT_ONCE,
-    "restoreFrom": _REFUSED,
+    "monitoring.serviceMonitor": _LIVE,
+    "ingress": _LIVE,
+    "auth": _RESTART,
+    "auth.tokenSecrets[]": _LIVE,
+    "auth.overlapSeconds": _LIVE,
+    "healing": _LIVE,
+    "network": _RESTART,
+    "tls": _IMMUTABLE,
+    "remediation": _LIVE,
+    "pod": _RESTART,
+    "pod.nodeSelector": _RESCHEDULE,
+    "pod.affinity": _RESCHEDULE,
+    "pod.labels": _LIVE,
+    "pod.annotations": _LIVE,
+    "paused": _LIVE,
+    "reclaim": _LIVE,
+    "restoreFrom": _IMMUTABLE,
 }
 """The effect of changing a field or section on a running cluster; the longest match applies.
 
@@ -124,7 +124,7 @@ def render_fields_page() -> str:
 
 def _row(path: str, schema: Schema, *more_cells: str) -> str:
     description = _cell(schema.get("description", "") or "The standard pod field.")
-    return f"| {' | '.join([f'`{path}`', description, _value(schema), *more_cells])} |\n"
+    return f"| {' | '.join([f'`{path}`', description, _describe_type(schema), *more_cells])} |\n"
 
 
 def _component_row(field: str, schemas: dict[str, Schema], root: Schema) -> str:
@@ -152,7 +152,7 @@ def _leaves(schema: Schema, path: str = "") -> Iterator[tuple[str, Schema]]:
             yield below, each
 
 
-def _value(schema: Schema) -> str:
+def _describe_type(schema: Schema) -> str:
     """Describe a field's type, or its allowed values or range if it has any."""
     if "enum" in schema:
         return ", ".join(f"`{each}`" for each in schema["enum"] if each != "")
@@ -175,25 +175,25 @@ def _default(schema: Schema) -> str:
 
 def _effect(path: str, root: Schema) -> str:
     """Describe the effect of changing the spec field at `path` on a running cluster."""
-    if path in _fixed(root["properties"]["spec"]):
-        return _REFUSED
+    if path in _immutable_fields(root["properties"]["spec"]):
+        return _IMMUTABLE
     if path.endswith(".storage.size"):
-        return _GROWS
+        return _EXPAND
     for rule in root["x-kubernetes-validations"]:
         if rule.get("fieldPath") == f".spec.{path}" and " == oldSelf." in rule["rule"]:
-            return _KEPT
-    matches = [name for name in LATER if f"{path}.".startswith(f"{name}.")]
-    return LATER[max(matches, key=len)]
+            return _IMMUTABLE_ONCE_READY
+    matches = [name for name in CHANGE_EFFECTS if f"{path}.".startswith(f"{name}.")]
+    return CHANGE_EFFECTS[max(matches, key=len)]
 
 
-def _fixed(schema: Schema, path: str = "") -> set[str]:
+def _immutable_fields(schema: Schema, path: str = "") -> set[str]:
     """Return the paths of the fields that a transition rule makes immutable."""
     found = set()
     for rule in schema.get("x-kubernetes-validations", []):
         if "oldSelf." in rule["rule"]:
             found.add(f"{path}{rule['fieldPath']}")
     for name, each in schema.get("properties", {}).items():
-        found |= _fixed(each, f"{path}.{name}" if path else name)
+        found |= _immutable_fields(each, f"{path}.{name}" if path else name)
     return found
 
 

@@ -11,7 +11,7 @@ from dss import __version__
 from dss.topology import backup_crd
 from dss.topology.crd import API_VERSION, KIND, default_spec, render_crd
 from dss.topology.kube import pods, rbac
-from dss.topology.kube.keep import KEPT_ONCE, keep_objects
+from dss.topology.kube.crd_protection import MANIFEST_POLICY, protection_objects
 from dss.topology.kube.monitoring import OPERATOR_METRICS, OPERATOR_METRICS_PORT
 from dss.topology.kube.policies import OPERATOR_LABELS
 from dss.topology.render_prometheus import HEADER
@@ -42,7 +42,7 @@ def manifest_files() -> dict[str, str]:
         "manifests/namespace.yaml": _file("", _namespace()),
         "manifests/rbac.yaml": _file(_RBAC_NOTE, *_rbac()),
         "manifests/operator.yaml": _file(_OPERATOR_NOTE, _deployment(_EVERYWHERE), _service()),
-        "manifests/keep.yaml": _file(_KEEP_NOTE, *keep_objects(KEPT_ONCE)),
+        "manifests/keep.yaml": _file(_KEEP_NOTE, *protection_objects(MANIFEST_POLICY)),
         "manifests/kustomization.yaml": _file(
             _INSTALL_NOTE, _kustomization(resources=base, images=_images())
         ),
@@ -100,7 +100,7 @@ def _labels() -> dict[str, str]:
     return OPERATOR_LABELS | {"app.kubernetes.io/part-of": "dss"}
 
 
-def _head(api_version: str, kind: str, name: str, **body: Any) -> Object:
+def _base_object(api_version: str, kind: str, name: str, **body: Any) -> Object:
     metadata: Object = {"name": name, "namespace": NAMESPACE, "labels": _labels()}
     if kind in ("Namespace", "ClusterRole", "ClusterRoleBinding"):
         del metadata["namespace"]
@@ -108,21 +108,23 @@ def _head(api_version: str, kind: str, name: str, **body: Any) -> Object:
 
 
 def _namespace() -> Object:
-    found = _head("v1", "Namespace", NAMESPACE)
-    for what in ("enforce", "warn", "audit"):
-        found["metadata"]["labels"][f"pod-security.kubernetes.io/{what}"] = "restricted"
+    found = _base_object("v1", "Namespace", NAMESPACE)
+    for mode in ("enforce", "warn", "audit"):
+        found["metadata"]["labels"][f"pod-security.kubernetes.io/{mode}"] = "restricted"
     return found
 
 
 def _rbac() -> list[Object]:
-    account = _head("v1", "ServiceAccount", NAME, automountServiceAccountToken=False)
+    account = _base_object("v1", "ServiceAccount", NAME, automountServiceAccountToken=False)
     return [account, *_roles("ClusterRole", ("watched", "everywhere")), *_roles("Role", ("own",))]
 
 
 def _roles(kind: str, scopes: tuple[str, ...]) -> list[Object]:
     """Return a Role or ClusterRole with the rules of `scopes`, and its binding."""
-    role = _head(_ROLES, kind, NAME, rules=[r for scope in scopes for r in rbac.rules(scope)])
-    binding = _head(
+    role = _base_object(
+        _ROLES, kind, NAME, rules=[r for scope in scopes for r in rbac.rules(scope)]
+    )
+    binding = _base_object(
         _ROLES, f"{kind}Binding", NAME,
         roleRef={"apiGroup": "rbac.authorization.k8s.io", "kind": kind, "name": NAME},
         subjects=[{"kind": "ServiceAccount", "name": NAME, "namespace": NAMESPACE}],
@@ -133,7 +135,7 @@ def _roles(kind: str, scopes: tuple[str, ...]) -> list[Object]:
 _EVERYWHERE: Final = {"value": ""}
 
 
-NODE_LOST_S: Final = 30
+EVICTION_DELAY_S: Final = 30
 """How long the operator's pod stays on an unreachable machine before it is evicted.
 
 The Kubernetes default of 300 s would delay the recovery of the clusters. If the old pod is still
@@ -183,7 +185,7 @@ def _deployment(watch: Object) -> Object:
                 "key": f"node.kubernetes.io/{taint}",
                 "operator": "Exists",
                 "effect": "NoExecute",
-                "tolerationSeconds": NODE_LOST_S,
+                "tolerationSeconds": EVICTION_DELAY_S,
             }
             for taint in ("not-ready", "unreachable")
         ],
@@ -197,7 +199,7 @@ def _deployment(watch: Object) -> Object:
         "selector": {"matchLabels": dict(OPERATOR_LABELS)},
         "template": {"metadata": {"labels": _labels()}, "spec": pod},
     }
-    return _head("apps/v1", "Deployment", NAME, spec=spec)
+    return _base_object("apps/v1", "Deployment", NAME, spec=spec)
 
 
 def _service() -> Object:
@@ -205,7 +207,7 @@ def _service() -> Object:
         "selector": dict(OPERATOR_LABELS),
         "ports": [{"name": "metrics", "port": OPERATOR_METRICS_PORT, "targetPort": "metrics"}],
     }
-    return _head("v1", "Service", OPERATOR_METRICS, spec=spec)
+    return _base_object("v1", "Service", OPERATOR_METRICS, spec=spec)
 
 
 def _images() -> list[Object]:
@@ -220,7 +222,7 @@ def _kustomization(**fields: Any) -> Object:
 
 def _namespaced() -> list[Object]:
     """Return the objects of an operator that has permissions only in its own namespace."""
-    account = _head("v1", "ServiceAccount", NAME, automountServiceAccountToken=False)
+    account = _base_object("v1", "ServiceAccount", NAME, automountServiceAccountToken=False)
     roles = _roles("Role", ("watched", "own"))
     watch = {"valueFrom": {"fieldRef": {"fieldPath": "metadata.namespace"}}}
     return [account, *roles, _deployment(watch), _service()]

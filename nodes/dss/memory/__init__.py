@@ -19,7 +19,7 @@ from dss.base.errors import ConfigProblem
 from dss.memory.embedded import EmbeddedMemory
 from dss.memory.ports import Memory
 from dss.memory.redis import RedisMemory
-from dss.topology.memory_url import SqlitePlace, parse_memory_url
+from dss.topology.memory_url import SqliteLocation, parse_memory_url
 
 __all__ = ["Memory", "StoreChanged", "open_memory", "update_credentials"]
 
@@ -41,7 +41,7 @@ def open_memory(url: str, cluster_id: str) -> Memory:
             "MEMORY_URL: expected redis://[:password@]host:port/db or sqlite:///absolute/path, "
             f"found {error}. Example: MEMORY_URL=redis://redis:6379/0"
         ) from None
-    if isinstance(place, SqlitePlace):
+    if isinstance(place, SqliteLocation):
         return EmbeddedMemory(place.path, cluster_id, max_mib=place.max_mib)
     return RedisMemory(place, credentials, cluster_id)
 

@@ -38,7 +38,7 @@ from dss.memory.ports import KeyPage, MemoryFull, MemoryUnavailable, Owner, Stor
 from dss.memory.redis_scripts import SCRIPTS, without_flags
 from dss.memory.redis_server import RedisServer
 from dss.memory.redis_settings import CHECKED_SETTINGS, warnings_of
-from dss.topology.memory_url import Credentials, RedisPlace
+from dss.topology.memory_url import Credentials, RedisLocation
 
 RECONNECT_BACKOFF_MS: Final = 200
 """The delay before reconnecting. While Redis is down, queued operations fail at this interval."""
@@ -67,7 +67,7 @@ class RedisMemory(OperationQueue):
 
     def __init__(
         self,
-        place: RedisPlace,
+        place: RedisLocation,
         credentials: Credentials,
         cluster_id: str,
         timeout_ms: int = limits.MEMORY_TIMEOUT_MS,

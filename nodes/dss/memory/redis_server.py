@@ -16,7 +16,7 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, RedisError
 
-from dss.topology.memory_url import Credentials, RedisPlace
+from dss.topology.memory_url import Credentials, RedisLocation
 
 _PLAIN: Final = Credentials()
 
@@ -39,7 +39,7 @@ class RedisServer:
         timeout_s: the timeout for each step. A whole `connect` call may take longer.
     """
 
-    def __init__(self, place: RedisPlace, credentials: Credentials, timeout_s: float) -> None:
+    def __init__(self, place: RedisLocation, credentials: Credentials, timeout_s: float) -> None:
         self.credentials = credentials
         """The credentials for future connections. An open connection stays authenticated."""
         self.name = ",".join(f"{host}:{port}" for host, port in place.hosts)

@@ -19,7 +19,7 @@ PLURAL: Final = "dssbackups"
 
 def render_backup_crd() -> dict[str, Any]:
     """Return the CustomResourceDefinition of DSSBackup."""
-    spec = schema_of(BackupSpec(), BACKUP_RULES, {}, leave_out=frozenset())
+    spec = schema_of(BackupSpec(), BACKUP_RULES, {}, exclude=frozenset())
     spec["required"] = ["cluster", "to"]
     for name in spec["required"]:
         del spec["properties"][name]["default"]
@@ -54,10 +54,10 @@ def _status() -> Schema:
         return {"type": "integer", "format": "int64", "description": description}
 
     conditions = status_schema()["properties"]["conditions"]
-    looked_at = count("The spec generation that the operator last observed.")
+    observed_generation = count("The spec generation that the operator last observed.")
     conditions["items"]["properties"] |= {
         "type": text("The condition type: Ready."),
-        "observedGeneration": looked_at,
+        "observedGeneration": observed_generation,
     }
     ended = {
         "at": text("When the backup ended.") | {"format": "date-time"},
@@ -75,7 +75,7 @@ def _status() -> Schema:
         "type": "object",
         "description": "The observed state. Only the operator writes it.",
         "properties": {
-            "observedGeneration": looked_at,
+            "observedGeneration": observed_generation,
             "conditions": conditions,
             "lastSuccessfulBackup": {"type": "object", "properties": success},
             "lastFailure": {

@@ -6,13 +6,13 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from dss.topology.spec import Name, Part, ResourcesSpec
+from dss.topology.spec import Name, ResourcesSpec, SpecSection
 
 _FOLDER: Final = r"[A-Za-z0-9_][-.A-Za-z0-9_]*"
 _CRON_FIELD: Final = r"[-0-9A-Za-z*?,/]+"
 
 
-class S3Spec(Part, frozen=True, kw_only=True):
+class S3Spec(SpecSection, frozen=True, kw_only=True):
     """A bucket on Amazon S3 or an S3-compatible server."""
 
     bucket: Annotated[Name, Meta(description="The name of an existing bucket.")] = ""
@@ -35,7 +35,7 @@ class S3Spec(Part, frozen=True, kw_only=True):
     ] = ""
 
 
-class Place(Part, frozen=True, kw_only=True):
+class BackupLocation(SpecSection, frozen=True, kw_only=True):
     """A backup location: a folder on a PersistentVolumeClaim or in an S3 bucket."""
 
     claim_name: Annotated[
@@ -53,13 +53,13 @@ class Place(Part, frozen=True, kw_only=True):
     ] = ""
 
 
-class BackupSpec(Part, frozen=True, kw_only=True):
+class BackupSpec(SpecSection, frozen=True, kw_only=True):
     """The cluster to back up, the destination and the schedule."""
 
     cluster: Annotated[
         Name, Meta(description="The DSSCluster to back up, in the same namespace.")
     ] = ""
-    to: Place = Place()
+    to: BackupLocation = BackupLocation()
     schedule: Annotated[
         str,
         Meta(

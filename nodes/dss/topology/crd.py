@@ -30,8 +30,8 @@ def default_spec() -> dict[str, Any]:
 
 def render_crd() -> dict[str, Any]:
     """Return the CustomResourceDefinition of DSSCluster."""
-    given = {"pod.affinity": affinity_schema()}
-    spec = schema_of(KUBE_DEFAULTS, RULES, given, leave_out=frozenset({"name"}))
+    overrides = {"pod.affinity": affinity_schema()}
+    spec = schema_of(KUBE_DEFAULTS, RULES, overrides, exclude=frozenset({"name"}))
     spec["description"] = "The desired state of the cluster. Every field has a default."
     spec["default"] = default_spec()
     head = {
@@ -110,7 +110,7 @@ def with_defaults(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
     for key, value in over.items():
         # An empty default is a map with user-chosen keys, in which no key counts as unknown.
         unknown = bool(base) and key not in base
-        if value is None or (unknown and _says_nothing(value)):
+        if value is None or (unknown and _is_empty(value)):
             continue
         below = result.get(key)
         if isinstance(value, dict) and isinstance(below, dict):
@@ -120,7 +120,7 @@ def with_defaults(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
     return result
 
 
-def _says_nothing(value: Any) -> bool:
+def _is_empty(value: Any) -> bool:
     if isinstance(value, dict):
-        return all(_says_nothing(each) for each in value.values())
+        return all(_is_empty(each) for each in value.values())
     return value is None or value in ("", [])

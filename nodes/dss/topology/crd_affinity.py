@@ -56,7 +56,7 @@ def affinity_schema() -> Schema:
         mismatchLabelKeys=_list(_text()),
     )
     required, preferred = (
-        f"{what}DuringSchedulingIgnoredDuringExecution" for what in ("required", "preferred")
+        f"{kind}DuringSchedulingIgnoredDuringExecution" for kind in ("required", "preferred")
     )
     of_node = _object(
         **{

@@ -13,8 +13,10 @@ from dss.topology.crd_schema import Rules, Schema
 VOLUME_BYTES_MIN: Final = "128Mi"
 """The smallest volume. A node preallocates 16 MiB log segments and also keeps two snapshots."""
 NAME_PATTERN: Final = "^[a-z]([-a-z0-9]{0,38}[a-z0-9])?$"
-"""A cluster's name has at most 40 characters, because a StatefulSet's revision label adds 11
-characters to the StatefulSet's name and may not exceed 63."""
+"""A valid cluster name: a DNS label of at most 40 characters.
+
+The revision label of a StatefulSet adds 11 characters to its name, and may not exceed 63.
+"""
 _KEY: Final = "^([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$"
 _RESOURCE: Final = (
     "k in ['cpu', 'memory', 'ephemeral-storage'] || k.startsWith('hugepages-') || k.contains('/')"
@@ -26,10 +28,10 @@ def _rule(rule: str, message: str, field: str = "") -> Schema:
     return found | ({"fieldPath": f".{field}"} if field else {})
 
 
-def _fixed(path: str, why: str, field: str = "") -> Schema:
+def _immutable(path: str, reason: str, field: str = "") -> Schema:
     """Return a transition rule that makes `field` (or the value itself) immutable."""
     new, old = (f"self.{field}", f"oldSelf.{field}") if field else ("self", "oldSelf")
-    message = f"spec.{path} cannot change: {why}; put the old value back"
+    message = f"spec.{path} cannot change: {reason}; put the old value back"
     found: Schema = {"rule": f"{new} == {old}", "message": message}
     found["reason"] = "FieldValueForbidden"
     return found | ({"fieldPath": f".{field}"} if field else {})
@@ -41,7 +43,7 @@ _SERVED: Final = (
 )
 
 
-def _kept(path: str, why: str) -> Schema:
+def _immutable_once_ready(path: str, reason: str) -> Schema:
     """Return a rule that makes `spec.<path>` immutable once the cluster has first been ready.
 
     Until then the user must be able to fix a value that prevents startup, such as a StorageClass
@@ -49,20 +51,20 @@ def _kept(path: str, why: str) -> Schema:
     """
     return {
         "rule": f"self.spec.{path} == oldSelf.spec.{path} || !({_SERVED})",
-        "message": f"spec.{path} cannot change: {why}; put the old value back",
+        "message": f"spec.{path} cannot change: {reason}; put the old value back",
         "reason": "FieldValueForbidden",
         "fieldPath": f".spec.{path}",
     }
 
 
-def _grows(path: str) -> Schema:
+def _grow_only(path: str) -> Schema:
     """Return a rule that forbids lowering a volume size once the cluster has first been ready.
 
     The exception is an expansion that was refused or has not finished: the user may revert it.
     """
     refused = "oldSelf.status.conditions.exists(c, c.reason in ['ApplyRefused', 'Growing'])"
     smaller = f"quantity(self.spec.{path}).isLessThan(quantity(oldSelf.spec.{path}))"
-    return _kept(path, "") | {
+    return _immutable_once_ready(path, "") | {
         "rule": f"!{smaller} || !({_SERVED}) || {refused}",
         "message": f"spec.{path} cannot shrink: volumes only grow; put the old value back",
     }
@@ -107,15 +109,15 @@ ROOT_RULES: Final = [
         "metadata.name: expected at most 40 characters, a-z, 0-9 and '-', beginning with a letter: "
         "Services and pods are named after it",
     ),
-    _kept("pod.storageClassName", "volumes are bound to their class"),
-    _kept("redis.maxmemoryMiB", "")
+    _immutable_once_ready("pod.storageClassName", "volumes are bound to their class"),
+    _immutable_once_ready("redis.maxmemoryMiB", "")
     | {
         "rule": f"self.spec.redis.maxmemoryMiB >= oldSelf.spec.redis.maxmemoryMiB || !({_SERVED})",
         "message": "spec.redis.maxmemoryMiB cannot shrink: Redis loads its whole data set at "
         "startup; put the old value back",
     },
     *(
-        _grows(f"{part}.storage.size")
+        _grow_only(f"{part}.storage.size")
         for part in ("lock", "queue", "cache", "redis", "monitoring.prometheus")
     ),
 ]
@@ -155,11 +157,11 @@ RULES: Final[Rules] = {
             "partition needs its own node",
             "replicationFactor",
         ),
-        _fixed(
+        _immutable(
             "queue.replicationFactor", "changing the number of replicas of a partition is not "
             "supported", "replicationFactor"
         ),
-        _fixed("queue.partitions", "messages would land in other partitions", "partitions"),
+        _immutable("queue.partitions", "messages would land in other partitions", "partitions"),
     ],
     "cache": [
         _rule(
@@ -177,7 +179,7 @@ RULES: Final[Rules] = {
             "spec.redis: expected exactly one of enabled: true, externalUrl and secretRef.name: a "
             "cache has one backing store (set enabled: false to use your own Redis)",
         ),
-        _fixed("redis.enabled", "the cached data would be left behind", "enabled"),
+        _immutable("redis.enabled", "the cached data would be left behind", "enabled"),
     ],
     "redis.externalUrl": [
         _rule(
@@ -223,7 +225,7 @@ RULES: Final[Rules] = {
             "(self.path != '' ? 1 : 0)",
             "spec.restoreFrom: expected the path of one backup, with either claimName or s3.bucket",
         ),
-        _fixed("restoreFrom", "only a new cluster can be restored"),
+        _immutable("restoreFrom", "only a new cluster can be restored"),
     ],
     "restoreFrom.s3": [_bucket("restoreFrom.s3")],
     "pod.nodeSelector": [
@@ -288,7 +290,7 @@ BACKUP_ROOT_RULES: Final = [
 ]
 
 BACKUP_RULES: Final[Rules] = {
-    "cluster": [_fixed("cluster", "backups of one cluster would replace those of another")],
+    "cluster": [_immutable("cluster", "backups of one cluster would replace those of another")],
     "to": [
         _rule(
             "(self.claimName != '') != (self.s3.bucket != '')",

@@ -32,35 +32,35 @@ Rules = dict[str, list[Schema]]
 
 
 def schema_of(
-    default: msgspec.Struct, rules: Rules, given: dict[str, Schema], *, leave_out: frozenset[str]
+    default: msgspec.Struct, rules: Rules, overrides: dict[str, Schema], *, exclude: frozenset[str]
 ) -> Schema:
     """Return the schema of the struct's type, using the struct's values as the defaults.
 
     Args:
         rules: the CEL rules to attach. A path that matches no field raises KeyError.
-        given: ready-made schemas, by path, for fields that the model stores as plain dicts.
-        leave_out: top-level fields of the model that the resource does not have.
+        overrides: ready-made schemas, by path, for fields that the model stores as plain dicts.
+        exclude: top-level fields of the model that the resource does not have.
     """
-    walk = _Walk(dict(rules), given, leave_out)
+    builder = _SchemaBuilder(dict(rules), overrides, exclude)
     kind = type_info(type(default))
     assert isinstance(kind, StructType)
-    schema = walk.struct(kind, default, "")
-    if walk.rules:
-        raise KeyError(f"no field for the rules of {', '.join(walk.rules)}")
+    schema = builder.struct(kind, default, "")
+    if builder.rules:
+        raise KeyError(f"no field for the rules of {', '.join(builder.rules)}")
     return schema
 
 
-class _Walk:
-    def __init__(self, rules: Rules, given: dict[str, Schema], leave_out: frozenset[str]) -> None:
+class _SchemaBuilder:
+    def __init__(self, rules: Rules, overrides: dict[str, Schema], exclude: frozenset[str]) -> None:
         self.rules = rules
-        self.given = given
-        self.leave_out = leave_out
+        self.overrides = overrides
+        self.exclude = exclude
 
     def struct(self, kind: StructType, default: Any, path: str) -> Schema:
         properties: Schema = {}
         required = []
         for field in kind.fields:
-            if not path and field.encode_name in self.leave_out:
+            if not path and field.encode_name in self.exclude:
                 continue
             below = f"{path}.{field.encode_name}" if path else field.encode_name
             value = msgspec.NODEFAULT if default is None else getattr(default, field.name)
@@ -83,7 +83,7 @@ class _Walk:
         if value is not msgspec.NODEFAULT and value is not None:
             plain = msgspec.to_builtins(value)
             if not path.count(".") and isinstance(plain, dict):
-                for name in self.leave_out:
+                for name in self.exclude:
                     plain.pop(name, None)
             schema["default"] = plain
         return schema
@@ -107,7 +107,7 @@ class _Walk:
                 rule = {"rule": f"self.matches(r'{pattern}')", "message": _expected(path, extra)}
                 schema.setdefault("x-kubernetes-validations", []).insert(0, rule)
             return schema | (kind.extra_json_schema or {})
-        schema = self.given.get(path) or _plain(kind)
+        schema = self.overrides.get(path) or _plain(kind)
         if isinstance(kind, ListType):
             schema["items"] = self.typed(kind.item_type, msgspec.NODEFAULT, f"{path}[]")
         elif isinstance(kind, DictType) and not isinstance(kind.value_type, AnyType):
@@ -158,5 +158,5 @@ def _plain(kind: Type) -> Schema:
     raise TypeError(f"no schema for {kind}")
 
 
-def _bounds(**given: Any) -> Schema:
-    return {name: value for name, value in given.items() if value is not None}
+def _bounds(**overrides: Any) -> Schema:
+    return {name: value for name, value in overrides.items() if value is not None}

@@ -23,15 +23,15 @@ import msgspec
 from dss.base.limits import ENV_FILE_BYTES_MAX
 from dss.topology.references import BadReference, substitute
 
-_BETWEEN: Final = re.compile(r"(?:\s+|#[^\n]*)*+")
+_BLANKS_AND_COMMENTS: Final = re.compile(r"(?:\s+|#[^\n]*)*+")
 _NAME: Final = re.compile(r"(?:export\s+)?([^=:\n]*)([=:]?)[\t\v\f\r \x85\xa0]*")
-_GOOD_NAME: Final = re.compile(r"[\w.\-\[\]]+")
+_VALID_NAME: Final = re.compile(r"[\w.\-\[\]]+")
 _QUOTED: Final = {
     "'": re.compile(r"'([^'\\]*(?:\\.[^'\\]*)*+)'", re.DOTALL),
     '"': re.compile(r'"([^"\\]*(?:\\.[^"\\]*)*+)"', re.DOTALL),
 }
 _LINE: Final = re.compile(r"[^\n]*")
-_NOTHING_MORE: Final = re.compile(r"[^\S\n]*(?:#.*)?")
+_TRAILING_COMMENT: Final = re.compile(r"[^\S\n]*(?:#.*)?")
 _ESCAPE: Final = re.compile(r'\\(?:([abfnrtv$"\\])|0([0-7]{3})|0)')
 _ESCAPES: Final = {
     "a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v",
@@ -92,7 +92,7 @@ def parse_env(text: str, name: str = ".env", environ: Mapping[str, str] | None =
     faults: list[EnvFault] = []
     at, number = 0, 1
     while True:
-        start = _end(_BETWEEN, text, at)
+        start = _end(_BLANKS_AND_COMMENTS, text, at)
         number += text.count("\n", at, start)
         if start == len(text):
             return EnvFile(name, values, lines, tuple(faults))
@@ -100,8 +100,8 @@ def parse_env(text: str, name: str = ".env", environ: Mapping[str, str] | None =
         match = _NAME.match(text, start)
         assert match is not None  # the pattern also matches the empty string
         variable = match[1].rstrip()
-        if not _GOOD_NAME.fullmatch(variable):
-            message = f"expected NAME=value, found {_shown(text[start:at])}"
+        if not _VALID_NAME.fullmatch(variable):
+            message = f"expected NAME=value, found {_quote_start(text[start:at])}"
             faults.append(EnvFault(number, message))
         elif not match[2]:
             if variable in shell:
@@ -132,7 +132,7 @@ def _value(text: str, at: int, find: Callable[[str], str | None]) -> tuple[str, 
         if match is None:
             raise _BadValue(f"the value has no closing {quote}", len(text))
         end = match.end()
-        if _end(_NOTHING_MORE, text, end) != _end(_LINE, text, end):
+        if _end(_TRAILING_COMMENT, text, end) != _end(_LINE, text, end):
             hint = ". Put JSON in single quotes, or leave it unquoted" if quote == '"' else ""
             message = f"expected nothing after the closing {quote}{hint}"
             raise _BadValue(message, _end(_LINE, text, end))
@@ -164,7 +164,7 @@ def _end(pattern: re.Pattern[str], text: str, at: int) -> int:
     return match.end() if match is not None else at
 
 
-def _shown(row: str) -> str:
+def _quote_start(row: str) -> str:
     """Quote the start of an invalid line, stopping before anything that could be a secret."""
     word = re.match(r"[A-Za-z0-9_ .-]{1,40}", row)
     return f'"{word.group().rstrip()}"' if word else f'"{ascii(row[0])[1:-1]}"'

@@ -28,7 +28,7 @@ class Fault(msgspec.Struct, frozen=True):
     message: str
 
 
-class Stop(Exception):
+class _ParseAborted(Exception):
     """Raised internally when a syntax error makes further parsing impossible."""
 
 
@@ -71,7 +71,7 @@ class ListReader:
             return False
         try:
             self._array()
-        except Stop:
+        except _ParseAborted:
             return False
         return True
 
@@ -81,9 +81,9 @@ class ListReader:
         line = before.count("\n") + 1
         self.faults.append(Fault(line, at - (before.rfind("\n") + 1) + 1, message))
 
-    def _stop(self, at: int, message: str) -> Stop:
+    def _stop(self, at: int, message: str) -> _ParseAborted:
         self.fault(at, message)
-        return Stop()
+        return _ParseAborted()
 
     def _peek(self) -> str:
         """Skip whitespace and return the next character, or '' at the end of the text."""
@@ -183,14 +183,14 @@ class ListReader:
             if mark == "}":
                 return fields
 
-    def _scalar(self, what: str) -> Any:
+    def _scalar(self, expected: str) -> Any:
         mark = self._peek()
         if mark in ("[", "{"):
             raise self._stop(
-                self.at, f"expected {what} (a string or a number), found {self._found()}"
+                self.at, f"expected {expected} (a string or a number), found {self._found()}"
             )
         if mark and mark not in '"-0123456789tfn':
-            raise self._stop(self.at, f"expected {what}, found {self._found()}")
+            raise self._stop(self.at, f"expected {expected}, found {self._found()}")
         try:
             value, self.at = _DECODER.raw_decode(self.text, self.at)
         except json.JSONDecodeError as error:
@@ -201,8 +201,10 @@ class ListReader:
             elif error.msg.startswith("Invalid control"):
                 message = "a string has a line break or a control character"
             else:
-                message = f"expected {what}, found {self._found()}"
+                message = f"expected {expected}, found {self._found()}"
             raise self._stop(error.pos, message) from None
         except ValueError:  # the number exceeds Python's limit on digits
-            raise self._stop(self.at, f"expected {what}, found a number that is too long") from None
+            raise self._stop(
+                self.at, f"expected {expected}, found a number that is too long"
+            ) from None
         return value

@@ -34,7 +34,7 @@ _TLS_WORDS: Final = {
 }
 
 
-class SqlitePlace(msgspec.Struct, frozen=True):
+class SqliteLocation(msgspec.Struct, frozen=True):
     """The location of a SQLite backing store."""
 
     path: str
@@ -42,7 +42,7 @@ class SqlitePlace(msgspec.Struct, frozen=True):
     """The size above which the store evicts values; 0 means unlimited."""
 
 
-class RedisPlace(msgspec.Struct, frozen=True):
+class RedisLocation(msgspec.Struct, frozen=True):
     """The location of a Redis backing store."""
 
     hosts: tuple[tuple[str, int], ...]
@@ -59,7 +59,7 @@ class Credentials(msgspec.Struct, frozen=True):
     password: str | None = None
 
 
-def parse_memory_url(text: str) -> tuple[SqlitePlace | RedisPlace, Credentials]:
+def parse_memory_url(text: str) -> tuple[SqliteLocation | RedisLocation, Credentials]:
     """Return the backing store's location and credentials.
 
     Raises:
@@ -80,7 +80,7 @@ def parse_memory_url(text: str) -> tuple[SqlitePlace | RedisPlace, Credentials]:
             raise ValueError(
                 "a '?' or '#': write %3F or %23 in a path; the only option is ?max_mib=N"
             )
-        return SqlitePlace(unquote(url.path), _max_mib(url.query)), Credentials()
+        return SqliteLocation(unquote(url.path), _max_mib(url.query)), Credentials()
     if scheme not in _SCHEMES:
         raise ValueError("a value with another scheme")
     if any(not host or port == 0 for host, port in servers):
@@ -100,7 +100,7 @@ def parse_memory_url(text: str) -> tuple[SqlitePlace | RedisPlace, Credentials]:
     tls = _tls_options(url.query) if scheme.startswith("rediss") else None
     name, _, password = user.partition(":")
     return (
-        RedisPlace(servers, unquote(service), int(path.strip("/") or 0), tls),
+        RedisLocation(servers, unquote(service), int(path.strip("/") or 0), tls),
         Credentials(unquote(name) or None, unquote(password) or None),
     )
 

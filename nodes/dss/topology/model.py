@@ -14,7 +14,7 @@ from msgspec import Meta
 from dss import __version__
 from dss.base.errors import ConfigProblem
 from dss.base.limits import NODES_PER_ROLE_MAX, PARTITIONS_MAX
-from dss.topology.backup_spec import Place
+from dss.topology.backup_spec import BackupLocation
 from dss.topology.spec import (
     AuthSpec,
     CacheSpec,
@@ -25,11 +25,11 @@ from dss.topology.spec import (
     LockSpec,
     MonitoringSpec,
     NetworkSpec,
-    Part,
     PodSpec,
     QueueSpec,
     RedisSpec,
     RemediationSpec,
+    SpecSection,
     TlsSpec,
 )
 
@@ -61,7 +61,7 @@ REDIS_PORT: Final = 6_379
 SUPPORT_SERVICES: Final = ("redis", "prometheus", "grafana")
 
 
-class DSSCluster(Part, frozen=True, kw_only=True):
+class DSSCluster(SpecSection, frozen=True, kw_only=True):
     """The description of a cluster. Check it with `validate` before rendering it."""
 
     name: str = "dss"
@@ -104,8 +104,8 @@ class DSSCluster(Part, frozen=True, kw_only=True):
         ),
     ] = "Retain"
     restore_from: Annotated[
-        Place, Meta(description="The backup to initialize a new cluster from. Immutable.")
-    ] = msgspec.field(default=Place(), name="restoreFrom")
+        BackupLocation, Meta(description="The backup to initialize a new cluster from. Immutable.")
+    ] = msgspec.field(default=BackupLocation(), name="restoreFrom")
 
     def replicas(self, role: str) -> int:
         return {

@@ -49,13 +49,15 @@ def substitute(text: str, find: Callable[[str], str | None], unset: list[str]) -
         elif operator is None:
             raise BadReference("expected ${NAME} after '${'; a literal dollar sign is $$")
         else:
-            end = _closing(text, match.start())
-            parts.append(_chosen(find(braced), braced, operator, text[at:end], find, unset))
+            end = _closing_brace(text, match.start())
+            parts.append(
+                _expand_operator(find(braced), braced, operator, text[at:end], find, unset)
+            )
             at = end + 1
     return "".join(parts) + text[at:]
 
 
-def _chosen(
+def _expand_operator(
     value: str | None,
     name: str,
     operator: str,
@@ -75,7 +77,7 @@ def _chosen(
     return word
 
 
-def _closing(text: str, start: int) -> int:
+def _closing_brace(text: str, start: int) -> int:
     """Return the offset of the `}` that closes the `${` at `start`, on the same line."""
     end = text.find("\n", start)
     line = text[start : end if end >= 0 else len(text)]

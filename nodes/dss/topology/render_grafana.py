@@ -187,8 +187,8 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
                 title="Messages", unit="ops",
                 description="Redelivered ones were neither acknowledged nor extended in time.",
                 queries=tuple(
-                    (f"sum(rate(dss_queue_{what}_total[$__rate_interval]))", what)
-                    for what in ("sent", "received", "acked", "redelivered", "nacked")
+                    (f"sum(rate(dss_queue_{event}_total[$__rate_interval]))", event)
+                    for event in ("sent", "received", "acked", "redelivered", "nacked")
                 ),
             ),
             Panel(
@@ -220,8 +220,8 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
                 title="Reads, writes, invalidations", unit="ops",
                 description="Many invalidations: keys that several nodes write.",
                 queries=tuple(
-                    (f"sum(rate(dss_cache_{what}_total[$__rate_interval]))", what)
-                    for what in ("hits", "misses", "writes", "invalidations", "evictions")
+                    (f"sum(rate(dss_cache_{event}_total[$__rate_interval]))", event)
+                    for event in ("hits", "misses", "writes", "invalidations", "evictions")
                 ),
             ),
             Panel(
@@ -326,17 +326,17 @@ def render_dashboard(*, shared: bool = False) -> str:
         "refresh": "5s",
         "time": {"from": "now-30m", "to": "now"},
         "timezone": "browser",
-        "templating": {"list": _CHOICES if shared else []},
+        "templating": {"list": _TEMPLATE_VARIABLES if shared else []},
         "annotations": {"list": []},
         "panels": panels,
     }
     if shared:
         for panel_json in panels:
-            _of_chosen_cluster(panel_json)
+            _filter_by_selected_cluster(panel_json)
     return json.dumps(dashboard, indent=2, ensure_ascii=False) + "\n"
 
 
-def _of_chosen_cluster(panel: dict[str, Any]) -> None:
+def _filter_by_selected_cluster(panel: dict[str, Any]) -> None:
     """Rewrite a panel's queries to use the selected data source, namespace and cluster."""
 
     def chosen(metric: re.Match[str]) -> str:
@@ -345,31 +345,31 @@ def _of_chosen_cluster(panel: dict[str, Any]) -> None:
 
     for part in (panel, *panel.get("targets", ())):
         if "datasource" in part:
-            part["datasource"] = _CHOSEN_DATASOURCE
+            part["datasource"] = _SELECTED_DATASOURCE
         if "expr" in part:
             part["expr"] = re.sub(_SERIES, chosen, part["expr"])
 
 
 _SERIES: Final = r"\b((?:dss|process)_\w+|up)\b(?:\{([^}]*)\})?"
 """Matches a metric name and its label selector in the dashboard's queries."""
-_CHOSEN_DATASOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
+_SELECTED_DATASOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
 
 
-def _choice(name: str, of: str) -> dict[str, Any]:
+def _template_variable(name: str, of: str) -> dict[str, Any]:
     return {
         "name": name,
         "type": "query",
-        "datasource": _CHOSEN_DATASOURCE,
+        "datasource": _SELECTED_DATASOURCE,
         "query": {"query": f"label_values({of}, {name})", "refId": name},
         "refresh": 2,
         "sort": 1,
     }
 
 
-_CHOICES: Final = [
+_TEMPLATE_VARIABLES: Final = [
     {"name": "datasource", "type": "datasource", "query": "prometheus"},
-    _choice("namespace", "dss_raft_is_leader"),
-    _choice("cluster", 'dss_raft_is_leader{namespace="$namespace"}'),
+    _template_variable("namespace", "dss_raft_is_leader"),
+    _template_variable("cluster", 'dss_raft_is_leader{namespace="$namespace"}'),
 ]
 
 

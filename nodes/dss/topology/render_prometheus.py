@@ -101,7 +101,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     expr: str
-    hold: str
+    pending_for: str
     severity: str
     summary: str
     meaning: str
@@ -126,7 +126,7 @@ ALERTS: Final = (
     Alert(
         name="DssNodeDown",
         expr='up{job=~"dss-.*"} == 0',
-        hold="30s",
+        pending_for="30s",
         severity="warning",
         summary="{{ $labels.node }} does not answer",
         meaning="Prometheus cannot scrape the node: it is stopped, unreachable or overloaded.",
@@ -140,7 +140,7 @@ ALERTS: Final = (
         # of lock nodes from the operator.
         shared=f"({_LOCKS_UP} or {_LOCKS} * 0) <= "
         f'({_LOCKS} or count by (namespace, cluster) (up{{job="dss-lock"}})) / 2',
-        hold="10s",
+        pending_for="10s",
         severity="critical",
         summary="fewer than QUORUM lock nodes answer",
         meaning="Without a quorum no lock is granted and no metadata changes: writes get 503.",
@@ -150,7 +150,7 @@ ALERTS: Final = (
     Alert(
         name="DssNoLeader",
         expr="sum by (job, group) (dss_raft_is_leader) == 0",
-        hold="15s",
+        pending_for="15s",
         severity="critical",
         summary="Raft group {{ $labels.group }} has no leader",
         meaning="No member of the group won an election for 15 s: its requests get 503. Group "
@@ -161,7 +161,7 @@ ALERTS: Final = (
     Alert(
         name="DssElectionsOften",
         expr="max by (job, group) (changes(dss_raft_term[5m])) > 5",
-        hold="1m",
+        pending_for="1m",
         severity="warning",
         summary="the term of Raft group {{ $labels.group }} changes again and again",
         meaning="Leaders do not last: nodes restart, the network is slow, or fsync and the "
@@ -173,7 +173,7 @@ ALERTS: Final = (
         name="DssFsyncSlow",
         expr="histogram_quantile(0.99, "
         "sum by (node, le) (rate(dss_raft_fsync_seconds_bucket[5m]))) > 0.1",
-        hold="5m",
+        pending_for="5m",
         severity="warning",
         summary="fsync on {{ $labels.node }} takes over 100 ms",
         meaning="Every acknowledged write waits for an fsync on a quorum: the disk is too slow "
@@ -185,7 +185,7 @@ ALERTS: Final = (
         name="DssLoopLag",
         expr="histogram_quantile(0.99, "
         "sum by (node, le) (rate(dss_event_loop_lag_seconds_bucket[5m]))) > 0.25",
-        hold="5m",
+        pending_for="5m",
         severity="warning",
         summary="the event loop of {{ $labels.node }} is late by over 250 ms",
         meaning="The process gets too little CPU or something blocks its loop; heartbeats "
@@ -196,7 +196,7 @@ ALERTS: Final = (
         name="DssServerErrors",
         expr="sum by (node) "
         '(rate(dss_http_request_duration_seconds_count{status=~"50[04]"}[5m])) > 0.1',
-        hold="2m",
+        pending_for="2m",
         severity="warning",
         summary="{{ $labels.node }} answers with 500 or 504",
         meaning="500 is a defect or damaged data; 504 is a write whose outcome is unknown.",
@@ -205,7 +205,7 @@ ALERTS: Final = (
     Alert(
         name="DssDeadLetters",
         expr='sum by (queue) (dss_queue_messages{state="dead"}) > 0',
-        hold="1m",
+        pending_for="1m",
         severity="warning",
         summary="queue {{ $labels.queue }} has dead letters",
         meaning="Messages were delivered as often as the queue allows and never acknowledged.",
@@ -215,7 +215,7 @@ ALERTS: Final = (
     Alert(
         name="DssQueueNodeFilling",
         expr="dss_queue_used_bytes >= 0.6 * dss_queue_capacity_bytes",
-        hold="1m",
+        pending_for="1m",
         severity="warning",
         summary="{{ $labels.node }} has used 60% of its {{ $labels.resource }} for messages",
         meaning="A backlog is growing, or the node's disk is filling up. At about 90% the node "
@@ -226,7 +226,7 @@ ALERTS: Final = (
     Alert(
         name="DssQueueSendsRefused",
         expr="sum by (resource) (increase(dss_queue_refused_total[5m])) > 0",
-        hold="0s",
+        pending_for="0s",
         severity="critical",
         summary="sends are refused because a queue node lacks {{ $labels.resource }}",
         meaning="Producers get 429 `queue_full`. No message is lost, and consumers still work.",
@@ -238,7 +238,7 @@ ALERTS: Final = (
         expr="sum(dss_queue_partitions_short) > 0",
         shared="sum by (namespace, cluster) (dss_queue_partitions_short) > 0",
         # Long enough not to fire during a rolling restart.
-        hold="15m",
+        pending_for="15m",
         severity="warning",
         summary="queue partitions have had a copy less than they should for long",
         meaning="A queue node is away, lost its disk, or is being filled. The partitions serve "
@@ -250,7 +250,7 @@ ALERTS: Final = (
     Alert(
         name="DssDiskReplaced",
         expr="increase(dss_raft_mismatched_incarnations_total[5m]) > 0",
-        hold="0s",
+        pending_for="0s",
         severity="critical",
         summary="{{ $labels.node }} refuses a member that came back with another disk",
         meaning="A node runs under a known id with an empty or foreign DATA_DIR. It must not "
@@ -262,7 +262,7 @@ ALERTS: Final = (
         name="DssElectionStuck",
         expr="max(dss_operator_election_stuck) > 0",
         shared="dss_operator_election_stuck > 0",
-        hold="1m",
+        pending_for="1m",
         severity="critical",
         summary="an election of the lock nodes is stuck",
         meaning="Candidates stand against each other and nobody wins; the operator is at work, or "
@@ -278,7 +278,7 @@ ALERTS: Final = (
         '(sum(dss_operator_remediation_decisions_total{action="alert"} offset 10m) or vector(0)) '
         "> 0",
         shared=f"{_GAVE_UP} - ({_GAVE_UP_BEFORE} or {_GAVE_UP} * 0) > 0",
-        hold="0s",
+        pending_for="0s",
         severity="critical",
         summary="the operator cannot end a stuck election",
         meaning="Every rung of the ladder was tried, or the hourly cap is reached: nothing more "
@@ -290,7 +290,7 @@ ALERTS: Final = (
     Alert(
         name="DssClusterNotReady",
         expr="dss_operator_cluster_ready == 0",
-        hold="2m",
+        pending_for="2m",
         severity="critical",
         summary="the cluster is not ready",
         meaning="The lock, queue or cache service has too few ready nodes, or a new cluster has "
@@ -302,7 +302,7 @@ ALERTS: Final = (
     Alert(
         name="DssBackupOld",
         expr="dss_operator_backup_due_timestamp_seconds < time()",
-        hold="5m",
+        pending_for="5m",
         severity="warning",
         summary="the DSSBackup {{ $labels.backup }} has no recent backup",
         meaning="The schedule has had no successful backup for longer than `spec.maxAgeHours`.",
@@ -353,7 +353,7 @@ def rule_groups(chosen: tuple[Alert, ...]) -> dict[str, Any]:
         {
             "alert": alert.name,
             "expr": alert.expr,
-            "for": alert.hold,
+            "for": alert.pending_for,
             "labels": {"severity": alert.severity},
             "annotations": {
                 "summary": alert.summary,

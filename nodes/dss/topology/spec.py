@@ -88,17 +88,19 @@ LabelValue = Annotated[
 Labels = Annotated[dict[str, LabelValue], Meta(max_length=32)]
 
 
-class Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename="camel"):
+class SpecSection(
+    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename="camel"
+):
     """The base of all spec sections: immutable, camelCase when encoded, no unknown fields."""
 
 
-class StorageSpec(Part, frozen=True, kw_only=True):
+class StorageSpec(SpecSection, frozen=True, kw_only=True):
     """The persistent volume of each pod."""
 
     size: Size = "1Gi"
 
 
-class ResourcesSpec(Part, frozen=True, kw_only=True):
+class ResourcesSpec(SpecSection, frozen=True, kw_only=True):
     """Container resources. Empty requests or limits use the operator's defaults."""
 
     requests: Annotated[Amounts, Meta(description="The container's resource requests.")] = {}
@@ -127,7 +129,7 @@ class ElectionTimeout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ] = 900
 
 
-class LockSpec(Part, frozen=True, kw_only=True):
+class LockSpec(SpecSection, frozen=True, kw_only=True):
     """The lock nodes: one Raft group for locks and sessions, one for the cluster's metadata."""
 
     replicas: Annotated[Replicas, Meta(description="The number of lock nodes. Must be odd.")] = 3
@@ -139,7 +141,7 @@ class LockSpec(Part, frozen=True, kw_only=True):
     resources: ResourcesSpec = ResourcesSpec()
 
 
-class QueueSpec(Part, frozen=True, kw_only=True):
+class QueueSpec(SpecSection, frozen=True, kw_only=True):
     """The queue nodes. Each partition is a Raft group on replicationFactor nodes."""
 
     replicas: Annotated[Replicas, Meta(description="The number of queue nodes.")] = 3
@@ -162,7 +164,7 @@ class QueueSpec(Part, frozen=True, kw_only=True):
     resources: ResourcesSpec = ResourcesSpec()
 
 
-class CacheSpec(Part, frozen=True, kw_only=True):
+class CacheSpec(SpecSection, frozen=True, kw_only=True):
     """The cache nodes, which hold coherent copies of the values in the backing store (Redis)."""
 
     replicas: Annotated[Replicas, Meta(description="The number of cache nodes.")] = 2
@@ -191,7 +193,7 @@ class CacheSpec(Part, frozen=True, kw_only=True):
     resources: ResourcesSpec = ResourcesSpec()
 
 
-class SecretKey(Part, frozen=True, kw_only=True):
+class SecretKey(SpecSection, frozen=True, kw_only=True):
     """A key of a Secret in the same namespace. An empty name means no Secret."""
 
     name: Annotated[Name, Meta(description="The Secret's name.")] = ""
@@ -206,7 +208,7 @@ class SecretKey(Part, frozen=True, kw_only=True):
     ] = "url"
 
 
-class RedisSpec(Part, frozen=True, kw_only=True):
+class RedisSpec(SpecSection, frozen=True, kw_only=True):
     """The cache's backing store: a Redis that the operator manages, or an external one."""
 
     enabled: Annotated[
@@ -253,7 +255,7 @@ class RedisSpec(Part, frozen=True, kw_only=True):
     ] = "noeviction"
 
 
-class PrometheusSpec(Part, frozen=True, kw_only=True):
+class PrometheusSpec(SpecSection, frozen=True, kw_only=True):
     """A Prometheus server that scrapes this cluster's nodes and evaluates the alert rules."""
 
     enabled: Annotated[bool, Meta(description="Run Prometheus.")] = True
@@ -264,7 +266,7 @@ class PrometheusSpec(Part, frozen=True, kw_only=True):
     resources: ResourcesSpec = ResourcesSpec()
 
 
-class GrafanaSpec(Part, frozen=True, kw_only=True):
+class GrafanaSpec(SpecSection, frozen=True, kw_only=True):
     """A Grafana server with the DSS dashboard, which queries this cluster's Prometheus."""
 
     enabled: Annotated[bool, Meta(description="Run Grafana. Requires prometheus.enabled.")] = True
@@ -274,7 +276,7 @@ class GrafanaSpec(Part, frozen=True, kw_only=True):
     resources: ResourcesSpec = ResourcesSpec()
 
 
-class MonitoringSpec(Part, frozen=True, kw_only=True):
+class MonitoringSpec(SpecSection, frozen=True, kw_only=True):
     """Monitoring of the cluster with Prometheus and Grafana."""
 
     prometheus: PrometheusSpec = PrometheusSpec()
@@ -284,7 +286,7 @@ class MonitoringSpec(Part, frozen=True, kw_only=True):
     ] = False
 
 
-class IngressTlsSpec(Part, frozen=True, kw_only=True):
+class IngressTlsSpec(SpecSection, frozen=True, kw_only=True):
     """The TLS certificate that the ingress controller presents to clients."""
 
     secret_name: Annotated[
@@ -292,7 +294,7 @@ class IngressTlsSpec(Part, frozen=True, kw_only=True):
     ] = ""
 
 
-class IngressSpec(Part, frozen=True, kw_only=True):
+class IngressSpec(SpecSection, frozen=True, kw_only=True):
     """An Ingress that exposes the lock, queue and cache APIs under one host name."""
 
     enabled: Annotated[bool, Meta(description="Create an Ingress. Requires a host.")] = False
@@ -314,7 +316,7 @@ class IngressSpec(Part, frozen=True, kw_only=True):
     tls: IngressTlsSpec = IngressTlsSpec()
 
 
-class TokenSecret(Part, frozen=True, kw_only=True):
+class TokenSecret(SpecSection, frozen=True, kw_only=True):
     """A Secret in the same namespace. Each of its values is a bearer token."""
 
     name: Annotated[Name, Meta(min_length=1, description="A Secret whose values are tokens.")]
@@ -323,7 +325,7 @@ class TokenSecret(Part, frozen=True, kw_only=True):
     )
 
 
-class AuthSpec(Part, frozen=True, kw_only=True):
+class AuthSpec(SpecSection, frozen=True, kw_only=True):
     """Bearer token authentication for all /v1 routes."""
 
     enabled: Annotated[
@@ -353,7 +355,7 @@ class AuthSpec(Part, frozen=True, kw_only=True):
     ] = 600
 
 
-class NetworkSpec(Part, frozen=True, kw_only=True):
+class NetworkSpec(SpecSection, frozen=True, kw_only=True):
     """The network settings of the nodes."""
 
     ipv6: Annotated[
@@ -361,7 +363,7 @@ class NetworkSpec(Part, frozen=True, kw_only=True):
     ] = False
 
 
-class HealingSpec(Part, frozen=True, kw_only=True):
+class HealingSpec(SpecSection, frozen=True, kw_only=True):
     """How the operator recovers a pod whose volume is on a lost machine."""
 
     after_seconds: Annotated[
@@ -382,13 +384,13 @@ class HealingSpec(Part, frozen=True, kw_only=True):
     ] = ""
 
 
-class TlsSpec(Part, frozen=True, kw_only=True):
+class TlsSpec(SpecSection, frozen=True, kw_only=True):
     """TLS between nodes and for clients. Not supported yet."""
 
     enabled: Annotated[bool, Meta(description="Must be false in this version.")] = False
 
 
-class RemediationSpec(Part, frozen=True, kw_only=True):
+class RemediationSpec(SpecSection, frozen=True, kw_only=True):
     """How the operator resolves a stuck Raft election."""
 
     mode: Annotated[
@@ -423,13 +425,13 @@ class RemediationSpec(Part, frozen=True, kw_only=True):
     ] = 3
 
 
-class LocalReference(Part, frozen=True, kw_only=True):
+class LocalReference(SpecSection, frozen=True, kw_only=True):
     """A reference to an object in the same namespace."""
 
     name: Annotated[Name, Meta(min_length=1, description="A Secret with registry credentials.")]
 
 
-class Toleration(Part, frozen=True, kw_only=True):
+class Toleration(SpecSection, frozen=True, kw_only=True):
     """A standard Kubernetes toleration."""
 
     key: Annotated[
@@ -446,7 +448,7 @@ class Toleration(Part, frozen=True, kw_only=True):
     toleration_seconds: int | None = None
 
 
-class PodSpec(Part, frozen=True, kw_only=True):
+class PodSpec(SpecSection, frozen=True, kw_only=True):
     """Settings that apply to every pod of the cluster."""
 
     image_pull_policy: Literal["Always", "IfNotPresent", "Never"] = "IfNotPresent"

@@ -16,21 +16,25 @@ from dss.topology.model import HTTP_PORT, PEER_PORT, DSSCluster
 from dss.topology.variables import BY_NAME, EXAMPLE_SECRETS, PEER_LISTS, VARIABLES
 
 _SCOPES: Final = ("cluster", "stack")
-_HANDED_ON: Final = tuple(variable.name for variable in VARIABLES if variable.scope in _SCOPES)
+_PASSED_TO_CONTAINERS: Final = tuple(
+    variable.name for variable in VARIABLES if variable.scope in _SCOPES
+)
 """The variables that Compose passes to the containers. `*_FILE` variants are not among them."""
 
 
 def check_env_file(env: EnvFile, environ: Mapping[str, str] | None = None) -> list[Problem]:
     """Return all problems in a `.env` file overlaid with `environ`, including likely typos."""
-    unread = [
+    parse_problems = [
         Problem(env.name, fault.message, origin=f"{env.name} line {fault.line}")
         for fault in env.faults
     ]
     shell = environ or {}
     commented = [
-        name for name in _HANDED_ON if name not in shell and "\t#" in env.values.get(name, "")
+        name
+        for name in _PASSED_TO_CONTAINERS
+        if name not in shell and "\t#" in env.values.get(name, "")
     ]
-    unread += [
+    parse_problems += [
         Problem(
             name,
             "a tab precedes '#', so Compose treats the comment as part of the value: "
@@ -46,7 +50,7 @@ def check_env_file(env: EnvFile, environ: Mapping[str, str] | None = None) -> li
     _check_redis(settings)
     if "CLUSTER_SECRET" not in settings.failed and not settings.values["CLUSTER_SECRET"]:
         settings.add("CLUSTER_SECRET", "is not set: it is required in containers")
-    return unread + settings.sorted_problems() + list(_typos(env))
+    return parse_problems + settings.sorted_problems() + list(_typos(env))
 
 
 def env_file_warnings(env: EnvFile, environ: Mapping[str, str] | None = None) -> list[Problem]:
@@ -65,14 +69,14 @@ def env_file_warnings(env: EnvFile, environ: Mapping[str, str] | None = None) ->
     ]
     return known + [
         Problem(name, "is set in this shell, which overrides the file", origin=_line(env, name))
-        for name in _HANDED_ON
+        for name in _PASSED_TO_CONTAINERS
         if name in env.lines and shell.get(name, env.values[name]) != env.values[name]
     ]
 
 
 def _settings(env: EnvFile, shell: Mapping[str, str], reported: set[str] | None = None) -> Settings:
     found = {**env.values, **shell}
-    values = {name: found[name] for name in _HANDED_ON if name in found}
+    values = {name: found[name] for name in _PASSED_TO_CONTAINERS if name in found}
     origins = {name: _origin(env, name, shell) for name in values}
     return Settings(values, _SCOPES, origins, reported or ())
 
@@ -80,8 +84,8 @@ def _settings(env: EnvFile, shell: Mapping[str, str], reported: set[str] | None 
 def _origin(env: EnvFile, name: str, shell: Mapping[str, str]) -> str:
     if name not in shell:
         return _line(env, name) if name in env.lines else ""
-    wins = f", not {_line(env, name)}" if name in env.lines else ""
-    return f"from this shell{wins}"
+    overridden = f", not {_line(env, name)}" if name in env.lines else ""
+    return f"from this shell{overridden}"
 
 
 def _line(env: EnvFile, name: str) -> str:
@@ -119,11 +123,11 @@ def _check_containers(settings: Settings, cluster: DSSCluster) -> None:
 
 
 def _check_redis(settings: Settings) -> None:
-    holds = settings.values.get("REDIS_MAXMEMORY_MIB")
+    maxmemory = settings.values.get("REDIS_MAXMEMORY_MIB")
     limit = settings.values.get("REDIS_CONTAINER_MIB")
-    if holds and limit and limit < 2 * holds:
+    if maxmemory and limit and limit < 2 * maxmemory:
         settings.add(
             "REDIS_CONTAINER_MIB",
-            f"expected at least twice REDIS_MAXMEMORY_MIB, {2 * holds}, found {limit}: Redis would "
-            "be killed while it rewrites its append-only file",
+            f"expected at least twice REDIS_MAXMEMORY_MIB, {2 * maxmemory}, found {limit}: Redis "
+            "would be killed while it rewrites its append-only file",
         )

@@ -12,7 +12,7 @@ from e2e_kubectl import Kubectl, Object, condition, forwarded
 from e2e_operator import METRICS_PORT, SYSTEM, TICK_S, USER, Operator
 from waiting import wait_until
 
-from dss.topology.kube.keep import BACKUP_CRD, CRD, LIFT
+from dss.topology.kube.crd_protection import BACKUP_CRD, CRD, UNPROTECT_COMMAND
 
 pytestmark = pytest.mark.kube
 
@@ -110,7 +110,7 @@ def test_uninstalled_again_and_again__clusters_stay_until_their_end_is_meant(
             assert kubectl.find("crd", BACKUP_CRD)
     namespaces = {found["metadata"]["namespace"] for found in kubectl.items("dss", "-A")}
     if all(name.startswith("dss-e2e") for name in namespaces):  # the tests' own
-        kubectl(*LIFT.split()[1:])
+        kubectl(*UNPROTECT_COMMAND.split()[1:])
         wait_until("the definition goes", lambda: not kubectl.run("delete", "crd", CRD).returncode)
         wait_until("its objects go", lambda: not cluster.owned("statefulsets"))
     kubectl.delete_namespace(KEPT, wait_s=0)

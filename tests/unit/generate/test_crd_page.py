@@ -7,7 +7,7 @@ import re
 import msgspec
 
 from dss.topology.model import KUBE_DEFAULTS
-from tools.generate.render_fields import LATER, render_fields_page
+from tools.generate.render_fields import CHANGE_EFFECTS, render_fields_page
 
 PAGE = render_fields_page()
 
@@ -41,7 +41,7 @@ def test_page__shows_the_effect_of_changing_a_field() -> None:
 
 
 def test_effects__are_of_fields_that_exist() -> None:
-    for path in LATER:
+    for path in CHANGE_EFFECTS:
         assert f"| `{path}" in PAGE, path
 
 

@@ -80,11 +80,11 @@ def test_generated_files__same_text_in_another_process() -> None:
         "import json; from tools.generate.main import *;"
         "print(json.dumps(generated_files(DSSCluster())))"
     )
-    answer = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, check=True, text=True,
         env={"PYTHONHASHSEED": "7"}, cwd=ROOT,
     )  # fmt: skip
-    assert json.loads(answer.stdout) == FILES
+    assert json.loads(result.stdout) == FILES
 
 
 def test_env_example__has_no_problem_and_every_variable() -> None:
@@ -220,8 +220,8 @@ def test_prometheus_files__promtool_accepts_them(tmp_path: Path) -> None:
         text = FILES[f"docker/prometheus/{name}"].replace("/etc/prometheus/", f"{tmp_path}/")
         (tmp_path / name).write_text(text)
     command = ["promtool", "check", "config", str(tmp_path / "prometheus.yml")]
-    answer = subprocess.run(command, capture_output=True, text=True)
-    assert answer.returncode == 0, answer.stderr
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
 
 
 def test_limits_page__has_values_with_units_and_notes_from_limits_py() -> None:

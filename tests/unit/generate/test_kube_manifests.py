@@ -9,7 +9,7 @@ import yaml
 
 from dss.topology.crd import cluster_of_resource, default_spec
 from dss.topology.kube import MANAGED_KINDS, OPTIONAL_KINDS
-from dss.topology.kube.keep import KEPT, keep_objects
+from dss.topology.kube.crd_protection import OPERATOR_POLICY, protection_objects
 from dss.topology.kube.rbac import GRANTS, rules
 from dss.topology.model import validate
 from tools.generate.render_manifests import manifest_files
@@ -72,7 +72,7 @@ def test_namespace__enforces_the_restricted_standard() -> None:
 def test_rbac__no_wildcards_no_listing_of_secrets_no_creation_of_pvcs() -> None:
     for grant in GRANTS:
         assert "*" not in (grant.group, grant.resource, *grant.verbs)
-        assert grant.why
+        assert grant.reason
         assert grant.resource != "namespaces"
     (secrets,) = [grant for grant in GRANTS if grant.resource == "secrets"]
     assert set(secrets.verbs) == {"get", "create", "patch", "delete"}
@@ -94,7 +94,7 @@ def test_crd__is_protected_by_a_policy_listed_after_it() -> None:
     assert rule["operations"] == ["DELETE"]
     binding = found["ValidatingAdmissionPolicyBinding"]["spec"]
     assert binding["policyName"] == found["ValidatingAdmissionPolicy"]["metadata"]["name"]
-    operators = {each["metadata"]["name"] for each in keep_objects(KEPT)}
+    operators = {each["metadata"]["name"] for each in protection_objects(OPERATOR_POLICY)}
     assert not any(name in operators for name in _names()), "it outlives every uninstallation"
 
 
@@ -107,7 +107,7 @@ def _names() -> list[str]:
 
 def test_cluster_scoped_rbac__is_read_only_or_limited_to_two_named_objects() -> None:
     named = [rule for rule in rules("everywhere") if "resourceNames" in rule]
-    assert [rule["resourceNames"] for rule in named] == [[KEPT], [KEPT]]
+    assert [rule["resourceNames"] for rule in named] == [[OPERATOR_POLICY], [OPERATOR_POLICY]]
     others = [(*r["resources"], *r["verbs"]) for r in rules("everywhere") if r not in named]
     assert others == [("persistentvolumes", "get"), ("nodes", "list")]
 

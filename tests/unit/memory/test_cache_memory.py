@@ -17,7 +17,7 @@ from dss.core.ring.ring import SLOTS, slot_of
 from dss.memory import StoreChanged, listing, open_memory, sqlite_library, update_credentials
 from dss.memory.ports import Memory, MemoryUnavailable, OwnershipLost, Stored
 from dss.memory.redis import RedisMemory
-from dss.topology.memory_url import RedisPlace, parse_memory_url
+from dss.topology.memory_url import RedisLocation, parse_memory_url
 
 Scenario = Callable[[Memory], Awaitable[None]]
 
@@ -249,7 +249,7 @@ def test_dns_lookup_outlasts_a_batch__its_result_serves_the_next_batch(
         with redis_server(tmp_path) as port:
             monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", slow)
             place, credentials = parse_memory_url(f"redis://demo-redis.ns.svc:{port}")
-            assert isinstance(place, RedisPlace)
+            assert isinstance(place, RedisLocation)
             memory = RedisMemory(place, credentials, "test", timeout_ms=200)
             await memory.start()
             failures = []

@@ -23,7 +23,7 @@ from dss.memory import tables
 from dss.memory.ports import Memory, MemoryUnavailable, Stored
 from dss.services.cache import tags
 from dss.services.cache.prefixes import delete_prefix
-from dss.topology.memory_url import SqlitePlace, parse_memory_url
+from dss.topology.memory_url import SqliteLocation, parse_memory_url
 from dss.topology.model import cluster_of
 from dss.topology.render_local import render_local
 
@@ -142,7 +142,9 @@ def test_invalid_size__error_names_the_valid_form(url: str, found: str) -> None:
 
 def test_size_option_of_dss_up__applies_only_to_its_own_file(tmp_path: Path) -> None:
     node = render_local(cluster_of(1, 1, 1), tmp_path, memory_mib=8)[-1]
-    assert parse_memory_url(node.env["MEMORY_URL"])[0] == SqlitePlace(f"/{tmp_path}/memory.db", 8)
+    assert parse_memory_url(node.env["MEMORY_URL"])[0] == SqliteLocation(
+        f"/{tmp_path}/memory.db", 8
+    )
     both = UpOptions(data_dir=tmp_path, memory=f"sqlite://{tmp_path}/m", memory_mib=8)
     with pytest.raises(ConfigProblem, match="cannot be combined with --memory"):
         up(both, {}, io.StringIO())

@@ -20,7 +20,7 @@ from waiting import run, until
 from dss.memory import StoreChanged, open_memory, update_credentials
 from dss.memory.ports import Memory, MemoryUnavailable, Stored
 from dss.memory.redis_server import RedisServer
-from dss.topology.memory_url import Credentials, RedisPlace, parse_memory_url
+from dss.topology.memory_url import Credentials, RedisLocation, parse_memory_url
 
 NAME = "redis.example"
 
@@ -163,22 +163,22 @@ def failed_over(sentinel_client: redis.Redis) -> bool:
 @pytest.mark.parametrize(
     ("url", "place", "credentials"),
     [
-        ("redis://h", RedisPlace((("h", 6379),), "", 0, None), Credentials()),
-        ("redis://:a%2Fb@h:1/3", RedisPlace((("h", 1),), "", 3, None), Credentials(None, "a/b")),
-        ("rediss://u:p@[::1]:1", RedisPlace((("::1", 1),), "", 0, {}), Credentials("u", "p")),
+        ("redis://h", RedisLocation((("h", 6379),), "", 0, None), Credentials()),
+        ("redis://:a%2Fb@h:1/3", RedisLocation((("h", 1),), "", 3, None), Credentials(None, "a/b")),
+        ("rediss://u:p@[::1]:1", RedisLocation((("::1", 1),), "", 0, {}), Credentials("u", "p")),
         (
             "redis+sentinel://a,b:1/main/2",
-            RedisPlace((("a", 26379), ("b", 1)), "main", 2, None),
+            RedisLocation((("a", 26379), ("b", 1)), "main", 2, None),
             Credentials(),
         ),
         (
             "rediss+sentinel://a/main?ssl_check_hostname=false",
-            RedisPlace((("a", 26379),), "main", 0, {"ssl_check_hostname": "false"}),
+            RedisLocation((("a", 26379),), "main", 0, {"ssl_check_hostname": "false"}),
             Credentials(),
         ),
     ],
 )
-def test_urls(url: str, place: RedisPlace, credentials: Credentials) -> None:
+def test_urls(url: str, place: RedisLocation, credentials: Credentials) -> None:
     assert parse_memory_url(url) == (place, credentials)
 
 

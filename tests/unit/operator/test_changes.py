@@ -10,7 +10,7 @@ from operator_lab import NS
 
 import dss
 from dss.base.levels import FEATURE_LEVEL
-from dss.topology.kube.redis import given_maxmemory
+from dss.topology.kube.redis import get_maxmemory
 from dss.topology.kube.trial import PROGRAM
 from dss.topology.tokens import parse_tokens
 from dss_operator.plan import decoded_secret, encoded_secret
@@ -264,7 +264,7 @@ async def test_larger_volumes__pvcs_expand_before_redis_maxmemory_rises(reclaim,
         claim["status"]["capacity"] = claim["spec"]["resources"]["requests"]
     await lab.converge()
     assert (lab.uids(CLAIMS), restarted(lab)) == (before, ["redis-1"])
-    assert given_maxmemory(lab.api.get("pods", "demo-redis-1")["spec"]) == 256
+    assert get_maxmemory(lab.api.get("pods", "demo-redis-1")["spec"]) == 256
     (made,) = lab.api.get("statefulsets", "demo-queue")["spec"]["volumeClaimTemplates"]
     assert made["spec"]["resources"]["requests"] == {"storage": template}
 

@@ -8,7 +8,7 @@ from backup_lab import BackupLab
 from operator_lab import Lab
 from waiting import run
 
-from dss.topology.kube.keep import KEPT
+from dss.topology.kube.crd_protection import OPERATOR_POLICY
 from dss.topology.kube.rbac import GRANTS
 from dss_operator.crd_protection import protect_crd
 
@@ -117,7 +117,7 @@ def test_crd_protection__retried_until_applied_and_skipped_without_permission() 
         await protect_crd(lab.kube, lab.leadership, lab.clock.sleep)
         (policy,) = lab.api.names("validatingadmissionpolicies")
         (binding,) = lab.api.names("validatingadmissionpolicybindings")
-        assert policy == binding == KEPT
+        assert policy == binding == OPERATOR_POLICY
         lab = Lab()
         await lab.leadership.try_acquire_or_renew()
         lab.api.rights = set()

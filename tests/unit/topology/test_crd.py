@@ -13,7 +13,7 @@ from dss.base.errors import ConfigProblem
 from dss.topology.crd import cluster_of_resource, default_spec, render_crd
 from dss.topology.crd_schema import schema_of
 from dss.topology.crd_status import CONDITIONS
-from dss.topology.memory_url import RedisPlace, parse_memory_url
+from dss.topology.memory_url import RedisLocation, parse_memory_url
 from dss.topology.model import KUBE_DEFAULTS, DSSCluster, validate
 from dss.topology.spec import LockSpec
 
@@ -84,7 +84,7 @@ def test_rules__each_has_a_message_that_names_the_field() -> None:
 
 def test_rule_for_an_unknown_field__raises() -> None:
     with pytest.raises(KeyError, match=r"lock\.nothing"):
-        schema_of(KUBE_DEFAULTS, {"lock.nothing": []}, {}, leave_out=frozenset())
+        schema_of(KUBE_DEFAULTS, {"lock.nothing": []}, {}, exclude=frozenset())
 
 
 def test_columns__as_promised() -> None:
@@ -181,7 +181,7 @@ def test_external_redis__what_nodes_can_use_and_nothing_with_a_password(
     assert pattern is not None
     assert bool(re.search(pattern[1], url)) == taken
     if taken:
-        assert isinstance(parse_memory_url(url)[0], RedisPlace)
+        assert isinstance(parse_memory_url(url)[0], RedisLocation)
 
 
 def test_local_defaults__are_not_those_of_kubernetes() -> None:

@@ -31,8 +31,8 @@ FAULTS = [
     ("A=${NONE:?give one}", 1, "A: NONE is not set: give one"),
     ("A='x' y", 1, "A: expected nothing after the closing '"),
     (
-        'A="[{"id": 1}]"', 1, 'A: expected nothing after the closing ". JSON stands between single '
-        "quotes, or between none",
+        'A="[{"id": 1}]"', 1, 'A: expected nothing after the closing ". Put JSON in single '
+        "quotes, or leave it unquoted",
     ),
     (
         "A=abc$def", 1, "A: $def is not set, so Compose replaces it with nothing: for a literal "

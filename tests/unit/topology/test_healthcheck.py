@@ -19,7 +19,7 @@ def check(port: int) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize(
-    ("answer", "code", "said"),
+    ("response", "code", "stderr"),
     [
         (b"HTTP/1.1 200 OK\r\n\r\n{}", 0, ""),
         (b"HTTP/1.1 503 Service Unavailable\r\nA: b\r\n\r\nno quorum", 1, "/readyz: no quorum\n"),
@@ -28,20 +28,22 @@ def check(port: int) -> subprocess.CompletedProcess[str]:
         (b"\xff", 1, "/readyz: \ufffd\n"),
     ],
 )
-def test_response__decides_health_and_gives_the_reason(answer: bytes, code: int, said: str) -> None:
+def test_response__decides_health_and_gives_the_reason(
+    response: bytes, code: int, stderr: str
+) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def serve() -> None:
             connection, _ = server.accept()
             with connection:
                 assert connection.recv(4096).startswith(b"GET /readyz HTTP/1.0\r\n")
-                connection.sendall(answer)
+                connection.sendall(response)
 
         thread = threading.Thread(target=serve)
         thread.start()
         result = check(server.getsockname()[1])
         thread.join()
-    assert (result.returncode, result.stderr) == (code, said)
+    assert (result.returncode, result.stderr) == (code, stderr)
 
 
 def test_connection_refused__unhealthy_with_the_reason() -> None:

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from dss.topology.backup_crd import KIND
-from dss.topology.backup_spec import BackupSpec, Place, S3Spec
+from dss.topology.backup_spec import BackupLocation, BackupSpec, S3Spec
 from dss.topology.kube.names import MANAGER, ClusterRef, Object, owner_reference
 from dss.topology.kube.nodes import node_stateful_set
 from dss.topology.kube.pods import container_security, mount, resources, secret_volume
@@ -26,10 +26,10 @@ CLAIM_PATH: Final = "/backup"
 _CA_PATH: Final = "/etc/dss/s3"
 RETRIES_MAX: Final = 2
 """The Job's `backoffLimit`. Retries after 10 s and 20 s outlast an election or a node restart."""
-JOB_KEPT_S: Final = 86_400
+JOB_TTL_S: Final = 86_400
 """How long a finished Job is kept for its log. Its pod blocks deletion of the PVC meanwhile."""
 
-_AS_THE_NODES: Final = (
+_COPIED_POD_FIELDS: Final = (
     "serviceAccountName", "automountServiceAccountToken", "enableServiceLinks", "securityContext",
     "imagePullSecrets", "nodeSelector", "tolerations", "priorityClassName",
 )  # fmt: skip
@@ -64,7 +64,7 @@ def backup_job(backup: Backup, cluster: DSSCluster) -> Object:
     The Job's name includes the DSSBackup's generation, so it cannot be created twice.
     """
     job = _job(backup, cluster)
-    head = _head(backup, "Job", f"{backup.name}-backup-{backup.generation}")
+    head = _base_object(backup, "Job", f"{backup.name}-backup-{backup.generation}")
     return head | {"metadata": head["metadata"] | job["metadata"], "spec": job["spec"]}
 
 
@@ -79,10 +79,10 @@ def backup_cron_job(backup: Backup, cluster: DSSCluster) -> Object:
         "failedJobsHistoryLimit": 1,
         "jobTemplate": _job(backup, cluster),
     }
-    return _head(backup, "CronJob", backup.cron_job_name) | {"spec": spec}
+    return _base_object(backup, "CronJob", backup.cron_job_name) | {"spec": spec}
 
 
-def location(place: Place, path: str) -> str:
+def location(place: BackupLocation, path: str) -> str:
     """Return the path or S3 URL of a backup folder, for `dss backup` or `dss restore` in a pod."""
     return f"{CLAIM_PATH}/{path}" if place.claim_name else f"s3://{place.s3.bucket}/{path}"
 
@@ -100,7 +100,7 @@ def s3_environment(s3: S3Spec, *, optional: bool = False) -> list[Object]:
     return [
         *({"name": name, "value": value} for name, value in plain.items() if value),
         *(
-            _of_secret(key, s3.secret_name, key, optional=optional)
+            _secret_env_var(key, s3.secret_name, key, optional=optional)
             for key in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
         ),
     ]
@@ -115,7 +115,7 @@ def mount_s3_ca(s3: S3Spec, pod: Object, container: Object, *, optional: bool = 
         container["volumeMounts"].append(mount("s3-ca", _CA_PATH))
 
 
-def _of_secret(variable: str, secret: str, key: str, *, optional: bool = False) -> Object:
+def _secret_env_var(variable: str, secret: str, key: str, *, optional: bool = False) -> Object:
     source = {"name": secret, "key": key, "optional": optional}
     return {"name": variable, "valueFrom": {"secretKeyRef": source}}
 
@@ -128,7 +128,7 @@ def _labels(backup: Backup) -> dict[str, str]:
     }
 
 
-def _head(backup: Backup, kind: str, name: str) -> Object:
+def _base_object(backup: Backup, kind: str, name: str) -> Object:
     owner = ClusterRef(name=backup.name, namespace=backup.namespace, uid=backup.uid)
     metadata = {
         "name": name,
@@ -147,7 +147,7 @@ def _job(backup: Backup, cluster: DSSCluster) -> Object:
         "spec": {
             "backoffLimit": RETRIES_MAX,
             "activeDeadlineSeconds": backup.spec.timeout_seconds,
-            "ttlSecondsAfterFinished": JOB_KEPT_S,
+            "ttlSecondsAfterFinished": JOB_TTL_S,
             "template": {"metadata": pod, "spec": _pod(backup, cluster)},
         },
     }
@@ -156,7 +156,7 @@ def _job(backup: Backup, cluster: DSSCluster) -> Object:
 def _pod(backup: Backup, cluster: DSSCluster) -> Object:
     ref = ClusterRef(name=cluster.name, namespace=backup.namespace, uid="")
     nodes = node_stateful_set(cluster, ref, "lock")["spec"]["template"]["spec"]
-    pod = {field: nodes[field] for field in _AS_THE_NODES if field in nodes}
+    pod = {field: nodes[field] for field in _COPIED_POD_FIELDS if field in nodes}
     # Copy only the node affinity. With a member on every machine, the members' pod anti-affinity
     # would make this pod unschedulable.
     if machines := cluster.pod.affinity.get("nodeAffinity"):
@@ -175,7 +175,7 @@ def _container(backup: Backup, cluster: DSSCluster) -> Object:
     spec = backup.spec
     env = [{"name": "DSS_ENDPOINTS", "value": f"http://{cluster.name}-lock:{HTTP_PORT}"}]
     if cluster.auth.enabled:
-        env.append(_of_secret("DSS_TOKEN", f"{cluster.name}-tokens", "operator"))
+        env.append(_secret_env_var("DSS_TOKEN", f"{cluster.name}-tokens", "operator"))
     keep = ["--keep", str(spec.keep)] if spec.keep else []
     return {
         "name": "backup",

@@ -37,8 +37,9 @@ COLON_ROUTES: Final = {
     "/v1/cache:touch": "cache",
     "/v1/cache:value": "cache",
 }
-"""Maps each route with a colon to its role. This layer cannot import the routes from dss.api, so a
-test checks that the two lists agree.
+"""Maps each route with a colon to the role that serves it.
+
+This layer cannot import the routes from dss.api, so a test checks that the two lists agree.
 """
 STREAMS: Final = tuple(path for path in COLON_ROUTES if path.endswith(":stream"))
 

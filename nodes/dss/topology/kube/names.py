@@ -70,7 +70,7 @@ def selector(ref: ClusterRef, component: str) -> dict[str, str]:
     }
 
 
-def set_selector(ref: ClusterRef, component: str) -> dict[str, str]:
+def stateful_set_selector(ref: ClusterRef, component: str) -> dict[str, str]:
     """Return a StatefulSet's pod selector.
 
     Kubernetes copies these labels to the PVCs, so the instance label is omitted, for the same
@@ -81,7 +81,7 @@ def set_selector(ref: ClusterRef, component: str) -> dict[str, str]:
     return found
 
 
-def claim_labels(ref: ClusterRef, component: str) -> dict[str, str]:
+def pvc_labels(ref: ClusterRef, component: str) -> dict[str, str]:
     """Return the labels of a component's PVCs.
 
     Retained PVCs have no owner. With the instance label, Argo CD would treat them as its own and

@@ -14,12 +14,12 @@ from dss.topology.kube.names import (
     CLAIMED,
     ClusterRef,
     Object,
-    claim_labels,
     labels,
     manifest,
+    pvc_labels,
     resource_name,
     selector,
-    set_selector,
+    stateful_set_selector,
 )
 from dss.topology.kube.quantity import canonical, value_of
 from dss.topology.model import DSSCluster
@@ -149,7 +149,7 @@ def stateful_set(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Ob
         "podManagementPolicy": "Parallel",
         # The operator does rolling restarts itself, and skips them for label changes.
         "updateStrategy": {"type": "OnDelete"},
-        "selector": {"matchLabels": set_selector(ref, workload.component)},
+        "selector": {"matchLabels": stateful_set_selector(ref, workload.component)},
         "template": {
             "metadata": {
                 "labels": cluster.pod.labels | labels(ref, workload.component),
@@ -163,7 +163,7 @@ def stateful_set(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Ob
             "whenDeleted": cluster.reclaim,
             "whenScaled": "Retain",
         }
-        spec["volumeClaimTemplates"] = [_claim(cluster, ref, workload)]
+        spec["volumeClaimTemplates"] = [_pvc_template(cluster, ref, workload)]
     name = resource_name(ref, workload.component)
     return manifest(ref, "apps/v1", "StatefulSet", name, workload.component, spec=spec)
 
@@ -233,7 +233,7 @@ def _placement(cluster: DSSCluster) -> Object:
     return {key: value for key, value in fields.items() if value}
 
 
-def _claim(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Object:
+def _pvc_template(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Object:
     spec: Object = {
         "accessModes": ["ReadWriteOnce"],
         "resources": {"requests": {"storage": canonical(workload.storage_size)}},
@@ -247,7 +247,7 @@ def _claim(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Object:
         "kind": "PersistentVolumeClaim",
         "metadata": {
             "name": "data",
-            "labels": claim_labels(ref, workload.component),
+            "labels": pvc_labels(ref, workload.component),
             "annotations": {CLAIMED: claimed},
         },
         "spec": spec,

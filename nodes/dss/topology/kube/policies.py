@@ -79,7 +79,7 @@ def _redis(ref: ClusterRef) -> Object:
     return manifest(ref, "networking.k8s.io/v1", "NetworkPolicy", name, "redis", spec=spec)
 
 
-def for_nodes_alone(ref: ClusterRef, component: str, port: int) -> Object:
+def nodes_only_policy(ref: ClusterRef, component: str, port: int) -> Object:
     """Return a policy that opens a component's port to the cluster's nodes only."""
     spec = {
         "podSelector": {"matchLabels": selector(ref, component)},

@@ -13,7 +13,7 @@ from typing import Final
 
 _BINARY: Final = ("", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei")
 _DECIMAL: Final = {"n": -3, "u": -2, "m": -1, "": 0, "k": 1, "M": 2, "G": 3, "T": 4, "P": 5, "E": 6}
-_FORM: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?)([a-zA-Z]*)")
+_QUANTITY_PATTERN: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?)([a-zA-Z]*)")
 
 
 def canonical(quantity: str | int) -> str:
@@ -34,7 +34,7 @@ def value_of(quantity: str | int) -> Fraction:
     Raises:
         ValueError: the quantity is malformed.
     """
-    match = _FORM.fullmatch(str(quantity))
+    match = _QUANTITY_PATTERN.fullmatch(str(quantity))
     if match is None:
         raise ValueError(f"invalid quantity: {quantity!r}")
     suffix = match[2]

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from dss.topology.kube.keep import KEPT, POLICY_KINDS
+from dss.topology.kube.crd_protection import OPERATOR_POLICY, POLICY_KINDS
 from dss.topology.kube.names import Object
 
 
@@ -24,7 +24,7 @@ class Grant(msgspec.Struct, frozen=True):
     group: str
     resource: str
     verbs: tuple[str, ...]
-    why: str
+    reason: str
     scope: str = "watched"
     optional: bool = False
     """True if only a feature that is off by default uses the permission."""
@@ -32,9 +32,9 @@ class Grant(msgspec.Struct, frozen=True):
     """If not empty, the permission is limited to the objects with these names."""
 
 
-_KEPT: Final = ("list", "create", "patch")
+_PERMANENT_VERBS: Final = ("list", "create", "patch")
 """The verbs for kinds that every cluster has. Only the garbage collector deletes those."""
-_OWNED: Final = (*_KEPT, "delete")
+_DELETABLE_VERBS: Final = (*_PERMANENT_VERBS, "delete")
 """The verbs for kinds that the operator deletes when the spec no longer needs them."""
 
 GRANTS: Final = (
@@ -44,13 +44,13 @@ GRANTS: Final = (
     Grant("dss.io", "dssbackups/status", ("patch",), "report backup results"),
     Grant("batch", "jobs", ("list", "create", "delete"), "run backups; delete stuck ones"),
     Grant("batch", "cronjobs", ("get", "create", "patch"), "run scheduled backups"),
-    Grant("", "serviceaccounts", _KEPT, "the pods' identity"),
-    Grant("", "configmaps", _OWNED, "peer lists, Prometheus' and Grafana's files"),
-    Grant("", "services", _OWNED, "pod DNS names and client endpoints"),
-    Grant("policy", "poddisruptionbudgets", _KEPT, "limit evictions per role"),
-    Grant("networking.k8s.io", "networkpolicies", _OWNED, "restrict network access"),
-    Grant("networking.k8s.io", "ingresses", _OWNED, "expose the client API"),
-    Grant("apps", "statefulsets", (*_OWNED, "watch"), "the nodes, Redis, Prometheus, Grafana"),
+    Grant("", "serviceaccounts", _PERMANENT_VERBS, "the pods' identity"),
+    Grant("", "configmaps", _DELETABLE_VERBS, "peer lists, Prometheus' and Grafana's files"),
+    Grant("", "services", _DELETABLE_VERBS, "pod DNS names and client endpoints"),
+    Grant("policy", "poddisruptionbudgets", _PERMANENT_VERBS, "limit evictions per role"),
+    Grant("networking.k8s.io", "networkpolicies", _DELETABLE_VERBS, "restrict network access"),
+    Grant("networking.k8s.io", "ingresses", _DELETABLE_VERBS, "expose the client API"),
+    Grant("apps", "statefulsets", (*_DELETABLE_VERBS, "watch"), "run all components"),
     Grant("apps", "controllerrevisions", ("get",), "read a pod's original template"),
     Grant("", "secrets", ("get", "create", "patch", "delete"), "credentials, read by name"),
     Grant(
@@ -65,7 +65,7 @@ GRANTS: Final = (
     ),
     Grant("", "events", ("create", "list"), "report changes; diagnose pods that fail to start"),
     Grant(
-        "monitoring.coreos.com", "servicemonitors", _OWNED,
+        "monitoring.coreos.com", "servicemonitors", _DELETABLE_VERBS,
         "spec.monitoring.serviceMonitor", optional=True,
     ),
     Grant("coordination.k8s.io", "leases", ("get",), "detect another active operator"),
@@ -79,7 +79,7 @@ GRANTS: Final = (
         Grant(
             version.partition("/")[0], plural, ("create", "patch"),
             "protect the CRDs from accidental deletion",
-            scope="everywhere", names=(KEPT,),
+            scope="everywhere", names=(OPERATOR_POLICY,),
         )
         for version, _, plural in POLICY_KINDS
     ),

@@ -30,37 +30,39 @@ printf 'requirepass %s\\n' "$(cat {PASSWORD_PATH}/password)" > /tmp/auth.conf
 exec redis-server /tmp/auth.conf --dir /data --bind '* -::*' --appendonly yes \\
   --appendfsync always --maxmemory MAXMEMORYmb --maxmemory-policy POLICY --save ''
 """
-VOLUME_PARTS: Final = 4
+VOLUME_TO_MAXMEMORY_RATIO: Final = 4
 """The volume must be this many times larger than `maxmemory`, because Redis exits on a full disk.
 
 The append-only file grows to twice the data size before a rewrite, and during the rewrite the old
 and the new file both exist.
 """
 _MIB: Final = {"Mi": 1, "Gi": 1024, "Ti": 1024**2}
-_GIVEN: Final = re.compile(r"--maxmemory (\d+)mb")
+_MAXMEMORY_OPTION: Final = re.compile(r"--maxmemory (\d+)mb")
 _PING: Final = f'REDISCLI_AUTH="$(cat {PASSWORD_PATH}/password)" redis-cli ping | grep -q PONG'
 
 
 def maxmemory_mib(redis: RedisSpec) -> int:
     """Return the effective `maxmemory` in MiB, capped so that the volume cannot fill up."""
     volume = redis.storage.size
-    return min(redis.maxmemory_mib, int(volume[:-2]) * _MIB[volume[-2:]] // VOLUME_PARTS)
+    return min(
+        redis.maxmemory_mib, int(volume[:-2]) * _MIB[volume[-2:]] // VOLUME_TO_MAXMEMORY_RATIO
+    )
 
 
-def given_maxmemory(pod: Object) -> int:
+def get_maxmemory(pod: Object) -> int:
     """Return the Redis `maxmemory` in a pod spec, in MiB, or 0 if the pod runs no Redis."""
     for container in pod["containers"]:
-        found = _GIVEN.search(" ".join(container.get("command") or []))
+        found = _MAXMEMORY_OPTION.search(" ".join(container.get("command") or []))
         if found:
             return int(found[1])
     return 0
 
 
-def give_maxmemory(pod: Object, mib: int) -> None:
+def set_maxmemory(pod: Object, mib: int) -> None:
     """Set the Redis `maxmemory` in a rendered pod spec, in place."""
     for container in pod["containers"]:
         command = container.get("command") or []
-        command[:] = [_GIVEN.sub(f"--maxmemory {mib}mb", part) for part in command]
+        command[:] = [_MAXMEMORY_OPTION.sub(f"--maxmemory {mib}mb", part) for part in command]
 
 
 def redis_service(ref: ClusterRef) -> Object:

@@ -20,7 +20,7 @@ from dss.topology.kube.monitoring import web_service
 from dss.topology.kube.names import ClusterRef, Object, manifest, resource_name
 from dss.topology.kube.nodes import NODE_UID, SECRET_PATH
 from dss.topology.kube.pods import Workload, http_probe, mount, secret_volume, stateful_set
-from dss.topology.kube.policies import for_nodes_alone
+from dss.topology.kube.policies import nodes_only_policy
 from dss.topology.model import HTTP_PORT, DSSCluster
 
 RESTORE: Final = "restore"
@@ -30,7 +30,7 @@ RESTORED_ROLES: Final = ("lock", "queue")
 _SCRATCH_PATH: Final = "/restore"
 _COURIER: Final = ("python", "-m", "dss.cli.kube.courier")
 _UNLESS_DONE: Final = '[ "$RESTORE_STATE" = done ] || exec "$@"'
-_AS_THE_NODE: Final = ("image", "imagePullPolicy", "securityContext", "resources")
+_COPIED_CONTAINER_FIELDS: Final = ("image", "imagePullPolicy", "securityContext", "resources")
 
 
 def with_restore(objects: list[Object], cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
@@ -59,7 +59,7 @@ def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef) ->
     state = {"configMapKeyRef": {"name": name, "key": "state"}}
     container = {
         "name": RESTORE,
-        **{field: node[field] for field in _AS_THE_NODE},
+        **{field: node[field] for field in _COPIED_CONTAINER_FIELDS},
         "command": ["sh", "-c", _UNLESS_DONE, RESTORE],
         "args": command,
         "env": [
@@ -110,7 +110,7 @@ def _courier(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
         grace_seconds=1,
     )
     return [
-        for_nodes_alone(ref, RESTORE, HTTP_PORT),
+        nodes_only_policy(ref, RESTORE, HTTP_PORT),
         web_service(ref, RESTORE, HTTP_PORT),
         stateful_set(cluster, ref, workload),
     ]

@@ -36,42 +36,42 @@ def render_secrets(
     ref: ClusterRef,
     existing: Existing,
     new_secret: Callable[[], str],
-    further: Sequence[TokenSpec] = (),
+    extra_tokens: Sequence[TokenSpec] = (),
 ) -> list[Object]:
     """Return all Secrets that the cluster needs.
 
     Args:
         existing: the values to keep. An empty value counts as missing.
         new_secret: returns 32 or more random characters from a-z A-Z 0-9 - _ on each call.
-        further: tokens that the nodes accept in addition to the generated ones.
+        extra_tokens: tokens that the nodes accept in addition to the generated ones.
     """
 
-    def kept(kind: str, key: str, default: str = "") -> str:
+    def existing_or_new(kind: str, key: str, default: str = "") -> str:
         value = existing.get(f"{ref.name}-{kind}", {}).get(key, "")
         return value or default or new_secret()
 
     values: dict[str, dict[str, str]] = {
-        "cluster": {"cluster-secret": kept("cluster", "cluster-secret")}
+        "cluster": {"cluster-secret": existing_or_new("cluster", "cluster-secret")}
     }
     if cluster.auth.enabled:
-        values["tokens"] = {name: kept("tokens", name) for name in TOKENS}
-        values["auth"] = {"tokens.json": tokens_file(values["tokens"], further)}
+        values["tokens"] = {name: existing_or_new("tokens", name) for name in TOKENS}
+        values["auth"] = {"tokens.json": tokens_file(values["tokens"], extra_tokens)}
     if cluster.redis.enabled:
-        password = kept("redis", "password")
+        password = existing_or_new("redis", "password")
         values["redis"] = {"password": password, "url": memory_url(ref, password)}
     if cluster.monitoring.grafana.enabled:
         values["grafana"] = {
-            "admin-user": kept("grafana", "admin-user", "admin"),
-            "admin-password": kept("grafana", "admin-password"),
+            "admin-user": existing_or_new("grafana", "admin-user", "admin"),
+            "admin-password": existing_or_new("grafana", "admin-password"),
         }
     return [_secret(ref, kind, data) for kind, data in values.items()]
 
 
-def tokens_file(tokens: Mapping[str, str], further: Sequence[TokenSpec] = ()) -> str:
+def tokens_file(tokens: Mapping[str, str], extra_tokens: Sequence[TokenSpec] = ()) -> str:
     """Return the content of AUTH_TOKENS_FILE. It has only hashes, so nodes cannot leak tokens."""
     own = [TokenSpec(name, sha256_of(tokens[name]), role) for name, role in TOKENS.items()]
     taken = {token.sha256 for token in own}  # nodes reject a list with duplicate tokens
-    return json.dumps(msgspec.to_builtins(own + [t for t in further if t.sha256 not in taken]))
+    return json.dumps(msgspec.to_builtins(own + [t for t in extra_tokens if t.sha256 not in taken]))
 
 
 def sha256_of(token: str) -> str:

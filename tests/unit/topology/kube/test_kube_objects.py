@@ -86,11 +86,11 @@ def test_objects__are_json_and_the_same_in_another_process() -> None:
         "print(json.dumps(render_objects(c, ClusterRef(name='demo', namespace='team', uid='u-1',"
         "operator_namespace='dss-system'))))"
     )
-    answer = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, check=True, text=True,
         env={"PYTHONHASHSEED": "11"},
     )  # fmt: skip
-    assert json.loads(answer.stdout) == list(rendered().values())
+    assert json.loads(result.stdout) == list(rendered().values())
 
 
 def test_bad_model__renders_nothing() -> None:

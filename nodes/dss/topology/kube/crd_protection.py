@@ -17,9 +17,9 @@ from dss.topology.kube.policies import OPERATOR_LABELS
 CRD: Final = f"{PLURAL}.{GROUP}"
 BACKUP_CRD: Final = f"{backup_crd.PLURAL}.{GROUP}"
 """The DSSBackup CRD is protected too, so that the remaining clusters are still backed up."""
-KEPT_ONCE: Final = f"keep-{CRD}.once"
+MANIFEST_POLICY: Final = f"keep-{CRD}.once"
 """The name of the policy in the manifests."""
-KEPT: Final = f"keep-{CRD}"
+OPERATOR_POLICY: Final = f"keep-{CRD}"
 """The name of the policy that the operator creates."""
 _API: Final = "admissionregistration.k8s.io/v1"
 POLICY_KINDS: Final = (
@@ -27,14 +27,14 @@ POLICY_KINDS: Final = (
     (_API, "ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings"),
 )
 """The (apiVersion, kind, plural) of the policy and of its binding."""
-LIFT: Final = (
+UNPROTECT_COMMAND: Final = (
     f"kubectl delete {','.join(plural for *_, plural in POLICY_KINDS)} "
     f"-l app.kubernetes.io/name={OPERATOR_LABELS['app.kubernetes.io/name']}"
 )
 """The command that removes both policies and their bindings."""
 
 
-def keep_objects(name: str) -> list[Object]:
+def protection_objects(name: str) -> list[Object]:
     """Return a policy that denies deletion of the CRDs, and its binding."""
     rule = {
         "apiGroups": ["apiextensions.k8s.io"], "apiVersions": ["*"], "operations": ["DELETE"],
@@ -42,7 +42,7 @@ def keep_objects(name: str) -> list[Object]:
     }  # fmt: skip
     message = (
         "deleting this CRD would delete every DSSCluster or DSSBackup in all namespaces, with "
-        f"their pods. To delete it anyway, first run: {LIFT}"
+        f"their pods. To delete it anyway, first run: {UNPROTECT_COMMAND}"
     )
     policy = {
         "failurePolicy": "Fail",
