@@ -1,7 +1,4 @@
-"""A compose project for tests: docker's commands, waiting, HTTP, and what to say when it fails.
-
-Nothing here decides what is right; that is in test_compose.py.
-"""
+"""Helpers that run Docker Compose projects for tests, and collect their logs on failure."""
 
 from __future__ import annotations
 
@@ -26,7 +23,7 @@ HEALTHY_S = 180.0
 
 
 def say(text: str) -> None:
-    """One line of progress (the target runs pytest with -s)."""
+    """Print a progress line. The make target runs pytest with -s, so the line is visible."""
     print(f"compose: {text}", flush=True)
 
 
@@ -43,7 +40,9 @@ def services() -> dict[str, dict[str, Any]]:
 
 
 def why_no_docker() -> str | None:
-    """None when a Docker Engine with Compose v2 answers, else what is missing and the remedy."""
+    """Return None if Docker Engine and Compose v2 are available, or else the problem and its
+    remedy.
+    """
     try:
         engine = run_command("docker", "version", "-f", "{{.Server.Version}}")
     except FileNotFoundError:
@@ -57,7 +56,7 @@ def why_no_docker() -> str | None:
 
 
 def can_have(image: str) -> bool:
-    """The image is local, or could be pulled just now."""
+    """Return True if the image is available locally or can be pulled."""
     if run_command("docker", "image", "inspect", image).returncode == 0:
         return True
     say(f"pulling {image}")
@@ -68,7 +67,7 @@ def can_have(image: str) -> bool:
 
 
 def taken_ports(names: list[str]) -> list[str]:
-    """A sentence for each published port of these services that somebody listens on."""
+    """Return a message for each published port of these services that is already in use."""
     sentences = []
     for name in names:
         for mapping in services()[name].get("ports", []):
@@ -85,7 +84,7 @@ def taken_ports(names: list[str]) -> list[str]:
 
 @dataclass
 class Stack:
-    """One compose project of its own, with an `.env` of its own."""
+    """An isolated Compose project with its own `.env` file."""
 
     project: str
     env_file: Path
@@ -93,7 +92,7 @@ class Stack:
     env: dict[str, str] = field(default_factory=dict)
 
     def write_env(self, **changes: str) -> None:
-        """`.env.example` with fresh secrets and `changes`."""
+        """Write a copy of `.env.example` with new secrets and the given overrides."""
         self.env = read_env_file(ROOT / ".env.example").values
         self.env |= {
             "CLUSTER_SECRET": secrets.token_hex(16),
@@ -126,7 +125,7 @@ class Stack:
         return self.compose("logs", "--no-color", "--tail", "15").stdout[-12_000:]
 
     def states(self) -> dict[str, str]:
-        """Service -> `running (healthy)` and the like."""
+        """Return each service's state, such as `running (healthy)`."""
         answer = self.must("ps", "-a", "--format", "json")
         rows = [json.loads(line) for line in answer.splitlines() if line.startswith("{")]
         return {row["Service"]: f"{row['State']} ({row['Health']})" for row in rows}
@@ -143,7 +142,9 @@ class Stack:
         self.must("down", "--remove-orphans", *(["-v"] if volumes else []))
 
     def left_over(self, what: str) -> list[str]:
-        """Containers (`container`), networks or volumes of this project that still exist."""
+        """Return the IDs of this project's remaining objects of a kind: container, network or
+        volume.
+        """
         label = f"label=com.docker.compose.project={self.project}"
         every = ["-a"] if what == "container" else []
         listing = run_command("docker", what, "ls", *every, "--filter", label, "-q")

@@ -1,7 +1,7 @@
-"""JSON schemas of what Grafana reads: provisioning and dashboard, as far as we use them.
+"""JSON schemas for the parts of Grafana's provisioning files and dashboards that DSS uses.
 
-Written from Grafana's documentation (provisioning; dashboard JSON model). Stricter than Grafana:
-an unknown field is a fault, for Grafana would pass over a misspelt one in silence.
+The schemas follow Grafana's documentation (provisioning; dashboard JSON model), but reject unknown
+fields, because Grafana would silently ignore a misspelled one.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ DASHBOARD = closed(
 
 
 def check_grafana_files(docker: Path) -> None:
-    """Raise on the first fault of the files below `docker`/grafana, or between them."""
+    """Validate the files under `docker`/grafana and the references between them."""
     base = docker / "grafana"
     sources = yaml.safe_load((base / "provisioning/datasources/prometheus.yml").read_text())
     providers = yaml.safe_load((base / "provisioning/dashboards/dss.yml").read_text())
@@ -162,7 +162,7 @@ def check_grafana_files(docker: Path) -> None:
 
 
 def check_dashboard(dashboard: dict[str, Any], datasource_uids: set[str]) -> None:
-    """What a schema cannot say: ids are unique, panels do not overlap, data sources exist."""
+    """Check what a schema cannot: IDs are unique, panels do not overlap, and data sources exist."""
     ids = [panel["id"] for panel in dashboard["panels"]]
     assert len(ids) == len(set(ids)), "two panels have one id"
     taken: dict[tuple[int, int], str] = {}

@@ -1,7 +1,8 @@
-"""The compose stack for real: `make e2e-compose`, against any Docker Engine with Compose v2.
+"""End-to-end tests of the Compose stack (`make e2e-compose`), for any Docker Engine with Compose
+v2.
 
-It uses a project of its own (`dss-e2e`) and the default ports. Where Grafana's image cannot be had,
-that one service is left out, loudly, and its files are checked by schema.
+The tests use their own project (`dss-e2e`) and the default ports. If Grafana's image is
+unavailable, that service is skipped with a warning, and only its files are validated.
 `DSS_COMPOSE_NO_CACHE=1` builds the image without Docker's cache.
 """
 
@@ -42,7 +43,7 @@ GRAFANA = "http://127.0.0.1:3000"
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Stack:
-    """The images are there, the ports are free; nothing runs yet."""
+    """Return a stack whose images are built and whose ports are free, without starting it."""
     missing = why_no_docker()
     assert missing is None, missing
     file = services()
@@ -71,7 +72,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Stack:
 
 @pytest.fixture(scope="module")
 def stack(built: Stack) -> Iterator[Stack]:
-    """The whole stack, up and healthy; taken down at the end whatever happens."""
+    """Yield the whole stack, running and healthy, and always take it down afterwards."""
     try:
         built.up()
         yield built

@@ -129,7 +129,7 @@ def post(url: str, body: dict) -> dict:
 
 
 def receive_and_ack(url: str) -> int:
-    """Take as much as one HTTP request may."""
+    """Receive and ack as many messages as one HTTP request allows, and return their number."""
     answer = post(f"{url}/v1/queues/jobs/receive", {"max": 1_000, "wait_ms": 10_000})
     receipts = [message["receipt"] for message in answer["messages"]]
     if receipts:
@@ -189,7 +189,8 @@ def test_full_cluster__refuses_sends_and_everything_else_works(stack, tmp_path, 
             for key in ("one customer", *map(str, range(32))):
                 post(f"{url}/v1/queues/other/messages", {"body": 1, "key": key})
 
-        # A killed node misses so much that it needs snapshots, beside its own full state.
+        # The killed node falls so far behind that it must install snapshots while its own state is
+        # full.
         stack.must("kill", "queue-3")
         wait_until("the others serve", lambda: http("GET", f"{URLS[0]}/readyz").status == 200)
         goal = producers.accepted // 3

@@ -1,8 +1,8 @@
-"""A real split vote in compose, found and ended by `dss doctor --fix` from outside.
+"""`dss doctor --fix`, run on the host, detects and resolves a real split vote in Compose.
 
-An override file sets TEST_MODE on the lock services; nothing that ships does. The first stack
-obeys a backoff; the second does not, so one container has to be restarted. What was locked before
-is locked after.
+An override file sets TEST_MODE on the lock services; no shipped file does. In the first mode a
+backoff resolves the split vote. In the second the nodes ignore the backoff, so one container must
+be restarted. A lock that was held before is still held afterwards.
 """
 
 from __future__ import annotations
@@ -26,12 +26,14 @@ pytestmark = pytest.mark.compose
 LOCKS = ("lock-1", "lock-2", "lock-3")
 URLS = [f"http://127.0.0.1:{port}" for port in (8001, 8002, 8003)]
 PERIOD_MS = 2_000
-"""Time between two elections: containers that start less than this apart may split their votes."""
+"""The election interval. Containers that start within one interval of each other can split the
+vote.
+"""
 WINDOW_S = str(10 * PERIOD_MS // 1_000)
 
 
 class SplitStack(Stack):
-    """The lock services alone, with an override file beside the shipped one."""
+    """Only the lock services, with an override file on top of the shipped Compose file."""
 
     @property
     def override(self) -> Path:
@@ -54,11 +56,15 @@ class SplitStack(Stack):
         )  # fmt: skip
 
     def start(self, mode: str) -> None:
-        """Up with this mode, and split votes. Members that were founded before split them only
-        when they start in one term and before the same deadline: else they are started again."""
+        """Start the lock services in this mode, retrying until they split the vote.
+
+        Members that are already bootstrapped split the vote only if they start in the same term and
+        before the same election deadline.
+        """
         self.set_mode(mode)
         for attempt in range(1, 11):
-            # A try ends with an election, so each would else begin where the last one did.
+            # An attempt ends with an election. Vary the delay, or every attempt would start at the
+            # same point of the interval.
             time.sleep((0.3 * attempt * PERIOD_MS - 1_000 * time.time()) % PERIOD_MS / 1_000)
             self.must("up", "-d", "--no-build", *LOCKS)
             first = wait_until("elections", lambda: [g["term"] for g in self.groups()], 90)
@@ -72,13 +78,17 @@ class SplitStack(Stack):
         raise AssertionError(f"no split vote in ten starts\n{self.logs()}")
 
     def kill_in_one_term(self) -> None:
-        """A leader that is stopped hands over: its heir is a term ahead, and wins next time."""
+        """Kill all nodes while they are in the same term.
+
+        A graceful shutdown would transfer leadership, and the successor would be one term ahead and
+        win the next election.
+        """
         wait_until("all follow", lambda: {bool(g["leader"]) for g in self.groups()} == {True}, 90)
         self.must("kill", *LOCKS)
-        self.must("stop", *LOCKS)  # waits until they have ended
+        self.must("stop", *LOCKS)  # waits until the containers have exited
 
     def groups(self) -> list[dict[str, Any]]:
-        """Groups 0 and 1 as each of the three members sees them; [] until all of them do."""
+        """Return each member's status of groups 0 and 1, or [] unless all three report both."""
         found: list[dict[str, Any]] = []
         for url in URLS:
             try:
@@ -146,7 +156,7 @@ def test_split_vote__found_and_ended_by_a_backoff_then_kept_through_one_that_nee
     held = http("POST", f"{URLS[1]}/v1/locks/kept/acquire", body)
     assert held.status == 200, held.body
 
-    stack.kill_in_one_term()  # their volumes stay
+    stack.kill_in_one_term()  # the volumes are kept
     stack.start("split-vote-no-backoff")
     before = stack.started()
     began = time.monotonic()

@@ -1,7 +1,8 @@
-"""`dss config check --env-file` beside the real `docker compose config`, which needs no engine.
+"""Compares `dss config check --env-file` with the real `docker compose config`, which needs no
+engine.
 
-What Compose makes of a file is what a node gets: the check must be content with the file exactly
-when a node is content with that.
+A node receives the values that Compose parses from the file, so the check must accept a file
+exactly when a node accepts those values.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ EXAMPLE = (ROOT / ".env.example").read_text()
 
 
 def configured(file: Path, env_file: Path, shell: dict[str, str]) -> dict[str, dict[str, str]]:
-    """Service -> the environment that Compose would start it with; {} when it refuses the file."""
+    """Return the environment that Compose gives each service, or {} if Compose rejects the file."""
     answer = subprocess.run(
         ["docker", "compose", "-f", str(file), "--env-file", str(env_file),
          "config", "--format", "json"],
@@ -53,7 +54,7 @@ def test_values__as_compose_says(tmp_path: Path) -> None:
 
 
 def line(text: str) -> Callable[[str], bytes]:
-    """The example with one line of it replaced."""
+    """Return a function that replaces one variable's line of the example file with `text`."""
     name = text.partition("=")[0]
 
     def write(example: str) -> bytes:
@@ -99,7 +100,7 @@ def test_check__agrees_with_what_compose_gives_a_node(case: str, tmp_path: Path)
     except ValueError:
         assert not good
         return
-    # The check knows the containers, too: a stack without queue nodes starts some all the same.
+    # Only the check knows the containers: Compose starts queue nodes even if the list has none.
     found = [problem for problem in found if not problem.message.startswith("lacks ")]
     assert (found == []) is good, found
 
@@ -112,7 +113,7 @@ def test_check__agrees_with_what_compose_gives_a_node(case: str, tmp_path: Path)
 def test_dollar_in_a_password__what_grafana_gets(
     password: str, given: str | None, tmp_path: Path
 ) -> None:
-    """None: a part of it vanishes, and the check says so."""
+    """`given` is None if Compose drops part of the password, which the check must report."""
     env_file = tmp_path / ".env"
     env_file.write_bytes(line(f"GRAFANA_ADMIN_PASSWORD={password}")(EXAMPLE))
     grafana = configured(ROOT / "docker/docker-compose.yml", env_file, {})["grafana"]

@@ -1,4 +1,4 @@
-"""Grafana's files by schema; the schema itself refuses what Grafana would pass over."""
+"""Grafana's files match the schemas, and the schemas reject mistakes that Grafana would ignore."""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
-"""Requests that schemathesis makes from a node's own `/openapi.json`; what is wrong with answers.
+"""Fuzzes a node with requests that schemathesis generates from the node's own `/openapi.json`.
 
-Half of the cases keep to the document, half break it. So that they reach beyond "no such session",
-most names come from a small pool and most sessions, tokens and receipts are real ones, heard in
-earlier answers. A case fails when its answer has a status, a content type or a body that the
-document does not declare, says 500, or does not come.
+Half of the cases conform to the document and half violate it. To get past errors such as "no such
+session", most names come from a small pool, and most sessions, tokens and receipts come from
+earlier responses. A case fails if there is no response, if the status is 500, or if the document
+does not declare the response's status, content type or body.
 
-Nothing raises while cases run: each kind of failure is kept once, with its request, and all are
-told at the end.
+Failures do not raise. The first failure of each kind is recorded with its request, and all are
+reported at the end.
 """
 
 from __future__ import annotations
@@ -30,26 +30,30 @@ from schemathesis.specs.openapi.checks import (
 )
 
 WAIT_MS_MAX: Final = 40
-"""No case shall wait longer for a lock or a message: the document's own bound is for clients."""
+"""Caps how long a case waits for a lock or a message. The document's own limit is far too long."""
 ANSWER_S: Final = 30
 SLOW_S: Final = 3
-"""An answer that takes longer ends its operation's turn: a node waits 5 s for a new member."""
+"""After a slower response, the operation's remaining cases in this round are skipped. For example,
+a node waits 5 s for a new member.
+"""
 NAMES: Final = ("a", "b", "c", "orders/42", "ünï", "a b", "%2F", "x" * 40)
 ENDLESS: Final = frozenset({"/v1/locks:events"})
-"""Server-sent events: the answer never ends."""
+"""Paths that stream server-sent events, so the response never ends."""
 CHECKS: Final[list[CheckFunction]] = [
     status_code_conformance,
     content_type_conformance,
     response_schema_conformance,
 ]
 ROUND: Final = 1_000
-"""Cases between two requests of the same kind in another state of the node, about."""
+"""The approximate number of cases in one pass over all operations. Each pass meets a new node
+state.
+"""
 REAL: Final = 0.75
-"""How many of the names, sessions and tokens are real ones."""
+"""The fraction of names, sessions and tokens that are replaced with real ones."""
 
 
 class Fuzz:
-    """Cases against nodes of one role, and what came of them."""
+    """A fuzzer for the nodes of one role, which collects status counts and failures."""
 
     def __init__(self, urls: Sequence[str], number: int = 1) -> None:
         self.statuses: Counter[int] = Counter()
@@ -70,7 +74,7 @@ class Fuzz:
         return sum(self.statuses.values())
 
     def run(self, cases: int) -> None:
-        """At least `cases` cases, spread over all operations."""
+        """Run at least `cases` cases, spread over all operations."""
         share = max(2, round(min(cases, ROUND) / len(self.operations) / 2))
         while self.cases < cases:
             self._seed += 1
@@ -80,7 +84,7 @@ class Fuzz:
 
     def _operation(self, operation: Any, mode: GenerationMode, cases: int) -> None:
         if not operation.body:
-            mode = GenerationMode.POSITIVE  # any text will do for a name: nothing can be broken
+            mode = GenerationMode.POSITIVE  # any text is a valid name, so no negative case exists
         slow = False
 
         @seed(self._seed)
@@ -105,7 +109,7 @@ class Fuzz:
         one()
 
     def _deepen(self, case: Case) -> None:
-        """Real names, sessions and tokens instead of invented ones, most of the time."""
+        """Replace most generated names, sessions and tokens with real ones."""
         for name in case.path_parameters or {}:
             if self._random.random() < (REAL if case.method != "DELETE" else 1 - REAL):
                 pool = self._heard.get(name) or ([] if name == "node_id" else NAMES)
@@ -132,7 +136,7 @@ class Fuzz:
             if isinstance(
                 error, requests.exceptions.InvalidHeader | requests.exceptions.InvalidURL
             ):
-                return  # what no client can send
+                return  # the HTTP client cannot send this request
             self._failed(f"{what}: {type(error).__name__}", case, str(error))
             return
         self.statuses[response.status_code] += 1
@@ -155,7 +159,7 @@ class Fuzz:
         self.failures.setdefault(kind, f"{kind}\n{case.as_curl_command()[:600]}\n{detail}\n")
 
     def _hear(self, body: Any) -> None:
-        """Remember what later cases may use."""
+        """Remember the sessions, tokens and receipts in a response for later cases."""
         if isinstance(body, dict):
             for field, pool in self._heard.items():
                 if isinstance(body.get(field), str | int):
@@ -170,7 +174,7 @@ class Fuzz:
 
 
 def _shorten(node: Any) -> None:
-    """Waits in the document become short ones, in place."""
+    """Lower the maximum of every `wait_ms` in the OpenAPI document, in place."""
     if isinstance(node, dict):
         wait = node.get("wait_ms")
         if isinstance(wait, dict):

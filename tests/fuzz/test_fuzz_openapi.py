@@ -1,4 +1,4 @@
-"""Every answer of every node is one that its `/openapi.json` declares.
+"""Every response of every node conforms to its `/openapi.json`.
 
 `make test-slow` runs a small sample, and `make fuzz` runs FUZZ_CASES (20,000) requests.
 """
@@ -16,7 +16,7 @@ from waiting import wait_until
 
 SAMPLE = 200
 """Cases for each role with `make test-slow`."""
-# The roles' shares of all cases are their shares of the operations.
+# Each role's share of the cases is proportional to its number of operations.
 SHARES = {"lock": 0.4, "queue": 0.33, "cache": 0.27}
 
 

@@ -1,7 +1,7 @@
-"""Clients that write and read cached values all the time, and judge every read.
+"""Clients that continuously write and read cached values, and check every read for staleness.
 
-Each key has one writer, and a reader at every node. Each client stays with its node, so one that is
-cut off is asked for its copies while others write.
+Each key has one writer, and one reader per node. A client never switches nodes, so a partitioned
+node keeps receiving reads for its cached copies while clients of other nodes write.
 """
 
 from __future__ import annotations
@@ -18,11 +18,13 @@ from dss.core.ring.ring import Ring
 
 PAUSE_S = 0.04
 PATIENCE_S = 120
-"""Against hanging. A Sentinel that was kept from running does nothing for 30 s."""
+"""Guards against hangs. It is generous because a Sentinel that was starved of CPU suspends its work
+for 30 s (TILT mode).
+"""
 
 
 class Key:
-    """What clients have been told of one key."""
+    """The versions and values of one key that clients have observed."""
 
     def __init__(self, name: str, home: str) -> None:
         self.name = name
@@ -33,7 +35,10 @@ class Key:
         self._lock = threading.Lock()
 
     def judge(self, least: int, version: int, value: bytes) -> str:
-        """What is wrong with an answer. `least`: `newest` before it was asked for."""
+        """Record a response, and return a description of the violation, or "" if there is none.
+
+        `min_version` is the value that `newest` had before the request was sent.
+        """
         with self._lock:
             self.newest = max(self.newest, version)
             known = self._values.setdefault(version, value)
@@ -43,7 +48,7 @@ class Key:
 
 
 class Client(threading.Thread):
-    """Does one thing with one key at one node."""
+    """A thread that repeatedly reads or writes one key through one node."""
 
     def __init__(self, load: CacheLoad, method: str, key: Key, node: str) -> None:
         super().__init__(daemon=True)
@@ -62,7 +67,7 @@ class Client(threading.Thread):
                 self.load.wrong.append(f"{self.method} {self.key.name} at {self.node}: {wrong}")
 
     def ask(self, value: bytes | None) -> str:
-        """What is wrong with the answer."""
+        """Send one request, and return a description of any violation in the response, or ""."""
         least, url = self.key.newest, self.load.cluster.url(self.node)
         reply = request(self.method, f"{url}/v1/cache/{self.key.name}", raw=value)
         if reply.status in (0, 429, 503, 504):
@@ -78,13 +83,17 @@ class Client(threading.Thread):
 
 
 class CacheLoad:
-    """Runs within `with`. Each home has a key for each of the first two nodes to write."""
+    """A context manager that runs the clients, and fails on exit if any of them saw a violation.
+
+    Each home node has two keys. One is written through the first node, the other through the
+    second.
+    """
 
     def __init__(self, cluster: CacheNodes) -> None:
         self.cluster = cluster
         self.ended = threading.Event()
         self.may_forget = False
-        """Whether a value may be missing."""
+        """True if a miss is acceptable, because the test has made the backing store lose data."""
         self.wrong: list[str] = []
         self.clients: list[Client] = []
         nodes = cluster.names("cache")
@@ -106,8 +115,10 @@ class CacheLoad:
         assert self.wrong == [], "\n".join([*self.wrong[:20], self.cluster.report()])
 
     def goes_on(self, what: str, served: Callable[[Client], bool] = lambda client: True) -> None:
-        """Wait until these clients get answers; tell their longest time without one since the last
-        call."""
+        """Wait until the clients that `served` selects get responses.
+
+        Print the longest time that they went without a response since the previous call.
+        """
         before = {client: client.answers for client in self.clients if served(client)}
         self.cluster.until(
             lambda: all(client.answers > old + 3 for client, old in before.items()),

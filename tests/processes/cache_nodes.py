@@ -1,7 +1,4 @@
-"""Cache nodes as processes of their own over one main memory, and clients that ask all of them.
-
-What must not live here: what must hold.
-"""
+"""Cache node processes that share one backing store, and a client that uses all of them."""
 
 from __future__ import annotations
 
@@ -20,10 +17,10 @@ from dss.topology.render_local import render_local
 
 
 class CacheNodes(NodeProcesses):
-    """`nodes` cache nodes; the lock and queue nodes that they know of do not run.
+    """A cluster of `nodes` cache nodes. The lock and queue nodes in their peer lists do not run.
 
     Args:
-        memory_url: their main memory; empty: one SQLite file.
+        memory_url: the URL of the backing store. If empty, the nodes share one SQLite file.
     """
 
     def __init__(self, data_dir: Path, nodes: int, memory_url: str = "") -> None:
@@ -45,7 +42,10 @@ class CacheNodes(NodeProcesses):
         return self._env[name]
 
     def lead_through(self, proxy: FaultProxy, redis_port: int) -> None:
-        """Before the start: they reach each other, and the main memory `redis`, by the proxy."""
+        """Route peer and Redis connections through the proxy. Call this before `start`.
+
+        The proxy's rules refer to the backing store as `redis`.
+        """
         for name, env in self._env.items():
             peers = json.loads(env["CACHE_PEERS"])
             for peer in peers:
@@ -55,7 +55,7 @@ class CacheNodes(NodeProcesses):
             env.update(CACHE_PEERS=json.dumps(peers), MEMORY_URL=f"redis://127.0.0.1:{port}/0")
 
     def stood_in_for(self, *names: str) -> list[str]:
-        """The other nodes whose keys these serve."""
+        """Return the nodes for which the given nodes currently act as failover homes."""
         found = []
         for name in names:
             reply = request("GET", f"{self.url(name)}/v1/cache:stats")
@@ -63,7 +63,7 @@ class CacheNodes(NodeProcesses):
         return found
 
     def total(self, metric: str) -> float:
-        """Over all nodes; each must have it."""
+        """Return the sum of a metric over all nodes. Every node must export the metric."""
         total = 0.0
         for url in self.urls("cache"):
             lines = request("GET", f"{url}/metrics").body.decode().splitlines()
@@ -73,10 +73,10 @@ class CacheNodes(NodeProcesses):
 
 
 class CacheClient(threading.Thread):
-    """Writes its own keys and reads them back through another node each time; repeats nothing.
+    """A thread that writes its own keys and reads each back through the next node, without retries.
 
-    A node that is about to go says so with an answer (`Connection: close`), then refuses
-    connections: the client asks the next node. Anything else is a failure.
+    A node that is shutting down responds with `Connection: close` and then refuses connections, and
+    the client moves to the next node. Any other error counts as a failure.
     """
 
     def __init__(self, cluster: CacheNodes, number: int, stop: threading.Event) -> None:
@@ -103,7 +103,7 @@ class CacheClient(threading.Thread):
             connection.close()
 
     def ask(self, method: str, key: str, body: bytes | None = None) -> bytes:
-        """Of the next node that takes a connection."""
+        """Send a request to the next node that accepts a connection, and return the body."""
         for _ in range(100):
             self.turn += 1
             name = self.names[self.turn % len(self.names)]

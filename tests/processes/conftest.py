@@ -1,4 +1,4 @@
-"""One cluster of eight real processes for most tests here; tests that stop it start their own."""
+"""Fixtures. Most tests share one cluster of eight processes; tests that stop it start their own."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fault_disk import mounted_small_disk
 from memory_servers import redis_server
 from waiting import wait_until
 
-# Whoever runs the tests in the background may have Ctrl-C ignored, and what they start inherits it.
+# A shell ignores SIGINT in background jobs, and child processes would inherit that setting.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
@@ -39,7 +39,7 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster
 
 @pytest.fixture
 def cluster(shared_cluster: Cluster) -> Cluster:
-    """The shared cluster, with every node ready again after what the last test did."""
+    """Return the shared cluster once every node has recovered from the previous test."""
     try:
         shared_cluster.wait_ready()
         wait_until("every node is ready", shared_cluster.all_ready, 60)
@@ -67,7 +67,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 @pytest.fixture(params=["sqlite", "redis"])
 def caches(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[CacheNodes]:
-    """Three cache nodes alone, over each main memory."""
+    """Yield a cluster of three cache nodes, once for each kind of backing store."""
     with ExitStack() as stack:
         url = ""
         if request.param == "redis":

@@ -1,4 +1,6 @@
-"""Batches of mere bodies under faults: none is lost, changed, or delivered after its ack."""
+"""Checks that under faults no message of a record batch is lost, altered or delivered after its
+ack.
+"""
 
 import asyncio
 import contextlib
@@ -14,7 +16,10 @@ LEASE_S = 2.0
 
 
 class Batches:
-    """Goes on from `with` until `finish`. Receives cut the batches, and acks the receives."""
+    """A workload that sends, receives and acks record batches, from `with` until `finish`.
+
+    The sizes differ on purpose: a receive splits a batch, and an ack covers only part of a receive.
+    """
 
     def __init__(self, url, name):
         self._client = sync.connect(url)
@@ -43,7 +48,7 @@ class Batches:
             self._take(46)
 
     async def _send_by_tasks(self, bodies, client):
-        """The SDK makes a batch of them."""
+        """Send each body from its own task, so that the SDK batches them automatically."""
 
         async def send(body):
             with contextlib.suppress(DssError):
@@ -52,7 +57,7 @@ class Batches:
         await asyncio.gather(*map(send, bodies))
 
     def _take(self, wanted):
-        sure_s = time.monotonic() + LEASE_S  # later a repeated ack is answered well in any case
+        sure_s = time.monotonic() + LEASE_S  # after expiry, a retried ack always succeeds
         with contextlib.suppress(DssError):
             messages = self._queue.receive(wanted)
             for one in messages:
@@ -64,7 +69,7 @@ class Batches:
                     self._acked.update(one.item.id for one in results if one.ok)
 
     def finish(self, within_s):
-        """The cluster is whole again."""
+        """Stop sending, and check that every sent message arrives. The cluster must be healthy."""
         self._stopped.set()
         self._flow.result(within_s)
         end_s = time.monotonic() + within_s

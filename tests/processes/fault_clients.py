@@ -1,4 +1,4 @@
-"""One attempt of one request, over HTTP or the stream protocol, on connections that are kept."""
+"""HTTP and stream clients that make one attempt per request, over persistent connections."""
 
 from __future__ import annotations
 
@@ -16,15 +16,20 @@ import aiohttp
 import msgspec
 
 UNKNOWN = 0
-"""The request may have reached the node; no answer came."""
+"""The status of a request that got no response, but may have reached the node."""
 NOT_SENT = 599
-"""The node cannot have got it: it refused the connection."""
+"""The status of a request that cannot have reached the node, as when the connection is refused."""
 TIMEOUT_S = 1.5
-"""Beyond the request's `wait_ms`. Short, or all clients soon hang at a node that was cut off."""
+"""Added to the request's `wait_ms`. It is short so that clients do not all end up blocked on a
+partitioned node.
+"""
 
 KEPT_S = 0.4
-"""How long a connection may have been idle. A node that stops keeps idle ones for 0.5 s (DRAIN_S)
-and says `Connection: close` to all others before, so a request never meets its closing."""
+"""The longest idle time after which a connection is reused.
+
+A node that shuts down keeps idle connections open for 0.5 s and answers `Connection: close` on the
+others, so with this limit a request never races with the close.
+"""
 
 _ROUTES = {
     "session.create": ("POST", "/v1/sessions"),
@@ -45,16 +50,16 @@ class LockClient(Protocol):
     ) -> tuple[int, Any]: ...
 
     def begin(self) -> None:
-        """A new session: numbers start anew."""
+        """Reset the sequence numbers for a new session."""
 
     def next_key(self) -> str:
-        """For a request that will be repeated until it has an answer."""
+        """Return the idempotency key for a request that is retried until it gets a response."""
 
     def close(self) -> None: ...
 
 
 class HttpClient:
-    """Keeps one connection to each node, and leaves it when the node says `Connection: close`."""
+    """An HTTP client with one connection per node, which it drops on `Connection: close`."""
 
     def __init__(self, timeout_s: float = TIMEOUT_S) -> None:
         self._timeout_s = timeout_s
@@ -98,7 +103,7 @@ class HttpClient:
             idle_s = time.monotonic() - self._used_s[url]
             if idle_s < KEPT_S and not select.select([connection.sock], [], [], 0)[0]:
                 return connection
-            self._leave(url)  # it is old, or the node has closed it
+            self._leave(url)  # idle for too long, or closed by the node
         place = urlsplit(url)
         connection = http.client.HTTPConnection(
             str(place.hostname), place.port, timeout=self._timeout_s
@@ -116,7 +121,7 @@ class HttpClient:
 
 
 class StreamClient:
-    """One stream at a time, to the node that was asked last. Keys are the session's numbers."""
+    """A stream client with one stream at a time. Its keys are session sequence numbers."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -154,7 +159,8 @@ class StreamClient:
                 await stream.send_bytes(msgspec.msgpack.encode([[self._request, op, args]]))
                 return await self._answer(stream)
         except (OSError, TimeoutError, aiohttp.ClientError) as error:
-            # The node had closed it before: aiohttp wrote nothing.
+            # After a reset error, aiohttp has written nothing: the node had already closed the
+            # stream.
             sent = not isinstance(error, aiohttp.ClientConnectionResetError)
             await self._leave()
             return (UNKNOWN if sent else NOT_SENT), repr(error)
@@ -163,7 +169,8 @@ class StreamClient:
         while True:
             message = await stream.receive()
             if message.type is not aiohttp.WSMsgType.BINARY:
-                # 1001: what is unanswered was not taken (docs/streams.md).
+                # Close code 1001 means that unanswered requests were not executed
+                # (docs/streams.md).
                 code = stream.close_code
                 await self._leave()
                 return (NOT_SENT if code == 1001 else UNKNOWN), f"closed with {code}"
@@ -188,7 +195,7 @@ class StreamClient:
         await self._leave()
         if self._http is not None:
             await self._http.close()
-        await asyncio.sleep(0.01)  # connections close in a turn of their own
+        await asyncio.sleep(0.01)  # the transports need another loop iteration to close
 
     def close(self) -> None:
         self._loop.run_until_complete(self._end())

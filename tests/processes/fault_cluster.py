@@ -1,4 +1,4 @@
-"""Nodes of a role as processes of their own behind a fault proxy, and what can be done to them."""
+"""A cluster whose nodes talk to each other through a fault proxy, with methods to inject faults."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from dss.topology.render_local import render_local
 from dss.topology.variables import PEER_LISTS
 
 LOCKS = 1
-"""The lock group."""
+"""The ID of the Raft group that stores locks."""
 
 
 class FaultCluster(NodeProcesses):
-    """`nodes` nodes of a role; every connection between them passes the proxy.
+    """A cluster of `nodes` nodes of one role, whose peer connections all pass through the proxy.
 
     Args:
-        role: `lock`, and nothing else runs; or `queue`, with one lock node that no fault meets.
-        dirs: where a node's data is, when not below `data_dir`.
-        env: for every node, over what the topology says.
+        role: `lock` runs only lock nodes. `queue` also runs one lock node, which gets no faults.
+        dirs: the data directories of nodes that do not keep their data under `data_dir`.
+        env: environment variables for every node, which override the rendered topology.
     """
 
     def __init__(
@@ -94,18 +94,18 @@ class FaultCluster(NodeProcesses):
         seen = [f"{name}: {self.status(name)}" for name in self.running()]
         return "\n".join([super().report(), *seen])
 
-    # --- the network ---
+    # --- network faults ---
 
     def others(self, *names: str) -> list[str]:
         return [name for name in self.names(self.role) if name not in names]
 
     def between(self, one: Iterable[str], other: Iterable[str]) -> list[tuple[str, str]]:
-        """Pairs from `one` to `other`; both ways: add the reverse."""
+        """Return the directed links from the nodes in `one` to the nodes in `other`."""
         other = list(other)
         return [(a, b) for a in one for b in other if a != b]
 
     def isolate(self, names: Iterable[str], what: str = DROP) -> None:
-        """Cut the part `names` off from the rest, both ways."""
+        """Partition the given nodes from the rest, in both directions."""
         names = list(names)
         rest = self.others(*names)
         self.proxy.change(self.between(names, rest) + self.between(rest, names), what)
@@ -114,16 +114,16 @@ class FaultCluster(NodeProcesses):
         pairs = list(permutations(self.names(self.role), 2))
         self.proxy.change(pairs, PASS)
 
-    # --- looking ---
+    # --- status ---
 
     def status(self, name: str) -> dict[str, Any] | None:
-        """The lock group as one node sees it."""
+        """Return one node's status of the lock group, or None if the node does not report it."""
         reply = request("GET", f"{self.url(name)}/v1/raft/status", timeout=2)
         groups = reply.body["groups"] if reply.status == 200 else []
         return next((group for group in groups if group["group_id"] == LOCKS), None)
 
     def leader_of(self, names: Iterable[str]) -> str | None:
-        """Who of them says that it leads, in the highest term."""
+        """Return the node among `names` that claims leadership in the highest term, if any."""
         found = [
             (seen["term"], name)
             for name in names

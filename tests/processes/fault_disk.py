@@ -1,4 +1,4 @@
-"""Disks of nodes: full, damaged while the node does not run; and letting a lock node in again."""
+"""Helpers that fill a node's disk, corrupt a stopped node's log, and replace a lock node."""
 
 from __future__ import annotations
 
@@ -22,16 +22,19 @@ from dss.storage.files import OsFiles
 from dss.storage.records import Reader, frame
 
 REFUSED = re.compile(r"(\S+\.wal) at byte (\d+): (.+) its peers have the data\.")
-"""File, offset, and what to do: docs/troubleshooting.md."""
+"""Matches the corruption error's file, offset and remedy: docs/troubleshooting.md."""
 
 
 SMALL_DISK_MIB = 64
-"""Two log segments of 16 MiB, snapshots, and some."""
+"""Enough for two 16 MiB log segments, snapshots and some headroom."""
 
 
 @contextlib.contextmanager
 def mounted_small_disk(place: Path) -> Iterator[str]:
-    """A file system of its own, by root alone; else why there is only a folder."""
+    """Mount a small tmpfs at `path`, which requires root.
+
+    Yield "" on success. Otherwise yield the reason, and leave `path` as a plain directory.
+    """
     place.mkdir()
     size = f"size={SMALL_DISK_MIB}m"
     command = ["mount", "-t", "tmpfs", "-o", size, "dss-faults", str(place)]
@@ -46,8 +49,7 @@ def mounted_small_disk(place: Path) -> Iterator[str]:
 
 
 def fill(place: Path) -> Path:
-    """Take all room there is, also what a node that runs gives free meanwhile; the file that has
-    it."""
+    """Fill the file system, including space that a node frees, and return the filler file."""
     filler = place / "filler"
     with open(filler, "wb", buffering=0) as file:
 
@@ -66,9 +68,9 @@ class Log(NamedTuple):
 
     path: Path
     bound: Position
-    """Up to here it was durable."""
+    """The position up to which the log was durable."""
     end: int
-    """Here its records end."""
+    """The offset at which the segment's records end."""
     seed: int
 
 
@@ -84,7 +86,7 @@ def read_log(data: Path) -> Log:
 
 
 def tear_tail(data: Path) -> int:
-    """A write that the crash cut off: half a record, where the file ends; how many bytes."""
+    """Append a partial record, as a crash during a write would, and return its length in bytes."""
     log = read_log(data)
     payload = b"x" * 200
     head, _ = frame(log.seed, 5, payload)
@@ -97,7 +99,7 @@ def tear_tail(data: Path) -> int:
 
 
 def cut_below_bound(data: Path) -> int:
-    """The end of what was acknowledged is gone; where the file ends now."""
+    """Truncate the log below its durable mark, and return the new file size."""
     log = read_log(data)
     assert log.bound.offset > 4_000, log
     end = log.bound.offset - 100
@@ -106,7 +108,7 @@ def cut_below_bound(data: Path) -> int:
 
 
 def flip_bit(data: Path) -> int:
-    """One bit in the middle of what was acknowledged; its offset."""
+    """Flip one bit in the middle of the durable part of the log, and return its offset."""
     log = read_log(data)
     at = log.bound.offset // 2
     with open(log.path, "r+b") as file:
@@ -118,13 +120,16 @@ def flip_bit(data: Path) -> int:
 
 
 def stop_writes(pid: int) -> None:
-    """None of this process succeeds from now on, for lack of room."""
+    """Make every further file write of the process fail, by setting RLIMIT_FSIZE to 0."""
     hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)[1]
     resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, hard))
 
 
 def refuses_to_start(cluster: FaultCluster, name: str) -> str:
-    """It ends with exit code 1 and one line that names file, offset and remedy: that line."""
+    """Assert that the node exits with code 1 on startup, and return its error line.
+
+    Exactly one line must name the damaged file, the offset and the remedy.
+    """
     said = len(cluster.logs[name])
     cluster.start_node(name)
     code = cluster.ended(name)
@@ -139,7 +144,7 @@ def refuses_to_start(cluster: FaultCluster, name: str) -> str:
 
 
 def start_empty(cluster: FaultCluster, name: str) -> None:
-    """With a new disk: it says what to do, and is not ready."""
+    """Start a node with a wiped disk, and wait until `/readyz` asks for it to be replaced."""
     for path in cluster.dir_of(name).iterdir():
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     cluster.start_node(name)
@@ -152,12 +157,12 @@ def start_empty(cluster: FaultCluster, name: str) -> None:
 
 
 def replace(cluster: FaultCluster, name: str) -> None:
-    """`dss members replace`: a learner, then a voter of both groups."""
+    """Run `dss members replace`, and check that the node becomes a voter of both groups."""
     words = ("members", "replace", name, "--json", "--endpoints", cluster.endpoints())
 
     def done() -> str | None:
         run = dss(*words, timeout=60)
-        if '"unavailable"' in run.stderr:  # its links are not up yet: they redial every second
+        if '"unavailable"' in run.stderr:  # not connected yet: peers redial every second
             return None
         assert run.returncode == 0, run.stdout + run.stderr + cluster.report()
         return str(run.stdout)

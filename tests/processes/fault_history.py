@@ -1,6 +1,7 @@
-"""What a lock's clients heard under faults, judged by the simulator's own specification.
+"""Checks the lock histories that clients record under faults against the simulator's specification.
 
-Clients here never hold one lock twice, so there is no re-entrancy: a second grant is wrong.
+These clients never acquire a lock that they already hold, so the specification is not reentrant and
+a second grant is a violation.
 """
 
 from __future__ import annotations
@@ -16,19 +17,19 @@ LOCK = spec.LockSpecification(reentrant=False)
 
 
 def check(name: str, operations: Sequence[Operation]) -> None:
-    """The history of one lock is linearizable, and the checker would notice a wrong one."""
+    """Assert that a lock's history is linearizable, and that a corrupted copy is not."""
     assert is_linearizable(LOCK, operations), f"{name} is not linearizable"
     first = min(operation.called for operation in operations)
-    # Somebody who never gives it back.
+    # Prepend a holder that never releases the lock.
     stranger = spec.AcquireOp("stranger", "stranger", "exclusive", spec.GRANTED, 1)
     before = Operation(first - 2, first - 1, stranger)
     assert not is_linearizable(LOCK, [before, *operations])
 
 
 def tokens_increase(operations: Sequence[Operation]) -> bool:
-    """Over all grants that were heard of: each is newer than all that ended before it was asked.
+    """Return True if each token exceeds those of all grants that completed before it was requested.
 
-    Told by times alone, without a search: a second opinion.
+    This check uses only timestamps, so it is independent of the linearizability search.
     """
     grants = [
         operation

@@ -1,7 +1,8 @@
-"""What became of each message of an ordered queue, by what its producer and its workers heard.
+"""Records what happened to each message of an ordered queue, and checks the queue's guarantees.
 
-Nobody sees a delivery whose answer was lost. The rules leave room for exactly those: a delivery
-says how many there were before it.
+The ledger is built from the responses that the producer and the workers saw, so it misses any
+delivery whose response was lost. Each message carries its delivery count, which lets the checks
+allow for exactly those missing deliveries.
 """
 
 from __future__ import annotations
@@ -25,37 +26,40 @@ class Sent(NamedTuple):
 
     key: str
     number: int
-    """Of its key, in the order of sending."""
+    """The message's position among the messages of its key, in send order."""
     spoiled: bool
     asked_s: float
 
 
 @dataclass
 class Delivery:
-    """One of a message to one process."""
+    """One delivery of a message to one process."""
 
     who: str
     id: str
     token: int
     nth: int
-    """Of the deliveries of this message."""
+    """The message's delivery count at this delivery."""
     tries: int
     at: dict[str, float] = field(default_factory=dict)
-    """When it came, was begun, was done, and what its node was told of it."""
+    """The time of each event, by name: receive, begin, done, ack, nack and so on."""
     sure: bool = False
-    """The node's answer to that came while the lease lasted."""
+    """True if the node confirmed the ack, nack, reject or release before the lease expired."""
 
 
 class Ledger:
-    """`sent` is the producer's to fill; `read` takes in what workers have written since."""
+    """The record of all sends and deliveries.
+
+    The producer fills `sent`, and `read` loads new events from the workers' journals.
+    """
 
     def __init__(self) -> None:
         self.sent: dict[str, Sent] = {}
         self.deliveries: dict[str, Delivery] = {}
-        """By receipt."""
+        """The deliveries, by receipt."""
         self.done: set[str] = set()
         self._read: dict[Path, int] = {}
-        """Bytes of each diary."""
+        """The number of bytes read so far from each journal."""
         self._lock = threading.Lock()
 
     def read(self, diaries: Iterable[Path]) -> None:
@@ -79,7 +83,7 @@ class Ledger:
             numbers = (int(str(event[name])) for name in ("token", "nth", "tries"))
             self.deliveries[receipt] = Delivery(who, str(event["id"]), *numbers)
         found = self.deliveries.get(receipt)
-        if found is None:  # its receive was cancelled: nobody had it
+        if found is None:  # the receive was cancelled, so no worker saw the message
             return
         found.at.setdefault(what, at)
         if what in SETTLED:
@@ -88,26 +92,31 @@ class Ledger:
             self.done.add(found.id)
 
     def done_since(self, since: float) -> int:
-        """How many are done that were sent after that."""
+        """Return the number of processed messages that were sent after `since`."""
         return sum(self.sent[id].asked_s > since for id in self.done & self.sent.keys())
 
     def begun_by_others(self, who: str) -> set[str]:
-        """Or done by `who` before it could say so."""
+        """Return the IDs of messages that are done, or that a different process has started.
+
+        A message that `worker` finished but did not ack also counts.
+        """
         found = list(self.deliveries.values())
         return self.done | {one.id for one in found if one.who != who and "begin" in one.at}
 
     def in_hand(self, who: str) -> set[str]:
-        """Messages that a process has, or had when it was killed."""
+        """Return the IDs of the messages that a process holds, or held when it was killed."""
         return {
             one.id
             for one in list(self.deliveries.values())
             if one.who == who and not one.at.keys() & {*SETTLED, "stale"}
         }
 
-    # --- the verdict ------------------------------------------------------------------------
+    # --- checks ---
 
     def judge(self, dead: Iterable[DeadLetter]) -> None:
-        """All is worked off, and nobody has redriven anything yet."""
+        """Assert the queue's guarantees. The queue must be drained, with no dead letter redriven
+        yet.
+        """
         of_message = defaultdict(list)
         for one in self.deliveries.values():
             of_message[one.id].append(one)
@@ -133,7 +142,7 @@ class Ledger:
         return bool(ends)
 
     def _tries_are_right(self, id: str, deliveries: list[Delivery]) -> None:
-        """Each delivery before is a try, unless it was released."""
+        """Assert that each earlier delivery counts as a try, unless it was released."""
         certain = doubtful = 0
         for seen, one in enumerate(deliveries):
             unseen = one.nth - 1 - seen
@@ -147,7 +156,7 @@ class Ledger:
                 certain += 1
 
     def _keys_are_in_order(self) -> None:
-        """Nothing of a key is handed out before the earlier ones are done, or dead."""
+        """Assert that no message is delivered until its key's earlier ones are done or dead."""
         of_key = defaultdict(list)
         for one in self.deliveries.values():
             of_key[self.sent[one.id].key].append(one)
@@ -166,7 +175,7 @@ class Ledger:
                 ended_s = min(ended_s, one.at.get("begin" if sent.spoiled else "done", math.inf))
 
     def _story(self, id: str) -> str:
-        """Of one message."""
+        """Return the timeline of one message, for an assertion message."""
         events = sorted(
             (at, f"{what} {one.who} (delivery {one.nth}, try {one.tries}, token {one.token})")
             for one in self.deliveries.values()

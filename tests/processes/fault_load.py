@@ -1,13 +1,13 @@
-"""A load on lock nodes under faults: many clients, every mode, everything noted for the checker.
+"""A lock workload for fault tests, which records every operation for the linearizability checker.
 
-Three kinds of clients. All ask any node for anything, and read 503 and 429 as the contract says:
-nothing was done.
+Clients use every lock mode and send each request to a random node. As the API specifies, they take
+503 and 429 to mean that the request had no effect. There are three kinds of client:
 
-    plain    HTTP; after an answer that stays unknown it ends its session
-    keyed    HTTP with Idempotency-Key: repeats, anywhere, until it has the one true answer
-    stream   the stream protocol with sequence numbers: repeats likewise
+    plain    HTTP; ends its session after an unknown outcome
+    keyed    HTTP with Idempotency-Key; retries on any node until it gets a definite response
+    stream   the stream protocol with sequence numbers; retries in the same way
 
-An operation of unknown outcome has no end in the history.
+An operation with an unknown outcome is recorded with an infinite end time.
 """
 
 from __future__ import annotations
@@ -28,16 +28,18 @@ from simulation.locks import spec
 
 KINDS = ("plain", "keyed", "stream", "plain", "keyed", "stream")
 SETTLE_S = 60.0
-"""All is whole at a load's end: within this time every question has an answer."""
+"""The time within which every request must get a response once the cluster has healed."""
 PAUSE_S = 0.01
 SESSION_MS = 120_000
 
 
 class Load:
-    """`KINDS` clients on the locks `{prefix}/…` until `end()`; then `judge()`.
+    """Clients, one per entry of `KINDS`, that use the locks under `prefix` until `end()` is called.
+
+    Call `verify()` afterwards to check their history.
 
     Args:
-        names: the nodes that are asked; default all.
+        names: the nodes that receive requests. The default is all lock nodes.
     """
 
     def __init__(self, cluster: FaultCluster, prefix: str, names: Sequence[str] = ()) -> None:
@@ -52,14 +54,18 @@ class Load:
         self.history: dict[str, list[Operation]] = {name: [] for name in self.modes}
         self.granted = 0
         self.raised = False
-        """The cluster was at level 2 before this: copies of a request share its one answer."""
+        """True if the cluster started at feature level 2 or higher, where all attempts of a request
+        share one response.
+        """
         self.superseded = 0
         self.refused: list[str] = []
-        """Every 503: nothing was done."""
+        """Every 429 or 503 response. These requests had no effect."""
         self.failures: list[str] = []
-        """Every answer of unknown outcome, every broken connection."""
+        """Every response with an unknown outcome, and every broken connection."""
         self.waits: list[tuple[float, str, float]] = []
-        """When a request began, whom it asked, how much longer it took than it may wait, in s."""
+        """For each request: its start time, the node's URL, and its latency beyond `wait_ms` in
+        seconds.
+        """
         self.errors: list[str] = []
         self.stopped = threading.Event()
         self.lock = threading.Lock()
@@ -93,13 +99,13 @@ class Load:
             self.history[name].append(Operation(began, ended, what))
 
     def slowest_ms(self, names: Sequence[str], since: float) -> int:
-        """The longest wait for an answer of `names` to what was asked after `since`."""
+        """Return the highest latency of the given nodes for requests that started after `since`."""
         urls = {self.cluster.url(name) for name in names}
         waits = [took_s for began, url, took_s in self.waits if url in urls and began > since]
         return round(max(waits, default=0) * 1_000)
 
     def judge(self) -> None:
-        """Every lock's history is linearizable, its tokens increase."""
+        """Assert that every lock's history is linearizable and that its tokens increase."""
         assert not self.errors, f"{self.errors}\n{self.cluster.report()}"
         for name, operations in self.history.items():
             check(name, operations)
@@ -114,21 +120,21 @@ class Load:
 
 
 class _User:
-    """One client's life: a session, in it one hold after the other."""
+    """One client, which opens a session and then acquires and releases one lock at a time."""
 
     def __init__(
         self, load: Load, client: LockClient, repeats: bool, chance: random.Random
     ) -> None:
         self.load, self.client, self.repeats, self.chance = load, client, repeats, chance
         self.mine = ""
-        """The session. What nodes show of it, and the history has, is its handle."""
+        """The session ID. Nodes and the history show only its prefix, `handle`."""
 
     @property
     def handle(self) -> str:
         return self.mine[:8]
 
     def session(self) -> None:
-        """Until an outcome is unknown or the load ends; then the session is ended."""
+        """Use one session until an outcome is unknown or the load stops, and then end it."""
         load = self.load
         status, body = self._once("session.create", "", {"ttl_ms": SESSION_MS})
         if status != 201:
@@ -141,7 +147,7 @@ class _User:
         began = time.monotonic()
         while True:
             status, body = self._once("session.end", "", {"session": self.mine})
-            if status in (200, 404, 409):  # ended now, or by a try whose answer was lost
+            if status in (200, 404, 409):  # ended by this attempt or an earlier one
                 break
             assert time.monotonic() - began < SETTLE_S, f"a session cannot be ended: {body}"
             time.sleep(0.05)
@@ -155,7 +161,7 @@ class _User:
         took_s = time.monotonic() - began - args.get("wait_ms", 0) / 1_000
         self.load.waits.append((began, url, took_s))
         if status == 503 and body["code"] == "stopping" and "wait_ms" in args:
-            pass  # who waits at a node that is stopped is sent on, by docs/locks.md
+            pass  # a stopping node sends its waiters to another node, see docs/locks.md
         elif status in (429, 503):
             self.load.refused.append(f"{url} {op} {name}: {status} {body}")
         elif status == UNKNOWN or status in (500, 502, 504):
@@ -163,7 +169,7 @@ class _User:
         return status, body
 
     def _cycle(self) -> bool:
-        """Take, look, give back. False: an outcome is unknown."""
+        """Acquire, maybe inspect, and release a lock. Return False on an unknown outcome."""
         load, chance = self.load, self.chance
         name = chance.choice(list(load.modes))
         mode = chance.choice(load.modes[name])
@@ -189,7 +195,7 @@ class _User:
                 self._read(name)
             return True
         if status != UNKNOWN:
-            return True  # nothing was done
+            return True  # the request had no effect
         load.note(name, began, math.inf, self._acquired(args, spec.GRANTED))
         return False
 
@@ -214,7 +220,11 @@ class _User:
             time.sleep(0.05)
 
     def _ask(self, op: str, name: str, args: dict[str, Any]) -> tuple[int, Any]:
-        """(status, body); UNKNOWN only when the client does not repeat. 503: nothing was done."""
+        """Send a request, retrying if this client retries, and return the status and body.
+
+        Only a client that does not retry returns UNKNOWN. A 503 means that the request had no
+        effect.
+        """
         began, doubtful = time.monotonic(), False
         key = self.client.next_key() if self.repeats else ""
         while True:
@@ -224,8 +234,8 @@ class _User:
                     return UNKNOWN, body
                 doubtful = True
             elif key and status == 409 and body["code"] == "superseded":
-                # Below level 2 a late copy of this very request, from a node that was stopped,
-                # takes its wait over. The key still has one answer.
+                # Below level 2, a delayed attempt of this same request, forwarded by a node that
+                # was paused, takes over the wait. The key still has only one final response.
                 assert not self.load.raised, f"a repeat has superseded the first: {body}"
                 self.load.superseded += 1
             elif status < 429:
@@ -249,7 +259,7 @@ class _User:
         status, body = self._once("get", name, {})
         if status == 200:
             seen = spec.read_op(body)
-            # Nodes of older releases show sessions and their default owners whole.
+            # Nodes of older releases show the full session ID, also as the default owner.
             holders = tuple(
                 (session[:8], "" if owner == session else owner, token, count, permits)
                 for session, owner, token, count, permits in seen.holders

@@ -1,16 +1,16 @@
-"""A TCP proxy between the peer ports of nodes: every directed pair of nodes can be cut.
+"""A TCP proxy between the peer ports of nodes, which can cut each direction of each link.
 
-Run as a process of its own (`python fault_proxy.py`), so that the load's threads do not slow it
-down; `FaultProxy` starts it and speaks to it in JSON lines. What happens to bytes from one node to
-another, on connections that either of them opened:
+The proxy runs in its own process (`python fault_proxy.py`) so that the workload's threads do not
+slow it down. `FaultProxy` starts that process and controls it with JSON lines. A rule applies to
+the bytes from one node to another, whichever of the two opened the connection:
 
-    pass   they arrive, `delay_ms` later if one is set
-    hold   they arrive after the heal, in order, as if TCP had repeated them
-    drop   they vanish; what lost bytes is reset at the heal, since TCP would have given it up
+    pass   bytes are forwarded, after `delay_ms` if that is set
+    hold   bytes are forwarded in order once the link heals, as if TCP had retransmitted them
+    drop   bytes are discarded; a connection that lost bytes is reset once the link heals
 
-A cut direction lets no end of a connection through either: the other side does not learn of it
-before the heal. `reset` breaks what there is between two nodes, with RST, now; `refuse` does so to
-new connections as well.
+A cut direction also withholds the close of a connection, so the other side learns of it only when
+the link heals. `reset` immediately aborts all connections between two nodes with RST, and with
+`refuse` it aborts new connections too.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ from typing import Any
 
 PASS, HOLD, DROP = "pass", "hold", "drop"
 HELD_BYTES_MAX = 4 << 20
-"""Of one direction of one connection; then its sender's socket fills, as TCP's would."""
+"""The limit per connection and direction. Above it the proxy stops reading, so the sender sees TCP
+backpressure.
+"""
 
 
 class Rule:
@@ -50,7 +52,7 @@ class Proxy:
         return self.rules.setdefault((source, target), Rule())
 
     async def listen(self, dialer: str, target: str, port: int) -> int:
-        """A listener where `dialer` finds `target`, whose own port is `port`."""
+        """Open a port through which `dialer` reaches `target` at `port`, and return its number."""
         loop = asyncio.get_running_loop()
 
         def accepted() -> asyncio.Protocol:
@@ -88,7 +90,7 @@ async def _connect(far: _Pipe, port: int) -> None:
 
 
 class _Pipe(asyncio.Protocol):
-    """One end of a connection: reads what `source` sends, for `other` to write to `target`."""
+    """One side of a connection. It reads from `source`, and `other` writes to `target`."""
 
     def __init__(self, proxy: Proxy, source: str, target: str) -> None:
         self.proxy = proxy
@@ -98,11 +100,13 @@ class _Pipe(asyncio.Protocol):
         self.keep: asyncio.Task[None]
         self.transport: asyncio.Transport | None = None
         self.waiting: list[bytes] = []
-        """Read and not yet passed on: held, or the other end is not connected yet."""
+        """Bytes not yet forwarded, because they are held or the other side is not connected yet."""
         self.lost = False
         self.ended = False
         self.due = 0.0
-        """When the last of the delayed bytes leaves: nothing may overtake it."""
+        """The time at which the last delayed bytes are forwarded. Later bytes must not overtake
+        them.
+        """
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -140,7 +144,7 @@ class _Pipe(asyncio.Protocol):
             self.other.transport.write(data)
 
     def changed(self) -> None:
-        """The rule is another one, or the other end is connected now."""
+        """Apply the current rule after it has changed or the other side has connected."""
         if self.rule.what == DROP:
             self.lost = self.lost or bool(self.waiting)
             self.waiting.clear()
@@ -165,7 +169,7 @@ class _Pipe(asyncio.Protocol):
         if self.rule.what == PASS:
             self.end_other()
         else:
-            self.proxy.pipes.add(self)  # the heal tells the other end
+            self.proxy.pipes.add(self)  # close the other side when the link heals
 
     def end_other(self) -> None:
         self.proxy.pipes.discard(self)
@@ -173,7 +177,7 @@ class _Pipe(asyncio.Protocol):
             self.other.transport.close()
 
     def abort(self) -> None:
-        """RST to both ends, whatever the rules say."""
+        """Send RST to both sides, regardless of the rules."""
         for pipe in (self, self.other):
             self.proxy.pipes.discard(pipe)
             transport, pipe.transport = pipe.transport, None
@@ -186,7 +190,7 @@ class _Pipe(asyncio.Protocol):
 
 
 async def serve() -> None:
-    """Obey the lines on standard input until it ends."""
+    """Execute the JSON commands on standard input until EOF."""
     proxy = Proxy()
     loop = asyncio.get_running_loop()
     orders = asyncio.StreamReader()
@@ -206,7 +210,9 @@ async def serve() -> None:
 
 
 class FaultProxy:
-    """The proxy's process, as tests use it. Pairs are (from, to); `stop()` ends it."""
+    """A handle on the proxy process. Each pair is (source, target). Call `stop()` to end the
+    process.
+    """
 
     def __init__(self) -> None:
         self._process = subprocess.Popen(
@@ -226,7 +232,7 @@ class FaultProxy:
             return json.loads(line)
 
     def listen(self, pairs: Iterable[tuple[str, str, int]]) -> list[int]:
-        """For each (dialer, target, the target's port): the port where the dialer finds it."""
+        """Open a proxy port for each (dialer, target, target port), and return the port numbers."""
         return list(self._order(do="listen", pairs=list(pairs)))
 
     def change(self, pairs: Iterable[tuple[str, str]], what: str, delay_ms: int = 0) -> None:

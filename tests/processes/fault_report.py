@@ -1,4 +1,4 @@
-"""Time to service under each fault, for the table at the end of a run (conftest prints it)."""
+"""The recovery time for each fault, which conftest.py prints as a table at the end of a run."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from typing import NamedTuple
 
 
 class Row(NamedTuple):
-    """Times in ms."""
+    """The measurements for one fault, in milliseconds."""
 
     fault: str
     nodes: int
     any_ms: int
-    """Longest time without a grant by any sound node: the service was away."""
+    """The longest time in which no healthy node granted a lock, that is, the outage."""
     each_ms: int
-    """The same at the sound node that was worst off."""
+    """The longest time without a grant on the worst affected healthy node."""
     slowest_ms: int | None
-    """The longest that a sound node let a request of the load wait, beyond its `wait_ms`."""
+    """The highest latency, beyond `wait_ms`, of a workload request on a healthy node."""
 
     def line(self) -> str:
         slowest = "" if self.slowest_ms is None else f"{self.slowest_ms:8}"

@@ -8,7 +8,7 @@ from fault_cluster import FaultCluster
 
 
 def levels(cluster: FaultCluster) -> set[int]:
-    """Of all partitions; ordered queues need the newest."""
+    """Return the feature levels of all partitions. Ordered queues need the newest level."""
     groups = (group for name in cluster.names("queue") for group in cluster.raft_groups(name))
     return {int(group["feature_level"]) for group in groups}
 

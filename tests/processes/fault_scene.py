@@ -1,4 +1,4 @@
-"""A scene: a cluster under load, faults measured one by one, everything judged at the end."""
+"""Runs a lock cluster under load, measures each injected fault, and checks the history."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ from fault_report import Row, report
 from fault_watch import Watch
 
 CONVERGED_S = 15.0
-"""After a heal all is as before: reliability.md's floor, on a machine that others use too twice."""
+"""The recovery time that reliability.md promises after a heal. Tests allow twice as long, because
+the machine may be busy.
+"""
 _numbers = itertools.count(1)
 
 
 class Scene:
-    """What a test sees of its load. `cluster` is whole when the scene ends."""
+    """A lock cluster with its workload and availability monitor. The test must leave it healthy."""
 
     def __init__(self, cluster: FaultCluster) -> None:
         self.cluster = cluster
@@ -29,7 +31,11 @@ class Scene:
 
     @contextlib.contextmanager
     def fault(self, title: str, sound: Sequence[str], hold_s: float = 2.0) -> Iterator[None]:
-        """The body does it; `sound` must serve again within 30 s and go on for `hold_s`."""
+        """Measure the fault that the `with` block injects.
+
+        The `healthy` nodes must serve requests again within 30 s. The fault then stays in place for
+        another `hold_s` seconds.
+        """
         began = time.monotonic()
         yield
         done = time.monotonic()
@@ -49,7 +55,7 @@ class Scene:
         print(f"\n{report[-1].line()}")
 
     def whole_again(self, title: str = "") -> None:
-        """All cuts are healed: every node serves within the time that is promised."""
+        """Heal all links, and wait until every node serves requests, within the promised time."""
         began = time.monotonic()
         self.cluster.heal()
         names = self.cluster.names("lock")
@@ -60,7 +66,7 @@ class Scene:
             report.append(Row(f"{title}: healed, all serve", len(names), took_ms, took_ms, None))
 
     def rolling_restart(self) -> None:
-        """SIGTERM of each node in turn; the next one only when all serve again."""
+        """Restart the nodes one at a time with SIGTERM, waiting for full recovery after each."""
         cluster = self.cluster
         for name in cluster.names("lock"):
             title = f"SIGTERM of {name}, then started again"
@@ -73,7 +79,7 @@ class Scene:
 
 @contextlib.contextmanager
 def scene(cluster: FaultCluster) -> Iterator[Scene]:
-    """A load before, in and after the body; then the verdict."""
+    """Run the workload before, during and after the `with` block, and then check its history."""
     cluster.heal()
     cluster.wait_ready()
     made = Scene(cluster)
@@ -94,7 +100,7 @@ def scene(cluster: FaultCluster) -> Iterator[Scene]:
 
 
 def started(path: Path, nodes: int) -> Iterator[FaultCluster]:
-    """For fixtures."""
+    """Yield a running lock cluster and stop it afterwards. For use in fixtures."""
     made = FaultCluster(path / "data", nodes)
     try:
         made.start()

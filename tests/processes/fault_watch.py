@@ -1,4 +1,4 @@
-"""Who serves during a fault, and since when; and whether what was given once is still there."""
+"""Measures each lock node's availability during faults, and checks that granted locks survive."""
 
 from __future__ import annotations
 
@@ -12,14 +12,18 @@ from fault_clients import HttpClient
 from fault_cluster import FaultCluster
 
 ASK_S = 0.5
-"""A client that looks whether a node serves asks anew after this time: it measures when new
-requests are served, not how long old ones hang."""
+"""A probe gives up after this time, because it measures when new requests are served again, not how
+long old requests hang.
+"""
 PAUSE_S = 0.01
 
 
 class Watch:
-    """A client at every node takes and gives back a lock all the time; `nothing_lost` looks for
-    the locks that were taken for good, at every node."""
+    """Probes each node by acquiring and releasing a lock in a loop.
+
+    The monitor also takes some locks permanently, and `assert_nothing_lost` checks them on every
+    node.
+    """
 
     def __init__(self, cluster: FaultCluster) -> None:
         self.cluster = cluster
@@ -27,9 +31,9 @@ class Watch:
         self.grants: dict[str, list[tuple[float, float]]] = {
             name: [] for name in cluster.names("lock")
         }
-        """When each was asked for and given."""
+        """For each node, the request time and the response time of each grant."""
         self.kept: dict[str, int] = {}
-        """Locks taken for good -> token."""
+        """The token of each permanently held lock, by name."""
         self._stopped = threading.Event()
         client, url = HttpClient(), cluster.url(cluster.lock_leader())
         _, made = client.ask(url, "session.create", "", {"ttl_ms": 600_000}, "")
@@ -42,7 +46,7 @@ class Watch:
             thread.start()
 
     def keep(self, url: str) -> None:
-        """Take one more lock for good, there."""
+        """Acquire one more permanent lock through the node at `url`."""
         client, name = HttpClient(), f"{self.prefix}/kept-{len(self.kept)}"
         status, held = client.ask(url, "acquire", name, {"session": self.session}, "")
         client.close()
@@ -64,23 +68,23 @@ class Watch:
             if status == 200:
                 self.grants[node].append((began, time.monotonic()))
                 token = body["token"]
-                if token <= newest:  # never again: `nothing_lost` then says so
+                if token <= newest:  # a violation, which `assert_nothing_lost` reports
                     self.kept[f"{name} has the token {token} after {newest}"] = 0
                 newest = token
                 args = {"session": self.session, "token": token}
                 status, body = client.ask(url, "release", name, args, "")
             if status != 200:
-                number += 1  # it may be held now
+                number += 1  # the lock may still be held, so use a new name
                 time.sleep(0.02)
             time.sleep(PAUSE_S)
         client.close()
 
     def asked_since(self, names: Sequence[str], since: float) -> int:
-        """How many locks `names` have given that were asked for after `since`."""
+        """Return the number of grants by the given nodes that were requested after `since`."""
         return sum(began > since for name in names for began, _ in list(self.grants[name]))
 
     def served(self, names: Sequence[str], since: float, timeout_s: float = 30) -> None:
-        """Wait until each of `names` has given locks that were asked for after `since`."""
+        """Wait until each given node has granted locks that were requested after `since`."""
 
         def all_have() -> bool:
             return all(self.asked_since([name], since) > 3 for name in names)
@@ -88,14 +92,14 @@ class Watch:
         self.cluster.until(all_have, f"{' '.join(names)} serve again", timeout_s)
 
     def gap_ms(self, names: Sequence[str], since: float, to: float) -> int:
-        """The longest time without a lock given by any of `names`, from `since`, begun by `to`."""
+        """Return the longest gap between grants by the given nodes that starts in [since, to)."""
         times = sorted(ended for name in names for _, ended in list(self.grants[name]))
         line = [since, *(at for at in times if at > since), time.monotonic()]
         gaps = [b - a for a, b in pairwise(line) if a < to]
         return round(max(gaps) * 1_000)
 
     def nothing_lost(self) -> None:
-        """Every lock taken for good is held, with its token, as every node says."""
+        """Assert that every node reports each permanent lock as held with its original token."""
         client = HttpClient()
         for url in self.cluster.urls("lock"):
             for name, token in self.kept.items():

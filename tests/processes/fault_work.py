@@ -1,4 +1,4 @@
-"""Work on an ordered queue under faults: a producer, two processes that work, and the ledger."""
+"""An ordered-queue workload for fault tests: a producer, two worker processes and a ledger."""
 
 from __future__ import annotations
 
@@ -24,21 +24,24 @@ from dss.client import NewMessage, sync
 PROGRAM: Final = Path(__file__).with_name("fault_worker.py")
 KEYS: Final = 8
 SPOILED_EVERY: Final = 40
-"""Of each key."""
+"""One in this many messages of each key is a poison message, which fails until it is fixed."""
 UNDONE_MAX: Final = 100
-"""Then the producer waits: a slow machine gets less work, not more time-outs."""
+"""The producer pauses at this backlog, so a slow machine gets less work instead of more timeouts.
+"""
 SETTLE_S: Final = 90.0
-"""For what is whole again. A tenth of the queues' own visibility, so leases do end early."""
+"""The time allowed for recovery. It is a tenth of the queue's visibility timeout, so a test passes
+only if the leases of dead workers expire early.
+"""
 VISIBILITY_S: Final = 900.0
 
 
 class Work:
-    """A queue that is filled and worked off until `finish`.
+    """An ordered queue with a producer and worker processes, which run until `finish`.
 
     Args:
-        kind: see fault_worker.
-        ask: the node that its producer asks, and its second process.
-        victim: the node that its first process asks.
+        kind: `worker` or `consumer`; see fault_worker.py.
+        healthy: the node to which the producer and the second process connect.
+        victim: the node to which the first process connects.
     """
 
     def __init__(
@@ -61,7 +64,7 @@ class Work:
         self._producer.start()
 
     def hire(self, node: str) -> str:
-        """One more process, which asks `node` first; its name."""
+        """Start another worker process that initially connects to `node`, and return its name."""
         name = f"{self.kind}-{len(self.crew) + 1}"
         command = [sys.executable, PROGRAM, self.kind, self.name, self._diary(name)]
         env = environment() | {"DSS_ENDPOINTS": self.cluster.url(node)}
@@ -75,7 +78,7 @@ class Work:
         return self.place / f"{name}.diary"
 
     def read(self) -> Ledger:
-        """With all that has happened so far."""
+        """Load the workers' new events into the ledger, and return the ledger."""
         self.ledger.read(map(self._diary, list(self.crew)))
         return self.ledger
 
@@ -85,7 +88,7 @@ class Work:
         number = 0
         try:
             while not self._stopped.is_set():
-                good = len(self.ledger.sent) * (1 - 1 / SPOILED_EVERY)  # the others are never done
+                good = len(self.ledger.sent) * (1 - 1 / SPOILED_EVERY)  # poison is never done
                 if good - len(self.read().done) < UNDONE_MAX:
                     self._send_to_all_keys(number)
                     number += 1
@@ -95,7 +98,7 @@ class Work:
             raise
 
     def _send_to_all_keys(self, number: int) -> None:
-        """One message for each key, repeated until it is acknowledged, or the test is over."""
+        """Send one message per key, retrying until each is acknowledged or the test ends."""
         began_s = time.monotonic()
         waiting = {}
         for key in (f"key-{n}" for n in range(KEYS)):
@@ -109,15 +112,18 @@ class Work:
                     spoiled = waiting.pop(key).body["task"] == "spoiled"
                     self.ledger.sent[result.id] = Sent(key, number, spoiled, began_s)
 
-    # --- what tests wait for ----------------------------------------------------------------
+    # --- waiting for progress ---
 
     def goes_on(self) -> None:
-        """What is sent from now on is worked off."""
+        """Wait until messages that are sent from now on are being processed."""
         since = time.monotonic()
         self._until(lambda: self.read().done_since(since) > 3 * KEYS, "work goes on")
 
     def others_do_what_it_had(self, name: str) -> None:
-        """But for what it has rejected in its last moment: that is a dead letter."""
+        """Wait until other processes have taken over the messages that the named process held.
+
+        A message that the process rejected just before it stopped is a dead letter instead.
+        """
         held = self.read().in_hand(name)
 
         def taken_over() -> bool:
@@ -127,7 +133,7 @@ class Work:
         self._until(taken_over, "others do what it had")
 
     def catch(self, name: str) -> None:
-        """SIGSTOP, at a moment when it has messages that it has not begun."""
+        """Send SIGSTOP to a process at a moment when it holds messages that it has not started."""
         process = self.crew[name]
 
         def caught() -> bool:
@@ -141,7 +147,9 @@ class Work:
         self._until(caught, f"{name} has messages")
 
     def finish(self) -> None:
-        """All is worked off; the verdict; what was spoiled is mended and done; all go home."""
+        """Drain the queue and check the ledger, then redrive the poison messages and stop the
+        workers.
+        """
         self._stopped.set()
         self._until(lambda: not self._producer.is_alive(), "every send has its answer")
         self._until(lambda: self._left() == 0, "all is worked off")
@@ -159,7 +167,7 @@ class Work:
         print(f"\n{self.kind}: {sent} messages, {deliveries} deliveries, {len(letters)} mended")
 
     def send_home(self, name: str) -> None:
-        """SIGTERM: it ends well, and keeps nothing from the others."""
+        """Send SIGTERM to a worker process, and assert that it exits with code 0."""
         process = self.crew[name]
         process.terminate()
         process.send_signal(signal.SIGCONT)
@@ -180,7 +188,7 @@ class Work:
             raise AssertionError(f"{error}\n{self.report()}") from None
 
     def report(self) -> str:
-        """The end of what each process said, and what the nodes say."""
+        """Return the tail of each worker's log and the cluster's report."""
         logs = [f"--- {log.name}\n{log.read_text()[-2_000:]}" for log in self.place.glob("*.log")]
         return "\n".join([f"{len(self.ledger.sent)} sent", *logs, self.cluster.report()])
 
@@ -195,35 +203,38 @@ class Work:
 
 
 class Scene(NamedTuple):
-    """A cluster and the work on it."""
+    """A queue cluster and the workloads that run on it."""
 
     cluster: FaultCluster
     works: tuple[Work, ...]
 
     def goes_on(self) -> None:
-        """What is sent from now on is worked off, in each queue."""
+        """Wait until every workload processes newly sent messages."""
         for work in self.works:
             work.goes_on()
 
     def catch_one_of_each(self) -> None:
-        """SIGSTOP to the first worker and the first consumer, while they have messages."""
+        """Send SIGSTOP to the first process of each workload while it holds messages."""
         for work in self.works:
             work.catch(next(iter(work.crew)))
 
     def send_one_of_each(self, number: signal.Signals) -> None:
-        """To the same two."""
+        """Send a signal to the first process of each workload."""
         for work in self.works:
             work.crew[next(iter(work.crew))].send_signal(number)
 
     def others_take_over(self) -> None:
-        """What the first of each had is done by others, long before the queue's own visibility."""
+        """Wait until other processes take over the messages of each workload's first process.
+
+        This must happen long before the queue's own visibility timeout.
+        """
         for work in self.works:
             work.others_do_what_it_had(next(iter(work.crew)))
 
 
 @contextlib.contextmanager
 def at_work(cluster: FaultCluster, place: Path, *, victim: str) -> Iterator[Scene]:
-    """Workers, consumers and batches before, in and after the body; then the verdict."""
+    """Run the worker, consumer and batch workloads around the `with` block, and then check them."""
     ask = cluster.others(victim)[0]
     with contextlib.ExitStack() as stack:
         batches = stack.enter_context(Batches(cluster.url(ask), f"{place.name}-batches"))

@@ -1,9 +1,10 @@
-"""A process that works on a queue, as users write them, and notes all that it goes through.
+"""A queue worker, written as a user would write it, that journals every delivery event.
 
-    python fault_worker.py worker|consumer QUEUE DIARY MENDED
+    python fault_worker.py worker|consumer QUEUE JOURNAL FIXED
 
-`worker` runs a `Worker`, `consumer` a loop over `consume()`. Spoiled messages fail until the file
-MENDED is there. DIARY gets a line of JSON for each event, also when the process is killed.
+`worker` runs a `Worker`, and `consumer` runs a loop over `consume()`. Poison messages fail until
+the file FIXED exists. Each event is appended to JOURNAL as one JSON line, unbuffered, so that it
+survives a kill.
 """
 
 from __future__ import annotations
@@ -23,26 +24,27 @@ from dss.client.queues import leases
 from dss.client.queues.batches import Result
 
 LEASE_S: Final = 3.0
-"""In place of 15 s: so a test need not wait as long for what a killed process had."""
+"""Replaces the SDK's 15 s lease, so that a killed process's messages are redelivered sooner."""
 SPOILED_TRIES: Final = 3
 WORK_S: Final = 0.002
 SETTLED: Final = ("ack", "nack", "reject", "release")
 
 
 class Diary:
-    """What happens to each delivery, by its receipt."""
+    """An append-only log of the events of each delivery, keyed by receipt."""
 
     def __init__(self, path: str) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
         self._leased_s: dict[str, float] = {}
-        """Until then nobody else can have had it, whatever the nodes went through."""
+        """For each receipt, the time until which the lease is certainly valid, despite any fault.
+        """
 
     def note(self, what: str, receipt: str, **more: Any) -> None:
         line = json.dumps({"what": what, "receipt": receipt, "at": time.monotonic(), **more})
         os.write(self._file, line.encode() + b"\n")
 
     def follow(self) -> None:
-        """Note what all queues of this process receive, and what nodes answer of it."""
+        """Patch `Queue` to record every receive and every settlement in this process."""
         receive = Queue.receive
 
         async def received(queue: Queue, *args: Any, **more: Any) -> list[Message]:
@@ -66,14 +68,14 @@ class Diary:
                     self.note("releasing", receipt)
             try:
                 results = await ask(queue, *messages, **more)
-            except DssError as error:  # of a single one
+            except DssError as error:  # a call with a single message raises
                 self._lost([Result(messages[0], error)])
                 raise
             self._lost(results)
             for receipt in (_receipt(result.item) for result in results if result.ok):
                 if op == "extend":
                     self._leased_s[receipt] = asked_s + LEASE_S
-                else:  # a repeat is answered well also when the lease was over
+                else:  # a retried call succeeds even after the lease has expired
                     sure = time.monotonic() < self._leased_s.get(receipt, 0.0)
                     self.note(op, receipt, sure=sure)
             return results
@@ -81,7 +83,7 @@ class Diary:
         return asked
 
     def _lost(self, results: list[Result]) -> None:
-        """Others may have these."""
+        """Record the stale receipts, whose messages other processes may now hold."""
         for result in results:
             if result.error is not None and result.error.code == "stale_receipt":
                 self.note("stale", _receipt(result.item))
@@ -92,7 +94,7 @@ def _receipt(message: Message | str) -> str:
 
 
 class Spoiled(Exception):
-    """The work on this message cannot succeed yet."""
+    """The message cannot be processed until the test marks it as fixed."""
 
 
 def main(kind: str, queue: str, path: str, mended: str) -> None:
@@ -128,7 +130,7 @@ def run_worker(queue: str, work: Callable[[Message, bool], None]) -> None:
 
 
 async def consume(name: str, work: Callable[[Message, bool], None]) -> None:
-    """Until SIGTERM."""
+    """Consume messages until SIGTERM."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -141,7 +143,7 @@ async def consume(name: str, work: Callable[[Message, bool], None]) -> None:
 
 
 async def _loop(queue: Queue, work: Callable[[Message, bool], None]) -> None:
-    """Until an exception leaves it."""
+    """Consume messages until a poison message raises out of the `consume()` block."""
     try:
         async with queue.consume(prefetch=8) as messages:
             async for message in messages:

@@ -18,7 +18,7 @@ def session(url: str, ttl_ms: int = 60_000) -> str:
 
 
 def event_stream(url: str, query: str = "") -> Any:
-    """Its answer; a node that has just been started may not know the leader yet."""
+    """Open the event stream, retrying while a newly started node does not know the leader."""
 
     def opened() -> Any:
         try:
@@ -32,7 +32,7 @@ def event_stream(url: str, query: str = "") -> Any:
 
 
 def events(url: str, prefix: str, since: int, count: int) -> list[dict[str, Any]]:
-    """The next `count` events after `since`, as this node tells them."""
+    """Return the next `count` events after `since` from this node's event stream."""
     found: list[dict[str, Any]] = []
     with event_stream(url, f"prefix={prefix}&since={since}") as stream:
         while len(found) < count:
@@ -44,7 +44,7 @@ def events(url: str, prefix: str, since: int, count: int) -> list[dict[str, Any]
 
 
 def newest(url: str) -> int:
-    """The number from which a new event stream goes on."""
+    """Return the index from which a new event stream starts."""
     with event_stream(url) as stream:
         while not (line := stream.readline()).startswith(b"id: "):
             assert line, "the stream has ended"

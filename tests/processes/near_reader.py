@@ -1,8 +1,10 @@
-"""`python near_reader.py URL BOARD KEYS SECONDS`: a process that reads from its near cache.
+"""A process that reads through a near cache and checks that no value is stale.
 
-BOARD is a file with a number for each key: the last one whose write has been acknowledged. Each
-read gives that number or a later one. Prints how many reads there were, and how many needed no
-request; exits 1 at the first old value.
+    python near_reader.py URL BOARD KEYS SECONDS
+
+BOARD is a memory-mapped file that holds the last acknowledged value of each key. Every read must
+return that number or a higher one. The process prints the number of reads and of near cache hits,
+or exits with code 1 at the first stale value.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Nodes as processes of their own, started and ended by the test alone.
-
-What must not live here: what the nodes are set up with, assertions about DSS.
-"""
+"""A base class for clusters whose node processes the test starts and stops, without `dss up`."""
 
 from __future__ import annotations
 
@@ -26,15 +23,15 @@ def _die_with_parent() -> None:
 
 
 class NodeProcesses(Cluster):
-    """Nothing starts a node again but the test.
+    """A cluster without a supervisor: a node restarts only when the test restarts it.
 
     Args:
-        counts: lock, queue and cache nodes.
-        env: for every node, over what the subclass says in `env_of`.
+        counts: the numbers of lock, queue and cache nodes.
+        env: extra environment variables for every node, which a subclass applies in `env_of`.
     """
 
     python = sys.executable
-    """Whose DSS the next node runs."""
+    """The interpreter, and therefore the DSS version, with which the next node starts."""
 
     def __init__(
         self, data_dir: Path, counts: tuple[int, int, int], env: Mapping[str, str] | None = None
@@ -45,7 +42,7 @@ class NodeProcesses(Cluster):
         self._readers: dict[subprocess.Popen[str], threading.Thread] = {}
 
     def env_of(self, name: str) -> dict[str, str]:
-        """What a node is started with the next time."""
+        """Return the environment for the node's next start."""
         raise NotImplementedError
 
     def start(self, *, wait: bool = True) -> None:
@@ -55,13 +52,17 @@ class NodeProcesses(Cluster):
             self.wait_ready()
 
     def start_node(self, name: str) -> None:
-        """From the main thread only: the kernel ends a child with the thread that made it."""
+        """Start a node. Only the main thread may call this.
+
+        The kernel kills the child when the thread that created it exits (PR_SET_PDEATHSIG).
+        """
         assert threading.current_thread() is threading.main_thread()
         assert not self.pid(name), f"{name} runs"
         process = self.nodes[name] = subprocess.Popen(
             [self.python, "-m", "dss.cli.main", "node"],
             stdin=subprocess.DEVNULL,
-            # A pipe, not a file: a node without room for files must be able to say so.
+            # Use a pipe, not a file, so that a node that cannot write files can still log the
+            # error.
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -107,7 +108,7 @@ class NodeProcesses(Cluster):
         return pid
 
     def ended(self, name: str, timeout_s: float = 30) -> int:
-        """Wait until a node has ended by itself; its exit code. `logs` then has its last words."""
+        """Wait for a node to exit, and return its exit code. `logs` then has all of its output."""
         process = self.nodes[name]
         self.until(lambda: process.poll() is not None, f"{name} ends", timeout_s)
         self._readers[process].join(5)

@@ -1,7 +1,8 @@
-"""A package index in a folder: small packages under the real names, which pip takes as its own.
+"""A local package index with small stub packages under the names of the real dependencies.
 
-So `make up` runs as a user runs it, with the project's own Makefile and pyproject.toml and the real
-pip, without a network and in seconds. `setuptools` is a stand-in, too: it installs this project.
+With it, `make up` runs offline and in seconds, using the project's real Makefile and pyproject.toml
+and the real pip. `setuptools` is a stub too, with just enough of a build backend to install this
+project.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 FILES = 40
-"""In each package: enough that an installation can be cut off in the middle of one."""
+"""The number of files per package: enough to interrupt an installation in the middle of one."""
 
 BACKEND = r"""
 import pathlib, sys, tomllib

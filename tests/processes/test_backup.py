@@ -1,4 +1,4 @@
-"""`dss backup` of real nodes, and new clusters out of it."""
+"""Backs up real nodes with `dss backup`, and restores the backup into new clusters."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ TOKENS = json.dumps(
 
 
 class Nodes(NodeProcesses):
-    """Lock and queue nodes, with an id, a secret and ports of their own."""
+    """Lock and queue nodes with their own cluster ID, secret and ports."""
 
     def __init__(self, path: Path, lock: int, queue: int) -> None:
         own = {"CLUSTER_ID": f"team/{path.name}", "PARTITIONS": "4", "AUTH_TOKENS": TOKENS}
@@ -60,7 +60,7 @@ class Nodes(NodeProcesses):
         return dss(*arguments, env=env, timeout=120)
 
     def ask(self, name: str, method: str, path: str, body: Any = None) -> Any:
-        """Until it succeeds: leaders may change on a busy machine."""
+        """Retry a request until it succeeds, because leaders can change on a busy machine."""
 
         def once() -> Any:
             headers = {"Authorization": "Bearer admin"}
@@ -90,7 +90,7 @@ class Nodes(NodeProcesses):
         self.ask("queue-1", "POST", "/v1/queues/jobs/messages", {"body": body, "dedup_id": body})
 
     def receive(self, wanted: set[str]) -> dict[str, int]:
-        """Until it has seen `wanted`, and acknowledges nothing: body -> token."""
+        """Receive without acking until all `wanted` bodies are seen. Return each one's token."""
         seen: dict[str, int] = {}
 
         def more() -> bool:
@@ -109,9 +109,9 @@ class Nodes(NodeProcesses):
 class Old(NamedTuple):
     backup: str
     sent: set[str]
-    """Before the backup began."""
+    """The message bodies that were sent before the backup started."""
     token_max: int
-    """Of all that were handed out, also after it."""
+    """The highest token that the old cluster issued, including after the backup."""
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Tokens on real nodes: who gets in with the SDK, the command line and plain HTTP."""
+"""Bearer token authentication on real nodes, through the SDK, the command line and plain HTTP."""
 
 from __future__ import annotations
 

@@ -28,7 +28,9 @@ def state(url: str, key: str) -> Any:
     return reply.body["state"]
 
 
-def test_write_here__modified_here_and_invalid_there(cluster: Cluster) -> None:
+def test_write_here__modified_here_and_invalid_there(
+    cluster: Cluster,
+) -> None:
     one, two = cluster.urls("cache")
     put(one, "mesi-a", b"1")
     assert (state(one, "mesi-a"), state(two, "mesi-a")) == ("M", "I")

@@ -1,5 +1,8 @@
-"""Cache nodes that are killed or paused without a word: their keys are served elsewhere, no read is
-older than an acknowledged write, and the longest time without an answer is told."""
+"""Failover of cache nodes that are killed or paused without warning.
+
+Other nodes serve their keys, and no read is older than an acknowledged write. The test prints the
+longest time without a response.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,11 @@ from dss.core.ring.ring import Ring
 pytestmark = pytest.mark.slow
 
 KEYS = 4
-"""Of each node."""
+"""The number of keys per home node."""
 
 
 class Counter(threading.Thread):
-    """Raises a number under one key and reads it back, each time at the next node."""
+    """A thread that writes increasing numbers to one key and reads them, rotating over nodes."""
 
     def __init__(self, cluster: CacheNodes, key: str, stop: threading.Event) -> None:
         super().__init__(daemon=True)
@@ -59,10 +62,13 @@ class Counter(threading.Thread):
 
 
 def pause(cluster: CacheNodes, name: str, url: str) -> int:
-    """Its pid. Not while it has SQLite's lock, which would keep all others from writing.
+    """Pause a node with SIGSTOP, and return its pid.
+
+    Retry if the node was paused while it held SQLite's write lock, which would block all other
+    nodes.
 
     Args:
-        url: of a value that only other nodes have to do with.
+        url: the URL of a key that does not involve the paused node, used to probe for that lock.
     """
     pid = cluster.pid(name)
     while True:

@@ -1,4 +1,4 @@
-"""A planned stop of a cache node (SIGTERM) fails no request: another one serves its keys."""
+"""A cache node's graceful shutdown (SIGTERM) fails no request, because its keys fail over."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from cluster_process import request
 pytestmark = pytest.mark.slow
 
 AWAY_S = 3.0
-"""Longer than any request may wait: what is answered meanwhile is answered by others."""
+"""Longer than any request may wait, so requests during the downtime must be served by other nodes.
+"""
 
 
 def stands_in(cluster: CacheNodes, name: str) -> list[str]:

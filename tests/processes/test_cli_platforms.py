@@ -1,4 +1,6 @@
-"""The `dss` command and the nodes without the names that Windows and macOS lack."""
+"""Runs the `dss` command and the nodes without the standard library APIs that Windows and macOS
+lack.
+"""
 
 from __future__ import annotations
 

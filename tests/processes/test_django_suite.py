@@ -1,4 +1,4 @@
-"""`dss.django` passes Django's own tests of caches and sessions, out of its source package."""
+"""`dss.django` passes Django's own cache and session tests, taken from its source distribution."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ pytestmark = pytest.mark.slow
 django = pytest.importorskip("django", reason="the extra `django` is not installed")
 
 OURS = sorted((Path(__file__).parent / "django_suite").glob("*.py"))
-"""Each for the folder of its name."""
+"""The test modules to add. Each is copied into the Django test package of the same name."""
 TESTS_MIN = 180
-"""Django 5.2 has 54 of a cache and 140 of sessions."""
+"""Django 5.2 has 54 cache tests and 140 session tests."""
 
 
 @pytest.fixture(scope="module")
 def source(pytestconfig: pytest.Config) -> Path:
-    """The folder of tests of the Django that is installed; pip gets it once."""
+    """Return the test directory of the installed Django version, downloading it on first use."""
     assert pytestconfig.cache is not None
     folder = pytestconfig.cache.mkdir("django-source")
     name = f"django-{django.get_version()}"

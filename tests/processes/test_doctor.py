@@ -1,4 +1,4 @@
-"""`dss doctor` against real processes: well, ill, and in real split votes that it ends."""
+"""`dss doctor` against real processes: healthy clusters, degraded clusters and real split votes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from dss.topology.render_local import LocalNode, render_local
 pytestmark = pytest.mark.slow
 
 WINDOW_S = 10
-"""Ten of `dss up`'s longest election timeouts are 9 s."""
+"""Ten times the maximum election timeout of `dss up` is 9 s."""
 SMALL = (3, 1, 1)
 SPLIT_VOTE = {"ALLOW_TEST_MODE": "1", "TEST_MODE": "split-vote"}
 NO_BACKOFF = {"ALLOW_TEST_MODE": "1", "TEST_MODE": "split-vote-no-backoff"}
@@ -41,7 +41,7 @@ def lock_endpoints(cluster: Cluster) -> str:
 
 
 def split_votes_began(endpoints: str) -> bool:
-    """All three lock nodes have voted for themselves in both groups."""
+    """Return True if all three lock nodes have voted for themselves in both groups."""
     for url in endpoints.split(","):
         reply = request("GET", f"{url}/v1/raft/status", timeout=5)
         if reply.status != 200 or len(reply.body["groups"]) < 2:
@@ -133,7 +133,7 @@ def _leads(cluster: Cluster, name: str) -> bool:
 
 @pytest.fixture
 def splitting(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """`dss up` whose lock nodes split every vote."""
+    """Yield a `dss up` cluster whose lock nodes split every vote."""
     made = Cluster(tmp_path / "data", SMALL, env=request.param)
     try:
         made.start(wait=False)
@@ -144,10 +144,10 @@ def splitting(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluste
 
 
 def kill_until_stuck(cluster: Cluster) -> None:
-    """Members that die together in the same terms come back together, and split their votes."""
+    """Kill all lock nodes in the same term, until they restart together and split the vote."""
     for attempt in range(10):
         terms = wait_until("one leader of each group", lambda: settled_terms(cluster), 60)
-        time.sleep(0.3 * attempt % 1)  # else each try begins equally long after an election
+        time.sleep(0.3 * attempt % 1)  # vary the time since the last election
         pids = [cluster.pid(name) for name in cluster.names("lock")]
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
@@ -161,14 +161,14 @@ def kill_until_stuck(cluster: Cluster) -> None:
 
 
 def settled_terms(cluster: Cluster) -> dict[int, int] | None:
-    """Both groups' terms, once all members agree on them and on who leads."""
+    """Return each group's term if all members agree on the terms and the leaders, or else None."""
     seen = {(g["group_id"], g["term"], g["leader"]) for g in lock_groups(cluster)}
     settled = len(seen) == 2 and all(leader for _, _, leader in seen)
     return {group_id: term for group_id, term, _ in seen} if settled else None
 
 
 def lock_groups(cluster: Cluster) -> list[dict[str, Any]]:
-    """Groups 0 and 1 as each of the three members sees them; [] until all of them do."""
+    """Return each member's status of groups 0 and 1, or [] unless all three report both."""
     found = [g for name in cluster.names("lock") for g in cluster.raft_groups(name)]
     return found if len(found) == 6 else []  # two groups of three members
 
@@ -238,7 +238,7 @@ def test_split_vote_that_backing_off_does_not_end__one_process_restarted_by_dss_
 
 
 class LoneNodes:
-    """Three lock nodes that nobody starts again."""
+    """Three lock nodes without a supervisor."""
 
     def __init__(self, data: Path) -> None:
         self.nodes = [

@@ -1,4 +1,4 @@
-"""The ledger of work under faults notices each thing that must not happen."""
+"""The ledger of the queue fault tests detects each kind of violation."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ Event = tuple[str, str, dict[str, Any]]
 
 
 def delivery(receipt: str, token: int, *, nth: int = 1, tries: int = 1, then: str) -> list[Event]:
-    """`then`: what happens to it, in order; `ack?` is answered after its lease."""
+    """Return the events of one delivery.
+
+    `then` lists the events after the receive. `ack?` is an ack confirmed after the lease expired.
+    """
     came = {"id": receipt[0], "token": token, "nth": nth, "tries": tries}
     events: list[Event] = [("receive", receipt, came)]
     for what in then.split():

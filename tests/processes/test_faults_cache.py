@@ -1,7 +1,7 @@
-"""Three cache nodes and a real Redis under load, while links break and Redis ends or forgets.
+"""Three cache nodes and a real Redis under load, while links break and Redis crashes or loses data.
 
-No read is old (cache_load.py), the audit finds nothing, and the longest time without an answer is
-told.
+No read may be stale (see cache_load.py), and the directory audit must find nothing. The tests print
+the longest time without a response.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ from dss.core.ring.ring import SLOTS
 
 pytestmark = pytest.mark.faults
 RESTING = [f"resting-{n}" for n in range(12)]
-"""Keys that the load leaves alone: its next write would hide an old value, or an unknown copy."""
+"""Keys that the workload does not touch, because its next write would hide a stale value or a copy
+that the directory does not know about.
+"""
 REGRESSED = "dss_cache_memory_regressed_total"
 
 
@@ -40,7 +42,7 @@ def stack() -> Iterator[ExitStack]:
 
 
 def tell(port: int, *command: object) -> Any:
-    """The answer of a Redis or a Sentinel, as soon as it gives one."""
+    """Send a command to Redis or a Sentinel, retrying until it responds, and return the result."""
 
     def answer() -> Any:
         client = redis.Redis("127.0.0.1", port, decode_responses=True, socket_timeout=PATIENCE_S)
@@ -63,20 +65,20 @@ def answered(caches: CacheNodes, node: str, method: str, key: str, value: bytes 
 
 
 def write_resting(caches: CacheNodes, value: bytes | None) -> None:
-    """None deletes them."""
+    """Write `value` to all idle keys, or delete them if `value` is None."""
     for key in RESTING:
         answered(caches, "cache-1", "PUT" if value else "DELETE", key, value)
 
 
 def read_resting(caches: CacheNodes) -> set[bytes | None]:
-    """What all nodes say of them; they have copies afterwards."""
+    """Return the values of the idle keys on all nodes. Every node caches the keys as a result."""
     asked = itertools.product(caches.names("cache"), RESTING)
     replies = [answered(caches, node, "GET", key, None) for node, key in asked]
     return {reply.body if reply.status == 200 else None for reply in replies}
 
 
 def assert_audit_finds_nothing(caches: CacheNodes) -> None:
-    time.sleep(AUDIT_MS / 1000 + 0.5)  # each node names the copies that the faults have left it
+    time.sleep(AUDIT_MS / 1000 + 0.5)  # let each node report its cached copies to the audit
     assert caches.total("dss_cache_unknown_total") == 0, caches.report()
 
 
@@ -87,7 +89,7 @@ def both_ways(one: str, *others: str) -> list[tuple[str, str]]:
 def cut_off_and_heal(caches: CacheNodes, load: CacheLoad, proxy: FaultProxy) -> None:
     links = both_ways("cache-2", "cache-1", "cache-3")
     proxy.change(links, DROP)
-    time.sleep(3)  # longer than its leases, and than a take-over would need
+    time.sleep(3)  # longer than the node's leases, and than a failover would take
     load.goes_on(
         "a node is cut off from the others",
         lambda client: (client.node == "cache-2") == (client.key.home == "cache-2"),
@@ -98,7 +100,7 @@ def cut_off_and_heal(caches: CacheNodes, load: CacheLoad, proxy: FaultProxy) -> 
     write_resting(caches, b"old")
     assert read_resting(caches) == {b"old"}
     links += both_ways("cache-2", "redis")
-    proxy.change(links, HOLD)  # its writes reach Redis after those of its stand-in
+    proxy.change(links, HOLD)  # its writes reach Redis after those of its failover home
     load.goes_on(
         "a node is cut off from the others and from Redis",
         lambda client: client.node != "cache-2",
@@ -143,10 +145,10 @@ def test_node_is_cut_off_then_redis_restarts_and_is_flushed__no_read_is_old(
         tell(port, "FLUSHALL")
         load.goes_on("FLUSHALL")
         assert caches.total(REGRESSED) > 0
-        write_resting(caches, b"new")  # of which nodes have copies, and Redis has nothing
+        write_resting(caches, b"new")  # nodes still cache these keys, but Redis has lost them
         assert read_resting(caches) == {b"new"}
     assert_audit_finds_nothing(caches)
-    # No other node could stand in for slots that Redis has forgotten, and nobody has used since.
+    # A slot that Redis has lost cannot fail over, so even unused slots must be registered again.
     caches.until(lambda: len(tell(port, "KEYS", "*:slot:*")) == SLOTS, "all are back", PATIENCE_S)
     caches.kill("cache-2")
     write_resting(caches, b"served")
@@ -180,13 +182,14 @@ def test_sentinel_fails_over_to_an_older_copy__no_read_is_old(
         os.kill(behind, signal.SIGSTOP)
         try:
             tell(master, "CLIENT", "KILL", "TYPE", "replica")
-            write_resting(caches, None)  # so no node has a copy that could answer for Redis
+            write_resting(caches, None)  # so that no node can serve a read from its cache
             load.goes_on("no fault")
             load.may_forget = True
             os.kill(pid_of(master), signal.SIGKILL)
         finally:
             os.kill(behind, signal.SIGCONT)
-        # Only now: on a busy machine it would have given up a master that lives.
+        # Lower the timeout only now: on a busy machine, the Sentinel could have failed over a live
+        # master.
         tell(guide, "SENTINEL", "SET", "main", "down-after-milliseconds", 2_000)
         load.goes_on("the master is killed, its replica is behind")
         assert replica_has_them()

@@ -1,4 +1,4 @@
-"""Disks of lock nodes: full, cut short, wiped. The node stops or refuses, the others go on."""
+"""Disk faults: the affected lock node exits or refuses to start, and the other nodes continue."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def test_wiped_disk__node_does_not_count_before_it_is_let_in_again(trio: FaultCl
             start_empty(trio, victim)
         leader = trio.lock_leader()
         third = next(name for name in trio.others(victim) if name != leader)
-        # The leader and the empty one are two of three, and no quorum.
+        # The leader and the wiped node are two of three, but must not form a quorum.
         trio.isolate([third], DROP)
         alone_at = time.monotonic()
         time.sleep(2.5)
@@ -119,7 +119,7 @@ def test_wiped_disk__node_does_not_count_before_it_is_let_in_again(trio: FaultCl
         with play.fault("the wiped one is let in again", [leader, third], 0.2):
             replace(trio, victim)
         play.whole_again()
-        # Now they are.
+        # After the replacement, the same two nodes form a quorum.
         with play.fault("the third one cut off after its return", [leader, victim]):
             trio.isolate([third], DROP)
         play.whole_again("wiped disk")

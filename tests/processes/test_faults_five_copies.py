@@ -1,4 +1,4 @@
-"""Workers and consumers while partitions of five copies lose two of them, and three."""
+"""Workers and consumers run while partitions lose two, and then three, of their five replicas."""
 
 import signal
 

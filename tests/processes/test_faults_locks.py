@@ -70,7 +70,7 @@ def test_flipped_bit__node_refuses_to_start_and_is_let_in_again(trio: FaultClust
         start_empty(trio, victim)
         replace(trio, victim)
         play.whole_again()
-        # It is one of the quorum now: another one may go.
+        # The replaced node counts toward the quorum, so another node can fail.
         other = next(n for n in trio.others(victim) if n != trio.lock_leader())
         with play.fault("SIGKILL of another one after its return", trio.others(other), 0.2):
             trio.kill(other)

@@ -1,4 +1,4 @@
-"""A follower that hears the leader and is not heard by it: its own clients are told so, soon."""
+"""A follower that can receive from the leader but not send to it fails its clients' writes fast."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from fault_scene import started
 
 pytestmark = pytest.mark.faults
 SOON_S = 2.0
-"""The longest election time-out (0.9 s) is what it is given; the rest is for a busy machine."""
+"""The follower waits for the maximum election timeout (0.9 s). The rest is slack for a busy
+machine.
+"""
 
 
 @pytest.fixture
@@ -53,11 +55,11 @@ def test_follower_is_not_heard__its_writes_end_soon_and_its_waits_go_on(
     )
     wait.start()
     trio.until(lambda: request("GET", f"{far}/v1/locks/x").body.get("waiting"), "the acquire waits")
-    time.sleep(0.3)  # the leader's word of it goes to the follower through the proxy, as all does
+    time.sleep(0.3)  # let the leader's response reach the follower through the proxy
     assert not waited, f"before any cut: {waited[0].body}"
     trio.proxy.change(trio.between([follower], [leader, third]), what)
 
-    sent, sent_s = timed_write(near)  # it may be on its way
+    sent, sent_s = timed_write(near)  # the follower cannot know whether this write arrived
     assert (sent.status, sent.body["code"]) == (504, "indeterminate"), sent
     assert sent_s < SOON_S
     later, later_s = timed_write(near)

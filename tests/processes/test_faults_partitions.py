@@ -1,4 +1,4 @@
-"""Lock nodes that cannot talk to each other: full and one-way cuts, slow links, two sides."""
+"""Lock nodes under network faults: full and one-way partitions, slow links and split clusters."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def five(tmp_path: Path) -> Iterator[FaultCluster]:
 
 
 def refused_everywhere(cluster: FaultCluster, names: list[str]) -> None:
-    """A part without a majority: writes and reads are 503, soon."""
+    """Assert that each of these minority nodes quickly answers reads and writes with 503."""
     for name in names:
         url = cluster.url(name)
         for method, path, body in (
@@ -85,7 +85,9 @@ def test_follower_cut_off__the_others_do_not_notice(trio: FaultCluster) -> None:
         assert trio.lock_leader() == leader, "its return has deposed the leader"
 
 
-def test_leader_cut_off__its_clients_keep_their_locks_at_another_node(trio: FaultCluster) -> None:
+def test_leader_cut_off__its_clients_keep_their_locks_at_another_node(
+    trio: FaultCluster,
+) -> None:
     leader = trio.lock_leader()
     with sync.connect(trio.url(leader)) as client, client.lock("kept", ttl=5) as held:
         trio.isolate([leader])

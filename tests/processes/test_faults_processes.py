@@ -1,4 +1,4 @@
-"""Lock nodes that die or stop: a minority, the majority, all at once, one after the other."""
+"""Lock nodes that are killed or paused: a minority, a majority, all at once, and one at a time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Queue nodes that come, go and lose their disks, while workers and consumers are at work."""
+"""Queue nodes join, leave and lose their disks while workers and consumers are running."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SNAPSHOT_EVERY = 300
 
 
 class Growing(FaultCluster):
-    """Three queue nodes run, and no peer list names another one but its own."""
+    """A cluster that starts with three queue nodes. A later node is only in its own peer list."""
 
     def __init__(self, data_dir: Path, dirs: Mapping[str, Path]) -> None:
         env = {"PARTITIONS": str(PARTITIONS), "SNAPSHOT_EVERY_ENTRIES": str(SNAPSHOT_EVERY)}
@@ -40,7 +40,7 @@ class Growing(FaultCluster):
         return {**env, "QUEUE_NODES": json.dumps([*listed, *([own] if own else [])])}
 
     def grow(self, count: int) -> None:
-        """Start new nodes; nobody else is restarted."""
+        """Start new queue nodes up to `count`, without restarting the others."""
         self.counts["queue"] = count
         for name in self.all_names():
             if not self.pid(name):
@@ -53,17 +53,17 @@ class Growing(FaultCluster):
         return json.loads(done.stdout if expect == 0 else done.stderr)
 
     def carried(self) -> dict[str, int]:
-        """By node, the partitions in which it votes."""
+        """Return the number of partitions in which each node is a voter."""
         return Counter(voter for row in self.led() for voter in row["voters"])
 
     def led(self) -> list[dict[str, Any]]:
-        """The partitions as their leaders describe them."""
+        """Return each partition's status as its leader reports it."""
         replies = [request("GET", f"{url}/v1/partitions", timeout=5) for url in self.urls("queue")]
         answers = [reply.body["items"] for reply in replies if reply.status == 200]
         return [row for items in answers for row in items if "voters" in row]
 
     def settled(self) -> bool:
-        """Every partition is where it should be."""
+        """Return True if every partition's voters are its assigned replicas."""
         led = self.led()
         return len(led) == PARTITIONS and all(
             sorted(row["voters"]) == sorted(row["replicas"]) for row in led
@@ -77,7 +77,7 @@ class Growing(FaultCluster):
 
 @pytest.fixture
 def dirs() -> dict[str, Path]:
-    """Where a node's data is, when not below the others'."""
+    """Return the data directory overrides by node. Other fixtures can add to them."""
     return {}
 
 
@@ -108,7 +108,7 @@ def test_lost_disk__is_filled_from_the_other_copies(cluster: Growing, tmp_path: 
         assert len(plan["new_copies"]) == PARTITIONS
         cluster.wait_ready()
         assert cluster.carried() == dict.fromkeys(cluster.names("queue"), PARTITIONS)
-        # It is one of the majority now: another one may go.
+        # The replaced node counts toward the quorum, so another node can fail.
         cluster.kill("queue-3")
         scene.goes_on()
         cluster.start_node("queue-3")
@@ -144,7 +144,7 @@ def test_three_four_five_three__a_node_dies_in_the_middle_of_each(
             assert f"queue-{number}" not in cluster.carried()
         assert cluster.carried() == dict.fromkeys(("queue-2", "queue-3", "queue-4"), PARTITIONS)
         assert cluster.members("remove", "queue-4", expect=1)["code"] == "too_few"
-        for name in ("queue-1", "queue-5"):  # they carry nothing
+        for name in ("queue-1", "queue-5"):  # they host no replicas
             cluster.kill(name)
         scene.goes_on()
         for name in ("queue-1", "queue-5"):
@@ -159,7 +159,7 @@ def dies_and_comes_back(cluster: Growing, name: str) -> None:
 
 @pytest.fixture
 def dir_on_small_disk(dirs: dict[str, Path], small_disk: Path) -> Path:
-    """That of queue-4."""
+    """Put the data directory of queue-4 on the small disk."""
     dirs["queue-4"] = small_disk / "node"
     return small_disk
 
@@ -169,7 +169,7 @@ def test_full_disk_of_the_node_that_takes_copies_in__the_move_waits_and_ends_wit
 ) -> None:
     with at_work(cluster, tmp_path, victim="queue-2") as scene:
         cluster.grow(4)
-        # Whoever gets one of these logs has a snapshot to write before it has all of it.
+        # With logs this long, a new replica must write a snapshot to catch up.
         cluster.until(lambda: _shortest_log(cluster) > SNAPSHOT_EVERY, "there is much to copy")
         filler = fill(dir_on_small_disk)
         assert cluster.members("add", "queue-4", "--wait", "0", expect=75)

@@ -1,6 +1,6 @@
-"""Queue nodes, workers and consumers under faults: one table, and one kind of work under each.
+"""Runs the same queue workload under each of a table of faults in nodes, workers and consumers.
 
-fault_ledger.py has the rules that must hold.
+fault_ledger.py defines the invariants that are checked.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ from dss.client import sync
 pytestmark = pytest.mark.faults
 
 VICTIM = "queue-1"
-"""It leads a third of the partitions, as every other one."""
+"""The node that gets the faults. Like the other two, it leads a third of the partitions."""
 
 
 @pytest.fixture(scope="module")
 def small_disk(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, str]]:
-    """Where the victim's data is, and why that is no file system of its own."""
+    """Yield the directory for the victim's data, and the reason if mounting a tmpfs failed."""
     place = tmp_path_factory.mktemp("disks") / "small"
     with mounted_small_disk(place) as problem:
         yield place, problem
@@ -71,7 +71,7 @@ def nodes(
 
 @pytest.fixture
 def cluster(nodes: FaultCluster) -> FaultCluster:
-    """Whole, also after a test that has failed."""
+    """Return the cluster with all links and nodes restored, even if the previous test failed."""
     nodes.heal()
     nodes.send(nodes.running(), signal.SIGCONT)
     for name in nodes.all_names():
@@ -85,7 +85,7 @@ def cluster(nodes: FaultCluster) -> FaultCluster:
 
 
 def node_and_workers_killed(scene: Scene) -> None:
-    """`kill -9` of a node, and of a process of each kind: others get what these had."""
+    """Kill a node and one process of each workload. Other processes take over their messages."""
     scene.catch_one_of_each()
     scene.send_one_of_each(signal.SIGKILL)
     scene.cluster.kill(VICTIM)
@@ -95,7 +95,9 @@ def node_and_workers_killed(scene: Scene) -> None:
 
 
 def node_and_workers_stopped(scene: Scene) -> None:
-    """SIGSTOP beyond their leases: what they say later of what they had comes too late."""
+    """Pause a node and one process of each workload until the leases expire, so their acks are
+    late.
+    """
     scene.catch_one_of_each()
     scene.cluster.send([VICTIM], signal.SIGSTOP)
     scene.others_take_over()
@@ -105,7 +107,7 @@ def node_and_workers_stopped(scene: Scene) -> None:
 
 
 def all_restarted_in_turn(scene: Scene) -> None:
-    """SIGTERM of each node, and of a process of each kind: it hands back what it had."""
+    """Send SIGTERM to one process per workload, which releases its messages, then each node."""
     for work in scene.works:
         first = next(iter(work.crew))
         work.catch(first)
@@ -116,7 +118,7 @@ def all_restarted_in_turn(scene: Scene) -> None:
 
 
 def all_nodes_killed(scene: Scene) -> None:
-    """At once; the log of each then ends in half a record."""
+    """Kill all nodes at once, and leave a torn record at the end of each log."""
     names = scene.cluster.others()
     scene.cluster.send(names, signal.SIGKILL)
     for name in names:
@@ -129,7 +131,7 @@ def all_nodes_killed(scene: Scene) -> None:
 
 
 def node_cut_off(scene: Scene) -> None:
-    """Its bytes vanish, then they are late, then it is refused."""
+    """Partition a node by dropping its traffic, then delaying it, then refusing its connections."""
     cluster = scene.cluster
     for what in (DROP, HOLD):
         cluster.isolate([VICTIM], what)
@@ -143,7 +145,7 @@ def node_cut_off(scene: Scene) -> None:
 
 
 def node_cut_one_way(scene: Scene) -> None:
-    """It is not heard, then it hears nobody."""
+    """Block a node's outbound traffic, and then its inbound traffic."""
     cluster = scene.cluster
     rest = cluster.others(VICTIM)
     for cut in (cluster.between([VICTIM], rest), cluster.between(rest, [VICTIM])):
@@ -153,7 +155,7 @@ def node_cut_one_way(scene: Scene) -> None:
 
 
 def two_cut_from_each_other_and_slow_links(scene: Scene) -> None:
-    """The third one hears both."""
+    """Cut the link between two nodes while the third reaches both, and then slow down all links."""
     cluster = scene.cluster
     cluster.proxy.change(permutations(cluster.others(cluster.names("queue")[2]), 2), DROP)
     scene.goes_on()
@@ -165,8 +167,11 @@ def two_cut_from_each_other_and_slow_links(scene: Scene) -> None:
 
 
 def disk_full(scene: Scene) -> None:
-    """Sends are refused, unless a write fails first and stops the node. Without the node, the
-    others go on."""
+    """Fill a node's disk.
+
+    Sends are refused, unless a write fails first and stops the node. The other nodes continue
+    without it.
+    """
     cluster = scene.cluster
     url = f"{cluster.url(cluster.names('queue')[1])}/v1/queues/disk-probe"
     assert request("PUT", url, {}).status == 201
@@ -187,7 +192,7 @@ def disk_full(scene: Scene) -> None:
 
 
 def no_write_succeeds(scene: Scene) -> None:
-    """The node stops and says so."""
+    """Make all of a node's writes fail, so that it exits with an error."""
     cluster = scene.cluster
     stop_writes(cluster.pid(VICTIM))
     assert cluster.ended(VICTIM) == 1, cluster.report()
@@ -196,17 +201,20 @@ def no_write_succeeds(scene: Scene) -> None:
 
 
 def damaged_log(scene: Scene) -> None:
-    """A flipped bit."""
+    """Flip a bit in a node's log."""
     refused_and_put_back(scene, flip_bit)
 
 
 def log_cut_below_the_durable_mark(scene: Scene) -> None:
-    """It looks like a torn tail, but what is gone had been acknowledged."""
+    """Truncate a node's log so that it resembles a torn tail but lacks acknowledged records."""
     assert "it was durable up to" in refused_and_put_back(scene, cut_below_bound)
 
 
 def refused_and_put_back(scene: Scene, damage: Callable[[Path], int]) -> str:
-    """Why the node refuses to start. Then its copy from before the damage is put back."""
+    """Damage the victim's log, and return the error with which the victim refuses to start.
+
+    Afterwards, restore the undamaged data and restart the node.
+    """
     cluster = scene.cluster
     cluster.kill(VICTIM)
     data = cluster.dir_of(VICTIM)
@@ -250,7 +258,7 @@ def test_work_under_faults__all_is_done_in_order_and_nothing_after_its_end(
 
 
 def test_all_restarted_in_turn__no_request_is_left_without_an_answer(cluster: FaultCluster) -> None:
-    """Of clients that repeat nothing. 503 is one: nothing was done."""
+    """The clients do not retry. A 503 counts as a response, because the request had no effect."""
     stopped, answered, failures = threading.Event(), Counter[str](), []
     urls = cluster.urls("queue")
     assert request("PUT", f"{urls[0]}/v1/queues/restarted", {}).status == 201
@@ -291,7 +299,7 @@ def test_all_restarted_in_turn__no_request_is_left_without_an_answer(cluster: Fa
 
 
 def test_node_cut_off__its_clients_go_to_another_one(cluster: FaultCluster) -> None:
-    """What they ask for is done while the cut lasts, and a receive that waits goes with them."""
+    """Requests succeed during the partition, and a pending long poll fails over too."""
     with sync.connect(cluster.url(VICTIM)) as client, ThreadPoolExecutor() as threads:
         queue, quiet = client.queue("left"), client.queue("left-quiet")
         queue.create()

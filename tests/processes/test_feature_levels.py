@@ -1,4 +1,4 @@
-"""A rolling upgrade of three lock nodes under load, and a node that is held back too late."""
+"""A rolling upgrade of three lock nodes under load, and a node pinned below the cluster's level."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ HOLD = "FEATURE_LEVEL_MAX"
 
 @pytest.fixture
 def trio(tmp_path: Path) -> Iterator[FaultCluster]:
-    """Three nodes that are held back at level 1, as those of an older release."""
+    """Yield three nodes that are pinned to feature level 1, like nodes of an older release."""
     made = FaultCluster(tmp_path / "data", 3, env={HOLD: "1"})
     try:
         made.start()
@@ -32,7 +32,7 @@ def trio(tmp_path: Path) -> Iterator[FaultCluster]:
 
 
 def levels(cluster: FaultCluster) -> dict[str, list[int]]:
-    """Node -> the level of each of its groups."""
+    """Return the feature level of each group, by node."""
     found = {}
     for name in cluster.running():
         reply = request("GET", f"{cluster.url(name)}/v1/raft/status", timeout=2)
@@ -51,7 +51,7 @@ def test_rolling_upgrade_under_load__raised_after_the_last_node_and_nothing_fail
     names = trio.names("lock")
     with scene(trio) as play:
         for name in names:
-            time.sleep(1.0)  # twice the time in which a leader would raise it
+            time.sleep(1.0)  # twice as long as a leader would need to raise the level
             assert at(trio, 1), trio.report()
             with play.fault(f"{name} is upgraded", trio.others(name), 0.2):
                 trio.send([name], signal.SIGTERM)

@@ -1,7 +1,8 @@
-"""`make up` mends what an installation that was cut off has left behind.
+"""`make up` repairs an interrupted installation.
 
-Real make, venv and pip, with a package index in a folder (package_index.py). A moment is told by
-what has just appeared on the disk, not by a clock, so a slow machine is cut off at the same ones.
+The tests use the real make, venv and pip with a local package index (package_index.py). Each
+interruption is triggered by a file appearing on disk, not by a timer, so it hits the same stage on
+a slow machine.
 """
 
 from __future__ import annotations
@@ -36,13 +37,14 @@ MOMENTS = [
     ".venv/bin/dss",
 ]
 QUICK = (6,)
-"""The moment that `make test-slow` runs. `make faults` runs the other nine."""
+"""The index of the kill point that `make test-slow` runs. `make faults` runs the other nine."""
 ALONE = (3, 8)
-"""Here only make is killed: what it has started goes on, and the next one waits for that."""
+"""Kill points at which only make is killed. Its children continue, and the next run waits for them.
+"""
 
 
 class Run(subprocess.Popen[bytes]):
-    """One `make up`, which says what it says into a file."""
+    """One `make up` process, with its output redirected to a file."""
 
     def __init__(self, *words: Any, said: Path, **options: Any) -> None:
         super().__init__(*words, **options)
@@ -53,7 +55,7 @@ class Run(subprocess.Popen[bytes]):
 
 
 class Checkout:
-    """A copy of what the installation needs, and an index for it."""
+    """A copy of the files that the installation needs, with a local package index."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder / "dss"
@@ -72,7 +74,7 @@ class Checkout:
         } | {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(folder / "index"), "HOME": str(folder)}
 
     def start(self, *words: str) -> Run:
-        """`make up`, in a process group of its own; what it starts prints its options and ends."""
+        """Start `make up` in a new process group, with `--help` so that no cluster starts."""
         said = self.folder.parent / f"said-{next(self._numbers)}"
         with open(said, "w") as out:
             return Run(
@@ -82,7 +84,7 @@ class Checkout:
             )  # fmt: skip
 
     def finish(self, *words: str) -> str:
-        """`make up` to its end, and everything is there; what it said."""
+        """Run `make up` to completion, check the dependencies, and return the output."""
         code, said = self.start(*words).end()
         assert code == 0, said
         assert "Run a cluster on this machine" in said or "usage: dss up" in said
@@ -92,7 +94,7 @@ class Checkout:
         return said
 
     def cut_off(self, moment: str, alone: bool) -> None:
-        """SIGKILL to a `make up` as soon as something is there; it may have got further by then."""
+        """Start `make up`, and kill it as soon as a path that matches `kill_point` exists."""
         process = self.start()
         while process.poll() is None and not any(self.folder.glob(moment)):
             time.sleep(0.001)
@@ -186,7 +188,7 @@ def test_checkout_that_cannot_be_written__told_what_to_do_and_that_works(
 
 @pytest.mark.faults
 def test_former_name__removed(checkout: Checkout) -> None:
-    """An environment of the time when the distribution was called dss."""
+    """The environment was installed when the distribution was still named `dss`."""
     project = (checkout.folder / "pyproject.toml").read_text()
     former = project.replace('name = "dss-sync"', 'name = "dss"')
     assert former != project

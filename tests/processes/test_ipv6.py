@@ -1,4 +1,4 @@
-"""Nodes that know each other by IPv6 addresses, and take clients of both families."""
+"""Nodes that reach their peers over IPv6 and accept both IPv4 and IPv6 clients."""
 
 import socket
 

@@ -1,4 +1,4 @@
-"""Events of locks on streams of real nodes: followed over a killed leader and from node to node."""
+"""Lock event subscriptions on real nodes, across a leader crash and when switching nodes."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ Event = dict[str, Any]
 
 
 class Load(threading.Thread):
-    """Takes and gives back one lock after another, at the given nodes in turn."""
+    """A thread that acquires and releases one lock after another, rotating over the given nodes."""
 
     def __init__(self, urls: list[str], prefix: str) -> None:
         super().__init__(daemon=True)
         self.tokens: dict[str, int] = {}
-        """Name -> token, of acknowledged grants that were given back."""
+        """The token of each lock whose acquire and release were both acknowledged, by name."""
         self._urls, self._prefix = urls, prefix
         self._sessions = [session(url) for url in urls]
         self._ends = threading.Event()
@@ -49,14 +49,16 @@ class Load(threading.Thread):
 
 
 class Follower:
-    """One client that goes from node to node: its events, and where it goes on."""
+    """A subscriber that can switch nodes. It keeps the events received and the index to resume
+    from.
+    """
 
     def __init__(self, prefix: str, since: int) -> None:
         self.prefix, self.index = prefix, since
         self.told: list[Event] = []
 
     async def at(self, url: str, enough: Callable[[], bool]) -> None:
-        """Follow there until `enough`; the connection ends in the middle of what comes."""
+        """Receive events from `url` until `enough()` is true, and then disconnect mid-stream."""
         while not enough():
             async with aclosing(self._pushes(url)) as pushes:
                 async for event, batch in pushes:
@@ -76,7 +78,7 @@ class Follower:
             while True:
                 message = await stream.receive_bytes(timeout=20)
                 for number, status, body in msgspec.msgpack.decode(message):
-                    if status == 503:  # it does not know the new leader yet
+                    if status == 503:  # the node does not know the new leader yet
                         await asyncio.sleep(0.1)
                         return
                     assert status == 200, body

@@ -1,4 +1,4 @@
-"""Locks on real nodes: any node answers, the stream, and a leader killed under load."""
+"""Locks on real nodes: request forwarding, the stream protocol, and a leader crash under load."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ def test_lock_run__stops_its_command_when_the_lock_is_taken_away(cluster: Cluste
 
 
 def held_locks(url: str, prefix: str) -> dict[str, int]:
-    """Name and token of every held lock, as this node answers."""
+    """Return the token of every held lock with this prefix, as this node reports it."""
     held: dict[str, int] = {}
     cursor = ""
     while True:
@@ -164,12 +164,12 @@ def held_locks(url: str, prefix: str) -> dict[str, int]:
 
 
 class Load:
-    """Threads that take locks of new names for ever and remember what was acknowledged."""
+    """Threads that keep acquiring new locks and record each acknowledged grant."""
 
     def __init__(self, urls: list[str], threads: int = 6) -> None:
         self.urls = urls
         self.acknowledged: list[tuple[float, str, int]] = []
-        """(when, lock, token), in the order in which each thread got them."""
+        """The time, lock name and token of each grant."""
         self.by_thread: list[list[int]] = []
         self.stop = threading.Event()
         self.session = session(urls[0], 600_000)
@@ -240,7 +240,9 @@ def test_leader_killed_under_load__nothing_acknowledged_is_lost(cluster: Cluster
     assert request("DELETE", f"{cluster.url(leader)}/v1/sessions/{load.session}").status < 300
 
 
-def test_two_of_three_gone__refused_with_no_quorum_not_a_hang(cluster: Cluster) -> None:
+def test_two_of_three_gone__refused_with_no_quorum_not_a_hang(
+    cluster: Cluster,
+) -> None:
     survivor, *others = cluster.names("lock")
     mine = session(cluster.url(survivor))
     stopped = [cluster.pid(name) for name in others]

@@ -1,4 +1,4 @@
-"""Locks on real nodes: exactly once over a killed leader, events and deadlocks over all nodes."""
+"""Locks across real nodes: exactly-once requests despite a leader crash, events, and deadlocks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from waiting import wait_until
 
 
 class Asking(threading.Thread):
-    """A request in a thread of its own."""
+    """An HTTP request that runs in a background thread."""
 
     def __init__(self, method: str, url: str, body: Any, key: str = "") -> None:
         super().__init__(daemon=True)
@@ -91,14 +91,14 @@ def test_waits_at_every_node_over_a_killed_leader__those_of_the_others_notice_no
         )
     cluster.kill(leader)
     wait_until("another one leads", lambda: cluster.lock_leader() != leader, 30)
-    time.sleep(1.5)  # longer than anybody waits for an answer that got lost
+    time.sleep(1.5)  # longer than a node waits for a lost response
     for name, wait in waits:
         assert wait.is_alive() == (name != leader), (name, wait.reply)
     assert request("DELETE", f"{url}/v1/sessions/{holder}").status == 200
     tokens = [held.body["token"]]
     for name, wait in waits:
         if name == leader:
-            continue  # its client's connection broke, and its place is its own to cancel
+            continue  # its connection broke, but it stays in the wait queue until it is cancelled
         reply = wait.done()
         assert reply.status == 200, reply
         tokens.append(reply.body["token"])

@@ -23,7 +23,7 @@ KINDS = (
 
 
 def counts(table: Path) -> dict[str, tuple[int, int]]:
-    """Kind of request -> how many, and how many of them failed."""
+    """Return the request count and the failure count for each kind of request."""
     if not table.exists():
         return {}
     with open(table, newline="") as file:

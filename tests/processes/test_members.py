@@ -1,4 +1,4 @@
-"""Members of the lock nodes' groups, over real processes: a lost disk, removal, refusals."""
+"""Membership changes of real lock nodes: replacing a lost disk, removal, and refused changes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def members(cluster: Cluster, *words: str, expect: int = 0) -> Any:
 
 
 def listed(view: Any) -> list[dict[str, tuple[str, str]]]:
-    """Per group: node -> (role, incarnation)."""
+    """Return, for each group, the role and incarnation of each member."""
     return [
         {m["node_id"]: (m["role"], m["incarnation"]) for m in group["members"]}
         for group in view["groups"]
@@ -42,7 +42,7 @@ def listed(view: Any) -> list[dict[str, tuple[str, str]]]:
 
 
 def lose_disk(cluster: Cluster, name: str) -> None:
-    """Its directory is gone, and the process too: dss up starts it again, empty."""
+    """Delete a node's data and kill it, so that `dss up` restarts it with an empty directory."""
     shutil.rmtree(cluster.data_dir / name)
     pid = cluster.kill(name)
     wait_until(f"{name} is started again", lambda: cluster.pid(name) not in (0, pid), 60)
@@ -80,7 +80,7 @@ def test_lost_disk__is_replaced_and_counts_again(trio: Cluster) -> None:
         assert new[victim][1] != old[victim][1]
         assert {n: new[n] for n in new if n != victim} == {n: old[n] for n in old if n != victim}
     wait_until("every node is ready", trio.all_ready, 60)
-    # It is one of the quorum now: the third node may go.
+    # The replaced node counts toward the quorum, so the third node can fail.
     third = next(n for n in trio.names("lock") if n not in (victim, leader))
     pid = trio.pid(third)
     os.kill(pid, signal.SIGSTOP)
@@ -100,7 +100,7 @@ def _lost(cluster: Cluster, name: str) -> Any:
 def test_leader_is_removed_and_added_again__it_hands_over_first(trio: Cluster) -> None:
     wait_until("every node is ready", trio.all_ready, 60)
     leader = trio.lock_leader()
-    # Asked of the leader itself: it passes the order on to who leads after it.
+    # The leader receives the request itself, and forwards it to its successor.
     reply = request("DELETE", f"{trio.url(leader)}/v1/raft/members/{leader}")
     assert reply.status == 200, reply.body
     assert all(leader not in group for group in listed(reply.body))
@@ -127,7 +127,7 @@ def test_refusals__say_what_to_do(trio: Cluster) -> None:
     pid = trio.pid(stopped)
     os.kill(pid, signal.SIGSTOP)
     try:
-        # A stopped node keeps its links; the leader hears that it does not answer.
+        # A paused node keeps its connections open, so wait until the leader notices its silence.
         _until_silent(trio, leader, stopped)
         refused = request("DELETE", f"{trio.url(leader)}/v1/raft/members/{other}")
         assert (refused.status, refused.body["code"]) == (409, "breaks_quorum")

@@ -1,4 +1,4 @@
-"""Near caches with real nodes: one process reads from its own memory while another one writes."""
+"""Near caches with real nodes: one process reads from its near cache while another one writes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The number of cache nodes changes while all run, by the file that CACHE_PEERS comes from."""
+"""Cache nodes are added and removed at runtime by editing the file named by CACHE_PEERS_FILE."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Changing(NodeProcesses):
         self.list(2)
 
     def list(self, count: int) -> None:
-        """All nodes share the file."""
+        """Write the first `count` cache nodes to the peers file, which all nodes share."""
         self.counts["cache"] = count
         self._file.write_text(json.dumps(self._peers[:count], indent=2) + "\n")
 
@@ -52,7 +52,7 @@ class Changing(NodeProcesses):
         return "stop it" in str(ready.body)
 
     def told(self, name: str) -> list[str]:
-        """The cache nodes that `name` tells clients of."""
+        """Return the cache nodes that `name` advertises to clients as up."""
         nodes = request("GET", f"{self.url(name)}/v1/cluster", timeout=5).body["nodes"]
         return [node["id"] for node in nodes if node["role"] == "cache" and node["up"]]
 
@@ -73,7 +73,7 @@ def test_two_to_three_and_back__no_client_fails_and_nobody_is_restarted(cluster:
     failures: list[str] = []
 
     def count(key: str) -> None:
-        """Each sum is one above the last: no addition is lost, and none is made twice."""
+        """Increment a counter, and check that no increment is lost or applied twice."""
         nonlocal slowest
         with sync.connect(cluster.endpoints(), cache_wait=60) as client:
             number = 0

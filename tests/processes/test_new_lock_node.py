@@ -1,4 +1,4 @@
-"""A lock node that no other node's peer list names: it joins, and nobody is restarted for it."""
+"""A lock node that is in no other node's peer list joins the cluster without any restart."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OLD = ("lock-1", "lock-2", "lock-3")
 
 
 class Growing(NodeProcesses):
-    """Three lock nodes and a queue node, whose lists have no other lock nodes; then `lock-4`."""
+    """Three lock nodes and a queue node whose peer lists omit `lock-4`, which starts later."""
 
     def __init__(self, data_dir: Path) -> None:
         super().__init__(data_dir, (4, 1, 0))
@@ -41,7 +41,7 @@ class Growing(NodeProcesses):
         return {**environment(), **env, **lists, "PARTITIONS": "1", "REPLICATION_FACTOR": "1"}
 
     def linked(self, name: str, to: str) -> bool:
-        """Whether `name` tells clients of `to`, and has a link to it."""
+        """Return True if `name` advertises `to` to clients and is connected to it."""
         reply = request("GET", f"{self.url(name)}/v1/cluster", timeout=2)
         nodes = reply.body["nodes"] if reply.status == 200 else []
         return any(node["id"] == to and node["role"] == "lock" and node["up"] for node in nodes)
@@ -72,7 +72,8 @@ def test_three_to_four__while_locks_are_held_then_an_old_one_restarts(cluster: G
         for name in old:
             cluster.until(lambda: cluster.linked(name, "lock-4"), f"{name} is linked")  # noqa: B023
         assert {name: cluster.pid(name) for name in old} == before
-        # Of four, three must answer: without lock-3 that takes lock-4, which lock-1 does not list.
+        # The quorum is three of four. Without lock-3 it needs lock-4, which is not in lock-1's peer
+        # list.
         cluster.kill("lock-1")
         cluster.kill("lock-3")
         cluster.start_node("lock-1")

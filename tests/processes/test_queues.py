@@ -14,7 +14,7 @@ from waiting import wait_until
 
 
 def make_queue(cluster: Cluster, name: str, **settings: Any) -> list[str]:
-    """Create a queue; the base paths for it on every queue node."""
+    """Create a queue, and return its URL on every queue node."""
     paths = [f"{url}/v1/queues/{name}" for url in cluster.urls("queue")]
     reply = request("PUT", paths[0], settings)
     assert reply.status in (200, 201), reply
@@ -72,7 +72,7 @@ def test_client_that_hangs_up__gets_no_message_and_costs_no_try(cluster: Cluster
 
 def test_partitions__every_one_on_three_distinct_nodes(cluster: Cluster) -> None:
     def placed() -> dict[int, int] | None:
-        """On how many nodes each is; None while one of them changes its leader."""
+        """Return each partition's replica count, or None while any partition has no leader."""
         led: dict[int, str] = {}
         carried: dict[int, int] = {}
         for name in cluster.names("queue"):

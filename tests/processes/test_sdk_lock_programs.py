@@ -1,5 +1,8 @@
-"""Programs as users write them, against real nodes: many locks, long waits, a lock at a module's
-top, locks that a web framework enters in one thread and leaves in another."""
+"""Typical user programs against real nodes.
+
+They cover many locks, long waits, a module-level lock, and locks that a web framework acquires in
+one thread and releases in another.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ def test_service_that_stands_by__its_other_locks_go_on_until_it_leads(cluster: C
 
         list(threads.map(work, range(SEQUENCE_WINDOW)))
         with leader.locks([f"orders/{number}" for number in range(8)], wait=0):
-            pass  # each was given back
+            pass  # all of them were released
         assert not standing_by.done()
         election.resign()
         standing_by.result(30).check()

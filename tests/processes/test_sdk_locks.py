@@ -1,4 +1,4 @@
-"""The SDK against real nodes: a killed leader, a broken lock, lost answers."""
+"""The SDK against real nodes: a killed leader, a broken lock, and lost responses."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_broken_lock__stops_its_guarded_task_at_once(cluster: Cluster) -> None:
                     await asyncio.sleep(30)
 
             with pytest.raises(LockLost, match="stuck"):
-                await work()  # which would go on for 30 s, and then end well
+                await work()  # without the guard, this would return normally after 30 s
 
     asyncio.run(scenario())
 
@@ -97,7 +97,7 @@ def test_lock_run__stops_its_command_when_the_lock_is_broken(cluster: Cluster) -
 
 
 def test_leader_killed__the_sdk_loses_no_lock_and_grants_none_twice(cluster: Cluster) -> None:
-    """Its callers see a delay: no error, tokens that grow, one holder at a time."""
+    """Callers see only a delay: no errors, increasing tokens, and one holder at a time."""
     inside = 0
     tokens: list[int] = []
     killed_at = 0.0
@@ -133,7 +133,7 @@ def test_leader_killed__the_sdk_loses_no_lock_and_grants_none_twice(cluster: Clu
 
 
 def node_of(cluster: Cluster, client: dss.client.Client) -> str:
-    """The lock node that a client's stream is connected to."""
+    """Return the lock node to which the client's stream is connected."""
     endpoint = client._locks.channel.stream.endpoint
     return next(name for name in cluster.names("lock") if cluster.url(name) == endpoint)
 
@@ -143,7 +143,7 @@ def node_of(cluster: Cluster, client: dss.client.Client) -> str:
 def test_its_node_is_gone__holder_and_waiters_go_on_at_another(
     cluster: Cluster, number: signal.Signals
 ) -> None:
-    """One URL was given. Held is held, the line keeps its order, nothing is granted twice."""
+    """With one configured URL, the lock stays held and each waiter gets it once, in order."""
     ttl = 9
     order: list[int] = []
 
@@ -155,19 +155,19 @@ def test_its_node_is_gone__holder_and_waiters_go_on_at_another(
     async def scenario() -> None:
         async with connect(cluster.url("lock-1")) as holder, connect(cluster.url("lock-1")) as two:
             async with two.lock("warm-up", ttl=ttl, wait=10):
-                pass  # it has its session: now each wait begins at once, in order
+                pass  # create the session now, so that the waits below queue in order
             async with holder.lock("gone", ttl=ttl, wait=10) as held:
                 waiting = []
                 for n in range(4):
                     waiting.append(asyncio.create_task(wait((holder, two)[n % 2], n)))
                     await asyncio.sleep(0.1)
                 name = node_of(cluster, holder)
-                assert node_of(cluster, two) == name  # both go to the leader
+                assert node_of(cluster, two) == name  # both connect to the leader
                 pid = await asyncio.to_thread(cluster.pid, name)
                 os.kill(pid, number)
                 try:
                     until_s = clock_s() + 1.2 * ttl
-                    while clock_s() < until_s:  # its keepalives go elsewhere in time
+                    while clock_s() < until_s:  # keepalives must fail over before the TTL
                         held.check()
                         assert not order
                         await asyncio.sleep(0.02)
@@ -188,7 +188,7 @@ def test_its_node_is_gone__holder_and_waiters_go_on_at_another(
 def test_wait_over_rolling_restarts__keeps_its_place(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As if nodes waited at most two seconds: asked again and again, while all are restarted."""
+    """Each wait request is capped at two seconds, so the SDK renews it throughout the restarts."""
     monkeypatch.setattr("dss.client.locks.wait.WAIT_MS_MAX", 2_000)
     monkeypatch.setattr("dss.client.locks.wait.RENEW_AFTER_S", 0.5)
     order: list[int] = []
@@ -200,7 +200,7 @@ def test_wait_over_rolling_restarts__keeps_its_place(
     async def scenario() -> None:
         async with connect(cluster.url("lock-1")) as one, connect(cluster.url("lock-2")) as two:
             async with two.lock("warm-up", ttl=30, wait=10):
-                pass  # it has its session: now each wait begins at once, in order
+                pass  # create the session now, so that the waits below queue in order
             async with one.lock("rolling", ttl=30, wait=10) as held:
                 waiting = []
                 for n in range(6):
@@ -219,7 +219,9 @@ def test_wait_over_rolling_restarts__keeps_its_place(
     assert order == list(range(6))
 
 
-def test_opposite_order__one_of_two_programs_is_told_the_cycle(cluster: Cluster) -> None:
+def test_opposite_order__one_of_two_programs_is_told_the_cycle(
+    cluster: Cluster,
+) -> None:
     done: list[str] = []
 
     async def work(client: dss.client.Client, first: str, second: str) -> None:
@@ -252,7 +254,7 @@ def test_observers__are_told_each_leader_at_once_also_over_a_killed_node(cluster
             seen.put_nowait(leader and leader.name)
 
     async def next_told() -> str | None:
-        return await asyncio.wait_for(seen.get(), 50)  # less than `every`: nobody has asked
+        return await asyncio.wait_for(seen.get(), 50)  # less than `every`, so this is not a poll
 
     async def scenario() -> None:
         async with (
@@ -279,14 +281,14 @@ def test_observers__are_told_each_leader_at_once_also_over_a_killed_node(cluster
 def test_answers_lost_over_http__are_asked_for_by_number_and_nothing_happens_twice(
     cluster: Cluster,
 ) -> None:
-    """A proxy without WebSockets that drops every other answer to a write, or says 504."""
+    """A proxy without WebSockets drops the first response to each write, or returns 504."""
     tries: dict[tuple[str, int], int] = {}
     keys: list[str] = []
 
     async def forward(request: web.Request) -> web.StreamResponse:
         if request.path.endswith(":stream"):
             return web.Response(status=400)
-        if request.path == "/v1/cluster":  # else the client would go around the proxy
+        if request.path == "/v1/cluster":  # or the client would bypass the proxy
             return web.Response(status=404)
         body = await request.read()
         async with http.request(
@@ -385,7 +387,9 @@ def test_awaited_connection__lives_until_it_is_closed(cluster: Cluster) -> None:
     assert request("GET", f"{cluster.url('lock-2')}/v1/locks/awaited").body["holders"] == []
 
 
-def test_broken_while_its_node_is_gone__known_at_once_over_another(cluster: Cluster) -> None:
+def test_broken_while_its_node_is_gone__known_at_once_over_another(
+    cluster: Cluster,
+) -> None:
     async def scenario() -> None:
         async with connect(cluster.url("lock-1")) as client:
             held = await client.lock("unseen", ttl=120).acquire()  # kept alive every 40 s

@@ -1,7 +1,7 @@
-"""A planned stop of the lock leader (SIGTERM) fails no request: it hands over, then drains.
+"""A lock leader's graceful shutdown (SIGTERM) fails no request: it transfers leadership and drains.
 
-Clients that wait at other nodes notice nothing; those at the node that goes are told to ask
-elsewhere (503 `stopping`), where they have their places again.
+Waiters on other nodes are unaffected. Waiters on the stopping node get 503 `stopping`, retry on
+another node, and keep their positions in the wait queue.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ THREADS_PER_NODE = 4
 
 
 class Client:
-    """Acquires and releases its own lock over one kept-alive connection; notes every failure.
+    """A client that acquires and releases its own lock over one connection, and records failures.
 
-    When its node is about to go it says so with an answer (`Connection: close`), then refuses
-    connections: the client goes on at another node. Anything else is a failure.
+    A node that is shutting down responds with `Connection: close` and then refuses connections, and
+    the client moves to another node. Any other error counts as a failure.
     """
 
     def __init__(self, cluster: Cluster, node: str, number: str) -> None:
@@ -140,7 +140,7 @@ def test_leader_is_terminated_under_load__no_request_fails(
 
 
 class Waiter(threading.Thread):
-    """Waits in line for a lock at one node; asks the next one when that one stops."""
+    """A thread that waits for a lock on one node, and moves on if that node shuts down."""
 
     def __init__(self, cluster: Cluster, node: str, name: str, number: int) -> None:
         super().__init__(daemon=True)

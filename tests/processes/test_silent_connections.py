@@ -1,4 +1,4 @@
-"""A node that may open few files, under more silent connections than that."""
+"""A node keeps serving when it has more idle connections than its file descriptor limit allows."""
 
 from __future__ import annotations
 

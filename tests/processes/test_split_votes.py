@@ -1,4 +1,4 @@
-"""TEST_MODE, for real: three lock nodes split every vote until one of them sits out a round."""
+"""TEST_MODE with real processes: three lock nodes split every vote until one skips an election."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class LockNodes:
             process.wait()
 
     def groups(self) -> dict[str, dict[str, Any]]:
-        """The lock group as each member that answers sees it."""
+        """Return the status of the lock group from each member that responds."""
         found = {}
         for name, node in self.nodes.items():
             reply = request("GET", f"{node.url}/v1/raft/status", timeout=5)
@@ -72,12 +72,12 @@ class LockNodes:
         return found
 
     def leader(self) -> str | None:
-        """Whom all three follow."""
+        """Return the leader if all three members agree on it, or else None."""
         leaders = [group["leader"] for group in self.groups().values()]
         return leaders[0] if len(leaders) == 3 and len(set(leaders)) == 1 else None
 
     def splits_for(self, rounds: int) -> None:
-        """Terms rise and nobody leads, `rounds` times over; all three vote for themselves."""
+        """Assert that `rounds` terms pass without a leader, while all vote for themselves."""
         first = wait_until(f"elections\n{self.logs()}", lambda: _campaigning(self.groups()), 40)
         candidates = set()
 
@@ -108,7 +108,7 @@ class LockNodes:
 
 
 def _campaigning(groups: dict[str, dict[str, Any]]) -> int | None:
-    """The highest term, once all three have campaigned."""
+    """Return the highest term if all three members have campaigned, or else None."""
     terms = [group["term"] for group in groups.values()]
     return max(terms) if len(terms) == 3 and min(terms) > 0 else None
 

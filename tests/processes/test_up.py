@@ -1,4 +1,4 @@
-"""`dss up` with real nodes: ready, table, refusals, clean end, data found again."""
+"""`dss up` with real nodes: startup output, errors, clean shutdown, and persistence."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def test_stop_and_start_again__nothing_left_running_and_the_data_found(
     got = request("POST", f"{queue}/v1/queues/kept/receive", {"wait_ms": 5_000}).body
     assert [message["body"] for message in got["messages"]] == ["kept"]
     other = own_cluster.url("cache-2")
-    for reader, states in ((cache, ["E", "I"]), (other, ["S", "S"])):  # a lone read, a second one
+    for reader, states in ((cache, ["E", "I"]), (other, ["S", "S"])):  # one reader, then two
         assert request("GET", f"{reader}/v1/cache/kept").body == b"kept"
         lines = [request("GET", f"{url}/v1/cache/kept/line").body for url in (cache, other)]
         assert [line["state"] for line in lines] == states

@@ -1,4 +1,4 @@
-"""A blocking worker with `processes`, as a program of its own."""
+"""A blocking worker with `processes`, run as a separate program."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class Program:
     def start(
         self, *tasks: str, grace: float = 600, lease: float = 600, processes: int = 2
     ) -> list[int]:
-        """The children's pids, once each is in a task."""
+        """Start the worker, wait until two tasks have begun, and return their processes' pids."""
         self.queue.create()
         self.queue.send_many([{"task": task} for task in tasks])
         words = [self.endpoints, self.name, str(self.gate), str(grace), str(lease), str(processes)]
@@ -96,12 +96,12 @@ class Program:
         wait_until(f"{times} of {text!r}", lambda: self.log.read_text().count(text) >= times, 60)
 
     def begun(self) -> list[tuple[int, int]]:
-        """By which process, and as which try."""
+        """Return the pid and the try number of each task that has begun."""
         lines = [line.split() for line in self.log.read_text().splitlines()]
         return [(int(words[1]), int(words[2])) for words in lines if words[:1] == ["begun"]]
 
     def ended(self) -> int:
-        """The parent's exit code. Their output stays open while any of the processes lives."""
+        """Wait until all processes have closed stdout, and return the parent's exit code."""
         self.parent.communicate(timeout=60)
         return self.parent.returncode
 

@@ -1,4 +1,4 @@
-"""A worker as a process of its own that is asked to end. Under faults: test_faults_queues."""
+"""Graceful shutdown of a worker process. See test_faults_queues.py for workers under faults."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ worker.main()
 
 
 def numbers(log: Path, what: str) -> list[int]:
-    """Of the tasks that were `begun` or `done` there."""
+    """Return the numbers of the tasks that the log shows as `begun` or as `done`."""
     lines = log.read_text().splitlines() if log.exists() else []
     return [int(line.split()[1]) for line in lines if line.startswith(what)]
 

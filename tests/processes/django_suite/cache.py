@@ -1,10 +1,10 @@
-"""Django's own tests of a cache, over `DssCache`. It stands in their folder, beside theirs."""
+"""Django's own cache tests, run against `DssCache`. This file is copied into their package."""
 
 from cache import tests
 from django.test import TestCase, override_settings
 
 NOT_OURS = {"cull", "zero_cull"}
-"""Caches that throw values away when they have 30."""
+"""Cache aliases that test culling at 30 entries, which `DssCache` does not implement."""
 
 
 @override_settings(

@@ -1,4 +1,4 @@
-"""Django's own tests of sessions, over `DssCache`. It stands in their folder, beside theirs."""
+"""Django's own session tests, run against `DssCache`. This file is copied into their package."""
 
 from django.test import override_settings
 from sessions_tests import tests
